@@ -21,10 +21,10 @@ use crate::system::locked;
 /// The settings of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientSettings {
-    /// The members' [`grace`](coterie_core::replica::ReplicaSettings::grace). When all its connections have ended, the
-    /// client relies on its leases for a little less than this, unless it can attach them again. Unless it is zero, it is
-    /// longer if the client is far away or its machine is busy, and the member has agreed. `None`: the client relies on
-    /// its leases until they expire by its own clock. Default 30 ms.
+    /// The members' [`grace`](coterie_core::replica::ReplicaSettings::grace). When all its connections have
+    /// ended, the client relies on its leases for a little less than this, unless it can attach them again. A
+    /// nonzero grace is extended, if the member agrees, for a client that is far away or on a busy machine.
+    /// With `None`, the client relies on its leases until they expire by its own clock. Default 30 ms.
     pub grace: Option<Duration>,
 }
 
@@ -105,15 +105,15 @@ struct PendingCommand {
 }
 
 /// The maximum distance between a session's latest command and its oldest unanswered one. Beyond it, the
-/// client opens a new session: otherwise one lock that is waited for long would make the members keep the
-/// results of all later commands.
+/// client opens a new session: otherwise one long wait for a lock would make the members keep the results of
+/// all later commands.
 const SPAN_MAX: usize = 4096;
 
 /// The timeout of one request for a session. It is short because commands that join the queue later may have
 /// earlier deadlines than the command that caused the request.
 const OPENING: Duration = Duration::from_secs(1);
 
-/// How many times a command is sent whose outcome is unknown or whose session has expired.
+/// The maximum number of attempts for a command whose outcome is unknown or whose session has expired.
 const TRIES_MAX: u32 = 16;
 
 /// The back-off for commands that an overloaded member has refused: its initial value and its maximum. A
@@ -154,8 +154,7 @@ impl Client {
         self.inner.command(command, now() + timeout, Box::new(done));
     }
 
-    /// Sends a query to the store. A lease of the leader may stand in for a quorum, if the cluster has such
-    /// leases.
+    /// Sends a query to the store. If the cluster uses leader leases, the leader may answer without a quorum.
     pub fn query(
         &self,
         query: &StoreQuery,
@@ -196,7 +195,7 @@ impl Client {
         self.inner.end_sessions(&farewell);
     }
 
-    /// Returns why no member can be reached or none leads, if that is so.
+    /// Returns the reason if no member can be reached or there is no leader.
     pub fn trouble(&self) -> Option<String> {
         self.inner.transport.trouble()
     }
@@ -234,7 +233,8 @@ impl ClientInner {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Returns when the client must stop relying on the leases that it holds by a connection, if that has ended.
+    /// Returns when the client must stop relying on the leases attached to `connection`, or `None` while that
+    /// connection lasts.
     pub(super) fn cut_off_at(&self, connection: MemberConnection) -> Option<Instant> {
         self.transport.cut_off_at(connection, self.settings.grace?)
     }
@@ -259,7 +259,7 @@ impl ClientInner {
     }
 
     /// Restricts the client to requests of the first release: the connected member does not understand a
-    /// later one, or may not serve it yet.
+    /// newer request, or may not serve it yet.
     pub(super) fn take_for_first_release(&self) {
         self.first_release.store(true, Ordering::Release);
     }
@@ -515,7 +515,7 @@ impl ClientInner {
         asks::is_transient(limit) && deadline > now() + backoff(refusals) && !self.is_closed()
     }
 
-    /// Converts an error into a failure for the caller, with what this client knows of the reasons.
+    /// Converts an error into a failure for the caller, and adds the cause if the client knows it.
     fn failure(&self, error: ReplicaError) -> ClientFailure {
         match (error, self.transport.trouble()) {
             // The transport only knows that it was closed. The client knows why.
@@ -610,9 +610,8 @@ impl ConnectionObserver for ClientInner {
         self.seen.load(Ordering::Acquire)
     }
 
-    /// A cluster that was put back to an earlier state, or restored from a backup, would answer as if nothing
-    /// had happened: watches would miss events, and the ids of this client's sessions could be those of other
-    /// clients.
+    /// A cluster that was rolled back, or restored from a backup, would answer as if nothing had happened:
+    /// watches would miss events, and this client's session ids could belong to other clients.
     fn knows(&self, revision: Revision) -> bool {
         let seen = self.seen();
         // A restore adds `RESTORED_BY` to the revision. No cluster advances by half of that while a

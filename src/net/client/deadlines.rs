@@ -66,7 +66,8 @@ impl Deadlines {
         }
         let shared = Arc::clone(&self.shared);
         move |reply| {
-            // The reply and the deadline race. Whichever removes the entry answers, so the caller hears once.
+            // The reply races with the deadline. Whichever removes the entry calls back, so that happens
+            // once.
             let waiter = locked(&shared.waiting).all.remove(&key);
             if let Some((respond, _)) = waiter {
                 respond(reply);
@@ -85,7 +86,7 @@ impl Drop for Deadlines {
 impl SharedDeadlines {
     fn run(&self) {
         let mut waiting = locked(&self.waiting);
-        // The thread outlives its transport until each waiting caller has heard.
+        // The thread outlives its transport until each waiting caller has been answered.
         while !waiting.is_closed || !waiting.all.is_empty() {
             let time = now();
             let next = waiting.all.first_key_value().map_or(Instant::NEVER, |((at, _), _)| *at);

@@ -16,13 +16,13 @@ fn unavailable(why: &str) -> String {
 /// Why a call failed. Except for [`ClientFailure::Unknown`], the request had no effect and will have none.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClientFailure {
-    /// No member could be reached, or none led, within the time allowed.
+    /// No member could be reached, or there was no leader, before the timeout.
     #[error("{}", unavailable(.0))]
     Unavailable(String),
     /// The request may have taken effect, or may still do so.
     #[error("the outcome is unknown: no answer came in time, and the request may have taken effect")]
     Unknown,
-    /// Only the leader takes this, and the member that was asked does not lead.
+    /// Only the leader accepts this request, and the member that received it is not the leader.
     #[error("the member that was asked is not the leader of term {term}")]
     NotLeader {
         /// The term.
@@ -30,7 +30,7 @@ pub enum ClientFailure {
         /// The leader of that term, if known.
         leader: Option<NodeId>,
     },
-    /// A bound is reached. Ask again later.
+    /// A limit is reached. Retry later.
     #[error("overloaded: {limit} is reached; ask again later")]
     Overloaded {
         /// The setting whose bound was reached.
@@ -42,7 +42,7 @@ pub enum ClientFailure {
     /// A member has refused the request, for this reason.
     #[error("{0}")]
     Rejected(String),
-    /// The lease has expired, or a member has found its holder to be gone.
+    /// The lease has expired, or a member has detected that its holder is gone.
     #[error("the lease has expired")]
     LeaseLost,
     /// This client, or the member that it speaks to, was closed.
@@ -72,8 +72,7 @@ impl From<ReplicaError> for ClientFailure {
             ReplicaError::Refused(why) => Self::Rejected(why.to_string()),
             ReplicaError::Stopped(why) => Self::Stopped(why.into_owned()),
             ReplicaError::Unauthorized(why) => Self::Auth(why),
-            // Commands in a session are sent again after these errors. Where the errors arrive here, there is
-            // no attempt left.
+            // Commands in a session are retried after these errors, so here no attempt is left.
             ReplicaError::SessionExpired | ReplicaError::Unknown => Self::Unknown,
         }
     }

@@ -1,8 +1,8 @@
 //! The client's leases, and the thread that renews them.
 //!
 //! The client relies on a lease until the last instant at which no member can have ended it. This span counts
-//! from when the latest renewal was sent, and is shorter than the time to live by what clocks may drift. A
-//! lease is also lost when a member says so, or when all connections to which it is attached have ended and it was not
+//! from when the latest renewal was sent, and is the time to live less the maximum clock drift. A lease is
+//! also lost when a member says so, or when all connections to which it is attached have ended and it was not
 //! attached to new ones in time ([`cut_off_at`](coterie_core::replica::cut_off_at)).
 //!
 //! A lease that only keeps keys alive protects nothing. The client renews it through any outage, and it is lost
@@ -55,7 +55,7 @@ struct RenewerState {
 
 type DelayedTask = Box<dyn FnOnce(&Arc<ClientInner>) + Send>;
 
-/// What locks must agree on to share a lease.
+/// The options that locks must have in common to share a lease.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) struct LeaseKind {
     pub(super) ttl: Duration,
@@ -103,8 +103,8 @@ type OnConfirmed = Box<dyn FnOnce(bool) + Send>;
 /// A lease is renewed after a third of its time to live, so that it survives the loss of one renewal.
 const RENEWALS: u32 = 3;
 
-/// Leases are renewed early, by up to this fraction of their time to live, together with others that are due.
-/// The thread then wakes up less often.
+/// A lease is renewed early by up to `ttl / TOGETHER`, in one batch with others that are due. The thread then
+/// wakes up less often.
 const TOGETHER: u32 = 30;
 
 /// The maximum number of unused leases with the same time to live. Leases beyond it are revoked.
@@ -119,7 +119,8 @@ const AGAIN: Duration = Duration::from_millis(100);
 /// The timeout of the request to revoke a lease.
 const GOODBYE: Duration = Duration::from_secs(2);
 
-/// The timeout of the command that attaches a lease. After a member's death, the leader has one from each lease.
+/// The timeout of the command that attaches a lease. It is long because, after a member has died, the leader
+/// receives one such command for each affected lease.
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl LeaseRenewer {
@@ -165,7 +166,7 @@ impl LeaseRenewer {
 
     fn add(&self, inner: &Arc<ClientInner>, id: LeaseId, mut lease: ClientLease) {
         let mut state = locked(&self.shared.state);
-        // The connection may have changed or ended before the lease was among the others.
+        // The connection may have changed or ended before the lease was registered here.
         state.connection = inner.transport.connection();
         lease.check_connection(inner);
         let due = if lease.connection == state.connection { lease.renew_at } else { Instant::ZERO };
@@ -267,8 +268,8 @@ impl LeaseRenewer {
         locked(&self.shared.state).leases.contains_key(&lease)
     }
 
-    /// Counts one command about the lock less, or the end of holding it. A lease without any use is kept for
-    /// later, or revoked if there are enough of them.
+    /// Ends one use of the lease for this lock: a command was answered, or the lock is no longer held. An
+    /// unused lease is kept for later, or revoked if too many are idle.
     pub(super) fn leave(&self, inner: &Arc<ClientInner>, lease: LeaseId, name: &Bytes) {
         let mut state = locked(&self.shared.state);
         let Some(left) = state.leases.get_mut(&lease) else { return };
@@ -317,11 +318,12 @@ impl LeaseRenewer {
         }
     }
 
-    /// Notes the transport's connection, to which the thread attaches the leases, and which earlier ones have ended.
+    /// Records the transport's current connection, to which the thread attaches the leases, and checks which
+    /// earlier connections have ended.
     pub(super) fn follow_transport(&self, inner: &ClientInner) {
         let mut state = locked(&self.shared.state);
         state.connection = inner.transport.connection();
-        // Most leases have the same connection, and each question costs a system call.
+        // Most leases share a connection, and each check costs a system call.
         let mut known = BTreeMap::new();
         for lease in state.leases.values_mut().filter(|lease| lease.cut_off_at.is_none()) {
             let Some(connection) = lease.connection else { continue };
@@ -341,14 +343,15 @@ impl LeaseRenewer {
 
     /// Revokes all leases, which releases all locks, and runs the delayed tasks at once.
     pub(super) fn close(&self, inner: &Arc<ClientInner>, farewell: &Arc<CloseOnDrop>) {
-        // First, because `take_all` wakes the renewer's thread, which would run the tasks after this has returned.
+        // Taken first, because `take_all` wakes the renewer's thread, which might run the tasks only after
+        // this call has returned.
         let later = std::mem::take(&mut locked(&self.shared.state).delayed_tasks);
         let leases = self.take_all();
         for then in later.into_values() {
             then(inner);
         }
         for (lease, over) in leases {
-            // The holders hear first, because the revocation passes their locks on to other clients.
+            // The holders are notified first, because the revocation passes their locks on to other clients.
             over.notify_lost();
             let farewell = Arc::clone(farewell);
             // The command goes without a stamp, because the client is closed and its sessions end too.
@@ -495,8 +498,8 @@ impl RenewerState {
             if let Some(at) = lease.cut_off_at.filter(|at| *at > time) {
                 actions.at(at);
             }
-            // A lease is renewed while it is being attached, too: attaching is a command, which waits for large
-            // values before it.
+            // A lease is also renewed while it is being attached: attaching is a command, and may be queued
+            // behind large values.
             if connection.is_some() && lease.connection != connection {
                 if !lease.attaching && lease.attach_at <= time {
                     lease.attaching = true;
@@ -540,7 +543,8 @@ impl LeaseActions {
         for (lease, over) in self.over {
             let until = over.believed_until.max(now() + GOODBYE);
             over.notify_lost();
-            // Members to which the lease is still valid then free its locks now, and not when it expires.
+            // If the members still consider the lease valid, they free its locks now instead of at its
+            // expiry.
             revoke(inner, lease, until);
         }
         for lease in self.attach {
@@ -564,8 +568,8 @@ fn grant(
     done: impl FnOnce(Result<LeaseId, ClientFailure>) + Send + 'static,
 ) {
     let LeaseKind { ttl, outlasts_outages } = kind;
-    // The time counts from before the request. The leader counts from a later instant, so the client's trust
-    // ends first.
+    // The time to live counts from before the request. The leader counts from a later instant, so the lease
+    // expires at the client first.
     let (asked, again) = (now(), Arc::clone(inner));
     let answered = move |answer: Result<store::StoreAnswer, ClientFailure>| match answer
         .map(|answer| answer.reply)

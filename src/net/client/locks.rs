@@ -18,7 +18,7 @@ use crate::system::locked;
 /// The options for acquiring a lock or a permit, or running for election.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AcquireOptions {
-    /// What is wanted.
+    /// The kind of lock, permit or election.
     pub purpose: QueuePurpose,
     /// The name of the lock, election or semaphore.
     pub name: Bytes,
@@ -67,7 +67,8 @@ struct AcquireState {
     tries: u32,
 }
 
-/// How many times in a row the client joins the queue, where a place may be lost as soon as it is taken.
+/// The maximum number of times in a row that the client joins the queue, if it keeps losing its place at
+/// once.
 const TRIES_MAX: u32 = 8;
 
 /// After a place in the queue was kept for longer than this, the count of attempts starts anew.
@@ -79,8 +80,8 @@ const RETURN: Duration = Duration::from_secs(10);
 /// The delay before a failed release is retried, or a command that the members do not know yet.
 const AGAIN: Duration = Duration::from_millis(100);
 
-/// For how long members may refuse a new command as unknown before the client reports that. A new cluster takes
-/// a moment to learn that all its members know the command.
+/// How long members may refuse a newer command as unknown before the client reports an error. A new cluster
+/// takes a moment to learn that all its members support the command.
 const UNKNOWN_FOR: Duration = Duration::from_secs(1);
 
 impl Client {
@@ -187,7 +188,7 @@ impl Acquisition {
         self.inner.command(&command, self.deadline, Box::new(answered));
     }
 
-    /// Sends the command again soon, unless the members have refused it as unknown for long.
+    /// Retries the command soon, unless the members have refused it as unknown for [`UNKNOWN_FOR`].
     fn await_upgrade(self: &Arc<Self>, lease: LeaseId) {
         if now() - self.begun < UNKNOWN_FOR {
             let this = Arc::clone(self);
@@ -326,7 +327,7 @@ impl HeldLock {
 
     /// Returns whether the lock is lost, and stops watching for its loss.
     fn is_over(&self) -> bool {
-        // The question comes first, because a settled lock no longer checks its lease.
+        // `is_lost` comes first, because a settled lock no longer checks its lease.
         let is_lost = self.lost.is_lost();
         self.lost.settle();
         self.inner.leases.unwatch(self.lease, &self.name);

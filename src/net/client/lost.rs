@@ -48,7 +48,8 @@ impl Lost {
         }
     }
 
-    /// Whether the lock is lost, by the current clock and connection: no other thread need have run before.
+    /// Whether the lock is lost. Checks the clock and the connection itself, without relying on another
+    /// thread.
     pub fn is_lost(&self) -> bool {
         if !self.over.load(Ordering::Acquire) && !self.settled.load(Ordering::Acquire) {
             let inner = self.inner.upgrade();

@@ -6,19 +6,19 @@
 //!   locks, watches ───────────────┘        └── answers each ask once, asks again what may be asked again
 //! ```
 //!
-//! No call blocks until its answer is there: each takes a callback, which runs on the thread that receives
-//! the answer. That may be a caller's own thread, if it waits by [`Client::wait`].
+//! Calls do not block: each takes a callback, which runs on the thread that receives the answer. That may be
+//! the caller's own thread, if it waits in [`Client::wait`].
 //!
 //! **Exactly once.** All commands carry the stamp of a session
-//! ([`SessionStamp`](coterie_core::replica::SessionStamp)), which is opened when the first command needs it. When a
-//! caller stops waiting for a command, the client gives up the command's number: the members do not apply
-//! what arrives under that number afterwards.
+//! ([`SessionStamp`](coterie_core::replica::SessionStamp)), which is opened when the first command needs it.
+//! When a caller stops waiting for a command, the client gives up its sequence number: the members do not
+//! apply a command that arrives with that number afterwards.
 //!
 //! **Leases.** A lock's place in the queue ends with a lease of this client. One lease serves many locks, but
 //! each name only once at a time, so that two threads of one client exclude each other as two clients do. A
-//! thread renews the leases, and no Python code can delay it. Whether a lease is lost is determined at the
-//! moment of the question, from the clock and the connection: so the client knows of a loss before any member
-//! can have given the lock to another client.
+//! thread renews the leases, and no Python code can delay it. Each check for a lost lease reads the clock and
+//! the state of the connection, so the client knows of a loss before any member can have given the lock to
+//! another client.
 //!
 //! **Sessions are not leases.** A session makes each command take effect once, and the members discard idle
 //! sessions. A lease shows that a process is alive. If they were the same thing, an idle holder would lose

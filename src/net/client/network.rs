@@ -44,7 +44,7 @@ use super::{WaitingCall, now};
 use crate::rpc::{self, CLIENT_PAYLOAD_MAX, Secret, Tls};
 use crate::system::locked;
 
-/// The addresses of a cluster's members, and what a client needs to authenticate to them.
+/// The addresses of a cluster's members, and the client's credentials for them.
 #[derive(Clone, Debug)]
 pub struct Endpoints {
     /// Addresses of members, as `host:port`. One is enough, because a member names the others.
@@ -55,22 +55,24 @@ pub struct Endpoints {
     pub secret: Option<Secret>,
     /// The certificates for TLS, if the members require TLS.
     pub tls: Option<Tls>,
-    /// Whether the client stays with these addresses, and does not move to the leader: to ask a member about itself.
+    /// Whether the client keeps to these addresses instead of following the leader, as when it asks a member
+    /// about itself.
     pub stays: bool,
 }
 
 /// A client's [`Transport`] to the members of a cluster, over TCP.
 pub struct ClientNetwork {
     shared: Arc<SharedConnection>,
-    /// The number of forks before this process: a forked child does not have `thread`.
+    /// The fork count when the client was created. It differs in a forked child, which does not have
+    /// `thread`.
     forks: u64,
     turns: Arc<Turns>,
     runtime: Weak<Runtime>,
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// The timeout of an attempt to connect to an endpoint, including the handshake. It doubles after each attempt that
-/// took too long, because a line or a machine may be slower than that.
+/// The timeout of an attempt to connect to an endpoint, including the handshake. It doubles after each
+/// timeout, because a network or a machine may be slower than that.
 const DIAL: Duration = Duration::from_secs(1);
 /// How long after a request's deadline the client still waits: the member sends its own reply at the
 /// deadline.
@@ -84,12 +86,12 @@ impl ClientNetwork {
         let runtime = Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
         let turns = Arc::<Turns>::default();
         let life = runtime.spawn(NetworkTask::new(endpoints, wait, Arc::clone(&shared)).run());
-        // Only the thread owns the runtime: dropped by one of its own tasks, it would panic.
+        // Only the thread owns the runtime, which would panic if one of its own tasks dropped it.
         let (weak, theirs) = (Arc::downgrade(&runtime), Arc::clone(&turns));
         let thread = std::thread::Builder::new().name("coterie-client".to_owned());
         let thread = thread.spawn(move || {
             theirs.run(&runtime, life);
-            // A plain drop would wait for a slow name server, and so would whoever drops the client.
+            // A plain drop would wait for a slow DNS lookup, and block the thread that drops the client.
             if let Some(runtime) = Arc::into_inner(runtime) {
                 runtime.shutdown_background();
             }
@@ -185,7 +187,7 @@ impl Drop for ClientNetwork {
             // The thread does not exist in this process, so it can be neither joined nor detached.
             std::mem::forget(thread);
         } else if let Some(thread) = thread.filter(|_| Handle::try_current().is_err()) {
-            // Not in one of the client's own tasks, for which the thread waits.
+            // The client's own tasks must not join the thread, because the thread waits for them.
             let _ = thread.join();
         }
     }
@@ -201,10 +203,10 @@ struct NetworkTask {
     next: u64,
     /// The request id of each watch, by the watch's number.
     watches: BTreeMap<u64, u64>,
-    /// The request ids of the watches that the member is still to be told to end.
+    /// The request ids of closed watches that the member has not been told to cancel yet.
     unwanted: Vec<u64>,
     /// Whether the cluster is known to have the history that this client has seen. While the client had no
-    /// connection, the cluster may have been put back to an earlier state.
+    /// connection, the cluster may have been rolled back to an earlier state.
     is_known: bool,
     /// How many times in a row the member knew of no leader.
     leaderless: u32,
@@ -212,8 +214,8 @@ struct NetworkTask {
     dial_timeout: Duration,
     /// The longest of the latest round trips to a member.
     round_trip: Duration,
-    /// How long the present member has lately taken to answer. The client waits at least so long before it asks again or
-    /// turns elsewhere: each move gives a busy leader all its watches and leases once more.
+    /// The recent response time of the connected member. The client waits at least this long before it asks
+    /// again or tries another member: each move sends all its watches and leases to a busy leader again.
     lag: Duration,
     /// The addresses to dial, the likeliest first.
     addresses: Vec<String>,
@@ -266,8 +268,8 @@ impl NetworkTask {
             match disconnect {
                 Disconnect::Closed => break,
                 Disconnect::Lost => {
-                    // The cluster may be restored from a backup before the next connection. A move leaves no
-                    // such gap.
+                    // The cluster may be restored from a backup before the next connection. A move to another
+                    // member leaves no such gap.
                     self.is_known = false;
                     // The member may have stopped, so its address is dialled last.
                     self.addresses.retain(|other| *other != line.open.address);

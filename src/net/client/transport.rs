@@ -15,10 +15,11 @@ use super::turns::{self, WaitingCall};
 pub type AnswerHandler = Box<dyn FnOnce(MemberResult) + Send>;
 
 /// The callback that receives each reply to a watch, and returns whether it wants another. An error is the
-/// last reply. It is called like a [`AnswerHandler`].
+/// last reply. It is called like an [`AnswerHandler`].
 pub type WatchHandler = Box<dyn FnMut(MemberResult) -> bool + Send>;
 
-/// What leases are attached to: the connection to a member, and perhaps an idle one to a second member, the witness.
+/// The connections that leases are attached to: one to a member, and perhaps an idle one to a second member,
+/// the witness.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemberConnection {
     /// The member that takes the requests.
@@ -95,8 +96,8 @@ pub trait Transport: Send + Sync {
         self.connection()
     }
 
-    /// Returns when the client must stop relying on the leases that it holds by a connection, if that has ended. The
-    /// members have this `grace`. Must not call the observer.
+    /// Returns when the client must stop relying on the leases attached to `connection`, or `None` while that
+    /// connection lasts. `grace` is the members' setting. Must not call the observer.
     fn cut_off_at(&self, connection: MemberConnection, grace: Duration) -> Option<Instant> {
         cut_off_at([(self.connection() != Some(connection)).then(|| (now(), grace))])
     }

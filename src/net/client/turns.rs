@@ -1,9 +1,9 @@
-//! Who runs a client's tasks: the client's own thread, or a caller that waits for its reply.
+//! Decides which thread runs a client's tasks: the client's own, or a caller that waits for its reply.
 //!
-//! A caller that leaves its request to another thread pays for two switches between threads, which cost more than
-//! everything else that a client does for a request. So while one thread makes one call after the other, it sends the
-//! requests and receives the replies itself, and the client's thread sleeps. It takes over again when the calls end,
-//! take long, or come from several threads.
+//! Handing a request to another thread costs two context switches, which is more than everything else that a
+//! client does for a request. So while one thread makes calls back to back, it sends the requests and
+//! receives the replies itself, and the client's thread sleeps. The client's thread takes over again when the
+//! calls stop, take long, or come from several threads.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Wake, Waker};
@@ -18,13 +18,13 @@ use tokio::task::JoinHandle;
 use super::now;
 use crate::system::locked;
 
-/// The longest pause between two calls, and the longest call, after which callers still run the tasks. Nobody attends
-/// to the connection during such a pause, so it must be much shorter than the grace of a lease.
+/// The longest pause between two calls, and the longest call, after which callers still run the tasks. No
+/// thread serves the connection during such a pause, so it must be much shorter than the grace of a lease.
 const PAUSE_MAX: Duration = Duration::from_millis(2);
 /// The number of calls in a row after which callers run the tasks.
 const CALLS_MIN: u32 = 8;
 
-/// Decides who runs the tasks.
+/// Decides which thread runs the tasks.
 #[derive(Default)]
 pub(super) struct Turns {
     state: Mutex<TurnState>,
@@ -47,7 +47,7 @@ struct TurnState {
 }
 
 impl TurnState {
-    /// Ends the turn of the callers.
+    /// Hands the tasks back to the client's thread.
     fn take_back(&mut self) {
         self.calls = 0;
         if std::mem::take(&mut self.is_lent)

@@ -45,8 +45,8 @@ type OnBegun = Box<dyn FnOnce(Result<(), ClientFailure>) + Send>;
 
 #[derive(Default)]
 struct WatchState {
-    /// The revision from which the watch goes on. `None`: the one that is current when the watch begins,
-    /// which a member must tell.
+    /// The revision from which the watch continues. `None` means the current revision, until a member has
+    /// reported it.
     next: Option<Revision>,
     asking: bool,
     /// The callback that waits until the first revision is known.
@@ -227,8 +227,8 @@ impl Watcher {
         if subscribe && from.is_some() && self.subscribe(&watch) {
             return;
         }
-        // Thousands of waiting watches expire together: a look for expired requests costs as much for one as
-        // for all.
+        // Deadlines are rounded so that thousands of waiting watches expire together: a scan for expired
+        // requests costs as much for one as for all.
         let deadline =
             Instant::from_nanos((now() + POLL).as_nanos().next_multiple_of(GRID.as_nanos() as u64));
         let answered = move |answer: Result<StoreAnswer, ClientFailure>| {
@@ -248,7 +248,8 @@ impl Watcher {
     /// does not support subscriptions.
     fn subscribe(self: &Arc<Self>, watch: &WatchQuery) -> bool {
         let this: Weak<Self> = Arc::downgrade(self);
-        // The events of the pieces of a large answer. They end with the connection, and are then asked for again.
+        // Collects the events of a large answer that arrives in pieces. If the connection ends, they are
+        // dropped and requested again.
         let mut pieces = Vec::new();
         let hear = move |reply: MemberResult| {
             let Some(this) = this.upgrade() else { return false };
@@ -285,7 +286,7 @@ impl Watcher {
     }
 
     /// Handles an answer. Returns `None` if the watch is to stop asking, and otherwise whether its next
-    /// request waits for events or only asks how far history has come.
+    /// request waits for events (`true`) or only fetches the current revision.
     fn answered(self: &Arc<Self>, waited: bool, answer: Result<StoreAnswer, ClientFailure>) -> Option<bool> {
         let mut progress = locked(&self.progress);
         // A timeout does not end the wait for the first revision, because the watch asks again.
@@ -311,7 +312,7 @@ impl Watcher {
                 Ok(EventBatch { events, next })
             }
             Ok(_) => Err(ClientFailure::Internal("the answer to the request for a watch has the wrong type")),
-            // There were no events within the timeout, so the watch asks how far history has come.
+            // There were no events within the timeout, so the watch asks for the current revision.
             Err(ClientFailure::Unavailable(_)) => return progress.continue_if_room(!waited),
             Err(failure) => Err(failure),
         };

@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use super::{ROUND, Throttle, locked};
 
-/// How many bytes of lines make the writer begin before its next round.
+/// The number of pending bytes at which the writer is woken before its next round.
 const BATCH: usize = 64 * 1024;
 /// How many bytes of lines may wait for the writer. Further lines are dropped.
 const PENDING_MAX: usize = 4 * 1024 * 1024;
@@ -42,7 +42,7 @@ struct PendingLines {
     is_closed: bool,
 }
 
-/// What is told about a request.
+/// The fields of one line in the access log.
 pub(super) struct AccessRecord<'a> {
     pub(super) client: &'a str,
     /// The first line of the request.
@@ -58,7 +58,7 @@ pub(super) struct AccessRecord<'a> {
 /// How far a request has come, for its line in the log if the proxy closes before its end.
 pub(super) struct Progress {
     pub(super) status: u16,
-    /// The number of bytes that the client got, and how many of these are no part of the body.
+    /// The number of bytes that the client got. `head_bytes` of them are not part of the body.
     pub(super) bytes: u64,
     pub(super) head_bytes: u64,
     pub(super) backend: Option<Arc<str>>,

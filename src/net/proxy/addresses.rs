@@ -32,7 +32,7 @@ struct Host {
     /// Whether the name still has this address. Otherwise the entry is reused after its last request.
     is_listed: bool,
     open: u32,
-    /// Greater for the address that was chosen later.
+    /// The sequence number of the last choice of this address, for round robin.
     turn: u64,
 }
 
@@ -52,7 +52,7 @@ impl Addresses {
         Self { chooser, hosts: Mutex::default() }
     }
 
-    /// As [`Chooser::pick`]. A name stands for itself until it has been looked up.
+    /// Like [`Chooser::pick`]. Returns a host name itself until it has been resolved.
     pub(super) fn pick(&self, key: &str, exclude: &[BackendIndex], ejected: bool) -> Result<Choice, String> {
         let mut hosts = locked(&self.hosts);
         let mut excluded: Vec<_> =

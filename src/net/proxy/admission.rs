@@ -9,8 +9,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use super::Throttle;
 
-/// How long a connection must be idle before it is closed for a new client. Earlier, its next request is too likely to be
-/// on its way.
+/// How long a connection must be idle before it is closed for a new client. Before that, its next request is
+/// too likely to be in flight.
 pub(super) const IDLE_MIN: Duration = Duration::from_secs(1);
 
 pub(super) struct Admission {

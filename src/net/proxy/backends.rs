@@ -21,12 +21,13 @@ use super::{Failure, HealthCheck, Throttle, Upstream, locked};
 
 /// How often a backend that is down is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a backend gets no requests that has accepted one and then said nothing. Its system accepts connections for it,
-/// so these say nothing about it.
+/// How long a backend is avoided after it has let a request time out. Its kernel still accepts connections,
+/// so connecting does not show whether it has recovered.
 const HUNG_PAUSE: Duration = Duration::from_secs(10);
-/// How often a name is looked up. The system's resolver does not tell how long an answer holds.
+/// How often a host name is resolved. The system's resolver does not report the TTL.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
-/// What a request adds to the budget for repeated requests, and what one of those costs: one in five may be repeated.
+/// The retry budget: each request adds `INCOME` and each retry takes `COST`, so one request in five may be
+/// retried.
 const INCOME: i64 = 1;
 const COST: i64 = 5;
 const BUDGET_MAX: i64 = 500;
@@ -59,21 +60,22 @@ pub(super) struct Backends {
     lookup_due: Mutex<Instant>,
     lookup_warnings: Throttle,
     is_checking: AtomicBool,
-    /// Set when no route has these backends any more. It takes the requests that have no backend yet.
+    /// Set when no route uses these backends any more. The successor takes the requests that have no backend
+    /// yet.
     successor: OnceLock<Arc<Self>>,
     /// The backends that have been used, by slot.
     table: Mutex<Vec<Option<Arc<Backend>>>>,
     doubts: Mutex<Doubts>,
-    /// The number of these, so that most requests need not look.
+    /// The number of entries in `doubts`, so that most requests need not lock it.
     doubt_count: AtomicUsize,
     /// The number of open requests of each backend. Counted only if there is a limit.
     busy: Mutex<Vec<u32>>,
-    /// Told when a request has ended, for those that wait for a backend.
+    /// Notified when a request has ended, to wake the requests that wait for a backend.
     freed: Notify,
     budget: AtomicI64,
 }
 
-/// What a request needs of a connection to a backend.
+/// A request's requirements for its connection to a backend.
 pub(super) struct BackendDemand<'a> {
     /// The key for balancers that use one.
     pub(super) key: &'a str,
@@ -115,7 +117,7 @@ impl Backends {
         self.freed.notify_waiters();
     }
 
-    /// Has the names looked up in the next round.
+    /// Makes the next maintenance round resolve the host names again.
     pub(super) fn expire_lookups(&self) {
         *locked(&self.lookup_due) = Instant::now();
     }
@@ -135,7 +137,7 @@ impl Backends {
         demand: &mut BackendDemand<'_>,
         mut has_left: impl FnMut(&mut Context<'_>) -> bool,
     ) -> Result<(OpenRequest<'_>, Stream), Failure> {
-        // The cap keeps a long quiet time from saving up for a flood of repeated requests.
+        // The cap keeps a long healthy period from saving up for a retry storm.
         if self.budget.load(Ordering::Relaxed) < BUDGET_MAX {
             self.budget.fetch_add(INCOME, Ordering::Relaxed);
         }
@@ -244,7 +246,7 @@ impl Backends {
         self.update_doubts(|doubts| {
             doubts.retain(|(slot, _), address| is_same(in_service.get(slot), address));
         });
-        // A backend may have been added, or have come back, which ends no request.
+        // Waiting requests must also be woken for a backend that was added or has recovered.
         self.freed.notify_waiters();
     }
 
@@ -273,7 +275,7 @@ impl Backends {
         self.is_checking.store(false, Ordering::Relaxed);
     }
 
-    /// Checks a backend. A name passes when it has addresses, which then take its place.
+    /// Checks a backend. A host name passes if it resolves, and its addresses then take its place.
     async fn probe(&self, slot: BackendIndex, backend: &Backend) -> io::Result<()> {
         if !is_name(&backend.address) {
             return backend.check(&self.dialer, self.check.as_ref()).await;
@@ -377,11 +379,11 @@ impl Backends {
         if choice.is_err() && self.check.is_some() && !down.is_empty() {
             choice = pick(&down, true);
         }
-        // A backend that passes the check may have failed this request. An error is then better than the response of
-        // a backend that says that it is not ready.
+        // If a backend that passes the health check has failed this request, an error is better than a
+        // response from a backend that reports that it is not ready.
         let are_down = |slots: &[BackendIndex]| slots.iter().all(|slot| down.contains(slot));
         if choice.is_err() && are_down(full) && (self.check.is_none() || are_down(failed)) {
-            // It may be back already, which is better than a certain failure.
+            // A backend that is down may have recovered, so trying it is better than a certain failure.
             choice = pick(&[], false);
         }
         choice.map_err(|reason| {
@@ -465,9 +467,10 @@ impl Backends {
         }
     }
 
-    /// Records a doubt. Returns false if it is recorded already, and so has a task that ends it.
+    /// Records a reason to avoid a backend. Returns false if it is recorded already, in which case a task to
+    /// clear it exists.
     fn doubt(&self, slot: BackendIndex, address: &Arc<str>, doubt: Doubt) -> bool {
-        // A slot may have got another backend, so the address counts, too.
+        // The slot may have been reused for another backend, so the address is compared too.
         self.update_doubts(|doubts| {
             !is_same(doubts.insert((slot, doubt), Arc::clone(address)).as_ref(), address)
         })
@@ -529,7 +532,7 @@ fn is_same(known: Option<&Arc<str>>, address: &Arc<str>) -> bool {
     known.is_some_and(|known| Arc::ptr_eq(known, address))
 }
 
-/// A request that a backend has. If it is dropped, the balancer learns that nobody knows how it ended.
+/// A request in flight to a backend. If it is dropped, the balancer records it as abandoned.
 pub(super) struct OpenRequest<'a> {
     backends: &'a Arc<Backends>,
     slot: BackendIndex,

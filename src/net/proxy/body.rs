@@ -1,8 +1,8 @@
-//! The end of a body, found without a copy, and changes of its framing.
+//! Finds the end of an HTTP body without copying it, and converts its framing.
 
 use std::ops::Range;
 
-/// What is left of a body.
+/// The unread part of a body.
 #[derive(Clone, Debug)]
 pub enum Body {
     /// This number of bytes.
@@ -17,9 +17,9 @@ pub enum Body {
 #[derive(Clone, Debug)]
 pub struct Chunks {
     state: ChunkState,
-    /// What is left of the current chunk.
+    /// The number of bytes left in the current chunk.
     left: u64,
-    /// The number of bytes since the last data that belong to no chunk.
+    /// The number of framing bytes since the last chunk data.
     between: usize,
 }
 
@@ -27,15 +27,15 @@ pub struct Chunks {
 enum ChunkState {
     /// The length of a chunk. The flag says whether there was a digit.
     Length(bool),
-    /// White space behind a length.
+    /// White space after a chunk's length.
     Padding,
-    /// What follows a semicolon. Nobody uses it, but it is allowed.
+    /// A chunk extension, after a semicolon. It is allowed, though unused in practice.
     Extension,
     LengthEnd,
     Data,
     DataReturn,
     DataEnd,
-    /// The start of a line behind the last chunk.
+    /// The start of a trailer line, after the last chunk.
     Trailer,
     TrailerName,
     TrailerValue,
@@ -44,10 +44,10 @@ enum ChunkState {
     Over,
 }
 
-/// Maximum number of bytes between two chunks, and behind the last one.
+/// The maximum number of bytes between two chunks, and after the last one.
 const BETWEEN_MAX: usize = 16 * 1024;
 
-/// The body is not what its head has announced.
+/// The body does not have the framing that its head announced.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct MalformedBody;
 
@@ -90,8 +90,8 @@ impl Body {
         }
     }
 
-    /// Like [`Body::take`], but also moves the data of chunks to the start of `bytes`, without their framing. Returns the
-    /// number of bytes that were taken, and that of the data.
+    /// Like [`Body::take`], but also moves the data of chunks to the start of `bytes`, without their framing.
+    /// Returns the number of bytes taken and the number of data bytes.
     pub fn decode(&mut self, bytes: &mut [u8]) -> Result<(usize, usize), MalformedBody> {
         let Self::Chunked(chunks) = self else { return self.measure(bytes) };
         let (mut at, mut length) = (0, 0);
@@ -140,19 +140,20 @@ impl Recoding {
         Ok(data)
     }
 
-    /// Returns what the receiver gets when a body without a length has ended.
+    /// Returns the bytes that the receiver gets at the end of a body without a length.
     pub fn end(self) -> &'static [u8] {
         if self == Self::IntoChunks { b"0\r\n\r\n" } else { b"" }
     }
 }
 
-/// Returns whether a byte may stand in the name of a field (RFC 9110, section 5.6.2).
+/// Returns whether a byte is allowed in a field name (RFC 9110, section 5.6.2).
 fn is_token(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
 }
 
 impl Chunks {
-    /// Reads framing from `at` on, and returns where the data behind it is; `None` at the end of the bytes or of the body.
+    /// Skips framing from `at` on, and returns the range of the next data; `None` at the end of the bytes or
+    /// of the body.
     fn next_data(&mut self, bytes: &[u8], at: &mut usize) -> Result<Option<Range<usize>>, MalformedBody> {
         while *at < bytes.len() && self.state != ChunkState::Over {
             // Data is skipped as a whole; only the bytes between chunks are examined.

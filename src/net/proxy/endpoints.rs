@@ -14,15 +14,15 @@ use super::stream::Stream;
 use super::tls::{self, Connector};
 use super::{HealthCheck, ProxySettings, head, locked, preface};
 
-/// How long after its last use a connection still gets requests that cannot be sent twice. A backend may close an idle
-/// connection at any moment, and then nobody knows whether it has seen the request.
+/// How long an idle connection may be reused for requests that cannot be retried. A backend may close an idle
+/// connection at any moment, and then it is unknown whether it has seen the request.
 pub(super) const FRESH: Duration = Duration::from_millis(500);
 /// How long an idle connection is kept. Most servers close theirs earlier.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(60);
-/// How long a backend may take to answer the request for its health, unless it may take longer to connect.
+/// The timeout of a health check's request. The connect timeout applies instead if it is longer.
 const CHECK_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
-/// What all connections to backends are made with.
+/// The settings and the TLS connector for all connections to backends.
 pub(super) struct Dialer {
     pub(super) settings: ProxySettings,
     pub(super) connector: Connector,
@@ -45,7 +45,7 @@ pub(super) struct Backend {
     pub(super) address: Arc<str>,
     /// The number of health checks that it has failed in a row.
     pub(super) failed_checks: AtomicU32,
-    /// The idle connections, and their last use. The last one used is the first to be used again.
+    /// The idle connections, each with the time of its last use. The most recent one is reused first.
     idle: Mutex<Vec<(Stream, Instant)>>,
 }
 
@@ -132,7 +132,7 @@ impl Backend {
         within(dialer.settings.connect_timeout, "no connection in time", connecting).await
     }
 
-    /// Succeeds if the backend accepts a connection, and answers the request for its health if there is one.
+    /// Succeeds if the backend accepts a connection, and passes the HTTP health check if there is one.
     pub(super) async fn check(&self, dialer: &Dialer, check: Option<&HealthCheck>) -> io::Result<()> {
         let settings = &dialer.settings;
         let preface =

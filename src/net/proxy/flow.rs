@@ -1,4 +1,4 @@
-//! Bytes on their way from one connection to another, and the time limit of whoever waits for them.
+//! Copies bytes from one connection to another, with an inactivity timeout.
 
 use std::future::{Future, poll_fn};
 use std::io;
@@ -14,8 +14,8 @@ use super::body::{Body, Recoding};
 use super::spool::Spool;
 use super::stream::{LARGE, Stream, StreamBuffer};
 
-/// A time limit that is set again with each sign of life. That costs no timer: the timer looks at the limit only when it
-/// fires.
+/// An inactivity timeout. Restarting it is cheap: the timer is not reset, and checks the deadline only when
+/// it fires.
 #[derive(Debug)]
 pub(super) struct Alarm {
     sleep: Pin<Box<Sleep>>,
@@ -60,7 +60,7 @@ impl Alarm {
     }
 }
 
-/// Reads what there is, or waits for it until the alarm rings.
+/// Reads the available bytes, or waits for some until the alarm expires.
 pub(super) async fn fill(
     from: &mut Stream,
     buffer: &mut StreamBuffer,
@@ -81,11 +81,12 @@ pub(super) enum FlowError {
     From,
     /// The end that sends has sent malformed chunks.
     Malformed,
-    /// The end that receives.
+    /// A write to the receiving end has failed.
     To,
 }
 
-/// A receiver that takes nothing for so long may make the sender give up, whose own limit may be shorter than the proxy's.
+/// A receiver that accepts no bytes for this long counts as stalled. The sender may then give up, because its
+/// timeout may be shorter than the proxy's.
 const STALL: Duration = Duration::from_secs(1);
 
 /// A body on its way, and the bytes of it that wait to be written.
@@ -95,7 +96,7 @@ pub(super) struct Flow {
     written: usize,
     body: Body,
     recoding: Recoding,
-    /// Where the body is read, if not from the sender.
+    /// The spool from which the body is read instead of the sender.
     spool: Option<Arc<Spool>>,
     outcome: Option<Result<(), FlowError>>,
     passed: u64,
@@ -107,7 +108,7 @@ pub(super) struct Flow {
 }
 
 impl Flow {
-    /// Returns a flow that first writes `waiting`. `body` is what is still to be read.
+    /// Returns a flow that first writes `waiting`. `body` is the part that is still to be read.
     pub(super) fn new(waiting: StreamBuffer, body: Body) -> Self {
         let (recoding, spool) = (Recoding::Unchanged, None);
         Self {
@@ -124,7 +125,7 @@ impl Flow {
         }
     }
 
-    /// `data` is the number of bytes of the body's data that wait already.
+    /// Sets the recoding. `data` is the number of body bytes that are already in `waiting`.
     pub(super) fn recoded(self, recoding: Recoding, data: usize) -> Self {
         Self { recoding, data: data as u64, ..self }
     }
@@ -173,8 +174,8 @@ impl Flow {
         self.data.saturating_sub((self.waiting.len() - self.written) as u64)
     }
 
-    /// Moves bytes until an end waits, or the body is over. Bytes behind the body go to `surplus`. Once it is ready, it
-    /// returns the same again.
+    /// Moves bytes until an end blocks, or the body is over. Bytes after the body go to `surplus`. Once
+    /// ready, it keeps returning the same result.
     pub(super) fn poll(
         &mut self,
         from: &mut Stream,
@@ -216,8 +217,8 @@ impl Flow {
             self.passed += count as u64;
             self.unblock(alarm);
         }
-        // TLS keeps what the socket has not taken, and only a further write or a flush sends it. The
-        // sender may have nothing more to say until the receiver has answered these bytes.
+        // TLS buffers the bytes that the socket has not taken, and only a further write or a flush sends
+        // them. The sender may send nothing more until the receiver has answered these bytes.
         ready!(Pin::new(to).poll_flush(context)).map_err(|_| FlowError::To)?;
         self.unblock(alarm);
         self.waiting.clear();
@@ -282,12 +283,12 @@ pub(super) async fn tunnel(
     poll_fn(|context| {
         if backend.resets {
             match up.poll(client, backend, &mut none, alarm, context) {
-                // Only this direction is closed: the backend may still answer. The last record of TLS may have to wait
-                // for room in the socket; then the finished flow leads here again.
+                // Only this direction is closed: the backend may still answer. If the last TLS record has to
+                // wait for room in the socket, the next poll of the finished flow retries the shutdown.
                 Poll::Ready(Ok(())) => {
                     backend.resets = Pin::new(&mut *backend).poll_shutdown(context).is_pending();
                 }
-                // What the backend has sent before it failed is still passed on.
+                // Bytes that the backend sent before it failed are still forwarded.
                 Poll::Ready(Err(FlowError::To)) | Poll::Pending => {}
                 Poll::Ready(Err(_)) => return Poll::Ready(()),
             }
@@ -297,7 +298,8 @@ pub(super) async fn tunnel(
         *passed = down.passed();
         if let Poll::Ready(outcome) = polled {
             backend_ended_first |= !up.is_over();
-            // The system reports a reset once: if a write has got it, reading finds a regular end.
+            // The kernel reports a reset only once: if a write has received it, a read sees a normal end of
+            // stream.
             if outcome.is_err() || up.is_broken() {
                 return Poll::Ready(());
             }

@@ -1,7 +1,8 @@
 //! A client's connection: requests in, responses out, each through the backend that the balancer chooses.
 //!
-//! Only a backend's own failures count against it. Whoever the proxy was waiting for when the time ran out is to blame. A
-//! backend that gives up is excused while the client owes it bytes, or after the client has stalled its response.
+//! Only a backend's own failures count against it. A timeout is blamed on the end that the proxy was waiting
+//! for. A backend that gives up is not blamed while it waits for the client's bytes, or after the client has
+//! stalled the response.
 
 use std::future::poll_fn;
 use std::io::{self, Write};
@@ -34,14 +35,14 @@ const LINGER_PAUSE: Duration = Duration::from_secs(5);
 /// and must not bring down all backends in turn.
 const RETRIES_MAX: u8 = 2;
 const RETRIES_AFTER_TIMEOUT: u8 = 1;
-/// How many bytes of the first line of a request stand in the access log.
+/// The maximum number of bytes of a request line in the access log.
 const LOGGED_MAX: usize = 8 * 1024;
 
 struct Conversation<'a> {
     client: Stream,
     peer: Peer,
     state: &'a ProxyState,
-    /// What the client has sent and no backend has got yet.
+    /// Bytes from the client that have not been forwarded yet.
     input: StreamBuffer,
     alarm: Alarm,
     /// The client of the current request, if the peer is a trusted proxy.
@@ -67,14 +68,14 @@ impl Drop for Conversation<'_> {
     }
 }
 
-/// What happens to a client's connection after a request.
+/// The next step for a client's connection after a request.
 #[derive(PartialEq, Eq)]
 enum Next {
     Request,
     Close,
     /// The client may still be sending. If its connection were closed at once, its system could drop the response.
     Linger,
-    /// The response is incomplete, so TLS gets no regular end.
+    /// The response is incomplete, so the connection is dropped without a TLS `close_notify`.
     Drop,
 }
 
@@ -82,7 +83,7 @@ enum Next {
 struct Upload {
     /// The head, and the part of the body that is in memory.
     message: StreamBuffer,
-    /// What the client has still to send.
+    /// The part of the body that the client has not sent yet.
     body: Body,
     spool: Option<Arc<Spool>>,
 }
@@ -92,7 +93,7 @@ struct Attempt<'a> {
     open: OpenRequest<'a>,
     backend: Stream,
     up: Flow,
-    /// What has arrived of the response.
+    /// The bytes of the response that have arrived so far.
     reply: StreamBuffer,
 }
 
@@ -100,11 +101,11 @@ struct Attempt<'a> {
 enum Silence {
     Client(Failure),
     Backend(io::Error),
-    /// The response makes no sense.
+    /// The response is malformed.
     Malformed(&'static str),
 }
 
-/// Who has cut a response.
+/// The end that has cut a response short.
 enum Cut {
     Client,
     Backend(&'static str),
@@ -143,7 +144,7 @@ pub(super) async fn serve(client: Stream, peer: Peer, state: &ProxyState, newcom
 }
 
 impl Conversation<'_> {
-    /// Has the next request answered.
+    /// Reads the next request, forwards it, and passes the response back.
     async fn exchange(&mut self) -> Result<Next, Failure> {
         self.origin = None;
         let request = self.next_request().await;
@@ -202,7 +203,7 @@ impl Conversation<'_> {
     async fn next_request(&mut self) -> Result<Option<RequestHead>, Failure> {
         let mut has_begun = false;
         loop {
-            // Some clients end a body with a line end too many.
+            // Some clients send an extra CRLF after a body.
             let blank = self.input.chunks_exact(2).take_while(|pair| pair == b"\r\n").count();
             self.input.drain(..2 * blank);
             if !self.input.is_empty() {
@@ -215,7 +216,8 @@ impl Conversation<'_> {
                 if head.is_some() {
                     return Ok(head);
                 }
-                // Only once, so a client cannot keep the connection by sending its head byte by byte.
+                // The timeout restarts only once, so a client cannot keep the connection by sending its head
+                // byte by byte.
                 if is_first {
                     self.alarm.restart();
                 }
@@ -229,7 +231,8 @@ impl Conversation<'_> {
             });
             let read = match read.await {
                 Some(read) => read,
-                // Only now the connection counts as idle, so that a busy one pays nothing for the list of these.
+                // The connection counts as idle only now, so that busy ones never pay for joining the
+                // eviction list.
                 None => Box::pin(self.idle()).await,
             };
             match read {
@@ -317,7 +320,7 @@ impl Conversation<'_> {
         backends: &'b Arc<Backends>,
         (key, pinned): (&str, Option<u64>),
     ) -> Result<(ResponseHead, Attempt<'b>), Failure> {
-        // Of a body that is passed on as it arrives, nothing is kept.
+        // A streamed body is not kept, so its request cannot be retried.
         let is_whole = upload.body.is_over();
         let repeats = is_whole && request.is_idempotent;
         let age_max = if repeats { IDLE_MAX } else { FRESH };
@@ -325,7 +328,7 @@ impl Conversation<'_> {
         let (mut last, mut retries) = (None, RETRIES_MAX);
         loop {
             let connected = backends.connect(&mut demand, |context| is_whole && self.has_left(context)).await;
-            // The failure of the backend that had the request says more than that no other one is left.
+            // The last backend's failure is more informative than "no backend is left".
             let (open, backend) =
                 connected.map_err(|failure| last.take().filter(|_| !failure.is_gone()).unwrap_or(failure))?;
             self.progress.backend = self.state.log.as_ref().map(|_| Arc::clone(open.address()));
@@ -334,7 +337,7 @@ impl Conversation<'_> {
                 up = up.spooled(Arc::clone(spool));
             }
             let mut attempt = Attempt { open, backend, up, reply: StreamBuffer::default() };
-            // The time in the queue is not the backend's.
+            // Time spent in the queue does not count towards the backend's timeout.
             self.alarm.restart();
             let silence = match self.response(request, &mut attempt).await {
                 Ok(response) => return Ok((response, attempt)),
@@ -359,8 +362,8 @@ impl Conversation<'_> {
             let failure =
                 Failure::new(if is_late { 504 } else { 502 }, format!("{}: {error}", open.address()));
             let failure = failure.at(open.address());
-            // Closing an idle connection is the backend's right, so it counts neither as its failure nor against the
-            // budget. A new connection tells more.
+            // A backend may close an idle connection, so this counts neither as its failure nor against the
+            // retry budget. The next attempt uses a new connection.
             let is_stale = open.is_reused && !is_late && reply.is_empty();
             if is_stale || up.is_starved() {
                 open.excuse();
@@ -368,7 +371,7 @@ impl Conversation<'_> {
             } else {
                 open.fail(&error, &mut demand);
             }
-            // Sent once more only if that changes nothing, and only as long as few requests need it.
+            // Only idempotent requests are retried, and only within the retry budget.
             if !(repeats && (is_stale || retries > 0 && backends.may_repeat())) {
                 return Err(failure);
             }
@@ -398,8 +401,8 @@ impl Conversation<'_> {
                 attempt.open.stop_clock();
                 return Ok(response);
             }
-            // An interim response, such as the permission to send the body. Clients of HTTP/1.0 know none (RFC 9110,
-            // section 15.2).
+            // An interim response, such as 100 Continue. HTTP/1.0 clients must not get one (RFC 9110, section
+            // 15.2).
             if !request.is_old {
                 let mut interim = Vec::new();
                 response.pass_on(&attempt.reply, true, Recoding::Unchanged, &mut interim);
@@ -426,7 +429,7 @@ impl Conversation<'_> {
             open.restart_clock();
         }
         loop {
-            // Before the read, because the head may have arrived together with an interim response.
+            // Parse before reading, because the head may have arrived together with an interim response.
             if !reply.is_empty()
                 && let Some(response) = head::response(reply, self.is_head).map_err(Silence::Malformed)?
             {
@@ -447,8 +450,9 @@ impl Conversation<'_> {
         }
     }
 
-    /// Passes on what has arrived of a request. Fails if the client has left or sent nonsense, but not if the backend takes
-    /// no more: it may refuse a long body before it has read it, and then its response counts.
+    /// Forwards the bytes of a request that have arrived. Fails if the client has left or sent a malformed
+    /// body, but not if the backend stops reading: it may refuse a long body early, and then its response
+    /// counts.
     fn poll_upload(
         &mut self,
         up: &mut Flow,
@@ -488,7 +492,7 @@ impl Conversation<'_> {
         let Attempt { mut open, mut backend, up, mut reply } = attempt;
         drop(up);
         reply.drain(..response.start);
-        // What either end has sent behind its head belongs to the new protocol already.
+        // Bytes that either end has sent after its head already belong to the new protocol.
         let early = (std::mem::take(&mut self.input), reply);
         (self.progress.status, self.progress.head_bytes) = (101, (response.length - response.start) as u64);
         tunnel(&mut self.client, &mut backend, early, &mut self.alarm, &mut self.progress.bytes).await;
@@ -619,8 +623,8 @@ impl Conversation<'_> {
         timeout(limit, sending).await.ok().and_then(Result::ok).ok_or_else(Failure::gone)
     }
 
-    /// Answers in the place of a backend. The connection cannot be used any more: where the next request begins may be
-    /// unknown.
+    /// Sends the proxy's own error response. The connection cannot be reused, because the start of the next
+    /// request may be unknown.
     async fn refuse(&mut self, failure: Failure) -> Next {
         let (status, backend) = (failure.status, failure.backend.as_deref().unwrap_or_default());
         if failure.is_gone() {
@@ -628,7 +632,7 @@ impl Conversation<'_> {
             return Next::Drop;
         }
         self.state.refused(&failure, self.client());
-        // What is wrong behind the proxy stands in the log, and is nobody else's business.
+        // Details of backend failures go to the log, and are not shown to clients.
         let (title, reason) = match (status, failure.reason.as_str()) {
             (400, reason) => ("Bad Request", reason),
             (405, reason) => ("Method Not Allowed", reason),
@@ -659,7 +663,8 @@ impl Conversation<'_> {
         }
     }
 
-    /// Ends the connection, with `close_notify` if it is encrypted, and with `lingers` discards what the client still sends.
+    /// Ends the connection, with `close_notify` if it is encrypted. If `lingers` is set, then discards the
+    /// bytes that the client still sends.
     async fn close(&mut self, lingers: bool) {
         if self.client.shutdown().await.is_ok() && lingers {
             self.alarm = Alarm::new(LINGER_PAUSE);

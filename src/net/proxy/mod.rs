@@ -7,9 +7,9 @@
 //!              └──┴─ flow: passes the bytes on ◄───────────────────┘
 //! ```
 //!
-//! Heads are read with `httparse`, as in hyper, but hyper itself drops a second length without a word, where a proxy has to
-//! refuse the request. Bytes are passed on as they came wherever nothing has to be changed: that costs a third less
-//! CPU time than to take each message apart and build it again.
+//! Heads are parsed with `httparse`, as in hyper. Hyper itself silently drops a second length header, where a
+//! proxy has to refuse the request. Bytes are forwarded unchanged wherever possible: that costs a third less
+//! CPU time than parsing and rebuilding each message.
 
 use std::io;
 use std::net::SocketAddr;
@@ -81,16 +81,16 @@ pub trait Chooser: Send + Sync {
 /// The backends of a route.
 #[derive(Clone)]
 pub struct Upstream {
-    /// Chooses among them.
+    /// The balancer that chooses among the backends.
     pub chooser: Arc<dyn Chooser>,
-    /// What each of them is asked each second.
+    /// The health check that each backend gets once a second.
     pub check: Option<HealthCheck>,
 }
 
 /// Where clients connect.
 #[derive(Clone, Copy, Debug)]
 pub struct Listener {
-    /// With port 0 the system chooses one.
+    /// The address to listen at. With port 0 the system chooses a port.
     pub address: SocketAddr,
     /// Whether the connections are not encrypted, even if the proxy has a certificate.
     pub is_plain: bool,
@@ -99,21 +99,21 @@ pub struct Listener {
 /// The settings of a proxy.
 #[derive(Clone, Debug)]
 pub struct ProxySettings {
-    /// Whether to pass bytes on whatever they mean, instead of requests.
+    /// Whether to forward raw bytes instead of HTTP requests.
     pub is_tcp: bool,
     /// How long a client or a backend may be silent when the other end waits for it.
     pub timeout: Duration,
     /// How long a backend may take to accept a connection.
     pub connect_timeout: Duration,
-    /// The number of connections of clients at once. A further one replaces an idle one, or waits.
+    /// The maximum number of client connections. A further one replaces an idle one, or waits.
     pub connections_max: usize,
     /// The number of requests that a backend may have at once.
     pub requests_max: Option<u32>,
-    /// How long a request waits for a backend when all have that many.
+    /// How long a request waits for a backend when all have reached `requests_max`.
     pub queue_timeout: Duration,
     /// The greatest length of a request's body, if bodies are collected before a backend gets them.
     pub buffer_max: Option<u64>,
-    /// The proxies in front of this one, whose word about a client counts.
+    /// The proxies in front of this one, whose forwarding headers are trusted.
     pub trusted_proxies: Option<TrustedProxies>,
     /// The key of a request, if it is not the client's address.
     pub stickiness: Option<Stickiness>,
@@ -125,7 +125,7 @@ pub struct ProxySettings {
     pub server_name: Option<String>,
     /// Whether the authorities are read at the start, and not only when a backend needs them.
     pub needs_authorities: bool,
-    /// The protocols that such backends are offered (ALPN) if the client offers none. Only for TCP.
+    /// The protocols (ALPN) offered to TLS backends if the client offers none. Only for TCP.
     pub backend_protocols: Vec<Vec<u8>>,
     /// Whether connections of clients begin with the PROXY protocol.
     pub reads_preface: bool,
@@ -135,42 +135,43 @@ pub struct ProxySettings {
     pub access_log: Option<PathBuf>,
 }
 
-/// The request for the health of a backend.
+/// The settings of an HTTP health check.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthCheck {
     /// The path.
     pub path: String,
-    /// The field `Host`; by default the backend's address.
+    /// The `Host` header; by default the backend's address.
     pub host: Option<String>,
     /// The status of a healthy backend; by default any below 400.
     pub status: Option<u16>,
     /// The number of failures in a row after which a backend is down.
     pub failures: u32,
-    /// The number of successes in a row after which it is back.
+    /// The number of successes in a row after which a backend is healthy again.
     pub successes: u32,
 }
 
-/// What a proxy has done so far.
+/// The statistics of a proxy.
 #[derive(Debug, Default)]
 pub struct ProxyCounters {
     /// The number of connections of clients.
     pub connections: AtomicU64,
-    /// Those that are open.
+    /// The number of open client connections.
     pub connections_open: AtomicU64,
     /// The number of requests.
     pub requests: AtomicU64,
-    /// Those that have not ended.
+    /// The number of requests in progress.
     pub requests_open: AtomicU64,
-    /// How many were sent to a second backend because the first one did not answer.
+    /// The number of retries on another backend after one did not answer.
     pub repeated: AtomicU64,
-    /// How many the proxy has answered itself, because of the request or because no backend did.
+    /// The number of requests that the proxy has answered itself, because they were invalid or no backend
+    /// answered.
     pub refused: AtomicU64,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Serving,
-    /// Open requests end, and no others begin.
+    /// Open requests may finish, but no new ones are accepted.
     Ending,
     Over,
 }
@@ -206,7 +207,7 @@ impl Proxy {
             addresses.push(listener.local_addr()?);
             accepting.push((OwnedSocket::new(listener), is_plain));
         }
-        // As tasks, because between two tasks the runtime need not look for events of the network.
+        // The accept loops run as tasks, because the runtime need not poll for I/O events between two tasks.
         let start = |(listener, is_plain)| runtime.spawn(accept(listener, is_plain, Arc::clone(&state)));
         let accepting: Vec<_> = accepting.into_iter().map(start).collect();
         runtime.spawn(maintain(Arc::clone(&state)));
@@ -242,7 +243,7 @@ impl Proxy {
         Ok(())
     }
 
-    /// Returns what the proxy has done so far.
+    /// Returns the proxy's statistics.
     pub fn counters(&self) -> &ProxyCounters {
         &self.state.counters
     }
@@ -269,10 +270,10 @@ impl Drop for Proxy {
     }
 }
 
-/// What the tasks of a proxy share.
+/// The state that the tasks of a proxy share.
 struct ProxyState {
     dialer: Arc<Dialer>,
-    /// In the order of their precedence.
+    /// The routes, highest precedence first.
     routes: Mutex<Vec<Arc<Route>>>,
     admission: Admission,
     newcomers: AtomicU64,
@@ -352,7 +353,7 @@ impl ProxyState {
         Counted::new(&self.counters.requests, &self.counters.requests_open)
     }
 
-    /// Counts a request that got no response of a backend, and logs why.
+    /// Counts a request that got no response from a backend, and logs why.
     fn refused(&self, Failure { status, reason, .. }: &Failure, client: &str) {
         self.counters.refused.fetch_add(1, Ordering::Relaxed);
         // Any client can cause these, and could fill the log with them.
@@ -399,7 +400,7 @@ impl Drop for Counted<'_> {
     }
 }
 
-/// Limits a warning whose cause may last to one a minute.
+/// Limits a recurring warning to one a minute.
 #[derive(Default)]
 struct Throttle(Mutex<Option<Instant>>);
 
@@ -414,7 +415,7 @@ impl Throttle {
     }
 }
 
-/// Why a request gets no response of a backend.
+/// Why a request gets no response from a backend.
 struct Failure {
     status: u16,
     reason: String,
@@ -444,11 +445,11 @@ impl Failure {
 }
 
 fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // What is behind these locks is whole between two statements.
+    // The data behind these locks is consistent after each statement, so poisoning can be ignored.
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// `has_twin` says whether another listener takes the IPv4 clients of this port.
+/// Binds a listener. `has_twin` says whether another listener takes the IPv4 clients of this port.
 fn listen(address: SocketAddr, has_twin: bool) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     if address.is_ipv6() && has_twin {
@@ -456,7 +457,8 @@ fn listen(address: SocketAddr, has_twin: bool) -> io::Result<TcpListener> {
     }
     // A proxy that is started again need not wait until its old connections have left TIME_WAIT.
     socket.set_reuseaddr(true)?;
-    // Connections inherit this. Otherwise the system may hold the end of a response back until the client has confirmed its start.
+    // Connections inherit this. Otherwise Nagle's algorithm may delay the end of a response until the client
+    // has acknowledged its start.
     socket.set_nodelay(true)?;
     let bound = socket.bind(address).and_then(|()| socket.listen(BACKLOG));
     bound.map_err(|error| io::Error::new(error.kind(), format!("cannot listen at {address}: {error}")))
@@ -498,7 +500,7 @@ async fn accept(listener: OwnedSocket<TcpListener>, is_plain: bool, state: Arc<P
                 });
             }
             Err(error) => {
-                // Most often there are too many open files, which passes.
+                // The usual cause is too many open files, which is temporary.
                 if warnings.allows() {
                     tracing::warn!(target: "coterie::proxy", "cannot accept a connection: {error}; this is logged at most once a minute");
                 }
@@ -517,8 +519,8 @@ async fn serve(
     newcomer: Counted<'_>,
 ) -> io::Result<()> {
     let (settings, identity) = (state.settings(), state.identity.as_ref().filter(|_| !is_plain));
-    // The preface is not encrypted, so it comes before the handshake of TLS. What only some proxies do is boxed, so that it
-    // does not add to the memory of each connection.
+    // The preface is not encrypted, so it comes before the TLS handshake. The futures of optional features
+    // are boxed, so that they do not add to the memory of each connection.
     let mut ends = None;
     if settings.reads_preface {
         ends = Box::pin(timeout(settings.timeout, read_preface(&mut stream))).await??;
@@ -539,7 +541,7 @@ async fn serve(
     Ok(())
 }
 
-/// Reads the PROXY protocol, and nothing behind it.
+/// Reads the PROXY protocol's preface, and no bytes after it.
 async fn read_preface(stream: &mut TcpStream) -> io::Result<Option<preface::Ends>> {
     let (mut bytes, mut block) = (Vec::new(), [0; 512]);
     loop {

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// The bytes with which version 2 begins.
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
-/// The greatest length of version 1.
+/// The maximum length of a version 1 preface, in bytes.
 const TEXT_MAX: usize = 107;
 
 /// The connection does not begin with the PROXY protocol.
@@ -14,7 +14,7 @@ pub struct MalformedPreface;
 /// The addresses of a client, and of the server that it has dialled.
 pub type Ends = (SocketAddr, SocketAddr);
 
-/// The length of a preface, and the ends of the connection if whoever has sent it knew them.
+/// The length of a preface, and the ends of the connection if the sender knew them.
 pub type Preface = (usize, Option<Ends>);
 
 /// Reads the preface at the start of `bytes`; `None` if it is not complete yet.
@@ -40,7 +40,7 @@ pub fn read(bytes: &[u8]) -> Result<Option<Preface>, MalformedPreface> {
                     .parse()
                     .ok()
                     .filter(|address: &IpAddr| address.is_ipv4() == (family == "TCP4"))?;
-                // No sign, and no zeros in front.
+                // A port has no sign and no leading zeros.
                 Some(SocketAddr::new(
                     address,
                     port.parse().ok().filter(|number: &u16| number.to_string() == port)?,

@@ -1,11 +1,11 @@
-//! What a request says about where it should go: its route, its key, and the client behind trusted proxies.
+//! Derives a request's route, its balancing key, and its client behind trusted proxies.
 
 use std::net::{IpAddr, SocketAddr};
 
 use super::addresses::session_id;
 use super::head::{values, words};
 
-/// The requests that go to backends of their own.
+/// A host and a path prefix whose requests go to their own backends.
 #[derive(Clone, Debug)]
 pub struct ProxyRoute {
     /// The host, without a port; `*.example.com` for all below that domain; empty for any host.
@@ -15,7 +15,7 @@ pub struct ProxyRoute {
 }
 
 impl ProxyRoute {
-    /// Returns what orders routes. Of those that match, the greatest one gets the request.
+    /// Returns the sort key of routes. The matching route with the greatest key gets the request.
     pub(super) fn precedence(&self) -> (bool, usize, usize) {
         (!self.host.is_empty() && !self.host.starts_with('*'), self.host.len(), self.prefix.len())
     }
@@ -71,7 +71,7 @@ pub fn normalized(target: &[u8]) -> Vec<u8> {
 pub enum Stickiness {
     /// The cookie of this name.
     Cookie(String),
-    /// The field of this name.
+    /// The header of this name.
     Header(String),
     /// A cookie of this name that the proxy sets, and that names the backend.
     OwnCookie(String),
@@ -87,7 +87,8 @@ impl Stickiness {
         }
     }
 
-    /// Returns the name of the proxy's own cookie for a route. Each has its own, because it has other backends.
+    /// Returns the name of the proxy's own cookie for a route. Each route has its own cookie, because it has
+    /// its own backends.
     pub(super) fn own_cookie(&self, ProxyRoute { host, prefix }: &ProxyRoute) -> Option<String> {
         let Self::OwnCookie(name) = self else { return None };
         let route = format!("{host}{prefix}");

@@ -1,4 +1,4 @@
-//! The body of a request that is collected before a backend gets it.
+//! Buffers a request's body before it is sent to a backend.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -26,7 +26,8 @@ impl Spool {
         self.file.is_none().then_some(&self.memory)
     }
 
-    /// Appends bytes. As in nginx, the proxy's own thread writes the file: it rarely leaves the system's cache.
+    /// Appends bytes. As in nginx, the proxy's own thread writes the file, which rarely leaves the page
+    /// cache.
     pub(super) fn append(&mut self, bytes: &[u8]) -> io::Result<()> {
         self.length += bytes.len() as u64;
         if self.file.is_none() && self.length > LARGE as u64 {

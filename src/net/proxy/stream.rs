@@ -19,9 +19,11 @@ use crate::descriptors::{MarkedDescriptor, OwnedSocket};
 #[derive(Debug)]
 pub(super) struct Stream {
     socket: Socket,
-    /// Whether dropping the connection resets it. Set while a regular end would make a part look like the whole.
+    /// Whether dropping the connection resets it. Set while a normal close would make truncated data look
+    /// complete.
     pub(super) resets: bool,
-    /// Whether the connection is closed right after the bytes that are written now. Its end then shares their packet.
+    /// Whether the connection is closed right after the current write. The FIN then shares a packet with the
+    /// data.
     pub(super) is_ending: bool,
 }
 
@@ -113,7 +115,8 @@ impl Stream {
         read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
     }
 
-    /// Appends what has arrived to `buffer`. An empty buffer gets the size `room`, and has no memory while it waits.
+    /// Appends the available bytes to `buffer`. An empty buffer gets the capacity `room`, and is released
+    /// while the read is pending.
     pub(super) fn poll_fill(
         &mut self,
         buffer: &mut StreamBuffer,
@@ -143,7 +146,7 @@ impl Drop for Stream {
         let tcp = match &self.socket {
             Socket::Plain(stream) if self.resets => &**stream,
             Socket::Secure { stream, .. } if self.resets => stream.get_ref().0,
-            // Closing a socket with unread bytes would discard what it has not sent yet.
+            // Closing a socket with unread bytes would discard its unsent bytes.
             Socket::Plain(stream) if self.is_ending => {
                 return drop(SockRef::from(&**stream).shutdown(std::net::Shutdown::Write));
             }
@@ -165,7 +168,7 @@ thread_local! {
     static SPARE: RefCell<[Vec<Vec<u8>>; 2]> = RefCell::default();
 }
 
-/// Bytes in memory that goes to another connection afterwards.
+/// A buffer whose memory is reused for other connections after it is dropped.
 #[derive(Debug, Default)]
 pub(super) struct StreamBuffer(Vec<u8>);
 

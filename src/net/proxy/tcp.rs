@@ -1,4 +1,4 @@
-//! A client's connection whose bytes are passed on whatever they mean.
+//! TCP mode: forwards a client's bytes without interpreting them.
 
 use std::io;
 use std::net::SocketAddr;
@@ -55,7 +55,7 @@ pub(super) async fn serve(
         }
     };
     open.stop_clock();
-    // The status stays if the client does not finish its handshake.
+    // This status is logged if the client does not finish its handshake.
     (line.progress.status, line.progress.backend) = (Failure::GONE, Some(Arc::clone(open.address())));
     let mut stream = match opening {
         Opening::Plain(stream) => stream,

@@ -75,8 +75,8 @@ impl Authority {
         }
         let key = KeyPair::generate().map_err(complain)?;
         let mut params = CertificateParams::new(names.to_vec()).map_err(complain)?;
-        // By this, `owner_of` tells these certificates from those of earlier releases, whose name means
-        // nothing.
+        // The organization lets `owner_of` tell these certificates from those of earlier releases, whose
+        // common name identifies no user.
         params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
         params.distinguished_name.push(DnType::CommonName, name);
         // A member both accepts and dials with the same certificate.

@@ -24,7 +24,7 @@ pub enum ConnectionParty {
     Client,
 }
 
-/// The first message of an end: who it is and what it knows.
+/// The first message of each end: its identity and the members that it knows.
 #[derive(Clone, Debug, PartialEq, Eq, Wire)]
 pub struct Hello {
     /// Whether this end is a member or a client.
@@ -58,8 +58,8 @@ pub struct Agreement {
     /// Whether the other end, as a client, reads replies of up to [`REPLY_PAYLOAD_MAX`](super::REPLY_PAYLOAD_MAX) bytes,
     /// and the events of a watch in pieces. Clients of earlier releases do not.
     pub reads_large_replies: bool,
-    /// Whether the other end, as a member, can watch one of the two connections by which a client holds its leases.
-    /// Members of earlier releases cannot.
+    /// Whether the other end is a member that can act as a witness: it can watch one of the two connections
+    /// that a client's leases are attached to. Members of earlier releases cannot.
     pub can_witness: bool,
     /// Whether both ends see the same two addresses, so that no proxy is between them. Earlier releases do not say.
     pub is_direct: bool,
@@ -163,7 +163,7 @@ pub enum HandshakeError {
 }
 
 impl HandshakeError {
-    /// Whether the settings of the two ends do not fit, so that dialling again would not help.
+    /// Whether the settings of the two ends are incompatible, so that dialling again would not help.
     pub fn is_lasting(&self) -> bool {
         use HandshakeRefusal::{NameTaken, NoMember, OtherCluster, Secret, Version};
         match self {
@@ -211,7 +211,7 @@ struct WireHello {
     route: LaterField<Option<u32>>,
 }
 
-/// A field that earlier releases do not send: then it has its default.
+/// A field that earlier releases do not send. If it is missing, it decodes as its default.
 struct LaterField<T>(T);
 
 impl<T: Encode> Encode for LaterField<T> {
@@ -237,7 +237,8 @@ struct HandshakeVerdict {
 
 /// A connection on which a handshake can be made.
 pub trait Channel: AsyncRead + AsyncWrite + Unpin {
-    /// Returns the value that the proofs must cover, because nothing else authenticates this connection's encryption.
+    /// Returns the channel binding that the proofs must cover, if nothing else authenticates this
+    /// connection's encryption.
     fn binding(&self) -> io::Result<Option<[u8; 32]>>;
 
     /// Returns a checksum of the addresses of both ends, which is the same at the other end of the same TCP connection.
@@ -283,7 +284,8 @@ pub async fn dial_in<S: Channel>(
         match verdict.refusal {
             None if is_proved => Ok(opening.agree(version, route)),
             None => Err(HandshakeError::Here(HandshakeRefusal::Secret)),
-            // This refusal stops a new member, so it needs a proof. Without a binding, it comes with none.
+            // This refusal stops a new member, so it must carry a proof. Without a channel binding it never
+            // has one, and is accepted as it is.
             Some(HandshakeRefusal::NameTaken { .. }) if binding.is_some() && !is_proved => {
                 Err(HandshakeError::Here(HandshakeRefusal::Secret))
             }
@@ -307,14 +309,14 @@ pub async fn accept<S: Channel>(
     in_time(timeout, async {
         let theirs = receive(stream).await?;
         let opening: WireHello = decode(theirs.clone())?;
-        // A client with a named secret proves that one, which this end derives from its own.
+        // A client with a named secret proves that secret, which this end derives from the cluster's.
         let mut accepted = secret.map(Secret::accepted).unwrap_or_default();
         if let Some(user) = opening.hello.user() {
             accepted = accepted.iter().map(|secret| Secret::new(secret.named(user).as_bytes())).collect();
         }
         let stranger = opening.refusal(&hello.cluster, version, secret);
-        // An end that its hello alone rules out does not learn the members and their addresses. Its proof
-        // comes only later, so an end with a wrong secret does.
+        // An end that is refused for its hello alone does not learn the members and their addresses. An end
+        // with a wrong secret does, because its proof arrives only later.
         let shown = if stranger.is_some() { hello.anonymous() } else { hello.clone() };
         let route = stream.route();
         let ours = WireHello::new(&shown, version, secret, route)?.to_bytes();
@@ -324,13 +326,14 @@ pub async fn accept<S: Channel>(
         let word: HandshakeVerdict = decode(receive(stream).await?)?;
         let proved = accepted.iter().find(|secret| secret.verify(DIALS, said, &word.proof));
         let unproved = secret.filter(|_| proved.is_none());
-        // The checker comes last: its reasons, such as a name that is taken, are only for ends that know the
+        // `judge` comes last: its reasons, such as a name that is taken, are only for ends that know the
         // secret.
         let refusal = stranger
             .or_else(|| unproved.map(|_| HandshakeRefusal::Secret))
             .or_else(|| judge(&opening.hello, version.min(opening.version_max)));
-        // An end without the secret gets no proof, against which it could test guesses. A refusal has one only
-        // with a binding: in plain text, a relay could remove the refusal and keep the proof.
+        // An end without the secret gets no proof, against which it could test guesses. A refusal carries a
+        // proof only with a channel binding: in plain text, a relay could remove the refusal and keep the
+        // proof.
         let proof = match proved {
             Some(secret) if refusal.is_none() || binding.is_some() => secret.prove(ACCEPTS, said),
             _ => Bytes::new(),
@@ -345,7 +348,8 @@ pub async fn accept<S: Channel>(
     .await
 }
 
-/// Returns what the proofs cover. One that was made without a binding never fits a connection that has one.
+/// Returns the bytes that the proofs cover. A proof made without a channel binding is never valid on a
+/// connection that has one.
 fn transcript<'a>(dialling: &'a [u8], accepting: &'a [u8], binding: Option<&'a [u8; 32]>) -> Vec<&'a [u8]> {
     [dialling, accepting].into_iter().chain(binding.map(<[u8; 32]>::as_slice)).collect()
 }
@@ -370,7 +374,7 @@ impl WireHello {
         })
     }
 
-    /// Returns the reason to refuse the other end that its hello alone gives, if there is one.
+    /// Returns a reason to refuse the other end based on its hello alone, if there is one.
     fn refusal(&self, cluster: &str, version: u16, secret: Option<&Secret>) -> Option<HandshakeRefusal> {
         if self.version_max < VERSION_MIN || self.version_min > version {
             return Some(HandshakeRefusal::Version { min: VERSION_MIN, max: version });
@@ -378,7 +382,7 @@ impl WireHello {
         if self.hello.cluster != cluster {
             return Some(HandshakeRefusal::OtherCluster);
         }
-        // An end with a secret never does without it because the other end has none.
+        // An end with a secret never skips authentication because the other end has none.
         (self.proves != secret.is_some() || self.challenge.len() != CHALLENGE)
             .then_some(HandshakeRefusal::Secret)
     }
@@ -397,7 +401,8 @@ impl WireHello {
 }
 
 impl Hello {
-    /// Returns the name in the named secret of a client. It is proved only if the accepting end has a secret.
+    /// Returns the user name of a client with a named secret. It is authenticated only if the accepting end
+    /// has a secret.
     pub fn user(&self) -> Option<&str> {
         self.name.strip_prefix(USER).filter(|_| self.party == ConnectionParty::Client)
     }
@@ -446,7 +451,7 @@ async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, Handsha
         });
     }
     let (length, checksum) = (stream.read_u32_le().await? as usize, stream.read_u32_le().await?);
-    // The other end is not authenticated yet, so it may cost only little memory.
+    // The other end is not authenticated yet, so the memory that it can claim is limited.
     if length > PART_MAX {
         return Err(HandshakeError::Garbage("its handshake is too long"));
     }

@@ -63,8 +63,8 @@ pub const HANDSHAKES_MAX: usize = 256;
 
 /// A frame with a replica's message, between peers.
 pub const MESSAGE: u8 = 1;
-/// A sign of life. Who receives a part of a large frame sends one, because the other end may have nothing else to
-/// hear before that frame has arrived. It may hold a grace ([`ping`]).
+/// A keep-alive frame, which may carry a grace ([`ping`]). The receiver of a large frame also sends pings,
+/// because the sender may otherwise get no reply until the whole frame has arrived.
 pub const PING: u8 = 2;
 /// A frame with the members that a peer knows ([`KnownMember`]).
 pub const ADDRESS_BOOK: u8 = 3;
@@ -81,9 +81,9 @@ pub const PROGRESS_EVERY: Duration = Duration::from_millis(50);
 /// The time without any received byte after which a connection counts as lost.
 pub const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// Writes a ping. The `grace` is the time that clients need to connect again after their connection has ended: what a
-/// client asks for, what a member grants to it, and what a member asks the leader to wait after its own death. Releases
-/// before 0.4.0 send none, and ignore it.
+/// Writes a ping. `grace` is the time that clients need to reconnect after their connection has ended. A
+/// client sends it to request that time, and a member to grant it, or to ask the leader to wait that long if
+/// the member dies. Releases before 0.4.0 send no grace, and ignore it.
 pub fn ping(version: u16, grace: Option<Duration>, out: &mut Vec<u8>) {
     frame::write_in(version, PING, 0, out, |payload| {
         if let Some(grace) = grace {

@@ -1,4 +1,4 @@
-//! What a certificate says about its owner.
+//! Reads the owner and other fields of X.509 certificates.
 //!
 //! Alternative names distinguish members from clients, but they never name a user. A client whose certificate
 //! has no common name has permissions and leases under the empty name, and a new name would take those away.
@@ -10,15 +10,15 @@ use x509_parser::asn1_rs::{Any, Tag};
 use x509_parser::oid_registry::OID_X509_EXT_SUBJECT_ALT_NAME;
 use x509_parser::prelude::{CertificateRevocationList, FromDer, X509Certificate, X509Name, X509Version};
 
-/// The organization in the certificates whose name [`Authority`](super::Authority) has written.
+/// The organization field of the certificates that [`Authority`](super::Authority) issues.
 pub(super) const ORGANIZATION: &str = "Coterie";
-/// The name of such an authority.
+/// The common name of that authority's own certificate.
 pub(super) const AUTHORITY: &str = "Coterie authority";
 
-/// The end of the certificates that this package issues, in seconds since 1970: the year 4096.
+/// The expiry of the certificates that this package issues, in seconds since 1970: the year 4096.
 const FAR_FUTURE: i64 = 67_090_118_400;
 
-/// Whom a certificate was issued to. It stays the same when the certificate is renewed.
+/// The identity that a certificate was issued to. It stays the same when the certificate is renewed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CertificateOwner {
     /// The common name. It is empty for all certificates that earlier releases have issued.
@@ -31,7 +31,7 @@ pub enum CertificateOwner {
 /// The certificate that the other end of a connection has presented.
 #[derive(Clone, Debug)]
 pub struct PresentedCertificate {
-    /// Whom it was issued to.
+    /// The identity that the certificate was issued to.
     pub owner: CertificateOwner,
     pub(super) leaf: CertificateDer<'static>,
     pub(super) intermediates: Vec<CertificateDer<'static>>,
@@ -45,7 +45,7 @@ impl PresentedCertificate {
         Self { owner: owner_of(&leaf), leaf, intermediates: chain.collect(), verified_at: UnixTime::now() }
     }
 
-    /// Returns the common name, by which roles know a client; empty if there is none.
+    /// Returns the common name, which is the client's user name for roles; empty if there is none.
     pub fn name(&self) -> &str {
         match &self.owner {
             CertificateOwner::Named(name) => name,
@@ -63,14 +63,14 @@ impl PresentedCertificate {
     }
 }
 
-/// The position of a certificate in a chain, and its end.
+/// The subject, issuer and expiry of a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateSummary {
     /// The encoded name of its owner.
     pub subject: Vec<u8>,
     /// The encoded name of its issuer.
     pub issuer: Vec<u8>,
-    /// Its end, in seconds since 1970.
+    /// Its expiry, in seconds since 1970.
     pub expires: i64,
 }
 
@@ -94,10 +94,10 @@ pub(super) fn host_of(address: &str) -> &str {
 
 /// Returns whom a certificate was issued to (RFC 5280, section 4.1).
 pub(super) fn owner_of(der: &[u8]) -> CertificateOwner {
-    // The verifier may accept what this parser does not. Two such certificates must not share an owner.
+    // The verifier may accept certificates that this parser rejects. Two of them must not share an owner.
     let Some(certificate) = parse(der) else { return CertificateOwner::Unnamed(der.to_vec()) };
     let subject = certificate.subject();
-    // Earlier releases have written the first host there, which is the same for many certificates.
+    // Earlier releases used the first host as the common name, which is the same for many certificates.
     let is_of_earlier_release = common_name(certificate.issuer()).is_some_and(|name| name == AUTHORITY)
         && certificate.validity().not_after.timestamp() == FAR_FUTURE
         && subject.iter_organization().next().is_none();
@@ -116,7 +116,7 @@ pub(super) fn is_version_1(der: &[u8]) -> bool {
     parse(der).is_some_and(|certificate| certificate.version() == X509Version::V1)
 }
 
-/// Returns whether a certificate may be used by the end that dials. One that names no usages may.
+/// Returns whether a certificate allows client authentication. One without extended key usages does.
 pub(super) fn allows_clients(der: &[u8]) -> bool {
     parse(der)
         .is_none_or(|it| !matches!(it.extended_key_usage(), Ok(Some(usages)) if !usages.value.client_auth))

@@ -39,7 +39,7 @@ struct OutgoingQueue {
     /// Blocks of whole messages. Urgent messages are sent between two blocks.
     bulk: VecDeque<BulkBlock>,
     bulk_bytes: usize,
-    /// What is left of the block that is being sent in parts, in bytes.
+    /// The unsent bytes of the block that is being sent in parts.
     large_bytes: usize,
     /// An empty buffer for the next block.
     spare: Vec<u8>,
@@ -60,7 +60,7 @@ impl OutgoingBytes {
         Self { queue: Mutex::default(), news: Notify::new(), bytes_max }
     }
 
-    /// Appends what `write` writes, unless the queue is full or closed. Returns whether it was appended.
+    /// Appends the output of `write`, unless the queue is full or closed. Returns whether it was appended.
     pub fn push(&self, priority: Priority, write: impl FnOnce(&mut Vec<u8>)) -> bool {
         let mut queue = locked(&self.queue);
         if queue.closed || queue.len() > self.bytes_max {
@@ -106,7 +106,7 @@ impl OutgoingBytes {
         queue.len() + queue.large_bytes
     }
 
-    /// Closes the queue: what it holds is still sent, and then the connection ends.
+    /// Closes the queue: the queued bytes are still sent, and then the connection ends.
     pub fn close(&self) {
         locked(&self.queue).closed = true;
         self.news.notify_one();
@@ -156,8 +156,8 @@ impl OutgoingBytes {
     fn take(&self, into: &mut Vec<u8>, parts: Option<u16>, large: &mut LargeBlock) -> bool {
         let mut queue = locked(&self.queue);
         std::mem::swap(&mut queue.urgent, into);
-        // Bulk data waits while much is urgent, and keeps its order: no block passes one that is sent in
-        // parts.
+        // Bulk data waits while many urgent bytes are queued. It keeps its order: no block overtakes one that
+        // is being sent in parts.
         if into.len() < BLOCK_BYTES
             && large.is_sent()
             && let Some(mut block) = queue.bulk.pop_front()
@@ -179,7 +179,7 @@ impl OutgoingBytes {
         queue.large_bytes = (large.block.len() - large.sent).saturating_sub(PART_BYTES);
         let closed = queue.closed;
         drop(queue);
-        // The part is copied and summed outside the lock, so that `push` does not wait for that.
+        // The part is copied and checksummed outside the lock, so that `push` does not wait for that.
         if let Some(version) = parts.filter(|_| !large.is_sent()) {
             large.write_part(version, into);
         }

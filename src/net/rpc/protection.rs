@@ -1,4 +1,4 @@
-//! The choice between plain text, certificates and TLS by a secret, at the end that dials.
+//! The dialling end's choice between plain text, TLS with certificates, and TLS with a shared secret.
 //!
 //! A client may try TLS and then plain text, so that the same call of `connect` still reaches members of
 //! earlier releases that run with `insecure=True`. The proofs do not cover the dialed address. So any member
@@ -23,10 +23,10 @@ pub enum Protection<'a> {
 }
 
 impl<'a> Protection<'a> {
-    /// Returns what a client tries first, and what it tries if the member does not offer that.
+    /// Returns the protection that a client tries first, and the fallback if the member does not offer it.
     ///
-    /// The members decide whether plain text is allowed. Whoever disturbs TLS gains nothing by the second attempt: it
-    /// needs the member's proof in plain text, which a member that requires TLS never gives.
+    /// The members decide whether plain text is allowed. An attacker who disrupts TLS gains nothing from the
+    /// fallback: it needs the member's proof in plain text, which a member that requires TLS never gives.
     pub fn of_client(
         address: &str,
         tls: Option<&'a Tls>,
@@ -59,7 +59,8 @@ impl<'a> Protection<'a> {
         match (self.with_each_secret(&dial).await, fallback) {
             (Err(first), Some(fallback)) if self.may_be_unknown(&first) => {
                 match fallback.with_each_secret(&dial).await {
-                    // The other end does not offer that one, or wants the certificate that it has just been offered.
+                    // The fallback is not offered either, or it needs the certificate that was just refused.
+                    // The first error says more.
                     Err(HandshakeError::Encrypted) => Err(first),
                     Err(HandshakeError::NoCertificate) if matches!(self, Self::Certificates(..)) => {
                         Err(first)
@@ -71,7 +72,7 @@ impl<'a> Protection<'a> {
         }
     }
 
-    /// Calls `dial` with the secret and, while the other end refuses it, with each of those that are accepted, too.
+    /// Calls `dial` with the current secret and, while the other end refuses, with each `also-accept` secret.
     async fn with_each_secret<T, F: Future<Output = Result<T, HandshakeError>>>(
         self,
         dial: &impl Fn(Self, Option<Secret>) -> F,
@@ -89,14 +90,14 @@ impl<'a> Protection<'a> {
         }
     }
 
-    /// Returns whether an end that does not offer this protection causes this error.
+    /// Returns whether this error can mean that the other end does not offer this protection.
     fn may_be_unknown(self, error: &HandshakeError) -> bool {
         match (self, error) {
             (Self::Plain(_), HandshakeError::Encrypted) => true,
             (Self::Certificates(..), HandshakeError::Network(error)) => {
                 error.kind() == ErrorKind::PermissionDenied
             }
-            // A member without TLS closes the connection without a word.
+            // A member without TLS closes the connection without a reply.
             (Self::Secret(_), HandshakeError::Network(error)) => matches!(
                 error.kind(),
                 ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::InvalidData

@@ -1,4 +1,4 @@
-//! Secrets, and the proof that an end knows it without sending it.
+//! Shared secrets, and proofs that an end knows a secret without sending it.
 //!
 //! Named secrets are derived instead of stored, so that a client can authenticate without a quorum, as
 //! `coterie doctor` must.
@@ -14,13 +14,13 @@ use ring::rand::{SecureRandom, SystemRandom};
 use super::ConnectionParty;
 use crate::system::locked;
 
-/// The secret that the members and clients of a cluster share, or a named secret: that of one user, which members derive
-/// from theirs and the name.
+/// The secret that the members and clients of a cluster share, or one user's named secret, which members
+/// derive from the cluster's secret and the user's name.
 #[derive(Clone)]
 pub struct Secret {
     key: hmac::Key,
     user: Option<String>,
-    /// The secrets that are accepted, too, while the cluster's secret is being changed.
+    /// Further secrets that are accepted while the cluster's secret is being rotated.
     others: Vec<Self>,
     /// The file that is read again for each connection, with the last valid secret that it had.
     file: Option<Arc<(PathBuf, Mutex<Self>)>>,
@@ -31,7 +31,8 @@ pub struct Secret {
 #[error("{0}")]
 pub struct SecretFileError(String);
 
-/// What precedes each further secret in a file. A line break alone would not do: a secret may have several lines.
+/// The marker before each further secret in a file. A line break alone would not do: a secret may have
+/// several lines.
 const ALSO: &[u8] = b"\nalso-accept:";
 
 /// The beginning of a named secret, `coterie-user:NAME:DIGITS`, and of the name in the hello of its client.
@@ -41,7 +42,7 @@ pub(super) const USER: &str = "coterie-user:";
 const PROOF: usize = 32;
 
 impl Secret {
-    /// Returns the secret with these bytes, which should be at least 16.
+    /// Creates a secret from these bytes. There should be at least 16.
     pub fn new(bytes: &[u8]) -> Self {
         // The name may contain colons, so the digits are split off from the end.
         let named =
@@ -65,7 +66,7 @@ impl Secret {
     pub fn reload(&self, party: ConnectionParty) -> Result<(), SecretFileError> {
         let Some((path, latest)) = self.file.as_deref() else { return Ok(()) };
         let secret = Self::read(path)?;
-        // The user who has that secret could act as a member.
+        // A member must not use a named secret: its user could then act as a member.
         if party == ConnectionParty::Peer && secret.user.is_some() {
             return Err(SecretFileError(format!(
                 "{} has a named secret; members need the cluster's own",
@@ -76,7 +77,7 @@ impl Secret {
         Ok(())
     }
 
-    /// Returns the secret as it was read last, followed by those that are accepted, too.
+    /// Returns the most recently read secret, followed by the `also-accept` secrets.
     pub fn accepted(&self) -> Vec<Self> {
         let latest = self.file.as_ref().map(|file| locked(&file.1).clone());
         let mut first = latest.unwrap_or_else(|| self.clone());
@@ -131,7 +132,7 @@ impl Secret {
     }
 
     /// Returns the proof that this end knows the secret: a message authentication code over the handshake so
-    /// far. `part` names the end, so that a proof cannot be sent back.
+    /// far. `part` names the end, which prevents reflection attacks.
     pub(super) fn prove(&self, part: &str, transcript: &[&[u8]]) -> Bytes {
         Bytes::copy_from_slice(hmac::sign(&self.key, &message(part, transcript)).as_ref())
     }

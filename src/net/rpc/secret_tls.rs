@@ -29,7 +29,7 @@ const LABEL: &[u8] = b"EXPORTER-Channel-Binding";
 /// The first byte that a client of TLS sends: the type of a handshake record (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
 
-/// What a member needs to accept encrypted connections by a secret alone.
+/// A member's configuration for TLS connections that are authenticated by a secret alone.
 #[derive(Clone, Debug)]
 pub struct SecretTls {
     /// The secret that these connections must prove.
@@ -64,7 +64,7 @@ impl SecretTls {
                 return Ok(NetworkStream::Plain(stream));
             }
         }
-        // Plain text gets an alert here, from which also earlier releases learn that TLS is required.
+        // A plain-text client gets a TLS alert here, which tells even earlier releases that TLS is required.
         let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let has_secret = start.client_hello().alpn().is_some_and(|mut names| names.any(|it| it == PROTOCOL));
         Ok(match tls.filter(|_| !has_secret) {
@@ -97,7 +97,7 @@ pub(super) async fn connect(stream: TcpStream) -> Result<NetworkStream, Handshak
     Ok(NetworkStream::SecretTls(Box::new(stream.into())))
 }
 
-/// Returns the value that both ends of this session have, and those of no other.
+/// Returns the exporter value, which is the same at both ends and unique to this session.
 pub(super) fn exporter_value(stream: &TlsStream) -> io::Result<[u8; 32]> {
     match stream {
         TlsStream::Client(stream) => stream.get_ref().1.export_keying_material([0; 32], LABEL, Some(&[])),

@@ -22,7 +22,7 @@ pub enum NetworkStream {
     Plain(TcpStream),
     /// A connection with TLS, on which both ends have presented certificates.
     Tls(Box<TlsStream>),
-    /// A connection with TLS, whose ends only the proofs of the secret authenticate.
+    /// A connection with TLS, authenticated only by the proofs of the secret.
     SecretTls(Box<TlsStream>),
 }
 
@@ -162,7 +162,7 @@ pub struct FrameReader<R> {
     parts: BytesMut,
     payload_max: usize,
     version: u16,
-    /// When the last part of a frame was reported.
+    /// When [`FrameReader::makes_progress`] last returned true.
     reported: Instant,
 }
 
@@ -241,7 +241,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// most once in [`PROGRESS_EVERY`].
     pub fn makes_progress(&mut self, time: Instant) -> bool {
         let arrived = self.buffer.len() + self.parts.len();
-        // Fewer bytes are no sign of a large frame.
+        // Fewer bytes do not indicate a large frame.
         let reports = arrived >= READ_MIN / 4 && self.reported + PROGRESS_EVERY <= time;
         if reports {
             self.reported = time;

@@ -40,7 +40,7 @@ pub struct Tls {
 
 #[derive(Clone)]
 struct LoadedTls {
-    /// The contents from which this was made.
+    /// The PEM contents from which this configuration was built.
     contents: Arc<[Vec<u8>; 3]>,
     client: TlsConnector,
     server: Arc<ServerConfig>,
@@ -94,7 +94,7 @@ impl Tls {
     /// Returns whether the revocation lists name the certificate of an open connection, or one in its chain.
     pub fn is_revoked(&self, certificate: &PresentedCertificate) -> bool {
         let PresentedCertificate { leaf, intermediates, verified_at, .. } = certificate;
-        // At the time of the handshake, because the expiry of a certificate would hide its revocation.
+        // Verified as of the handshake, because the expiry of a certificate would hide its revocation.
         let verified = self.loaded().verifier.verify_client_cert(leaf, intermediates, *verified_at);
         matches!(verified, Err(rustls::Error::InvalidCertificate(CertificateError::Revoked)))
     }
@@ -151,7 +151,8 @@ impl Tls {
         let listed: Vec<_> = listed.iter().filter_map(|list| names::parse_list(list)).collect();
         let damaged = || authority.unreadable(PARTS[2], &"has a damaged certificate");
         for root in authority.certificates(PARTS[2], &contents[2])? {
-            // An intermediate certificate in this file would be trusted without a look at the lists.
+            // Revoked certificates are skipped: as trust anchors they would never be checked against the
+            // lists.
             if !listed.is_empty() {
                 let parsed = names::parse(&root).ok_or_else(damaged)?;
                 if listed.iter().any(|list| names::revokes(list, &parsed)) {
@@ -220,7 +221,7 @@ impl Tls {
         let refused = |why: String| io::Error::new(io::ErrorKind::PermissionDenied, TlsError(why));
         let name = ServerName::try_from(host.to_owned()).map_err(|error| refused(error.to_string()))?;
         let loaded = self.current();
-        // The other end would refuse it without saying why.
+        // The other end would refuse a server-only certificate without saying why.
         if !loaded.allows_clients {
             return Err(refused(self.server_only().0));
         }
@@ -263,13 +264,14 @@ impl Pem {
         // The verifier would go by the first list of an issuer, and silently ignore the newer one.
         let issuers: BTreeSet<_> =
             lists.iter().map(|list| names::encoded(&names::parse_list(list)?.tbs_cert_list.issuer)).collect();
-        // It would also check a list with the key of any authority of that name, and then refuse all that it has issued.
+        // The verifier would also check a list with the key of any authority of that name, and on a mismatch
+        // refuse all certificates of that authority.
         let has_namesakes = |issuer: Option<&[u8]>| {
             let named = roots.roots.iter().filter(|root| Some(&*root.subject) == issuer);
             named.map(|root| &*root.subject_public_key_info).collect::<BTreeSet<_>>().len() > 1
         };
         let label = b"BEGIN X509 CRL";
-        // DER begins with these bytes, which are no text.
+        // DER begins with these bytes, which do not occur in ASCII text.
         let why = if bytes.windows(2).any(|pair| matches!(pair, [0x30, 0x81..=0x83])) {
             "has binary data: convert a revocation list to PEM with `openssl crl -inform DER`"
         } else if bytes.windows(label.len()).filter(|window| window == label).count() > lists.len() {
@@ -286,7 +288,7 @@ impl Pem {
         Err(self.unreadable(PARTS[2], &why))
     }
 
-    /// Refuses what the parser of PEM would skip, or report only as "no items found".
+    /// Rejects encodings that the PEM parser would skip, or report only as "no items found".
     fn check_encoding(&self, what: &str, bytes: &[u8]) -> Result<(), TlsError> {
         let contains = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
         let why =
@@ -328,7 +330,7 @@ fn separated(mut pem: Vec<u8>) -> Vec<u8> {
     pem
 }
 
-/// Says what to do if one end has refused the other's certificate.
+/// Describes an I/O error, with a remedy if one end has refused the other's certificate.
 pub(super) fn explained(error: &io::Error) -> String {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
         Some(rustls::Error::InvalidCertificate(why)) => format!("the other end's certificate {}", defect(why)),

@@ -22,27 +22,27 @@ use crate::system::{locked, now};
 /// How often the client asks its member who leads while requests wait. This also checks that the member still
 /// answers.
 const LOOK_EVERY: Duration = Duration::from_millis(150);
-/// A member that has not answered that question for so long counts as unresponsive, and the client dials the
-/// others.
+/// A member that has not answered the leader query for this long counts as unresponsive, and the client dials
+/// the others.
 const SILENT: Duration = Duration::from_millis(300);
-/// The most by which a slow member prolongs the client's waits. See [`NetworkTask::lag`].
+/// The upper bound of [`NetworkTask::lag`], by which a slow member extends the client's waits.
 const LAG_MAX: Duration = Duration::from_secs(2);
-/// The same as [`SILENT`] while a large request is on its way, at least: a few lost packets silence a busy connection for a second or
-/// two, and another member would get the request from its beginning.
+/// The minimum that replaces [`SILENT`] while a large request is in flight: a few lost packets stall a busy
+/// connection for a second or two, and a move would restart the upload.
 const SILENT_UPLOADING: Duration = Duration::from_secs(3);
-/// The longest interval between these questions. The interval grows while requests wait, because thousands of
+/// The longest interval between leader queries. The interval grows while requests wait, because thousands of
 /// clients may wait for one lock.
 const LOOK_MAX: Duration = Duration::from_secs(5);
 /// The pause before the client leaves a member that is stopping, or repeats a question that the member could
 /// not answer yet.
 const STOPPING: Duration = Duration::from_millis(10);
-/// The number of round trips in which a client surely connects again and attaches its leases.
+/// An upper bound on the round trips that a client needs to reconnect and attach its leases.
 const RECONNECT_ROUNDS: u32 = 16;
-/// The time to connect again for which a client need not ask, because members grant it by default.
+/// The grace that members grant by default. A client asks only for a longer one.
 const GRACE_DEFAULT: Duration = Duration::from_millis(30);
 /// The maximum number of bytes that wait to be written to a connection.
 const OUT_BYTES_MAX: usize = 256 << 20;
-/// The id of the client's own question for the cluster's current revision.
+/// The id of the client's own request for the cluster's current revision.
 const REVISION_REQUEST_ID: u64 = u64::MAX;
 
 /// Decodes the replies in a frame. Returns `None` if the frame is malformed.
@@ -84,19 +84,19 @@ impl NetworkTask {
         } else {
             out.ask_for_history();
         }
-        // When the client last looked whether to ask who leads.
+        // When the client last checked whether to send a leader query.
         let mut looked = Instant::ZERO;
         // A member closes connections that have been silent for `rpc::SILENCE_MAX`.
         let mut ping = now() + rpc::PING_EVERY;
-        // Set while that question is unanswered: when it was sent, or when bytes last arrived since.
+        // Set while a leader query is unanswered: when it was sent, or when bytes last arrived since.
         let mut asked: Option<Instant> = None;
         // When the last question about the leader was sent, and the grace that the client has asked for.
         let (mut sent, mut wished) = (Instant::ZERO, Duration::ZERO);
         let mut moving: Option<DialResult> = None;
         // Whether the client leaves because the member is silent.
         let mut is_suspect = false;
-        // Whether the connection is new or the inbox had news since the last look. An idle client asks
-        // nothing.
+        // Whether the connection is new or the task was woken since the last check. An idle client sends no
+        // leader queries.
         let mut fresh = true;
         // Whether the member has answered that it stops.
         let mut stopping = false;
@@ -140,13 +140,12 @@ impl NetworkTask {
                 out.ping(None);
             }
             let look = looked + self.look_every(asked.is_some(), time);
-            // The alarm stays the same from one request to the next, because an earlier one costs a system call.
+            // The wake-up time stays the same between requests, because an earlier timer costs a system call.
             let wake = if self.waiting.is_empty() && look <= time { ping } else { look.min(ping) };
             let wake = self.next_deadline(wake.min(search));
             tokio::select! {
                 () = &mut writing => return Disconnect::Lost,
-                // The read has no time limit to speak of, because the question about the leader detects
-                // silence.
+                // The read has practically no timeout, because the leader query detects a silent member.
                 read = frames.fill(Duration::from_secs(1 << 30), &shared.counters) => {
                     if read.is_err() {
                         return Disconnect::Lost;
@@ -181,7 +180,7 @@ impl NetworkTask {
                                     return Disconnect::Closed;
                                 }
                             } else if id == MEMBERS_REQUEST_ID {
-                                // Only a member that closes sends this answer without being asked.
+                                // A member sends this reply unsolicited only when it shuts down.
                                 let is_closing = asked.take().is_none();
                                 if !is_closing {
                                     self.lag = ((now() - sent) * 2).max(self.lag / 2).min(LAG_MAX);
@@ -210,7 +209,7 @@ impl NetworkTask {
             let first = self.next;
             if !self.take_asks() {
                 if self.is_known {
-                    // Requests that were submitted before the close get a moment to leave.
+                    // Requests that were submitted before the close get a moment to be sent.
                     self.send(&out, first..self.next);
                     out.out.close();
                     let _ = tokio::time::timeout(SLACK, &mut writing).await;
@@ -259,7 +258,8 @@ impl NetworkTask {
         }
         let known = members.iter().filter(|member| !member.address.is_empty());
         let addresses: Vec<String> = known.map(|member| member.address.clone()).collect();
-        // A member that waits for the others at its first start names none, and the known addresses stay.
+        // A member that still waits for the others at its first start lists no members. The known addresses
+        // are kept then.
         if !addresses.is_empty() {
             self.addresses = addresses;
         }
@@ -283,7 +283,7 @@ impl NetworkTask {
                 if self.leaderless < 2 {
                     return None;
                 }
-                // At random, because any fixed choice may be an address at which nobody answers.
+                // A random address, because a fixed choice might always hit a dead one.
                 let others: Vec<_> = self.addresses.iter().filter(|it| **it != here.address).collect();
                 (*others.get(self.random.below(others.len().max(1) as u64) as usize)?).clone()
             }
@@ -312,8 +312,8 @@ impl NetworkTask {
 
     /// Returns after how much silence the client looks for another member, if it last heard from this one at `heard`.
     fn silence_max(&self, heard: Instant) -> Duration {
-        // Elsewhere a large request begins anew. So the client waits for as long as that would lose: then it never takes
-        // more than twice the time that would have been best.
+        // A move restarts a large upload, so the client waits as long as the upload has taken so far. The
+        // total is then at most twice the optimum.
         self.uploading_since().map_or(SILENT.max(self.lag), |since| (heard - since).max(SILENT_UPLOADING))
     }
 }
@@ -338,8 +338,8 @@ impl ConnectionWriter {
         if asks.is_empty() {
             return;
         }
-        // If the queue is full, the frame is dropped and its requests fail at their deadlines: a member that
-        // reads nothing is about to be left.
+        // If the queue is full, the frame is dropped and its requests fail at their deadlines. The client is
+        // about to leave such a member anyway, because it reads nothing.
         self.out.push(priority, |out| {
             frame::write_in(self.version, ASKS, 0, out, |payload| asks.encode(payload));
         });

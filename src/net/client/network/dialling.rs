@@ -24,8 +24,8 @@ const STAGGER: Duration = Duration::from_millis(4);
 /// The back-off after all endpoints have failed: its initial value and its maximum.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
-/// A request that has waited so long for any member is logged. Those that fail sooner end with an exception that
-/// says the same.
+/// A warning is logged once a request has waited this long for any member. Requests that fail sooner give the
+/// same information in their error.
 const LOGGED_AFTER: Duration = Duration::from_secs(3);
 
 /// An established connection to a member.
@@ -86,11 +86,12 @@ impl NetworkTask {
                 }
                 self.expire();
             }
-            // One member may be set up wrongly. Only if all refuse the client is it useless to wait.
+            // A single member may be misconfigured, so the client gives up only if all refuse it.
             if refusals == self.addresses.len() {
                 self.give_up_all(&ReplicaError::Unauthorized(why));
             } else if is_first && self.waits && full == self.addresses.len() {
-                // A client that had a connection waits for room instead, so that its watches go on.
+                // A client that was connected before waits for a free slot instead, so that its watches
+                // continue.
                 self.give_up_all(&ReplicaError::Overloaded { limit: CLIENTS_LIMIT.into() });
             } else if self.waits {
                 let first = self.waiting.first_key_value();
@@ -166,7 +167,7 @@ impl NetworkTask {
             while let Some(dialled) = dialling.join_next().await {
                 match dialled {
                     Ok(Ok(line)) if is_wanted(&line) => return Ok(line),
-                    // A timeout is the most telling failure, because it makes the client wait longer.
+                    // A timeout takes precedence over other errors, because it raises the dial timeout.
                     Ok(Err((_, error))) if !matches!(failure, Some(HandshakeError::TooSlow)) => {
                         failure = Some(error);
                     }
@@ -184,7 +185,7 @@ pub(super) async fn dial(
     timeout: Duration,
 ) -> Result<OpenConnection, HandshakeError> {
     if let Some(secret) = &endpoints.secret {
-        // After an error the earlier secret is tried. If that is out of date, the members refuse it.
+        // If reloading fails, the previous secret is used. If that is out of date, the members refuse it.
         let _ = secret.reload(ConnectionParty::Client);
     }
     let begun = now();

@@ -32,7 +32,7 @@ pub(super) enum AnswerListener {
 const WAITING_MAX: usize = 1 << 17;
 /// A frame of requests is sent as soon as it holds this many bytes, so its last request may exceed the bound.
 const FRAME_BYTES: usize = 1 << 20;
-/// The size from which on a request is not sent again only to reach the leader directly, in bytes.
+/// Requests of at least this many bytes are not resent merely to move to the leader.
 const LARGE: usize = 64 << 10;
 /// The id of the requests for whose replies no caller waits.
 pub(super) const UNAWAITED: u64 = u64::MAX - 1;
@@ -52,8 +52,8 @@ impl WaitingRequest {
 
     /// When the client gives the request up.
     fn due(&self) -> Instant {
-        // The member's own reply at the deadline may say that nothing happened, which the client could not
-        // tell.
+        // A sent request waits a little longer: the member's reply at the deadline may confirm that it had no
+        // effect, which the client alone cannot know.
         if self.sent > 0 { self.deadline + SLACK } else { self.deadline }
     }
 
@@ -94,7 +94,7 @@ impl NetworkTask {
         self.send(out, all);
     }
 
-    /// Returns since when a large request is under way, if there is one.
+    /// Returns when the oldest large request in flight was submitted, if there is one.
     pub(super) fn uploading_since(&self) -> Option<Instant> {
         let large = |pending: &&WaitingRequest| pending.sent > 0 && weight(&pending.ask) >= LARGE;
         self.waiting.values().find(large).map(|pending| pending.asked)
@@ -140,8 +140,8 @@ impl NetworkTask {
 
     pub(super) fn send(&mut self, out: &ConnectionWriter, ids: impl IntoIterator<Item = u64>) {
         let time = now();
-        // Commands keep their order, and everything else passes them: a lease is renewed between two large
-        // values.
+        // Commands keep their order, and all other requests overtake them, so that a lease can be renewed
+        // between two large values.
         let mut commands = Vec::new();
         // Watches end first, so that they make room for new ones.
         let unwatch =
@@ -239,7 +239,7 @@ impl NetworkTask {
         }
     }
 
-    /// Fails the requests whose time is over.
+    /// Fails the requests that have timed out.
     pub(super) fn expire(&mut self) {
         let time = now();
         while let Some(&(deadline, id)) = self.deadlines.first() {

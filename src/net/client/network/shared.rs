@@ -101,7 +101,7 @@ impl SharedConnection {
 }
 
 impl ConnectionTrouble {
-    /// Notes a new connection, which ends the trouble so far.
+    /// Records a new connection, and clears the earlier errors.
     pub(super) fn connect(&mut self) {
         self.unreached.clear();
         (self.is_connected, self.leaderless) = (true, None);

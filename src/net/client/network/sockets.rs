@@ -1,4 +1,4 @@
-//! The client's sockets, as its leases see them: to which they are attached, and when each of these has closed.
+//! Tracks the client's sockets for its leases: which sockets they are attached to, and when each has closed.
 
 use std::collections::BTreeMap;
 use std::os::fd::RawFd;
@@ -29,7 +29,7 @@ pub(super) struct Sockets {
     pub(super) current: Option<MemberConnection>,
     /// Whether the client has asked for a lease.
     pub(super) has_leases: bool,
-    /// The latest number that a socket or a [`MemberConnection`] has got.
+    /// The last number assigned to a socket or a [`MemberConnection`].
     number: u64,
 }
 
@@ -44,7 +44,8 @@ struct SocketState {
     /// When the connection ended, once the client has closed the socket. The descriptor is invalid from then on.
     closed: Option<Instant>,
     is_direct: bool,
-    /// Whether the member is known to have closed its end first. Then it never reports the connection against a lease.
+    /// Whether the member is known to have closed its end first. If so, it never reports the disconnect as a
+    /// reason to end a lease.
     is_closed_by_member: bool,
 }
 
@@ -53,7 +54,7 @@ struct SocketState {
 pub(super) struct ChosenSockets {
     pub(super) socket: u64,
     pub(super) witness: Option<u64>,
-    /// Whether a witness may be there in a moment, so that leases had better wait.
+    /// Whether a witness may connect soon, so that leases should wait for it.
     pub(super) awaits_witness: bool,
 }
 
@@ -71,19 +72,19 @@ pub(super) struct TrackedSocket {
     pub(super) shared: Arc<SharedConnection>,
 }
 
-/// How often the client looks whether a socket that it has replaced can be closed.
+/// How often the client checks whether a replaced socket can be closed.
 pub(super) const LINGER_EVERY: Duration = Duration::from_secs(2);
-/// A task that has not run for so long takes its connection for lost: its last message may have been sent up to one ping
-/// interval before it last ran.
+/// A task that has not run for this long treats its connection as lost. It is one ping interval shorter than
+/// the member's timeout, because the last message may have been sent that long before the task last ran.
 const STALL_MAX: Duration = Duration::from_secs(rpc::SILENCE_MAX.as_secs() - rpc::PING_EVERY.as_secs());
-/// How exactly the client notes when its tasks last ran.
+/// The resolution with which the client records when its tasks last ran.
 const RAN_EVERY: Duration = Duration::from_millis(1);
 
 impl Sockets {
     /// Notes that the client is about to have a lease. Returns whether it is the first.
     pub(super) fn expect_leases(&mut self) -> bool {
         let is_first = !std::mem::replace(&mut self.has_leases, true);
-        // The client's thread chooses again, with a witness.
+        // The client's thread chooses the sockets again, this time with a witness.
         self.current.take_if(|_| is_first);
         is_first
     }
@@ -132,9 +133,9 @@ impl Sockets {
     pub(super) fn cut_off_at(&self, connection: MemberConnection, grace: Duration) -> Option<Instant> {
         let (time, numbers) = (now(), [connection.socket].into_iter().chain(connection.witness));
         let closed = |number| {
-            // A socket that is forgotten has closed long ago.
+            // A socket without an entry was closed long ago.
             let Some(socket) = self.all.get(&number) else { return Some((Instant::ZERO, Duration::ZERO)) };
-            // A grace of zero asks for a loss at once, so the member's grant does not extend it.
+            // A grace of zero means that leases are lost at once, so the member's grant does not extend it.
             Some((socket.ended(time)?, if grace.is_zero() { grace } else { grace.max(socket.grace) }))
         };
         let end = cut_off_at(numbers.clone().map(closed))?;
@@ -161,7 +162,8 @@ impl SocketState {
         })
     }
 
-    /// Whether the member has closed its end first. Behind a proxy, the same packet may mean that the proxy has ended.
+    /// Whether the member has closed its end first. Only known on a direct connection: otherwise the FIN may
+    /// mean that a proxy has exited.
     fn has_member_closed(&self) -> bool {
         self.is_closed_by_member
             || self.is_direct && self.closed.is_none() && has_received_fin(self.descriptor)
@@ -188,7 +190,7 @@ impl TrackedConnection {
             is_closed_by_member: false,
         };
         let mut sockets = locked(&shared.sockets);
-        // No member grants so much grace that an older end could still matter.
+        // Entries of sockets that closed longer ago than any grace are no longer needed.
         sockets.all.retain(|_, socket| socket.closed.is_none_or(|at| ran - at < rpc::SILENCE_MAX));
         sockets.number += 1;
         let number = sockets.number;
@@ -203,9 +205,9 @@ impl TrackedConnection {
         shared.notify_observer();
     }
 
-    /// Keeps a connection that the client has left open until no lease is attached to it, because its end would count
-    /// against them. It may have stopped in the middle of a frame, so nothing more is sent, and the member closes it after
-    /// [`rpc::SILENCE_MAX`].
+    /// Keeps a replaced connection open until no lease is attached to it, because closing it could end those
+    /// leases. Writing may have stopped in the middle of a frame, so nothing more is sent, and the member
+    /// closes the connection after [`rpc::SILENCE_MAX`].
     pub(super) async fn linger(mut self) {
         let mut discarded = vec![0; 16 << 10];
         tokio::select! {
@@ -246,11 +248,11 @@ impl TrackedSocket {
             return true;
         }
         let is_late = time - socket.ran > STALL_MAX;
-        // `ran` stays behind once the connection has ended, because `ended` takes it for an instant before the end.
+        // `ran` is not advanced after the connection has ended, because `ended` uses it as a lower bound.
         if !is_late && gone_for(socket.descriptor).is_none() {
             socket.ran = time;
         } else {
-            // Now, because the task's next write is answered by a reset, which hides who has closed first.
+            // Checked now: the task's next write provokes a reset, which hides which end closed first.
             socket.is_closed_by_member = socket.has_member_closed();
         }
         !is_late
@@ -261,7 +263,7 @@ impl Drop for TrackedSocket {
     fn drop(&mut self) {
         if let Some(socket) = locked(&self.shared.sockets).all.get_mut(&self.number) {
             socket.close();
-            // The entry outlives the socket, and must not keep what was never sent.
+            // The entry outlives the socket, so the unsent bytes are freed here.
             socket.out = Arc::new(ConnectionWriter::new(self.out.version));
         }
     }

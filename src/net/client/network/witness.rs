@@ -1,8 +1,9 @@
 //! The witness: a second member, to which a client with leases keeps an idle connection.
 //!
-//! The members end the client's leases early only when both connections have closed. So the client can rely on its leases
-//! while one of them is open, however long it takes to replace the other. When the first one ends, the witness takes the
-//! client's requests: all clients of a dead member dial at once, and no renewal must wait for their handshakes.
+//! The members end the client's leases early only when both connections have closed. So the client can rely
+//! on its leases while one of them is open, however long it takes to replace the other. When the first one
+//! ends, the witness takes the client's requests: all clients of a dead member dial at once, and renewals
+//! must not wait for their handshakes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -25,7 +26,7 @@ use crate::system::{locked, now};
 #[derive(Default)]
 pub(super) struct WitnessSearch {
     witness: Option<Witness>,
-    /// The members besides the one that takes the client's requests, once that one has named them.
+    /// The ids of the other members, once the connected member has listed them.
     others: Option<Vec<NodeId>>,
     pub(super) dialling: Option<DialResult>,
     /// Until when leases wait for a witness, once the search has begun.
@@ -44,20 +45,22 @@ struct Witness {
     keeper: Option<(JoinHandle<Option<TrackedConnection>>, oneshot::Sender<()>)>,
 }
 
-/// How long leases wait for a witness before they are attached to one connection. The other members may be out of the
-/// client's reach for good, and its first lock waits, too.
+/// How long leases wait for a witness before they are attached to a single connection. It is short because
+/// the other members may be permanently unreachable, and the client's first lock waits as long.
 const AWAITED_MAX: Duration = Duration::from_millis(250);
 /// The back-off after a search has failed: its initial value and its maximum.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
 impl WitnessSearch {
-    /// Begins the search anew, because the client has another member. A witness stays, unless it is that member.
+    /// Restarts the search after the client has changed its member. The witness is kept, unless it is the new
+    /// member.
     pub(super) fn restart(&mut self) {
         *self = Self { witness: self.witness.take(), ..Self::default() };
     }
 
-    /// Returns the connection to the witness, for the client's requests, if there is one that is still of use.
+    /// Returns the witness's connection, to carry the client's requests, unless there is none or it is
+    /// retired.
     pub(super) async fn take_over(&mut self) -> Option<TrackedConnection> {
         let mut witness = self.witness.take().filter(|witness| !witness.is_retired.load(Relaxed))?;
         let (task, signal) = witness.keeper.take()?;
@@ -102,14 +105,14 @@ impl NetworkTask {
         let is_missing = is_possible && witness.is_none();
         let mut wake = Instant::NEVER;
         if is_missing && locked(&self.shared.sockets).has_leases {
-            // While the history is in doubt no lease is attached, so that wait does not count.
+            // No lease is attached until the cluster's history is confirmed, so the wait starts only then.
             if self.is_known {
                 wake = *search.awaited_until.get_or_insert(time + AWAITED_MAX.max(self.lag * 2));
             }
             wake = if time < wake { wake } else { Instant::NEVER }.min(self.dial_witness(time, address));
         }
         let awaits_witness = is_missing && self.search.awaited_until.is_none_or(|until| time < until);
-        // In another history, the ids of the client's leases might be those of other clients.
+        // If the cluster was rolled back, the client's lease ids might belong to other clients.
         self.shared.publish(self.is_known.then_some(ChosenSockets { socket, witness, awaits_witness }));
         wake
     }
@@ -123,11 +126,11 @@ impl NetworkTask {
         if time < search.dial_at {
             return search.dial_at;
         }
-        // The user's addresses count, too: the members' own may be out of this client's reach.
+        // The user's addresses are dialled too, because the advertised ones may be unreachable from here.
         let given = self.endpoints.addresses.iter().filter(|address| !self.addresses.contains(address));
         let mut addresses: Vec<String> =
             self.addresses.iter().filter(|address| *address != here).cloned().collect();
-        // At random, so that the members share the idle connections.
+        // Start at a random address, to spread the idle connections over the members.
         let first = self.random.below(addresses.len().max(1) as u64);
         addresses.rotate_left(first as usize);
         addresses.extend(given.filter(|address| *address != here).cloned());
@@ -139,7 +142,7 @@ impl NetworkTask {
     /// Handles the end of an attempt to connect to a witness.
     pub(super) fn take_witness(&mut self, dialled: Result<OpenConnection, HandshakeError>) {
         let pause = (self.search.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
-        // Also after a success, because a member may close each connection at once.
+        // The pause also follows a success, because a member may close each connection at once.
         (self.search.dialling, self.search.dial_at) = (None, now() + pause);
         match dialled {
             Ok(line) => {
@@ -185,7 +188,7 @@ async fn keep_open(
         let mut frames = FrameReader::new(&mut open.receiving, rpc::CLIENT_PAYLOAD_MAX, open.version);
         while frames.fill(Duration::from_secs(1 << 30), &shared.counters).await.is_ok() {
             while let Some(frame) = frames.take().ok()? {
-                // Only a member that closes names the members without being asked.
+                // A member sends an unsolicited member list only when it shuts down.
                 if frame.kind == REPLIES
                     && replies_in(frame)?.iter().any(|reply| reply.id == MEMBERS_REQUEST_ID)
                 {
@@ -196,8 +199,8 @@ async fn keep_open(
         Some(())
     };
     let is_wanted = tokio::select! {
-        // In this order, so that all frames that can be sent or read are done with. Should one be incomplete, the next
-        // checksum fails, and the connection ends like any other.
+        // Polled in this order, so that pending frames are sent and read before the handover. If a frame is
+        // left incomplete, the next checksum fails, and the connection ends like any other.
         biased;
         () = socket.out.run(&mut open.sending, open.parts, &shared.counters) => false,
         () = pinging => false,
