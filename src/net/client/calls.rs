@@ -111,18 +111,18 @@ const SPAN_MAX: usize = 4096;
 
 /// The timeout of one request for a session. It is short because commands that join the queue later may have
 /// earlier deadlines than the command that caused the request.
-const OPENING: Duration = Duration::from_secs(1);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum number of attempts for a command whose outcome is unknown or whose session has expired.
 const TRIES_MAX: u32 = 16;
 
 /// The back-off for commands that an overloaded member has refused: its initial value and its maximum. A
 /// log's memory is free again when its snapshot is written, which takes up to a second.
-const REST_MIN: Duration = Duration::from_millis(2);
-const REST_MAX: Duration = Duration::from_millis(128);
+const BACKOFF_MIN: Duration = Duration::from_millis(2);
+const BACKOFF_MAX: Duration = Duration::from_millis(128);
 
 /// The timeout of a request to close a session.
-const GOODBYE: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Client {
     /// Returns a client that sends its requests through `transport`.
@@ -139,8 +139,8 @@ impl Client {
             why: OnceLock::new(),
         });
         // The client owns the transport, so a strong reference back would keep both alive forever.
-        let heard: Weak<dyn ConnectionObserver> = Arc::<ClientInner>::downgrade(&inner);
-        inner.transport.listen(heard);
+        let observer: Weak<dyn ConnectionObserver> = Arc::<ClientInner>::downgrade(&inner);
+        inner.transport.listen(observer);
         Self { inner }
     }
 
@@ -189,10 +189,10 @@ impl Client {
             return;
         }
         // The transport closes when the last of the requests below is answered, or at once if there are none.
-        let farewell =
+        let close_guard =
             Arc::new(CloseOnDrop { inner: Arc::clone(&self.inner), done: Mutex::new(Some(Box::new(done))) });
-        self.inner.leases.close(&self.inner, &farewell);
-        self.inner.end_sessions(&farewell);
+        self.inner.leases.close(&self.inner, &close_guard);
+        self.inner.end_sessions(&close_guard);
     }
 
     /// Returns the reason if no member can be reached or there is no leader.
@@ -312,7 +312,7 @@ impl ClientInner {
         let ask = MemberRequest::Query { query: query.clone(), consistency };
         let inner = Arc::clone(self);
         let respond = move |reply: MemberResult| match reply {
-            Err(ReplicaError::Overloaded { limit }) if inner.may_rest(&limit, refusals, deadline) => {
+            Err(ReplicaError::Overloaded { limit }) if inner.may_back_off(&limit, refusals, deadline) => {
                 inner.leases.run_later(&inner, backoff(refusals), move |inner| {
                     inner.send_query(query, consistency, deadline, refusals + 1, done);
                 });
@@ -386,7 +386,8 @@ impl ClientInner {
         mut sessions: MutexGuard<'_, ClientSessions>,
         queue: VecDeque<PendingCommand>,
     ) {
-        let timeout = queue.iter().map(|waiting| waiting.deadline).max().map_or(OPENING, |last| last - now());
+        let timeout =
+            queue.iter().map(|waiting| waiting.deadline).max().map_or(OPEN_TIMEOUT, |last| last - now());
         sessions.leave();
         sessions.current = SessionState::Opening(queue);
         drop(sessions);
@@ -396,7 +397,7 @@ impl ClientInner {
     fn open_session(self: &Arc<Self>, timeout: Duration) {
         let inner = Arc::clone(self);
         let respond = move |reply: MemberResult| inner.session_answered(reply);
-        self.transport.submit(timeout.min(OPENING), MemberRequest::OpenSession, Box::new(respond));
+        self.transport.submit(timeout.min(OPEN_TIMEOUT), MemberRequest::OpenSession, Box::new(respond));
     }
 
     fn session_answered(self: &Arc<Self>, reply: MemberResult) {
@@ -418,7 +419,7 @@ impl ClientInner {
         if let ClientFailure::Overloaded { limit } = &error {
             drop(sessions);
             for waiting in all {
-                if self.may_rest(limit, waiting.refusals, waiting.deadline) {
+                if self.may_back_off(limit, waiting.refusals, waiting.deadline) {
                     self.send_later(waiting);
                 } else {
                     (waiting.done)(Err(error.clone()));
@@ -426,16 +427,16 @@ impl ClientInner {
             }
             return;
         }
-        // A request for a session lasts for `OPENING` at most, so commands with more time wait for another
-        // one.
+        // A request for a session lasts for `OPEN_TIMEOUT` at most, so commands with more time wait for
+        // another one.
         let time = now();
         let again = matches!(error, ClientFailure::Unavailable(_)) && !self.is_closed();
-        let (patient, failed): (VecDeque<_>, VecDeque<_>) =
+        let (retried, failed): (VecDeque<_>, VecDeque<_>) =
             all.into_iter().partition(|waiting| again && waiting.deadline > time);
-        let first = patient.iter().map(|waiting| waiting.deadline - time).min();
+        let first = retried.iter().map(|waiting| waiting.deadline - time).min();
         // The state is restored before the lock is released, so that new commands queue behind these.
         if first.is_some() {
-            sessions.current = SessionState::Opening(patient);
+            sessions.current = SessionState::Opening(retried);
         }
         drop(sessions);
         for waiting in failed {
@@ -488,7 +489,7 @@ impl ClientInner {
             }
             // The command was certainly not applied, and the member may have room for it in a moment.
             Err(ReplicaError::Overloaded { limit })
-                if self.may_rest(&limit, waiting.refusals, waiting.deadline) =>
+                if self.may_back_off(&limit, waiting.refusals, waiting.deadline) =>
             {
                 self.send_later(waiting);
                 return;
@@ -511,7 +512,7 @@ impl ClientInner {
     }
 
     /// Whether a retry after the back-off may succeed, and there is time for it.
-    fn may_rest(&self, limit: &str, refusals: u32, deadline: Instant) -> bool {
+    fn may_back_off(&self, limit: &str, refusals: u32, deadline: Instant) -> bool {
         asks::is_transient(limit) && deadline > now() + backoff(refusals) && !self.is_closed()
     }
 
@@ -558,11 +559,15 @@ impl ClientInner {
         }
         // All commands of the session are answered, so the members may forget it.
         if over {
-            self.transport.submit(GOODBYE, MemberRequest::CloseSession(stamp.session), Box::new(|_| {}));
+            self.transport.submit(
+                CLOSE_TIMEOUT,
+                MemberRequest::CloseSession(stamp.session),
+                Box::new(|_| {}),
+            );
         }
     }
 
-    fn end_sessions(self: &Arc<Self>, farewell: &Arc<CloseOnDrop>) {
+    fn end_sessions(self: &Arc<Self>, close_guard: &Arc<CloseOnDrop>) {
         let mut sessions = locked(&self.sessions);
         let failed = sessions.leave();
         let open = std::mem::take(&mut sessions.retired).into_keys();
@@ -571,9 +576,9 @@ impl ClientInner {
             (waiting.done)(Err(self.stopped()));
         }
         for session in open {
-            let farewell = Arc::clone(farewell);
-            let respond = move |_| drop(farewell);
-            self.transport.submit(GOODBYE, MemberRequest::CloseSession(session), Box::new(respond));
+            let close_guard = Arc::clone(close_guard);
+            let respond = move |_| drop(close_guard);
+            self.transport.submit(CLOSE_TIMEOUT, MemberRequest::CloseSession(session), Box::new(respond));
         }
     }
 
@@ -590,7 +595,7 @@ impl ClientInner {
 /// Returns the back-off after this many refusals.
 fn backoff(refusals: u32) -> Duration {
     // The bound on the exponent keeps the shift from overflowing.
-    (REST_MIN * (1 << refusals.min(16))).min(REST_MAX)
+    (BACKOFF_MIN * (1 << refusals.min(16))).min(BACKOFF_MAX)
 }
 
 impl Drop for ClientInner {

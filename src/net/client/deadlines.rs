@@ -20,12 +20,12 @@ pub(super) struct Deadlines {
 
 #[derive(Default)]
 struct SharedDeadlines {
-    waiting: Mutex<WaitingCaller>,
-    news: Condvar,
+    waiting: Mutex<WaitingCallers>,
+    wakeup: Condvar,
 }
 
 #[derive(Default)]
-struct WaitingCaller {
+struct WaitingCallers {
     /// Each callback with the error for a missing reply, by deadline and in the order of the requests.
     all: BTreeMap<(Instant, u64), (AnswerHandler, ReplicaError)>,
     count: u64,
@@ -62,7 +62,7 @@ impl Deadlines {
         drop(waiting);
         // The thread sleeps until the earliest deadline, so only an earlier one need wake it.
         if is_first {
-            self.shared.news.notify_one();
+            self.shared.wakeup.notify_one();
         }
         let shared = Arc::clone(&self.shared);
         move |reply| {
@@ -79,7 +79,7 @@ impl Deadlines {
 impl Drop for Deadlines {
     fn drop(&mut self) {
         locked(&self.shared.waiting).is_closed = true;
-        self.shared.news.notify_one();
+        self.shared.wakeup.notify_one();
     }
 }
 
@@ -101,7 +101,7 @@ impl SharedDeadlines {
                 continue;
             }
             let wait = (next - time).min(Duration::from_secs(3600));
-            waiting = self.news.wait_timeout(waiting, wait).unwrap_or_else(PoisonError::into_inner).0;
+            waiting = self.wakeup.wait_timeout(waiting, wait).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 }
@@ -111,7 +111,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_hears_once_in_time_or_that_it_is_late() {
+    fn each_request_gets_one_reply_or_a_timeout() {
         let deadlines = Deadlines::default();
         let (sender, heard) = crossbeam_channel::unbounded();
         let respond = |name: &'static str| -> AnswerHandler {

@@ -5,8 +5,8 @@
 //! also lost when a member says so, or when all connections to which it is attached have ended and it was not
 //! attached to new ones in time ([`cut_off_at`](coterie_core::replica::cut_off_at)).
 //!
-//! A lease that only keeps keys alive protects nothing. The client renews it through any outage, and it is lost
-//! only when a member says so.
+//! A lease that only keeps keys alive protects nothing. The client renews it through any outage, and it is
+//! lost only when a member says so.
 //!
 //! [`Lost::is_lost`] checks this at each call, because a process that was suspended may ask before any thread
 //! of the client has run again.
@@ -35,7 +35,7 @@ pub(super) struct LeaseRenewer {
 #[derive(Default)]
 struct SharedRenewer {
     state: Mutex<RenewerState>,
-    news: Condvar,
+    wakeup: Condvar,
 }
 
 #[derive(Default)]
@@ -50,7 +50,7 @@ struct RenewerState {
     connection: Option<MemberConnection>,
     /// Delayed tasks, by the time when they are due and the order in which they were submitted.
     delayed_tasks: BTreeMap<(Instant, u64), DelayedTask>,
-    laters: u64,
+    delayed_count: u64,
 }
 
 type DelayedTask = Box<dyn FnOnce(&Arc<ClientInner>) + Send>;
@@ -72,7 +72,7 @@ struct ClientLease {
     attaching: bool,
     attach_at: Instant,
     /// The last instant at which no member can have ended the lease; never, if it outlasts outages.
-    believed_until: Instant,
+    trusted_until: Instant,
     renew_at: Instant,
     renewing: bool,
     /// The names of the locks that the lease holds or is queued for.
@@ -84,7 +84,8 @@ struct ClientLease {
 struct LeaseUse {
     /// The number of unanswered commands about the lock, plus one while the lock is held.
     count: u32,
-    /// An acquire or release whose outcome is unknown may still apply, so this lease is not used for this lock again.
+    /// An acquire or release whose outcome is unknown may still apply, so this lease is not used for this
+    /// lock again.
     outcome_unknown: bool,
     /// Tells the holder that the lock is lost.
     lost: Option<Arc<Lost>>,
@@ -114,10 +115,10 @@ const IDLE_MAX: usize = 8;
 const DRIFT_SHIFT: u32 = 7;
 
 /// The delay before a failed renewal or attachment is retried.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// The timeout of the request to revoke a lease.
-const GOODBYE: Duration = Duration::from_secs(2);
+const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The timeout of the command that attaches a lease. It is long because, after a member has died, the leader
 /// receives one such command for each affected lease.
@@ -141,7 +142,7 @@ impl LeaseRenewer {
         let free = state.leases.iter_mut().find(|(_, lease)| {
             lease.kind == kind
                 && !lease.names.contains_key(&name)
-                && lease.believed_until - time > kind.ttl / 4
+                && lease.trusted_until - time > kind.ttl / 4
         });
         if let Some((id, lease)) = free {
             lease.names.insert(name, LeaseUse { count: 1, ..LeaseUse::default() });
@@ -156,8 +157,8 @@ impl LeaseRenewer {
         if is_connected {
             grant(inner, name, kind, deadline, done);
         } else {
-            // The time to live counts from the request, so the client first waits for a connection, by a request that
-            // changes nothing.
+            // The time to live counts from the request, so the client first waits for a connection, by a
+            // request that changes nothing.
             let again = Arc::clone(inner);
             let respond = move |_| grant(&again, name, kind, deadline, done);
             inner.transport.submit(deadline - now(), MemberRequest::Members, Box::new(respond));
@@ -172,7 +173,7 @@ impl LeaseRenewer {
         let due = if lease.connection == state.connection { lease.renew_at } else { Instant::ZERO };
         state.leases.insert(id, lease);
         self.run(inner, &mut state);
-        self.shared.look_by(state, due);
+        self.shared.wake_by(state, due);
     }
 
     /// Starts the thread, unless it runs already.
@@ -202,11 +203,11 @@ impl LeaseRenewer {
             then(inner);
             return;
         }
-        state.laters += 1;
-        let at = (now() + pause, state.laters);
+        state.delayed_count += 1;
+        let at = (now() + pause, state.delayed_count);
         state.delayed_tasks.insert(at, Box::new(then));
         self.run(inner, &mut state);
-        self.shared.look_by(state, at.0);
+        self.shared.wake_by(state, at.0);
     }
 
     /// Confirms that a lock is held which a member has granted to this lease. If the lease is not attached to
@@ -223,7 +224,7 @@ impl LeaseRenewer {
                 // The callback runs when `attach` succeeds, or when the lease is lost.
                 used.granted = Some(GrantedLock { lost: Arc::clone(lost), done });
                 drop(state);
-                self.shared.news.notify_all();
+                self.shared.wakeup.notify_all();
             }
             used => {
                 let is_held = used.map(|used| used.lost = Some(Arc::clone(lost))).is_some();
@@ -288,7 +289,7 @@ impl LeaseRenewer {
         if idle > IDLE_MAX {
             state.leases.remove(&lease);
             drop(state);
-            revoke(inner, lease, now() + GOODBYE);
+            revoke(inner, lease, now() + REVOKE_TIMEOUT);
         }
     }
 
@@ -296,7 +297,8 @@ impl LeaseRenewer {
     pub(super) fn lives(&self, inner: &ClientInner, lease: LeaseId) -> bool {
         let mut state = locked(&self.shared.state);
         let lives = state.leases.get_mut(&lease).is_some_and(|lease| {
-            // The transport is asked directly, because its thread may not have run since the connection ended.
+            // The transport is asked directly, because its thread may not have run since the connection
+            // ended.
             lease.check_connection(inner);
             !lease.is_over(now())
         });
@@ -305,7 +307,7 @@ impl LeaseRenewer {
         if !lives && let Some(over) = state.leases.remove(&lease) {
             state.over.push((lease, over));
             drop(state);
-            self.shared.news.notify_all();
+            self.shared.wakeup.notify_all();
         }
         lives
     }
@@ -331,7 +333,7 @@ impl LeaseRenewer {
                 *known.entry(connection.number).or_insert_with(|| inner.cut_off_at(connection));
         }
         drop(state);
-        self.shared.news.notify_all();
+        self.shared.wakeup.notify_all();
     }
 
     /// Whether a lease is attached to this socket.
@@ -342,7 +344,7 @@ impl LeaseRenewer {
     }
 
     /// Revokes all leases, which releases all locks, and runs the delayed tasks at once.
-    pub(super) fn close(&self, inner: &Arc<ClientInner>, farewell: &Arc<CloseOnDrop>) {
+    pub(super) fn close(&self, inner: &Arc<ClientInner>, close_guard: &Arc<CloseOnDrop>) {
         // Taken first, because `take_all` wakes the renewer's thread, which might run the tasks only after
         // this call has returned.
         let later = std::mem::take(&mut locked(&self.shared.state).delayed_tasks);
@@ -353,11 +355,11 @@ impl LeaseRenewer {
         for (lease, over) in leases {
             // The holders are notified first, because the revocation passes their locks on to other clients.
             over.notify_lost();
-            let farewell = Arc::clone(farewell);
+            let close_guard = Arc::clone(close_guard);
             // The command goes without a stamp, because the client is closed and its sessions end too.
             let ask =
                 MemberRequest::Command { stamp: None, command: StoreCommand::Revoke { lease }.to_bytes() };
-            inner.transport.submit(GOODBYE, ask, Box::new(move |_| drop(farewell)));
+            inner.transport.submit(REVOKE_TIMEOUT, ask, Box::new(move |_| drop(close_guard)));
         }
     }
 
@@ -375,14 +377,14 @@ impl LeaseRenewer {
         state.is_closed = true;
         let mut leases: Vec<(LeaseId, ClientLease)> = std::mem::take(&mut state.leases).into_iter().collect();
         leases.append(&mut state.over);
-        self.shared.news.notify_all();
+        self.shared.wakeup.notify_all();
         leases
     }
 
     /// Stops the thread of a client that was dropped without being closed.
     pub(super) fn abandon(&self) {
         locked(&self.shared.state).is_closed = true;
-        self.shared.news.notify_all();
+        self.shared.wakeup.notify_all();
     }
 }
 
@@ -392,11 +394,11 @@ impl ClientLease {
         self.cut_off_at = self.cut_off_at.or_else(|| inner.cut_off_at(self.connection?));
     }
 
-    /// Whether the lease is lost. A lost connection alone ends only leases that hold a lock: a lease that only
-    /// queues keeps its places if it is attached again in time.
+    /// Whether the lease is lost. A lost connection alone ends only leases that hold a lock: a lease that
+    /// only queues keeps its places if it is attached again in time.
     fn is_over(&self, time: Instant) -> bool {
         let is_cut_off = self.cut_off_at.is_some_and(|at| at <= time) && !self.kind.outlasts_outages;
-        self.believed_until <= time || is_cut_off && self.is_held()
+        self.trusted_until <= time || is_cut_off && self.is_held()
     }
 
     /// Whether a lock is held by this lease.
@@ -440,12 +442,12 @@ struct LeaseActions {
 
 impl SharedRenewer {
     /// Makes the thread wake up at `at` at the latest.
-    fn look_by(&self, state: MutexGuard<'_, RenewerState>, at: Instant) {
+    fn wake_by(&self, state: MutexGuard<'_, RenewerState>, at: Instant) {
         // A thread that wakes up in time anyway is not disturbed, which saves a switch between threads.
         let is_late = at < state.sleeps_until;
         drop(state);
         if is_late {
-            self.news.notify_all();
+            self.wakeup.notify_all();
         }
     }
 
@@ -467,7 +469,7 @@ impl SharedRenewer {
             let time = now();
             let wait = next.map_or(Duration::MAX, |next| next - time).min(Duration::from_secs(3600));
             state.sleeps_until = time + wait;
-            let waited = self.news.wait_timeout(state, wait.max(Duration::from_micros(100)));
+            let waited = self.wakeup.wait_timeout(state, wait.max(Duration::from_micros(100)));
             state = waited.unwrap_or_else(std::sync::PoisonError::into_inner).0;
         }
         // A client that has closed itself leaves its delayed tasks here, and callers wait for them.
@@ -493,7 +495,7 @@ impl RenewerState {
         let mut actions = LeaseActions { over: std::mem::take(&mut self.over), ..LeaseActions::default() };
         let connection = self.connection;
         for (id, lease) in &mut self.leases {
-            actions.at(lease.believed_until);
+            actions.at(lease.trusted_until);
             // The thread wakes up when the grace ends, to tell the holders.
             if let Some(at) = lease.cut_off_at.filter(|at| *at > time) {
                 actions.at(at);
@@ -513,7 +515,7 @@ impl RenewerState {
                 if lease.renew_at <= time + lease.kind.ttl / TOGETHER {
                     lease.renewing = true;
                     // The renewal may take as long as the lease lasts. A later answer would be of no use.
-                    actions.renew.push((*id, (lease.believed_until - time).min(lease.kind.ttl)));
+                    actions.renew.push((*id, (lease.trusted_until - time).min(lease.kind.ttl)));
                 } else {
                     actions.at(lease.renew_at);
                 }
@@ -541,7 +543,7 @@ impl LeaseActions {
 
     fn run(self, inner: &Arc<ClientInner>) {
         for (lease, over) in self.over {
-            let until = over.believed_until.max(now() + GOODBYE);
+            let until = over.trusted_until.max(now() + REVOKE_TIMEOUT);
             over.notify_lost();
             // If the members still consider the lease valid, they free its locks now instead of at its
             // expiry.
@@ -581,7 +583,7 @@ fn grant(
                 cut_off_at: None,
                 attaching: false,
                 attach_at: asked,
-                believed_until: if outlasts_outages { Instant::NEVER } else { asked + trusted_ttl(ttl) },
+                trusted_until: if outlasts_outages { Instant::NEVER } else { asked + trusted_ttl(ttl) },
                 renew_at: asked + ttl / RENEWALS,
                 renewing: false,
                 names: BTreeMap::from([(name, LeaseUse { count: 1, ..LeaseUse::default() })]),
@@ -614,15 +616,15 @@ fn renew(inner: &Arc<ClientInner>, lease: LeaseId, timeout: Duration) {
         if let Ok(MemberAnswer::Lease { left, .. }) = reply {
             // The leader may confirm less than the full time, and an attachment may have extended the lease
             // meanwhile.
-            renewed.believed_until = renewed.believed_until.max(asked + trusted_ttl(left));
+            renewed.trusted_until = renewed.trusted_until.max(asked + trusted_ttl(left));
             renewed.renew_at = asked + renewed.kind.ttl / RENEWALS;
             held.extend(renewed.names.values().filter_map(|used| used.lost.clone()));
         } else {
             // A short lease is retried sooner, so that it gets several attempts before it ends.
-            renewed.renew_at = now() + AGAIN.min(renewed.kind.ttl / 10);
+            renewed.renew_at = now() + RETRY_DELAY.min(renewed.kind.ttl / 10);
         }
         let renew_at = renewed.renew_at;
-        leases.shared.look_by(state, renew_at);
+        leases.shared.wake_by(state, renew_at);
         // An operator may have deleted the key of a lock, which leaves its lease alive.
         for lost in held {
             lost.check(&again);
@@ -653,22 +655,23 @@ fn attach(inner: &Arc<ClientInner>, lease: LeaseId) {
         attached.attaching = false;
         let mut granted = Vec::new();
         if let Some(connection) = connection {
-            // Only now is the end of the earlier connection harmless: an expiry names the attachment that it ends.
+            // Only now is the end of the earlier connection harmless: an expiry names the attachment that it
+            // ends.
             (attached.connection, attached.cut_off_at) = (connection, None);
             attached.check_connection(&again);
             // Counted from when the request was sent: the members count from when they received it, which was
             // later.
-            attached.believed_until = attached.believed_until.max(asked + trusted_ttl(attached.kind.ttl));
+            attached.trusted_until = attached.trusted_until.max(asked + trusted_ttl(attached.kind.ttl));
             attached.renew_at = asked + attached.kind.ttl / RENEWALS;
             // If the connection has changed again, the granted locks wait for the next attachment.
             if connection.is_some() && connection == current {
                 granted = attached.take_granted();
             }
         } else {
-            attached.attach_at = now() + AGAIN;
+            attached.attach_at = now() + RETRY_DELAY;
         }
         drop(state);
-        leases.shared.news.notify_all();
+        leases.shared.wakeup.notify_all();
         for done in granted {
             done(true);
         }
@@ -706,7 +709,7 @@ mod tests {
             cut_off_at: None,
             attaching: false,
             attach_at: at(0),
-            believed_until: at(9),
+            trusted_until: at(9),
             renew_at: at(3),
             renewing: false,
             names: BTreeMap::new(),

@@ -18,7 +18,7 @@ pub struct Local {
     member: Arc<Member>,
     closed: AtomicBool,
     deadlines: Deadlines,
-    heard: Mutex<Option<Weak<dyn ConnectionObserver>>>,
+    observer: Mutex<Option<Weak<dyn ConnectionObserver>>>,
 }
 
 impl Transport for Local {
@@ -53,8 +53,8 @@ impl Transport for Local {
         })
     }
 
-    fn listen(&self, heard: Weak<dyn ConnectionObserver>) {
-        *locked(&self.heard) = Some(heard);
+    fn listen(&self, observer: Weak<dyn ConnectionObserver>) {
+        *locked(&self.observer) = Some(observer);
     }
 
     fn close(&self) {
@@ -66,17 +66,17 @@ impl Local {
     /// Returns a client's transport to this member.
     pub fn start(member: &Arc<Member>) -> std::io::Result<Arc<Self>> {
         let member = Arc::clone(member);
-        let (closed, heard) = (AtomicBool::new(false), Mutex::new(None));
-        let local = Arc::new(Self { member, closed, deadlines: Deadlines::default(), heard });
+        let (closed, observer) = (AtomicBool::new(false), Mutex::new(None));
+        let local = Arc::new(Self { member, closed, deadlines: Deadlines::default(), observer });
         let watched = Arc::downgrade(&local);
         // The locks that a client holds through a member are lost with it, so this thread waits for the
         // member's end.
         std::thread::Builder::new().name("coterie-member-end".to_owned()).spawn(move || {
             while let Some(local) = watched.upgrade() {
-                if local.member.wait(LOOK) {
-                    let heard = locked(&local.heard).take();
-                    if let Some(heard) = heard.and_then(|heard| heard.upgrade()) {
-                        heard.changed();
+                if local.member.wait(CHECK_INTERVAL) {
+                    let observer = locked(&local.observer).take();
+                    if let Some(observer) = observer.and_then(|observer| observer.upgrade()) {
+                        observer.changed();
                     }
                     return;
                 }
@@ -87,4 +87,4 @@ impl Local {
 }
 
 /// How often the thread that waits for a member's end checks whether the transport still exists.
-const LOOK: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);

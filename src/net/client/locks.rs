@@ -26,8 +26,8 @@ pub struct AcquireOptions {
     pub value: Bytes,
     /// The time to live of the lease: how long the lock stays held when no one can renew the lease.
     pub ttl: Duration,
-    /// Whether the lock counts as held until a member reports its end, however long no member answers. Another
-    /// client may have it by then, so this is only for a lock that keeps the keys of its lease alive.
+    /// Whether the lock counts as held until a member reports its end, however long no member answers.
+    /// Another client may have it by then, so this is only for a lock that keeps the keys of its lease alive.
     pub outlasts_outages: bool,
     /// Whether to queue until the lock is held or the acquisition is [cancelled](Acquisition::cancel).
     pub wait: bool,
@@ -72,13 +72,13 @@ struct AcquireState {
 const TRIES_MAX: u32 = 8;
 
 /// After a place in the queue was kept for longer than this, the count of attempts starts anew.
-const KEPT: Duration = Duration::from_secs(1);
+const TRIES_RESET_AFTER: Duration = Duration::from_secs(1);
 
 /// The timeout of one request to release a lock or a place in its queue.
-const RETURN: Duration = Duration::from_secs(10);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The delay before a failed release is retried, or a command that the members do not know yet.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// How long members may refuse a newer command as unknown before the client reports an error. A new cluster
 /// takes a moment to learn that all its members support the command.
@@ -140,7 +140,7 @@ impl Acquisition {
         progress.lease = None;
         // A client that waits for long may lose its place now and then. Only losses in quick succession add
         // up.
-        if now() - progress.since > KEPT {
+        if now() - progress.since > TRIES_RESET_AFTER {
             progress.tries = 0;
         }
         let again = progress.tries < TRIES_MAX && progress.done.is_some() && self.deadline > now();
@@ -192,7 +192,7 @@ impl Acquisition {
     fn await_upgrade(self: &Arc<Self>, lease: LeaseId) {
         if now() - self.begun < UNKNOWN_FOR {
             let this = Arc::clone(self);
-            self.inner.leases.run_later(&self.inner, AGAIN, move |_| this.queue(lease));
+            self.inner.leases.run_later(&self.inner, RETRY_DELAY, move |_| this.queue(lease));
             return;
         }
         self.inner.leases.leave(&self.inner, lease, &self.acquire.name);
@@ -355,7 +355,7 @@ fn give_back(inner: &Arc<ClientInner>, lease: LeaseId, name: &Bytes) {
     let answered = move |answer: Result<store::StoreAnswer, ClientFailure>| {
         handle_release(&again, lease, name, answer.is_ok());
     };
-    inner.command(&command, now() + RETURN, Box::new(answered));
+    inner.command(&command, now() + RELEASE_TIMEOUT, Box::new(answered));
 }
 
 /// Handles the outcome of a release: a failed one is retried.
@@ -365,7 +365,7 @@ fn handle_release(inner: &Arc<ClientInner>, lease: LeaseId, name: Bytes, done: b
     } else if inner.leases.contains(lease) {
         // The failed release may still apply, and would then free a later acquisition with the same lease.
         inner.leases.note_unknown(lease, &name);
-        inner.leases.run_later(inner, AGAIN, move |inner| {
+        inner.leases.run_later(inner, RETRY_DELAY, move |inner| {
             if inner.leases.contains(lease) {
                 give_back(inner, lease, &name);
             }
@@ -387,5 +387,5 @@ fn leave_queue(inner: &Arc<ClientInner>, lease: LeaseId, name: Bytes) {
         }
         again.leases.leave(&again, lease, &name);
     };
-    inner.command(&command, now() + RETURN, Box::new(answered));
+    inner.command(&command, now() + RELEASE_TIMEOUT, Box::new(answered));
 }

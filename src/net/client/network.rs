@@ -7,12 +7,12 @@
 //!                          └── the connection has ended: dial the other endpoints, resend what is repeatable
 //! ```
 //!
-//! Any member accepts requests, but only the leader can serve them without forwarding. So the client regularly
-//! asks its member who leads, and moves to the leader. The client also leaves a member that does not answer
-//! this question.
+//! Any member accepts requests, but only the leader can serve them without forwarding. So the client
+//! regularly asks its member who leads, and moves to the leader. The client also leaves a member that does
+//! not answer this question.
 //!
-//! A client that has leases keeps a second, idle connection to another member ([`witness`]), and goes on over that one
-//! when the first has ended.
+//! A client that has leases keeps a second, idle connection to another member ([`witness`]), and goes on over
+//! that one when the first has ended.
 
 mod connection;
 mod dialling;
@@ -73,7 +73,7 @@ pub struct ClientNetwork {
 
 /// The timeout of an attempt to connect to an endpoint, including the handshake. It doubles after each
 /// timeout, because a network or a machine may be slower than that.
-const DIAL: Duration = Duration::from_secs(1);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long after a request's deadline the client still waits: the member sends its own reply at the
 /// deadline.
 const SLACK: Duration = Duration::from_millis(50);
@@ -85,12 +85,12 @@ impl ClientNetwork {
         let shared = Arc::<SharedConnection>::default();
         let runtime = Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
         let turns = Arc::<Turns>::default();
-        let life = runtime.spawn(NetworkTask::new(endpoints, wait, Arc::clone(&shared)).run());
+        let main_task = runtime.spawn(NetworkTask::new(endpoints, wait, Arc::clone(&shared)).run());
         // Only the thread owns the runtime, which would panic if one of its own tasks dropped it.
         let (weak, theirs) = (Arc::downgrade(&runtime), Arc::clone(&turns));
         let thread = std::thread::Builder::new().name("coterie-client".to_owned());
         let thread = thread.spawn(move || {
-            theirs.run(&runtime, life);
+            theirs.run(&runtime, main_task);
             // A plain drop would wait for a slow DNS lookup, and block the thread that drops the client.
             if let Some(runtime) = Arc::into_inner(runtime) {
                 runtime.shutdown_background();
@@ -100,7 +100,7 @@ impl ClientNetwork {
         Ok(Arc::new(Self { shared, forks: rpc::forks(), turns, runtime: weak, thread }))
     }
 
-    fn is_of_the_parent(&self) -> bool {
+    fn is_inherited(&self) -> bool {
         self.forks != rpc::forks()
     }
 }
@@ -109,7 +109,7 @@ impl Transport for ClientNetwork {
     fn submit(&self, timeout: Duration, ask: MemberRequest, respond: AnswerHandler) {
         // A forked child has no thread that would answer, and may have inherited the inbox's lock while it
         // was taken.
-        if self.is_of_the_parent() {
+        if self.is_inherited() {
             respond(Err(ReplicaError::Stopped(
                 "the client belongs to the parent process; connect again in this one".into(),
             )));
@@ -126,7 +126,7 @@ impl Transport for ClientNetwork {
     }
 
     fn watch(&self, number: u64, watch: &WatchQuery, hear: WatchHandler) -> bool {
-        let is_ours = !self.is_of_the_parent();
+        let is_ours = !self.is_inherited();
         if is_ours {
             let ask = MemberRequest::Watch { watch: watch.to_bytes() };
             self.shared.submit(Instant::NEVER, ask, AnswerListener::Each(number, hear));
@@ -135,7 +135,7 @@ impl Transport for ClientNetwork {
     }
 
     fn unwatch(&self, number: u64) {
-        if !self.is_of_the_parent() {
+        if !self.is_inherited() {
             locked(&self.shared.inbox).unwatched.push(number);
             self.shared.wakeup.notify_one();
         }
@@ -146,7 +146,7 @@ impl Transport for ClientNetwork {
     }
 
     fn expect_leases(&self) {
-        if !self.is_of_the_parent() && locked(&self.shared.sockets).expect_leases() {
+        if !self.is_inherited() && locked(&self.shared.sockets).expect_leases() {
             self.shared.wakeup.notify_one();
         }
     }
@@ -163,8 +163,8 @@ impl Transport for ClientNetwork {
         locked(&self.shared.trouble).describe()
     }
 
-    fn listen(&self, heard: Weak<dyn ConnectionObserver>) {
-        *locked(&self.shared.observer) = Some(heard);
+    fn listen(&self, observer: Weak<dyn ConnectionObserver>) {
+        *locked(&self.shared.observer) = Some(observer);
     }
 
     fn wait(&self, until: Instant, call: &mut WaitingCall<'_>) -> bool {
@@ -172,7 +172,7 @@ impl Transport for ClientNetwork {
     }
 
     fn close(&self) {
-        if !self.is_of_the_parent() {
+        if !self.is_inherited() {
             locked(&self.shared.inbox).closed = true;
             self.shared.wakeup.notify_one();
         }
@@ -183,7 +183,7 @@ impl Drop for ClientNetwork {
     fn drop(&mut self) {
         self.close();
         let thread = self.thread.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner).take();
-        if self.is_of_the_parent() {
+        if self.is_inherited() {
             // The thread does not exist in this process, so it can be neither joined nor detached.
             std::mem::forget(thread);
         } else if let Some(thread) = thread.filter(|_| Handle::try_current().is_err()) {
@@ -241,7 +241,7 @@ impl NetworkTask {
             unwanted: Vec::new(),
             is_known: true,
             leaderless: 0,
-            dial_timeout: DIAL,
+            dial_timeout: DIAL_TIMEOUT,
             round_trip: Duration::ZERO,
             lag: Duration::ZERO,
             addresses,

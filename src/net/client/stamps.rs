@@ -60,7 +60,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_answered_out_of_order_is_told_when_all_before_it_is() {
+    fn answered_below_advances_only_past_consecutive_answers() {
         let mut stamps = Stamps::new(9);
         let first = stamps.next();
         assert_eq!(first, SessionStamp { session: 9, sequence: 1, answered_below: 1 });

@@ -11,7 +11,7 @@ use super::{Client, ClientFailure, now};
 type OnTransferred = Box<dyn FnOnce(Result<MemberAnswer, ClientFailure>) + Send>;
 
 /// The delay before a failed transfer is retried.
-const AGAIN: Duration = Duration::from_millis(20);
+const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl Client {
     /// Transfers leadership to another voter. The transfer is done when that voter leads, whichever member
@@ -23,12 +23,12 @@ impl Client {
         timeout: Duration,
         done: impl FnOnce(Result<MemberAnswer, ClientFailure>) + Send + 'static,
     ) {
-        look(self, to, now() + timeout, Box::new(done));
+        transfer_unless_leading(self, to, now() + timeout, Box::new(done));
     }
 }
 
 /// Requests the transfer, unless the member leads already.
-fn look(client: &Client, to: NodeId, deadline: Instant, done: OnTransferred) {
+fn transfer_unless_leading(client: &Client, to: NodeId, deadline: Instant, done: OnTransferred) {
     let again = client.clone();
     client.ask(MemberRequest::Members, deadline - now(), move |answer| match answer {
         Ok(MemberAnswer::Members { leader: Some(leader), .. }) if leader == to => {
@@ -54,10 +54,12 @@ fn hand_over(client: &Client, to: NodeId, deadline: Instant, done: OnTransferred
             Ok(_) => ClientFailure::Unknown,
             Err(failure) => failure,
         };
-        let is_of_a_moment = matches!(failure, ClientFailure::Unknown | ClientFailure::Unavailable(_));
-        if is_of_a_moment && deadline > now() + AGAIN && !again.is_closed() {
+        let is_transient = matches!(failure, ClientFailure::Unknown | ClientFailure::Unavailable(_));
+        if is_transient && deadline > now() + RETRY_DELAY && !again.is_closed() {
             let inner = again.inner.clone();
-            inner.leases.run_later(&inner, AGAIN, move |_| look(&again, to, deadline, done));
+            inner
+                .leases
+                .run_later(&inner, RETRY_DELAY, move |_| transfer_unless_leading(&again, to, deadline, done));
         } else {
             done(Err(failure));
         }

@@ -53,10 +53,10 @@ pub trait ConnectionObserver: Send + Sync {
 /// Carries a client's requests to a member, and changes to another member when necessary.
 pub trait Transport: Send + Sync {
     /// Submits a request. `respond` is called exactly once, at the latest a little after `timeout`. If the
-    /// connection ends, a request that may be [repeated](MemberRequest::is_repeatable) is sent again over the next one,
-    /// and any other request fails with
-    /// [`ReplicaError::Unknown`](coterie_core::replica::asks::ReplicaError::Unknown). All other errors mean that
-    /// nothing happened, however often the request was sent.
+    /// connection ends, a request that may be [repeated](MemberRequest::is_repeatable) is sent again over the
+    /// next one, and any other request fails with
+    /// [`ReplicaError::Unknown`](coterie_core::replica::asks::ReplicaError::Unknown). All other errors mean
+    /// that nothing happened, however often the request was sent.
     fn submit(&self, timeout: Duration, ask: MemberRequest, respond: AnswerHandler);
 
     /// Watches keys: `hear` receives all replies to this one request until the connection ends. `number`
@@ -89,8 +89,8 @@ pub trait Transport: Send + Sync {
     /// Notes that the client is about to have a lease, for which the transport may need a witness.
     fn expect_leases(&self) {}
 
-    /// Asks the members to end a lease early when the client closes its current connection, and returns that connection.
-    /// Must be called at most once for each attachment.
+    /// Asks the members to end a lease early when the client closes its current connection, and returns that
+    /// connection. Must be called at most once for each attachment.
     fn hold(&self, lease: LeaseId, attachment: u64) -> Option<MemberConnection> {
         self.submit(Duration::from_secs(1), MemberRequest::Hold { lease, attachment }, Box::new(|_| {}));
         self.connection()
@@ -109,10 +109,10 @@ pub trait Transport: Send + Sync {
 
     /// Sets the observer of this transport's connections. A transport has nothing to report if its connection
     /// exists from the beginning, and does not end before its client does.
-    fn listen(&self, _heard: std::sync::Weak<dyn ConnectionObserver>) {}
+    fn listen(&self, _observer: std::sync::Weak<dyn ConnectionObserver>) {}
 
-    /// Polls `call` on this thread until it is ready or `until` has come. Returns whether it is ready. The thread may
-    /// do the transport's work meanwhile.
+    /// Polls `call` on this thread until it is ready or `until` has come. Returns whether it is ready. The
+    /// thread may do the transport's work meanwhile.
     fn wait(&self, until: Instant, call: &mut WaitingCall<'_>) -> bool {
         turns::park(until, call)
     }

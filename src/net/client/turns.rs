@@ -59,15 +59,15 @@ impl TurnState {
 }
 
 impl Turns {
-    /// Runs all tasks on this thread until `life` has ended, except while callers run them.
-    pub(super) fn run(&self, runtime: &Runtime, mut life: JoinHandle<()>) {
+    /// Runs all tasks on this thread until `main_task` has ended, except while callers run them.
+    pub(super) fn run(&self, runtime: &Runtime, mut main_task: JoinHandle<()>) {
         locked(&self.state).thread = Some(std::thread::current());
         loop {
             // Only one thread at a time can run the tasks of this runtime, so this one leaves `block_on`
             // while callers do.
             let is_over = runtime.block_on(async {
                 tokio::select! {
-                    _ = &mut life => true,
+                    _ = &mut main_task => true,
                     () = self.lent.notified() => false,
                 }
             });
@@ -190,11 +190,11 @@ mod tests {
             Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime"));
         let (handle, weak) = (runtime.handle().clone(), Arc::downgrade(&runtime));
         let (end, ended) = oneshot::channel::<()>();
-        let life = runtime.spawn(async move { drop(ended.await) });
+        let main_task = runtime.spawn(async move { drop(ended.await) });
         let turns = Arc::<Turns>::default();
         let theirs = Arc::clone(&turns);
         #[expect(clippy::disallowed_methods, reason = "the client's own thread")]
-        let thread = std::thread::spawn(move || theirs.run(&runtime, life));
+        let thread = std::thread::spawn(move || theirs.run(&runtime, main_task));
         let runs_here = || -> bool {
             let mut task = handle.spawn(async { current().id() });
             let mut by: Option<ThreadId> = None;

@@ -14,7 +14,8 @@ use super::{ROUND, Throttle, locked};
 const BATCH: usize = 64 * 1024;
 /// How many bytes of lines may wait for the writer. Further lines are dropped.
 const PENDING_MAX: usize = 4 * 1024 * 1024;
-/// How long a proxy that closes waits for its last lines to be written. The reader of a pipe may never come back.
+/// How long a proxy that closes waits for its last lines to be written. The reader of a pipe may never come
+/// back.
 const CLOSE_FILE: Duration = Duration::from_secs(10);
 const CLOSE_PIPE: Duration = Duration::from_secs(1);
 
@@ -71,7 +72,8 @@ impl Default for Progress {
     }
 }
 
-/// Returns the standard output or error if a path names it. Under systemd these are sockets, which cannot be opened.
+/// Returns the standard output or error if a path names it. Under systemd these are sockets, which cannot be
+/// opened.
 fn standard_stream(path: &Path) -> Option<io::Result<OwnedFd>> {
     match path.to_str()? {
         "-" | "/dev/stdout" => Some(io::stdout().as_fd().try_clone_to_owned()),
@@ -185,7 +187,8 @@ impl SharedLog {
     }
 }
 
-/// Appends lines. `is_torn` says whether a failed write has left half a line, which must not swallow the next one.
+/// Appends lines. `is_torn` says whether a failed write has left half a line, which must not swallow the next
+/// one.
 fn append(file: &mut File, mut lines: &[u8], is_torn: &mut bool) -> io::Result<()> {
     if *is_torn && !lines.is_empty() {
         file.write_all(b"\n")?;
@@ -207,7 +210,8 @@ fn timestamp(seconds: u64) -> String {
     const MONTHS: [&str; 12] =
         ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
     let (days, rest) = (seconds / 86_400, seconds % 86_400);
-    // Years begin in March here, so that the leap day is the last one, and 400 years always have 146,097 days.
+    // Years begin in March here, so that the leap day is the last one, and 400 years always have 146,097
+    // days.
     let shifted = days + 719_468;
     let (era, day) = (shifted / 146_097, shifted % 146_097);
     let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;

@@ -1,7 +1,9 @@
-//! The addresses behind a balancer's backends. To the rest of the proxy, each address of a host name is a backend.
+//! The addresses behind a balancer's backends. To the rest of the proxy, each address of a host name is a
+//! backend.
 //!
-//! The balancer chooses a name, and then one of its addresses is chosen here: by the request's key if the balancer uses
-//! keys, and otherwise the least busy one. Slot `2 n` is the balancer's slot `n`, and slot `2 n + 1` is the address `n`.
+//! The balancer chooses a name, and then one of its addresses is chosen here: by the request's key if the
+//! balancer uses keys, and otherwise the least busy one. Slot `2 n` is the balancer's slot `n`, and slot `2 n
+//! + 1` is the address `n`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -105,17 +107,18 @@ impl Addresses {
 
     /// Looks up the name in a slot of the balancer. After an error, its last addresses stay.
     pub(super) async fn look_up(&self, (slot, name): &Choice, limit: Duration) -> io::Result<()> {
-        let found = within(limit, "the name was not resolved in time", lookup_host(authority(name))).await?;
+        let resolved =
+            within(limit, "the name was not resolved in time", lookup_host(authority(name))).await?;
         let pinned = |address: SocketAddr| format!("{}@{}", name.trim_end_matches('/'), address.ip());
-        let found: Vec<String> = found.map(pinned).collect();
-        if found.is_empty() {
+        let resolved: Vec<String> = resolved.map(pinned).collect();
+        if resolved.is_empty() {
             return Err(io::Error::other("the name has no address"));
         }
         let mut hosts = locked(&self.hosts);
         for host in hosts.iter_mut().filter(|host| host.belongs_to(name)) {
-            host.is_listed = found.iter().any(|address| **address == *host.address);
+            host.is_listed = resolved.iter().any(|address| **address == *host.address);
         }
-        for address in found {
+        for address in resolved {
             if !hosts.iter().any(|host| host.belongs_to(name) && *host.address == *address) {
                 let name = (*slot, Arc::clone(name));
                 let new = Host { name, address: address.into(), is_listed: true, open: 0, turn: 0 };

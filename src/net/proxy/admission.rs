@@ -51,7 +51,8 @@ impl Admission {
         self.eviction.notify_one();
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
         self.is_crowded.store(false, Ordering::Relaxed);
-        // If no connection was idle, the notification is still stored, and would close a later one for nothing.
+        // If no connection was idle, the notification is still stored, and would close a later one for
+        // nothing.
         pin!(self.eviction.notified()).enable();
         permit
     }
@@ -61,8 +62,8 @@ impl Admission {
         self.eviction.notified().await;
     }
 
-    /// Returns whether the calling connection should end after its response. Otherwise clients that are never idle could
-    /// keep all others out.
+    /// Returns whether the calling connection should end after its response. Otherwise clients that are never
+    /// idle could keep all others out.
     pub(super) fn should_yield(&self) -> bool {
         self.is_crowded.load(Ordering::Relaxed) && self.is_crowded.swap(false, Ordering::Relaxed)
     }

@@ -107,7 +107,8 @@ impl Backends {
         })
     }
 
-    /// Returns whether these are the backends of an upstream, so that a new route can keep what is known about them.
+    /// Returns whether these are the backends of an upstream, so that a new route can keep what is known
+    /// about them.
     pub(super) fn are(&self, upstream: &Upstream) -> bool {
         self.addresses.chooser.identity() == upstream.chooser.identity() && self.check == upstream.check
     }
@@ -130,8 +131,8 @@ impl Backends {
             .any(|(slot, address)| session_id(address) == id && !self.has(*slot, Doubt::Down))
     }
 
-    /// Chooses a backend for a request, and connects to it or takes an idle connection. While the request waits for a
-    /// backend, `has_left` is asked whether its client is gone.
+    /// Chooses a backend for a request, and connects to it or takes an idle connection. While the request
+    /// waits for a backend, `has_left` is asked whether its client is gone.
     pub(super) async fn connect(
         self: &Arc<Self>,
         demand: &mut BackendDemand<'_>,
@@ -208,14 +209,15 @@ impl Backends {
         }
     }
 
-    /// Returns whether one more request may be sent twice. Without a limit, an overloaded service would get even more
-    /// requests.
+    /// Returns whether one more request may be sent twice. Without a limit, an overloaded service would get
+    /// even more requests.
     pub(super) fn may_repeat(&self) -> bool {
         let pay = |budget| (budget >= COST).then_some(budget - COST);
         self.budget.fetch_update(Ordering::Relaxed, Ordering::Relaxed, pay).is_ok()
     }
 
-    /// Starts the health checks and lookups that are due, forgets removed backends, and closes old connections.
+    /// Starts the health checks and lookups that are due, forgets removed backends, and closes old
+    /// connections.
     pub(super) fn maintain(self: &Arc<Self>) {
         if self.check.is_some() && !self.is_checking.swap(true, Ordering::Relaxed) {
             tokio::spawn(Arc::clone(self).check_all());
@@ -284,8 +286,8 @@ impl Backends {
         self.addresses.look_up(&name, self.dialer.settings.connect_timeout).await
     }
 
-    /// Returns a backend, and whether this call has put it on probation: a new backend is avoided until it has passed the
-    /// health check, if there is one.
+    /// Returns a backend, and whether this call has put it on probation: a new backend is avoided until it
+    /// has passed the health check, if there is one.
     fn backend(self: &Arc<Self>, slot: BackendIndex, address: Arc<str>) -> (Arc<Backend>, bool) {
         let backend = match cell(&mut locked(&self.table), slot) {
             // The slot of a removed backend may have gone to another one.
@@ -326,7 +328,8 @@ impl Backends {
         })
     }
 
-    /// Chooses the backend that the proxy's cookie names, or has the request wait for it. `None` if it is down or gone.
+    /// Chooses the backend that the proxy's cookie names, or has the request wait for it. `None` if it is
+    /// down or gone.
     fn choose_pinned(
         &self,
         demand: &BackendDemand<'_>,
@@ -346,8 +349,8 @@ impl Backends {
         self.addresses.pick(demand.key, &others, false).ok().map(Ok)
     }
 
-    /// Chooses from the best class that has a backend, even if the request has to wait for room there: healthy ones, hung
-    /// ones, ejected ones that pass the health check, and last those that are down.
+    /// Chooses from the best class that has a backend, even if the request has to wait for room there:
+    /// healthy ones, hung ones, ejected ones that pass the health check, and last those that are down.
     fn choose_in_doubt(
         &self,
         key: &str,
@@ -438,7 +441,8 @@ impl Backends {
         }
     }
 
-    /// Keeps requests away from a backend: from a hung one for a while, and from one that is down until it passes a check.
+    /// Keeps requests away from a backend: from a hung one for a while, and from one that is down until it
+    /// passes a check.
     fn avoid(self: &Arc<Self>, slot: BackendIndex, backend: &Arc<Backend>, error: &io::Error, doubt: Doubt) {
         let address = Arc::clone(&backend.address);
         // The failure of a removed backend says nothing about the next one in its slot.
@@ -493,7 +497,8 @@ impl Backends {
         result
     }
 
-    /// Checks a backend until it may have requests: a new one after its first success, others after several in a row.
+    /// Checks a backend until it may have requests: a new one after its first success, others after several
+    /// in a row.
     async fn readmit(self: Arc<Self>, slot: BackendIndex, backend: Arc<Backend>, mut has_failed: bool) {
         let needed = self.check.as_ref().filter(|_| has_failed).map_or(1, |check| check.successes);
         let (address, mut successes) = (&backend.address, 0);
@@ -526,8 +531,8 @@ impl Backends {
     }
 }
 
-/// Returns whether two addresses belong to the same backend. One that was removed and added again is another backend, with
-/// an equal address in another allocation: see [`super::Chooser`].
+/// Returns whether two addresses belong to the same backend. One that was removed and added again is another
+/// backend, with an equal address in another allocation: see [`super::Chooser`].
 fn is_same(known: Option<&Arc<str>>, address: &Arc<str>) -> bool {
     known.is_some_and(|known| Arc::ptr_eq(known, address))
 }
@@ -565,8 +570,8 @@ impl OpenRequest<'_> {
         self.backend.keep(stream);
     }
 
-    /// Ends a request that the backend has accepted and not answered, and keeps it from going there again. After a
-    /// timeout, other requests stay away for a while, too.
+    /// Ends a request that the backend has accepted and not answered, and keeps it from going there again.
+    /// After a timeout, other requests stay away for a while, too.
     pub(super) fn fail(&mut self, error: &io::Error, demand: &mut BackendDemand<'_>) {
         self.end(RequestOutcome::Failed);
         demand.failed.push(self.slot);
@@ -575,7 +580,8 @@ impl OpenRequest<'_> {
         }
     }
 
-    /// Ends a request whose failure is not the backend's: it counts neither as a failure nor as a slow answer.
+    /// Ends a request whose failure is not the backend's: it counts neither as a failure nor as a slow
+    /// answer.
     pub(super) fn excuse(&mut self) {
         self.latency.get_or_insert(Duration::ZERO);
         self.end(RequestOutcome::Abandoned);

@@ -109,15 +109,16 @@ impl Body {
 pub enum Recoding {
     /// The bytes pass as they are.
     Unchanged,
-    /// A body that ends with its connection is sent in chunks, so that the receiver can tell whether it is complete.
+    /// A body that ends with its connection is sent in chunks, so that the receiver can tell whether it is
+    /// complete.
     IntoChunks,
     /// Chunks lose their framing, for a client of HTTP/1.0.
     OutOfChunks,
 }
 
 impl Recoding {
-    /// Recodes the next bytes of `body`, which are those of `bytes` from `start` on. Bytes behind the body move to `surplus`.
-    /// Returns the number of bytes of data, without the framing of chunks.
+    /// Recodes the next bytes of `body`, which are those of `bytes` from `start` on. Bytes behind the body
+    /// move to `surplus`. Returns the number of bytes of data, without the framing of chunks.
     pub fn apply(
         self,
         body: &mut Body,
@@ -202,8 +203,8 @@ impl Chunks {
             (ChunkState::TrailerValue, b'\r') => ChunkState::TrailerEnd,
             (ChunkState::TrailerEnd, b'\n') => ChunkState::Trailer,
             (ChunkState::LastEnd, b'\n') => ChunkState::Over,
-            // Control characters are refused everywhere: a backend might take a bare line feed for the end of the line, and
-            // then find another end of the body.
+            // Control characters are refused everywhere: a backend might take a bare line feed for the end of
+            // the line, and then find another end of the body.
             (state @ (ChunkState::Extension | ChunkState::TrailerValue), b'\t' | b' '..=b'~' | 128..) => {
                 state
             }

@@ -49,8 +49,8 @@ pub(super) struct Backend {
     idle: Mutex<Vec<(Stream, Instant)>>,
 }
 
-/// Returns whether a connection has failed for a reason that says nothing about the backend: the proxy has too many open
-/// files, or a client has asked for a protocol that the backend does not speak.
+/// Returns whether a connection has failed for a reason that says nothing about the backend: the proxy has
+/// too many open files, or a client has asked for a protocol that the backend does not speak.
 pub(super) fn is_blameless(error: &io::Error) -> bool {
     matches!(error.raw_os_error(), Some(libc::EMFILE | libc::ENFILE)) || tls::refuses_protocol(error)
 }

@@ -38,7 +38,8 @@ impl Alarm {
         self.poll_until(self.until, context).map(|()| io::ErrorKind::TimedOut.into())
     }
 
-    /// Returns ready when nothing has restarted the alarm for `pause`, or for its whole time if that is shorter.
+    /// Returns ready when nothing has restarted the alarm for `pause`, or for its whole time if that is
+    /// shorter.
     pub(super) fn poll_pause(&mut self, pause: Duration, context: &mut Context<'_>) -> Poll<()> {
         let until = self.until - self.span.saturating_sub(pause);
         if self.sleep.deadline() > until {
@@ -169,7 +170,8 @@ impl Flow {
         self.passed
     }
 
-    /// Returns how many bytes of the body's data have been written. If chunks were cut, it may be a little less.
+    /// Returns how many bytes of the body's data have been written. If chunks were cut, it may be a little
+    /// less.
     pub(super) fn data_passed(&self) -> u64 {
         self.data.saturating_sub((self.waiting.len() - self.written) as u64)
     }
@@ -265,8 +267,8 @@ impl Flow {
     }
 }
 
-/// Passes bytes in both directions until both ends have closed, beginning with `to_backend` and `to_client`. Counts in
-/// `passed` how many the client got, and returns whether the backend has ended before the client.
+/// Passes bytes in both directions until both ends have closed, beginning with `to_backend` and `to_client`.
+/// Counts in `passed` how many the client got, and returns whether the backend has ended before the client.
 pub(super) async fn tunnel(
     client: &mut Stream,
     backend: &mut Stream,

@@ -1,7 +1,7 @@
-//! The heads of requests and responses: what they say about the connection, and what is passed on.
+//! Parses the heads of HTTP requests and responses, and rewrites them for forwarding.
 //!
-//! Two servers that understand the same bytes differently let a client hide one request in another. So whatever is
-//! ambiguous is refused, and not repaired: two lengths, a length beside chunks, bare line feeds, folded lines.
+//! Two servers that parse the same bytes differently allow request smuggling. So ambiguous input is refused,
+//! and not repaired: two lengths, a length together with chunks, bare line feeds, folded lines.
 #![expect(
     clippy::large_stack_arrays,
     reason = "the room for fields is not initialized, so it costs less than an allocation"
@@ -18,7 +18,8 @@ use super::body::{Body, Recoding};
 
 /// Maximum size of a head in bytes.
 pub const HEAD_MAX: usize = 64 * 1024;
-/// Maximum number of header fields. The room for them is 32 KiB of stack, so the functions that have it are not inlined.
+/// Maximum number of header fields. Their array takes 32 KiB of stack, so the functions that have one are not
+/// inlined.
 const FIELDS_MAX: usize = 1000;
 /// Maximum number of elements in `Connection`. Each is compared with each field.
 const OPTIONS_MAX: usize = 100;
@@ -38,7 +39,7 @@ const fn refuse(status: u16, reason: &'static str) -> Refusal {
 
 const MALFORMED_HOST: Refusal = refuse(400, "the host of the request is malformed");
 
-/// What the head of a request says.
+/// The parsed head of a request.
 #[derive(Clone, Debug)]
 #[expect(clippy::struct_excessive_bools, reason = "these are independent facts")]
 pub struct RequestHead {
@@ -54,18 +55,19 @@ pub struct RequestHead {
     pub is_idempotent: bool,
     /// Whether the client asks to speak another protocol, such as WebSocket.
     pub upgrades: bool,
-    /// Whether the client speaks HTTP/1.0, and so knows no chunks.
+    /// Whether the client speaks HTTP/1.0, which has no chunked encoding.
     pub is_old: bool,
-    /// Whether the client waits for the permission to send its body.
+    /// Whether the client waits for `100 Continue` before it sends its body.
     pub expects: bool,
-    /// Where the path begins in a target such as `http://host/path`, and where the host. 0: the target is a path.
+    /// The offsets of the path and the host in a target such as `http://host/path`; 0 if the target is a
+    /// path.
     path: usize,
     host: usize,
     /// Whether all fields may be passed on as they are.
     plain: bool,
 }
 
-/// What the head of a response says.
+/// The parsed head of a response.
 #[derive(Clone, Debug)]
 pub struct ResponseHead {
     /// The number of bytes of empty lines before the head.
@@ -97,7 +99,8 @@ struct Framing {
     upgrade: bool,
     /// Whether there is a field `Upgrade`.
     names_protocol: bool,
-    /// The client asks for HTTP/2. Nobody would check the requests that follow, so nobody learns of it.
+    /// Whether the client asks to upgrade to HTTP/2. The upgrade is not forwarded, because the proxy could
+    /// not check the requests that follow it.
     http2: bool,
     plain: bool,
 }
@@ -185,7 +188,8 @@ fn host_of(authority: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Returns whether each line of `head` ends in CR LF. Some servers take a bare line feed for an end, others do not.
+/// Returns whether each line of `head` ends in CR LF. Some servers take a bare line feed for an end, others
+/// do not.
 #[expect(
     clippy::needless_bitwise_bool,
     reason = "without branches, the compiler compares many bytes at once"
@@ -195,10 +199,10 @@ fn has_whole_line_ends(head: &[u8]) -> bool {
     !pairs.fold(head[0] == b'\n', |is_bare, (&byte, &before)| is_bare | ((byte == b'\n') & (before != b'\r')))
 }
 
-/// Reads the head of a request at the start of `bytes`, at least one; `None` if it is not complete yet.
+/// Parses the request head at the start of `bytes`, which must not be empty; `None` if it is incomplete.
 #[inline(never)]
 pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
-    // The parser would skip empty lines, and what is passed on begins with the first line.
+    // The parser would skip empty lines, but forwarding assumes that the request line comes first.
     if bytes[0] == b'\n' || bytes.starts_with(b"\r\n") {
         return Err(refuse(400, "the request begins with an empty line"));
     }
@@ -213,7 +217,8 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
         Err(httparse::Error::TooManyHeaders) => {
             return Err(refuse(431, "the request has more than 1000 header fields"));
         }
-        // The parser takes the third word for the version, also if it is the rest of a path with a space.
+        // The parser takes the third word as the version, even if it is the rest of a path that contains a
+        // space.
         Err(httparse::Error::Version)
             if bytes.split(u8::is_ascii_whitespace).nth(2).is_some_and(|word| word.starts_with(b"HTTP/")) =>
         {
@@ -241,7 +246,7 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
             _ => {}
         }
     }
-    // Only HTTP/1.0 may leave it out (RFC 9112, section 3.2).
+    // Only HTTP/1.0 may omit `Host` (RFC 9112, section 3.2).
     if hosts > 1 || hosts == 0 && !is_old {
         return Err(refuse(400, "the request must name one host"));
     }
@@ -255,7 +260,7 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
     }
     let target = head.path.unwrap_or_default();
     let (mut host, mut path) = (0, 0);
-    // A server must accept a whole address as the target (RFC 9112, section 3.2.2). The backend gets it as a
+    // A server must accept an absolute URI as the target (RFC 9112, section 3.2.2). The backend gets it as a
     // path and a host.
     if !target.starts_with('/') && (method, target) != ("OPTIONS", "*") {
         let scheme = target.find("://").map_or(0, |end| end + 3);
@@ -283,8 +288,8 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
     }))
 }
 
-/// Reads the head of a response at the start of `bytes`; `None` if it is not complete yet. `to_head` says whether it
-/// answers a request for the head alone.
+/// Parses the response head at the start of `bytes`; `None` if it is incomplete. `to_head` says whether it
+/// answers a `HEAD` request.
 #[inline(never)]
 pub fn response(bytes: &[u8], to_head: bool) -> Result<Option<ResponseHead>, &'static str> {
     let mut fields = [const { MaybeUninit::uninit() }; FIELDS_MAX];
@@ -321,14 +326,14 @@ pub fn response(bytes: &[u8], to_head: bool) -> Result<Option<ResponseHead>, &'s
     let keeps = !framing.close
         && (!is_old || framing.keep_alive && !framing.chunked)
         && !matches!(body, Body::UntilClose);
-    // The parser has skipped them. Most often they are the late end of the previous body.
+    // Leading empty lines, which the parser has skipped. Usually they are the late end of the previous body.
     let start = bytes.iter().take_while(|byte| matches!(byte, b'\r' | b'\n')).count();
     let is_plain = framing.plain && !is_old && start == 0 && has_whole_line_ends(&bytes[..length]);
     Ok(Some(ResponseHead { start, length, status, body, keeps, is_plain, is_chunked: framing.chunked }))
 }
 
-/// Returns whether `name` begins with `start`, which is in lower case. Servers of WSGI take `_` for `-`, so a client could
-/// forge a field under that name, too.
+/// Returns whether `name` begins with `start`, which is in lower case. WSGI servers treat `_` as `-`, so a
+/// client could forge a field with that spelling too.
 fn begins_like(name: &str, start: &str) -> bool {
     name.len() >= start.len()
         && name.bytes().zip(start.bytes()).all(|(a, b)| a.to_ascii_lowercase() == b || a == b'_' && b == b'-')
@@ -343,14 +348,15 @@ fn is_from_proxy(name: &str) -> bool {
     begins_like(name, "x-forwarded-") || is_like(name, "forwarded") || is_like(name, "x-real-ip")
 }
 
-/// Returns whether a field is meant for the next server alone.
+/// Returns whether a field is hop-by-hop: meant only for the next server.
 fn is_for_one_hop(name: &str, named: &[&[u8]]) -> bool {
     const FIELDS: [&str; 5] = ["connection", "keep-alive", "proxy-connection", "te", "upgrade"];
     FIELDS.iter().any(|field| name.eq_ignore_ascii_case(field))
         || named.iter().any(|word| word.eq_ignore_ascii_case(name.as_bytes()))
 }
 
-/// What describes the request itself. No client may have it removed by naming it in `Connection`.
+/// The fields that describe the request itself. A client cannot have them removed by naming them in
+/// `Connection`.
 const KEPT: [&str; 4] = ["host", "content-length", "transfer-encoding", "authorization"];
 
 /// Copies the fields that are not meant for one hop alone, and that `keep` accepts.
@@ -385,7 +391,7 @@ fn append(out: &mut Vec<u8>, parts: &[&[u8]]) {
     }
 }
 
-/// Who the client is, for backends.
+/// The client's identity, as reported to backends.
 #[derive(Clone, Debug)]
 pub struct Peer {
     address: Arc<str>,
@@ -394,8 +400,8 @@ pub struct Peer {
 }
 
 impl Peer {
-    /// Describes a client by its IP address, whether its connection is encrypted, and whether it is a trusted proxy; `None`
-    /// if the user has not said which are.
+    /// Describes a client by its IP address and whether its connection is encrypted. `is_trusted` says
+    /// whether it is a trusted proxy, and is `None` if no trusted proxies are configured.
     pub fn new(address: &str, encrypted: bool, is_trusted: Option<bool>) -> Self {
         Self { address: address.into(), protocol: if encrypted { "https" } else { "http" }, is_trusted }
     }
@@ -415,7 +421,7 @@ impl Peer {
         self.is_trusted == Some(true)
     }
 
-    /// Returns whether backends get a field that [`is_from_proxy`] from this client.
+    /// Returns whether this client's forwarding field (see [`is_from_proxy`]) is passed on to backends.
     fn may_send(&self, name: &str) -> bool {
         match self.is_trusted {
             Some(is_trusted) => is_trusted && !name.contains('_'),
@@ -424,7 +430,8 @@ impl Peer {
         }
     }
 
-    /// Ends a head. The client's own address comes after those that it has named, which are in `before`.
+    /// Appends the forwarding fields and ends the head. In `X-Forwarded-For`, the client's own address
+    /// follows the addresses that it has sent, which are in `before`.
     fn end_head(&self, before: &[u8], has_protocol: bool, out: &mut Vec<u8>) {
         append(out, &[b"X-Forwarded-For: ", before, self.address.as_bytes()]);
         if !has_protocol {
@@ -445,7 +452,8 @@ impl RequestHead {
         (authority.and_then(host_of).unwrap_or_default(), target.unwrap_or_default())
     }
 
-    /// Writes the head as the backend gets it. `collected` is the length of the body if the proxy has read all of it.
+    /// Writes the head as the backend gets it. `collected` is the length of the body if the proxy has read
+    /// all of it.
     pub fn pass_on(&self, head: &[u8], peer: &Peer, collected: Option<u64>, out: &mut Vec<u8>) {
         if self.plain && collected.is_none() {
             // The proxy's fields take the place of the empty line, and end with one.
@@ -461,7 +469,7 @@ impl RequestHead {
         if self.path == 0 {
             out.extend_from_slice(&head[..line]);
         } else {
-            // The address in the target counts, whatever the field says.
+            // The host in the target overrides the `Host` field.
             let method = head.iter().take_while(|&&byte| byte != b' ').count() + 1;
             let slash: &[u8] = if head[self.path] == b'/' { b"" } else { b"/" };
             append(out, &[&head[..method], slash, &head[self.path..line]]);
@@ -470,8 +478,7 @@ impl RequestHead {
         if self.upgrades {
             out.extend_from_slice(b"Connection: Upgrade\r\n");
         } else if self.is_old {
-            // The request stays one of HTTP/1.0, so that the response has no chunks. Its connection is not
-            // kept.
+            // The request stays HTTP/1.0, so that the response is not chunked. Its connection is not reused.
             out.extend_from_slice(b"Connection: close\r\n");
         }
         let mut room = [const { MaybeUninit::uninit() }; FIELDS_MAX];
@@ -529,7 +536,8 @@ impl ResponseHead {
     pub fn pass_on(&self, head: &[u8], keeps: bool, recoding: Recoding, out: &mut Vec<u8>) {
         let head = &head[self.start..self.length];
         let line = head.iter().position(|&byte| byte == b'\n').map_or(0, |end| end + 1);
-        // The version is that of the proxy, not of the backend. The space behind the status stays, even without a reason.
+        // The version is the proxy's, not the backend's. The space after the status is kept even without a
+        // reason phrase.
         let (status, reason) = head[b"HTTP/1.1".len()..line].split_at(b" 200".len());
         append(out, &[b"HTTP/1.1", status, b" ", reason.trim_ascii(), b"\r\n"]);
         let mut room = [const { MaybeUninit::uninit() }; FIELDS_MAX];

@@ -28,11 +28,12 @@ use super::spool::Spool;
 use super::stream::{LARGE, SMALL, Stream, StreamBuffer};
 use super::{Counted, Failure, ProxyState};
 
-/// How long a client may go on sending after its last response, and how long it may pause meanwhile: as in nginx.
+/// How long a client may go on sending after its last response, and how long it may pause meanwhile: as in
+/// nginx.
 const LINGER: Duration = Duration::from_secs(30);
 const LINGER_PAUSE: Duration = Duration::from_secs(5);
-/// How often a request is retried after a backend has accepted it and not answered. The request itself may be the cause,
-/// and must not bring down all backends in turn.
+/// How often a request is retried after a backend has accepted it and not answered. The request itself may be
+/// the cause, and must not bring down all backends in turn.
 const RETRIES_MAX: u8 = 2;
 const RETRIES_AFTER_TIMEOUT: u8 = 1;
 /// The maximum number of bytes of a request line in the access log.
@@ -73,7 +74,8 @@ impl Drop for Conversation<'_> {
 enum Next {
     Request,
     Close,
-    /// The client may still be sending. If its connection were closed at once, its system could drop the response.
+    /// The client may still be sending. If its connection were closed at once, its system could drop the
+    /// response.
     Linger,
     /// The response is incomplete, so the connection is dropped without a TLS `close_notify`.
     Drop,
@@ -476,8 +478,8 @@ impl Conversation<'_> {
         if has_left { Err(Failure::gone()) } else { Ok(()) }
     }
 
-    /// Returns whether the client has closed its connection after a whole request. Reading on is the only way to notice
-    /// that. The bound keeps its further requests from filling the memory.
+    /// Returns whether the client has closed its connection after a whole request. Reading on is the only way
+    /// to notice that. The bound keeps its further requests from filling the memory.
     fn has_left(&mut self, context: &mut Context<'_>) -> bool {
         while self.input.len() < HEAD_MAX {
             match self.client.poll_fill(&mut self.input, SMALL, context) {
@@ -521,7 +523,8 @@ impl Conversation<'_> {
             let reason = format!("{}: the body of the response is malformed", open.address());
             return Err(Failure::new(502, reason).at(open.address()));
         };
-        // If the response comes before the whole request was passed on, the client's next request cannot be found.
+        // If the response comes before the whole request was passed on, the client's next request cannot be
+        // found.
         let keeps = request.keeps
             && up.is_over()
             && !self.state.is_closing.load(Ordering::Relaxed)

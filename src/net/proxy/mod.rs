@@ -54,10 +54,12 @@ mod tls;
 
 /// Chooses backends by their addresses.
 ///
-/// A backend's address is the same allocation for as long as the backend is in service, and a new one if it is added again.
+/// A backend's address is the same allocation for as long as the backend is in service, and a new one if it
+/// is added again.
 pub trait Chooser: Send + Sync {
-    /// Chooses a backend for a request of the client `key`, and returns its slot and its address `host:port`; otherwise
-    /// why there is none. With `ejected`, it also chooses among the backends that are ejected or warm up.
+    /// Chooses a backend for a request of the client `key`, and returns its slot and its address `host:port`;
+    /// otherwise why there is none. With `ejected`, it also chooses among the backends that are ejected or
+    /// warm up.
     fn pick(
         &self,
         key: &str,
@@ -119,7 +121,8 @@ pub struct ProxySettings {
     pub stickiness: Option<Stickiness>,
     /// The certificate for clients. Without one, connections are not encrypted.
     pub certificate: Option<CertificateFiles>,
-    /// The files and directories of the authorities that sign the certificates of backends with `https://` addresses.
+    /// The files and directories of the authorities that sign the certificates of backends with `https://`
+    /// addresses.
     pub authorities: Vec<PathBuf>,
     /// The name in the certificates of those backends that are given by their IP address.
     pub server_name: Option<String>,
@@ -201,8 +204,8 @@ impl Proxy {
         for &Listener { address, is_plain } in listeners {
             let has_twin =
                 |other: &Listener| other.address.is_ipv4() && other.address.port() == address.port();
-            // A listener must be created inside its runtime. It is done on this thread, so that the caller gets
-            // the error.
+            // A listener must be created inside its runtime. It is done on this thread, so that the caller
+            // gets the error.
             let listener = runtime.block_on(async { listen(address, listeners.iter().any(has_twin)) })?;
             addresses.push(listener.local_addr()?);
             accepting.push((OwnedSocket::new(listener), is_plain));
@@ -228,8 +231,8 @@ impl Proxy {
         &self.addresses
     }
 
-    /// Replaces the routes for all further requests, and reads the certificate and the authorities again. After an error,
-    /// the routes and the certificate are unchanged.
+    /// Replaces the routes for all further requests, and reads the certificate and the authorities again.
+    /// After an error, the routes and the certificate are unchanged.
     pub fn reload(
         &self,
         routes: Vec<(ProxyRoute, Upstream)>,
@@ -364,7 +367,8 @@ impl ProxyState {
         }
     }
 
-    /// Warns once if the response to a chunked request comes from a server of WSGI, which knows only bodies with a length.
+    /// Warns once if the response to a chunked request comes from a server of WSGI, which knows only bodies
+    /// with a length.
     fn warn_of_chunks(&self, response: &[u8], backend: &str) {
         let is_wsgi = |server: &[u8]| server.starts_with(b"gunicorn") || server.starts_with(b"WSGIServer");
         if self.settings().buffer_max.is_none()

@@ -77,7 +77,8 @@ fn read_binary(bytes: &[u8]) -> Result<Option<Preface>, MalformedPreface> {
     Ok(Some((length, ends)))
 }
 
-/// Returns a preface in version 1 or 2. Without `ends`, it is that of the proxy's own connection, such as a health check.
+/// Returns a preface in version 1 or 2. Without `ends`, it is that of the proxy's own connection, such as a
+/// health check.
 pub fn write(version: u8, ends: Option<Ends>) -> Vec<u8> {
     let Some((client, server)) = ends else {
         return if version == 1 {
@@ -138,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_preface_is_refused() {
+    fn a_malformed_preface_is_refused() {
         for bytes in [
             &b"GET / HTTP/1.1\r\n"[..],
             b"PROXY TCP4 1.2.3.4\r\n",

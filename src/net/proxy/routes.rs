@@ -35,7 +35,8 @@ impl ProxyRoute {
     }
 }
 
-/// Returns the path of a target as a backend may understand it: decoded, without `.`, `..` and empty segments.
+/// Returns the path of a target as a backend may understand it: decoded, without `.`, `..` and empty
+/// segments.
 pub fn normalized(target: &[u8]) -> Vec<u8> {
     let mut rest = target.split(|byte| matches!(byte, b'?' | b'#')).next().unwrap_or_default();
     let mut decoded = Vec::with_capacity(rest.len());
@@ -126,8 +127,8 @@ impl TrustedProxies {
         })
     }
 
-    /// Returns the client of a request that a trusted proxy has passed on: the last address in `X-Forwarded-For` that is
-    /// no trusted proxy itself. The client may have made up those before it.
+    /// Returns the client of a request that a trusted proxy has passed on: the last address in
+    /// `X-Forwarded-For` that is no trusted proxy itself. The client may have made up those before it.
     pub(super) fn client(&self, head: &[u8]) -> Option<String> {
         let hops: Vec<&[u8]> = values(head, "x-forwarded-for").flat_map(words).collect();
         let mut client = None;

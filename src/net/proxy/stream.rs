@@ -164,7 +164,8 @@ pub(super) const LARGE: usize = 64 * 1024;
 const SPARE_MAX: usize = 64;
 
 thread_local! {
-    /// Unused buffers, small and large. The last one used comes first, because it is still in the CPU's cache.
+    /// Unused buffers, small and large. The last one used comes first, because it is still in the CPU's
+    /// cache.
     static SPARE: RefCell<[Vec<Vec<u8>>; 2]> = RefCell::default();
 }
 

@@ -17,7 +17,8 @@ use super::stream::{Stream, StreamBuffer};
 use super::tls::{Identity, StartedTls};
 use super::{Counted, Failure, ProxyState, preface};
 
-/// Connects a client with a backend. `ends` are the addresses of the client and of the server that it has dialled.
+/// Connects a client with a backend. `ends` are the addresses of the client and of the server that it has
+/// dialled.
 pub(super) async fn serve(
     stream: TcpStream,
     ends: (SocketAddr, SocketAddr),
@@ -113,8 +114,8 @@ enum Opening {
     Secure(StartedTls),
 }
 
-/// Returns the protocol that a backend without TLS most likely speaks. A browser offers HTTP/2 to every server, while a
-/// client of gRPC offers no HTTP/1.1.
+/// Returns the protocol that a backend without TLS most likely speaks. A browser offers HTTP/2 to every
+/// server, while a client of gRPC offers no HTTP/1.1.
 fn likeliest(offered: &[Vec<u8>]) -> Option<&[u8]> {
     let named = |name: &[u8]| offered.iter().find(|protocol| *protocol == name);
     named(b"http/1.1").or_else(|| named(b"h2")).or(offered.first()).map(Vec::as_slice)

@@ -1,4 +1,5 @@
-//! Encrypted connections: the proxy's certificate for clients, and the authorities that sign those of backends.
+//! Encrypted connections: the proxy's certificate for clients, and the authorities that sign those of
+//! backends.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -56,7 +57,7 @@ impl CertificateFiles {
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
             .map_err(|error| self.explain(&error))?;
-        // Tells clients that offer HTTP/2 to do without it.
+        // Clients that also offer HTTP/2 fall back to these.
         config.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         Ok(Arc::new(config))
     }
@@ -94,7 +95,7 @@ impl Identity {
         Ok(Self { files: Mutex::new(files), current })
     }
 
-    /// Takes the certificate from other files, or from the same ones again.
+    /// Loads the certificate from `new`, which may name the same files as before.
     pub(super) fn replace(&self, new: CertificateFiles) -> io::Result<()> {
         let mut files = locked(&self.files);
         let current = (new.changed(), new.config()?);
@@ -102,7 +103,8 @@ impl Identity {
         Ok(())
     }
 
-    /// Reads the files again if they have changed. If they make no sense, the last certificate stays.
+    /// Reads the files again if they have changed. If they are invalid, the previous certificate stays in
+    /// use.
     pub(super) fn refresh(&self) {
         let files = locked(&self.files);
         let changed = files.changed();
@@ -123,8 +125,8 @@ impl Identity {
         }
     }
 
-    /// Shakes hands with a client of HTTP. One that begins with a request instead gets a plain stream, so that it can be
-    /// refused in words.
+    /// Performs the TLS handshake with an HTTP client. A client that sends a plain request instead gets a
+    /// plain stream, so that it can be sent an HTTP error.
     pub(super) async fn accept(&self, stream: TcpStream) -> io::Result<Stream> {
         let mut first = [0];
         stream.peek(&mut first).await?;
@@ -135,14 +137,14 @@ impl Identity {
         acceptor.accept(stream).await.map(Stream::secure)
     }
 
-    /// Reads the first message of a client.
+    /// Reads a client's `ClientHello`.
     pub(super) async fn hello(&self, stream: TcpStream) -> io::Result<StartedTls> {
         let handshake = Box::new(Box::pin(LazyConfigAcceptor::new(Acceptor::default(), stream)).await?);
         Ok(StartedTls { handshake, config: Arc::clone(&locked(&self.current).1) })
     }
 }
 
-/// A handshake in which only the client has spoken.
+/// A TLS handshake that is paused after the `ClientHello`.
 pub(super) struct StartedTls {
     handshake: Box<StartHandshake<TcpStream>>,
     config: Arc<ServerConfig>,
@@ -164,7 +166,7 @@ impl StartedTls {
 /// Makes encrypted connections to backends, and checks their certificates.
 pub(super) struct Connector {
     authorities: Vec<PathBuf>,
-    /// Made when it is first needed: most proxies never have such a backend, and some systems have no authorities.
+    /// Built on first use: most proxies have no TLS backend, and some systems have no CA certificates.
     config: Mutex<Option<Arc<ClientConfig>>>,
 }
 
@@ -190,7 +192,7 @@ impl Connector {
         Ok(())
     }
 
-    /// Shakes hands with `host`, and offers it `protocols` instead of HTTP/1.1 if there are any.
+    /// Performs the TLS handshake with `host`. Offers `protocols`, if given, instead of HTTP/1.1.
     pub(super) async fn connect(
         &self,
         host: &str,
@@ -220,7 +222,8 @@ pub(super) fn refuses_protocol(error: &io::Error) -> bool {
     matches!(cause, Some(rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)))
 }
 
-/// Returns a file, or those files of a directory that OpenSSL would read: `openssl rehash` names them like `1a2b3c4d.0`.
+/// Returns a file, or those files of a directory that OpenSSL would read: `openssl rehash` names them like
+/// `1a2b3c4d.0`.
 fn authority_files(path: &Path) -> Vec<PathBuf> {
     let Ok(entries) = std::fs::read_dir(path) else { return vec![path.to_owned()] };
     let is_hashed = |file: &PathBuf| {
@@ -234,7 +237,7 @@ fn client_config(authorities: &[PathBuf]) -> io::Result<Arc<ClientConfig>> {
     let mut roots = RootCertStore::empty();
     for file in authorities.iter().flat_map(|path| authority_files(path)) {
         for root in CertificateDer::pem_slice_iter(&read_pem(&file)?) {
-            // Collections of authorities may contain some that are too old for us.
+            // CA bundles may contain old certificates that rustls rejects. These are skipped.
             let _ = roots.add(root.map_err(|error| wrong(&file, error))?);
         }
     }

@@ -41,15 +41,15 @@ pub struct AuthorityError(String);
 impl Authority {
     /// Creates an authority with a new key.
     pub fn new() -> Result<Self, AuthorityError> {
-        let key = KeyPair::generate().map_err(complain)?;
+        let key = KeyPair::generate().map_err(authority_error)?;
         let params = params()?;
-        let certificate = params.self_signed(&key).map_err(complain)?.pem();
+        let certificate = params.self_signed(&key).map_err(authority_error)?.pem();
         Ok(Self { certificate, key: key.serialize_pem(), issuer: Issuer::new(params, key) })
     }
 
     /// Restores an authority from its [`Authority::certificate`] and its [`Authority::key`].
     pub fn from_pem(certificate: &str, key: &str) -> Result<Self, AuthorityError> {
-        let pair = KeyPair::from_pem(key).map_err(complain)?;
+        let pair = KeyPair::from_pem(key).map_err(authority_error)?;
         let issuer = Issuer::new(params()?, pair);
         Ok(Self { certificate: certificate.to_owned(), key: key.to_owned(), issuer })
     }
@@ -73,8 +73,8 @@ impl Authority {
                 if wrong.contains('*') { "; a wildcard is `*.` before two labels or more" } else { "" };
             return Err(AuthorityError(format!("{wrong:?} is neither a host name nor an address{hint}")));
         }
-        let key = KeyPair::generate().map_err(complain)?;
-        let mut params = CertificateParams::new(names.to_vec()).map_err(complain)?;
+        let key = KeyPair::generate().map_err(authority_error)?;
+        let mut params = CertificateParams::new(names.to_vec()).map_err(authority_error)?;
         // The organization lets `owner_of` tell these certificates from those of earlier releases, whose
         // common name identifies no user.
         params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
@@ -84,7 +84,7 @@ impl Authority {
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         // RFC 5280 §4.2.1.1 requires this extension, and strict verifiers check it.
         params.use_authority_key_identifier_extension = true;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(complain)?;
+        let certificate = params.signed_by(&key, &self.issuer).map_err(authority_error)?;
         self.verify_issued(certificate.der())?;
         Ok(IssuedCertificate { certificate: certificate.pem(), key: key.serialize_pem() })
     }
@@ -118,7 +118,7 @@ fn is_host(name: &str) -> bool {
 /// Returns the parameters of the authority's certificate. They are always the same, so that an authority can
 /// be restored from its key.
 fn params() -> Result<CertificateParams, AuthorityError> {
-    let mut params = CertificateParams::new(Vec::new()).map_err(complain)?;
+    let mut params = CertificateParams::new(Vec::new()).map_err(authority_error)?;
     params.distinguished_name.push(DnType::CommonName, AUTHORITY);
     // A path length of 0: this authority signs no other authorities.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
@@ -127,7 +127,7 @@ fn params() -> Result<CertificateParams, AuthorityError> {
 }
 
 #[expect(clippy::needless_pass_by_value, reason = "what map_err hands over")]
-fn complain(error: rcgen::Error) -> AuthorityError {
+fn authority_error(error: rcgen::Error) -> AuthorityError {
     AuthorityError(error.to_string())
 }
 

@@ -55,18 +55,21 @@ pub struct Agreement {
     pub version: u16,
     /// Whether the other end can read large frames in parts. Members and clients of earlier releases cannot.
     pub reads_parts: bool,
-    /// Whether the other end, as a client, reads replies of up to [`REPLY_PAYLOAD_MAX`](super::REPLY_PAYLOAD_MAX) bytes,
-    /// and the events of a watch in pieces. Clients of earlier releases do not.
+    /// Whether the other end, as a client, reads replies of up to
+    /// [`REPLY_PAYLOAD_MAX`](super::REPLY_PAYLOAD_MAX) bytes, and the events of a watch in pieces. Clients of
+    /// earlier releases do not.
     pub reads_large_replies: bool,
     /// Whether the other end is a member that can act as a witness: it can watch one of the two connections
     /// that a client's leases are attached to. Members of earlier releases cannot.
     pub can_witness: bool,
-    /// Whether both ends see the same two addresses, so that no proxy is between them. Earlier releases do not say.
+    /// Whether both ends see the same two addresses, so that no proxy is between them. Earlier releases do
+    /// not say.
     pub is_direct: bool,
 }
 
 impl Agreement {
-    /// Returns the version of the frames in which large messages are sent in parts, if the other end can read parts.
+    /// Returns the version of the frames in which large messages are sent in parts, if the other end can read
+    /// parts.
     pub(crate) fn parts(&self) -> Option<u16> {
         self.reads_parts.then_some(self.version)
     }
@@ -241,7 +244,8 @@ pub trait Channel: AsyncRead + AsyncWrite + Unpin {
     /// connection's encryption.
     fn binding(&self) -> io::Result<Option<[u8; 32]>>;
 
-    /// Returns a checksum of the addresses of both ends, which is the same at the other end of the same TCP connection.
+    /// Returns a checksum of the addresses of both ends, which is the same at the other end of the same TCP
+    /// connection.
     fn route(&self) -> Option<u32> {
         None
     }

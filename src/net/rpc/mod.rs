@@ -1,5 +1,5 @@
-//! Authenticated connections that carry the frames of [`coterie_core::base::wire`] over TCP. Timeouts and bounds keep
-//! either end from blocking the other forever.
+//! Authenticated connections that carry the frames of [`coterie_core::base::wire`] over TCP. Timeouts and
+//! bounds keep either end from blocking the other forever.
 //!
 //! ```text
 //!   dials ── Hello ──►  accepts      who it is, which versions it speaks, which cluster it means, a random challenge
@@ -54,7 +54,8 @@ pub use crate::descriptors::{MarkedDescriptor, OwnedSocket, forks};
 pub const PEER_PAYLOAD_MAX: usize = 64 << 20;
 /// The greatest payload of a frame from a client, in bytes.
 pub const CLIENT_PAYLOAD_MAX: usize = 8 << 20;
-/// The greatest payload of a frame to a client, in bytes. For clients of earlier releases it is [`PEER_PAYLOAD_MAX`].
+/// The greatest payload of a frame to a client, in bytes. For clients of earlier releases it is
+/// [`PEER_PAYLOAD_MAX`].
 pub const REPLY_PAYLOAD_MAX: usize = 2 << 30;
 /// The time within which a handshake must be complete.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -68,8 +69,8 @@ pub const MESSAGE: u8 = 1;
 pub const PING: u8 = 2;
 /// A frame with the members that a peer knows ([`KnownMember`]).
 pub const ADDRESS_BOOK: u8 = 3;
-/// A frame with a part of a large frame. The payloads of all parts together are the large frame. Other frames may
-/// come between them.
+/// A frame with a part of a large frame. The payloads of all parts together are the large frame. Other frames
+/// may come between them.
 const PART: u8 = 4;
 /// A frame with the quota under which the sender's log began, between peers. From version 5 on.
 pub const INITIAL_QUOTA: u8 = 5;

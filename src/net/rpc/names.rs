@@ -75,7 +75,8 @@ pub struct CertificateSummary {
 }
 
 impl CertificateSummary {
-    /// Reads the certificates in a text of PEM, without verifying them. Skips damaged ones, and everything else.
+    /// Reads the certificates in a text of PEM, without verifying them. Skips damaged ones, and everything
+    /// else.
     pub fn all_in(pem: &[u8]) -> Vec<Self> {
         let summary = |der: CertificateDer<'_>| {
             let certificate = parse(&der)?;
@@ -141,8 +142,8 @@ pub(super) fn parse_list(der: &[u8]) -> Option<CertificateRevocationList<'_>> {
     encoded(list.issuer()).is_some().then_some(list)
 }
 
-/// Returns a name without its tag and length, as rustls keeps those of authorities. Returns `None` if a part of the
-/// name is malformed: the parser silently stops there, and the parts before it may name somebody else.
+/// Returns a name without its tag and length, as rustls keeps those of authorities. Returns `None` if a part
+/// of the name is malformed: the parser silently stops there, and the parts before it may name somebody else.
 pub(super) fn encoded<'a>(name: &X509Name<'a>) -> Option<&'a [u8]> {
     Any::from_der(name.as_raw()).ok().map(|(_, sequence)| sequence.data)
 }

@@ -29,7 +29,7 @@ pub enum Priority {
 #[derive(Debug)]
 pub struct OutgoingBytes {
     queue: Mutex<OutgoingQueue>,
-    news: Notify,
+    wakeup: Notify,
     bytes_max: usize,
 }
 
@@ -57,7 +57,7 @@ impl OutgoingBytes {
     /// Returns an empty queue. It accepts messages until it holds more than `bytes_max` bytes, so the last
     /// message may exceed the bound.
     pub fn new(bytes_max: usize) -> Self {
-        Self { queue: Mutex::default(), news: Notify::new(), bytes_max }
+        Self { queue: Mutex::default(), wakeup: Notify::new(), bytes_max }
     }
 
     /// Appends the output of `write`, unless the queue is full or closed. Returns whether it was appended.
@@ -82,11 +82,12 @@ impl OutgoingBytes {
             }
         }
         drop(queue);
-        self.news.notify_one();
+        self.wakeup.notify_one();
         true
     }
 
-    /// As [`OutgoingBytes::push`], for a bulk message whose `tail` is not copied, because other queues may have it, too.
+    /// As [`OutgoingBytes::push`], for a bulk message whose `tail` is not copied, because other queues may
+    /// have it, too.
     pub fn push_shared(&self, head: Vec<u8>, tail: Bytes) -> bool {
         let mut queue = locked(&self.queue);
         if queue.closed || queue.len() > self.bytes_max {
@@ -96,7 +97,7 @@ impl OutgoingBytes {
         queue.bulk_bytes += block.len();
         queue.bulk.push_back(block);
         drop(queue);
-        self.news.notify_one();
+        self.wakeup.notify_one();
         true
     }
 
@@ -109,7 +110,7 @@ impl OutgoingBytes {
     /// Closes the queue: the queued bytes are still sent, and then the connection ends.
     pub fn close(&self) {
         locked(&self.queue).closed = true;
-        self.news.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Discards the queued bytes, because their connection has ended.
@@ -120,8 +121,8 @@ impl OutgoingBytes {
         (queue.bulk_bytes, queue.large_bytes) = (0, 0);
     }
 
-    /// Writes queued bytes to `out` until the queue is closed or the connection fails. If `parts` is given, large
-    /// messages are sent in parts, in frames of this version, so that urgent messages pass them.
+    /// Writes queued bytes to `out` until the queue is closed or the connection fails. If `parts` is given,
+    /// large messages are sent in parts, in frames of this version, so that urgent messages pass them.
     pub async fn run(
         &self,
         out: &mut (impl AsyncWrite + Unpin),
@@ -146,13 +147,13 @@ impl OutgoingBytes {
                 return out.shutdown().await;
             } else {
                 // `Notify` keeps one permit, so a message that was pushed since `take` is not missed.
-                self.news.notified().await;
+                self.wakeup.notified().await;
             }
         }
     }
 
-    /// Moves the bytes to send next to `into`, which must be empty: urgent messages, and then a block of bulk data or
-    /// the next part of `large`. Returns whether the queue is closed.
+    /// Moves the bytes to send next to `into`, which must be empty: urgent messages, and then a block of bulk
+    /// data or the next part of `large`. Returns whether the queue is closed.
     fn take(&self, into: &mut Vec<u8>, parts: Option<u16>, large: &mut LargeBlock) -> bool {
         let mut queue = locked(&self.queue);
         std::mem::swap(&mut queue.urgent, into);

@@ -86,10 +86,10 @@ impl Secret {
     }
 
     fn read(path: &Path) -> Result<Self, SecretFileError> {
-        let complain = |why: &dyn fmt::Display| SecretFileError(format!("{}: {why}", path.display()));
-        let contents = fs::read(path).map_err(|error| complain(&error))?;
+        let file_error = |why: &dyn fmt::Display| SecretFileError(format!("{}: {why}", path.display()));
+        let contents = fs::read(path).map_err(|error| file_error(&error))?;
         if contents.trim_ascii_start().starts_with(&ALSO[1..]) {
-            return Err(complain(&"the secret to use must come before `also-accept:`"));
+            return Err(file_error(&"the secret to use must come before `also-accept:`"));
         }
         // A mistyped line would become part of the secret, and lock everybody out.
         let is_mistyped = |line: &[u8]| {
@@ -97,7 +97,7 @@ impl Secret {
             letters.take(6).eq(*b"alsoac") && !line.starts_with(&ALSO[1..])
         };
         if contents.split(|byte| *byte == b'\n').skip(1).any(is_mistyped) {
-            return Err(complain(&"a line with a further secret must begin with exactly `also-accept:`"));
+            return Err(file_error(&"a line with a further secret must begin with exactly `also-accept:`"));
         }
         let (mut rest, mut secrets) = (Some(&contents[..]), Vec::new());
         while let Some(text) = rest {
@@ -105,14 +105,14 @@ impl Secret {
             // Editors and `echo` end a file with a line break.
             let bytes = text[..end.unwrap_or(text.len())].trim_ascii();
             if bytes.len() < Self::BYTES_MIN {
-                return Err(complain(&format!("a secret must have at least {} bytes", Self::BYTES_MIN)));
+                return Err(file_error(&format!("a secret must have at least {} bytes", Self::BYTES_MIN)));
             }
             secrets.push(Self::new(bytes));
             rest = end.map(|end| &text[end + ALSO.len()..]);
         }
         let first = secrets.remove(0);
         if secrets.iter().any(|other| other.user != first.user) {
-            return Err(complain(
+            return Err(file_error(
                 &"its secrets must all be the cluster's own, or all be named secrets of one user",
             ));
         }

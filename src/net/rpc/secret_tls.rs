@@ -1,8 +1,9 @@
 //! TLS 1.3 for ends that share only a secret.
 //!
-//! The accepting end presents a throwaway certificate, and the dialling end takes any. So TLS alone authenticates nobody.
-//! The proofs of the secret do, and they cover the session's exporter value (`tls-exporter`, RFC 9266). A relay that
-//! decrypts has a session with each end, whose values differ, so neither end accepts the other's proof.
+//! The accepting end presents a throwaway certificate, and the dialling end takes any. So TLS alone
+//! authenticates nobody. The proofs of the secret do, and they cover the session's exporter value
+//! (`tls-exporter`, RFC 9266). A relay that decrypts has a session with each end, whose values differ, so
+//! neither end accepts the other's proof.
 //!
 //! TLS with a pre-shared key is not used, because it would need the user's name before the handshake, to
 //! derive a named secret. Each session has one exchange of proofs, and sessions are never resumed.
@@ -55,7 +56,8 @@ impl SecretTls {
         Ok(Self { secret, is_required, server: Arc::new(server) })
     }
 
-    /// Performs the TLS handshake that the dialling end asks for, if any. `tls` has the member's certificates.
+    /// Performs the TLS handshake that the dialling end asks for, if any. `tls` has the member's
+    /// certificates.
     pub async fn accept(&self, stream: TcpStream, tls: Option<&Tls>) -> io::Result<NetworkStream> {
         if !self.is_required && tls.is_none() {
             let mut first = [0];

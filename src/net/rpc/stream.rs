@@ -34,8 +34,8 @@ pub type Sending = Box<dyn AsyncWrite + Send + Unpin>;
 /// The time for which sent bytes may stay unacknowledged before TCP gives up the connection.
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
-/// The greatest number of bytes that the kernel keeps for a connection without having sent them. The rest waits
-/// in this process, where urgent messages pass it.
+/// The greatest number of bytes that the kernel keeps for a connection without having sent them. The rest
+/// waits in this process, where urgent messages pass it.
 #[cfg(target_os = "linux")]
 const UNSENT_MAX: u32 = 64 << 10;
 
@@ -187,7 +187,8 @@ pub enum StreamEnd {
 }
 
 impl StreamEnd {
-    /// Whether the other end has closed the connection. A timeout does not say that: the other end may be cut off.
+    /// Whether the other end has closed the connection. A timeout does not say that: the other end may be cut
+    /// off.
     pub fn is_by_other_end(&self) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         match self {
@@ -237,8 +238,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// Whether to report that a large frame is arriving. Call it after [`FrameReader::fill`]; it returns true at
-    /// most once in [`PROGRESS_EVERY`].
+    /// Whether to report that a large frame is arriving. Call it after [`FrameReader::fill`]; it returns true
+    /// at most once in [`PROGRESS_EVERY`].
     pub fn makes_progress(&mut self, time: Instant) -> bool {
         let arrived = self.buffer.len() + self.parts.len();
         // Fewer bytes do not indicate a large frame.

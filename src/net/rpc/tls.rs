@@ -30,8 +30,8 @@ pub enum Pem {
     Bytes(Vec<u8>),
 }
 
-/// The certificates of this end, and the authority that it trusts, with its revocation lists. Their files are read again for
-/// each new connection, so that they can be replaced without a restart.
+/// The certificates of this end, and the authority that it trusts, with its revocation lists. Their files are
+/// read again for each new connection, so that they can be replaced without a restart.
 #[derive(Clone)]
 pub struct Tls {
     sources: Arc<[Pem; 3]>,
@@ -109,8 +109,8 @@ impl Tls {
         locked(&self.loaded)
     }
 
-    /// Loads the files if they have changed, and returns whether they have. After an error, such as for a new certificate
-    /// whose key is not there yet, the earlier ones stay in use.
+    /// Loads the files if they have changed, and returns whether they have. After an error, such as for a new
+    /// certificate whose key is not there yet, the earlier ones stay in use.
     pub fn reload(&self) -> Result<bool, TlsError> {
         let contents = Self::read(&self.sources)?;
         let mut loaded = self.loaded();
@@ -321,7 +321,8 @@ impl Pem {
     }
 }
 
-/// Puts a line break between sections of PEM that `cat` has joined without one. The parser would skip the second.
+/// Puts a line break between sections of PEM that `cat` has joined without one. The parser would skip the
+/// second.
 fn separated(mut pem: Vec<u8>) -> Vec<u8> {
     let joined = b"----------BEGIN";
     while let Some(start) = pem.windows(joined.len()).position(|window| window == joined) {

@@ -91,7 +91,7 @@ impl NetworkTask {
         // Set while a leader query is unanswered: when it was sent, or when bytes last arrived since.
         let mut asked: Option<Instant> = None;
         // When the last question about the leader was sent, and the grace that the client has asked for.
-        let (mut sent, mut wished) = (Instant::ZERO, Duration::ZERO);
+        let (mut sent, mut requested_grace) = (Instant::ZERO, Duration::ZERO);
         let mut moving: Option<DialResult> = None;
         // Whether the client leaves because the member is silent.
         let mut is_suspect = false;
@@ -150,7 +150,8 @@ impl NetworkTask {
                     if read.is_err() {
                         return Disconnect::Lost;
                     }
-                    // The answer may be behind a large reply, or the member is still receiving a large request.
+                    // The answer may be behind a large reply, or the member is still receiving a large
+                    // request.
                     asked = asked.map(|_| now());
                     // The member lives, so the search for another one ends. A move to the leader goes on.
                     if std::mem::take(&mut is_suspect) {
@@ -184,12 +185,12 @@ impl NetworkTask {
                                 let is_closing = asked.take().is_none();
                                 if !is_closing {
                                     self.lag = ((now() - sent) * 2).max(self.lag / 2).min(LAG_MAX);
-                                    self.ask_for_grace(&out, now() - sent, &mut wished);
+                                    self.ask_for_grace(&out, now() - sent, &mut requested_grace);
                                 }
                                 self.search.note_members(hello.id, &reply);
                                 if moving.is_none() {
-                                    // After a move, a large value that is on its way is sent again, so the client
-                                    // moves only if it must.
+                                    // After a move, a large value that is on its way is sent again, so the
+                                    // client moves only if it must.
                                     let leader = self.leader_elsewhere(hello, reply);
                                     moving =
                                         leader.filter(|_| is_closing || self.uploading_since().is_none());
@@ -245,8 +246,8 @@ impl NetworkTask {
     /// have waited for long, as requests that queue for a lock do.
     fn look_every(&self, soon: bool, time: Instant) -> Duration {
         let latest = self.waiting.last_key_value().map(|(_, pending)| time - pending.asked);
-        let patient = latest.filter(|_| !soon && self.leaderless == 0).unwrap_or_default();
-        (patient.max(self.lag) / 2).clamp(LOOK_EVERY, LOOK_MAX)
+        let waited = latest.filter(|_| !soon && self.leaderless == 0).unwrap_or_default();
+        (waited.max(self.lag) / 2).clamp(LOOK_EVERY, LOOK_MAX)
     }
 
     /// Learns the members' addresses from `reply`. Returns an attempt to connect to the leader, if another
@@ -296,21 +297,27 @@ impl NetworkTask {
         Some(Box::pin(async move { dial(&endpoints, &address, timeout).await }))
     }
 
-    /// Asks the member to keep the client's leases for as long as the client needs to connect again: a few round trips,
-    /// which take long if the member is far away or a machine is busy.
-    fn ask_for_grace(&mut self, out: &ConnectionWriter, round_trip: Duration, wished: &mut Duration) {
+    /// Asks the member to keep the client's leases for as long as the client needs to connect again: a few
+    /// round trips, which take long if the member is far away or a machine is busy.
+    fn ask_for_grace(
+        &mut self,
+        out: &ConnectionWriter,
+        round_trip: Duration,
+        requested_grace: &mut Duration,
+    ) {
         // The estimate rises at once and falls slowly, because a grace that is too short loses locks.
         self.round_trip = round_trip.max(self.round_trip * 7 / 8);
         let needed = self.round_trip * RECONNECT_ROUNDS;
         let needed = if needed > GRACE_DEFAULT { needed } else { Duration::ZERO };
         // Round trips vary, and small changes are not worth a message.
-        if needed.abs_diff(*wished) > *wished / 4 {
-            *wished = needed;
+        if needed.abs_diff(*requested_grace) > *requested_grace / 4 {
+            *requested_grace = needed;
             out.ping(Some(needed));
         }
     }
 
-    /// Returns after how much silence the client looks for another member, if it last heard from this one at `heard`.
+    /// Returns after how much silence the client looks for another member, if it last heard from this one at
+    /// `heard`.
     fn silence_max(&self, heard: Instant) -> Duration {
         // A move restarts a large upload, so the client waits as long as the upload has taken so far. The
         // total is then at most twice the optimum.

@@ -132,8 +132,8 @@ impl NetworkTask {
         }
     }
 
-    /// Dials these addresses, each [`STAGGER`] after the one before. An address is not waited for before the next is
-    /// dialled: leases may have only milliseconds to be attached to a new connection.
+    /// Dials these addresses, each [`STAGGER`] after the one before. An address is not waited for before the
+    /// next is dialled: leases may have only milliseconds to be attached to a new connection.
     fn dial_all(&self, addresses: &[String]) -> JoinSet<Result<OpenConnection, (String, HandshakeError)>> {
         let mut dialling = JoinSet::new();
         for (position, address) in addresses.iter().cloned().enumerate() {

@@ -1,4 +1,5 @@
-//! The state that callers share with the client's thread: submitted requests, and the health of the connection.
+//! The state that callers share with the client's thread: submitted requests, and the health of the
+//! connection.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, Weak};
@@ -92,7 +93,7 @@ impl SharedConnection {
     pub(super) fn judge_history(&self, reply: MemberResult) -> Option<bool> {
         let Ok(MemberAnswer::Queried(answer)) = reply else { return None };
         let answer = store::StoreAnswer::from_bytes(answer, store::VERSION).ok()?;
-        Some(self.observer().is_none_or(|heard| heard.knows(answer.revision)))
+        Some(self.observer().is_none_or(|observer| observer.knows(answer.revision)))
     }
 
     pub(super) fn observer(&self) -> Option<Arc<dyn ConnectionObserver>> {

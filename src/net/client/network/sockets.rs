@@ -41,7 +41,8 @@ struct SocketState {
     ran: Instant,
     /// The grace that the member has granted for this connection.
     grace: Duration,
-    /// When the connection ended, once the client has closed the socket. The descriptor is invalid from then on.
+    /// When the connection ended, once the client has closed the socket. The descriptor is invalid from then
+    /// on.
     closed: Option<Instant>,
     is_direct: bool,
     /// Whether the member is known to have closed its end first. If so, it never reports the disconnect as a
@@ -60,7 +61,8 @@ pub(super) struct ChosenSockets {
 
 /// A connection whose socket is among the client's [`Sockets`].
 pub(super) struct TrackedConnection {
-    /// Declared first, so that it is dropped first: the kernel knows when a connection ended only while its socket is open.
+    /// Declared first, so that it is dropped first: the kernel knows when a connection ended only while its
+    /// socket is open.
     pub(super) socket: TrackedSocket,
     pub(super) open: OpenConnection,
 }
@@ -108,8 +110,9 @@ impl Sockets {
         true
     }
 
-    /// See [`Transport::hold`](crate::client::Transport::hold). The requests go straight to their sockets: sent
-    /// again over another one, they would tie the attachment to a connection that the client does not watch for it.
+    /// See [`Transport::hold`](crate::client::Transport::hold). The requests go straight to their sockets:
+    /// sent again over another one, they would tie the attachment to a connection that the client does not
+    /// watch for it.
     pub(super) fn hold(&self, lease: LeaseId, attachment: u64) -> Option<MemberConnection> {
         let current = self.current?;
         let send = |socket: &SocketState, ask| {
@@ -150,12 +153,13 @@ impl Sockets {
 }
 
 impl SocketState {
-    /// Returns when the connection ended, if it has. Either the kernel says so, or its task has not run for so long that
-    /// the member has given the connection up.
+    /// Returns when the connection ended, if it has. Either the kernel says so, or its task has not run for
+    /// so long that the member has given the connection up.
     fn ended(&self, time: Instant) -> Option<Instant> {
         self.closed.or_else(|| {
             let by_kernel = gone_for(self.descriptor).map(|gone| {
-                // The last packet of an idle connection may be old, but the connection was still established at `ran`.
+                // The last packet of an idle connection may be old, but the connection was still established
+                // at `ran`.
                 Instant::from_nanos(time.as_nanos().saturating_sub(gone.as_nanos() as u64)).max(self.ran)
             });
             by_kernel.into_iter().chain(Some(self.ran + STALL_MAX).filter(|at| *at < time)).min()
@@ -238,8 +242,8 @@ impl TrackedSocket {
         }
     }
 
-    /// Notes that the socket's task runs. Returns `false` if it has not run for so long that the member has ended the
-    /// connection, or is about to.
+    /// Notes that the socket's task runs. Returns `false` if it has not run for so long that the member has
+    /// ended the connection, or is about to.
     pub(super) fn runs_on_time(&self, time: Instant) -> bool {
         let mut sockets = locked(&self.shared.sockets);
         let Some(socket) = sockets.all.get_mut(&self.number) else { return false };

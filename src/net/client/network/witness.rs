@@ -83,8 +83,8 @@ impl Drop for Witness {
 }
 
 impl NetworkTask {
-    /// Publishes to which sockets leases are attached, and looks for a witness if one is needed. The client's requests go
-    /// over `socket` to `member` at `address`. Returns when to call this again at the latest.
+    /// Publishes to which sockets leases are attached, and looks for a witness if one is needed. The client's
+    /// requests go over `socket` to `member` at `address`. Returns when to call this again at the latest.
     pub(super) fn choose_sockets(
         &mut self,
         time: Instant,
@@ -117,7 +117,8 @@ impl NetworkTask {
         wake
     }
 
-    /// Dials the other members if an attempt is due. Returns when the next one is, unless that depends on an answer.
+    /// Dials the other members if an attempt is due. Returns when the next one is, unless that depends on an
+    /// answer.
     fn dial_witness(&mut self, time: Instant, here: &str) -> Instant {
         let search = &self.search;
         let Some(others) = search.others.clone().filter(|_| search.dialling.is_none()) else {
@@ -162,8 +163,8 @@ impl NetworkTask {
     }
 }
 
-/// Keeps the connection to a witness open until it ends, or is retired and no lease is attached to it. Returns
-/// the connection if it is `wanted` before that.
+/// Keeps the connection to a witness open until it ends, or is retired and no lease is attached to it.
+/// Returns the connection if it is `wanted` before that.
 async fn keep_open(
     mut line: TrackedConnection,
     is_retired: Arc<AtomicBool>,
