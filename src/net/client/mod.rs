@@ -2,8 +2,8 @@
 //!
 //! ```text
 //!   Client ── stamps, deadlines ──┐
-//!   leases ── renewals, loss ─────┼──► Transport ──► a member: in a thread (`memory:`), in this process, over TCP
-//!   locks, watches ───────────────┘        └── answers each ask once, asks again what may be asked again
+//!   leases ── renewals, loss ─────┼──► Transport ──► a member: `memory:`, in this process, or over TCP
+//!   locks, watches ───────────────┘        └── answers each request once, resends repeatable ones
 //! ```
 //!
 //! Calls do not block: each takes a callback, which runs on the thread that receives the answer. That may be

@@ -38,7 +38,7 @@ impl Admission {
         Arc::clone(&self.permits).try_acquire_owned().ok()
     }
 
-    /// Asks for the end of a connection that is between two requests, and waits for a permit.
+    /// Evicts a connection that is between two requests, and waits for a permit.
     pub(super) async fn make_room(&self) -> Option<OwnedSemaphorePermit> {
         if self.warnings.allows() {
             tracing::warn!(

@@ -35,7 +35,7 @@ const BUDGET_MAX: i64 = 500;
 /// Why a backend is avoided. Several may apply at once, and each ends by itself.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Doubt {
-    /// It has let a request time out, which may be the fault of the request.
+    /// It has let a request time out, though the request itself may be the cause.
     Hung,
     /// It refuses connections, or fails the health check.
     Down,
@@ -254,7 +254,7 @@ impl Backends {
 
     /// Checks all backends, except those that are new or down, which have their own tasks.
     async fn check_all(self: Arc<Self>) {
-        let mut checks = JoinSet::new(); // at once, so that one that hangs holds up no other
+        let mut checks = JoinSet::new(); // concurrent, so that a hung backend delays no other check
         for (slot, address) in self.addresses.all() {
             let (backends, (backend, _)) = (Arc::clone(&self), self.backend(slot, address));
             if self.has(slot, Doubt::Down) || self.has(slot, Doubt::New) {
@@ -453,7 +453,7 @@ impl Backends {
         }
         let backends = Arc::clone(self);
         if doubt == Doubt::Down {
-            self.expire_lookups(); // its name may have moved
+            self.expire_lookups(); // its host name may have a new address
             tracing::warn!(
                 target: "coterie::proxy",
                 "{address} is unhealthy ({error}); until it recovers, it gets requests only if no backend is healthy"

@@ -117,7 +117,7 @@ pub enum Recoding {
 }
 
 impl Recoding {
-    /// Recodes the next bytes of `body`, which are those of `bytes` from `start` on. Bytes behind the body
+    /// Recodes the next bytes of `body`, which are those of `bytes` from `start` on. Bytes after the body
     /// move to `surplus`. Returns the number of bytes of data, without the framing of chunks.
     pub fn apply(
         self,

@@ -105,7 +105,7 @@ impl Backend {
         locked(&self.idle).push((stream, Instant::now()));
     }
 
-    /// Closes the connections that the backend has closed, or that were not used for long.
+    /// Closes the connections that the backend has closed, or that have been idle for [`IDLE_MAX`].
     pub(super) fn tidy(&self) {
         locked(&self.idle).retain(|(stream, used)| used.elapsed() < IDLE_MAX && stream.is_quiet());
     }

@@ -515,7 +515,7 @@ impl Conversation<'_> {
             self.state.warn_of_chunks(&reply[..response.length], open.address());
         }
         let (mut body, recoding) = (response.body.clone(), response.recoding(request));
-        // Bytes behind the response would be taken for the response to the next request, maybe of another
+        // Bytes after the response would be taken for the response to the next request, maybe of another
         // client. Such a connection is not used again.
         let mut surplus = StreamBuffer::default();
         let Ok(data) = recoding.apply(&mut body, &mut reply, response.length, &mut surplus) else {

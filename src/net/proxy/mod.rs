@@ -549,7 +549,7 @@ async fn serve(
 async fn read_preface(stream: &mut TcpStream) -> io::Result<Option<preface::Ends>> {
     let (mut bytes, mut block) = (Vec::new(), [0; 512]);
     loop {
-        // The bytes are only peeked at first, because those behind the preface belong to TLS or HTTP.
+        // The bytes are only peeked at first, because those after the preface belong to TLS or HTTP.
         let (before, count) = (bytes.len(), stream.peek(&mut block).await?);
         if count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());

@@ -2,10 +2,10 @@
 //! bounds keep either end from blocking the other forever.
 //!
 //! ```text
-//!   dials ── Hello ──►  accepts      who it is, which versions it speaks, which cluster it means, a random challenge
+//!   dials ── Hello ──►  accepts      identity, protocol versions, cluster name, a random challenge
 //!         ◄── Hello ──
-//!         ── Proof ──►               that it knows the cluster's secret, over both hellos
-//!         ◄─ Verdict ─               the same of the other side; or why it is refused
+//!         ── Proof ──►               proof of the cluster's secret, over both hellos
+//!         ◄─ Verdict ─               the accepting end's proof, or the reason for a refusal
 //!         ══ frames ══►              of the agreed version
 //! ```
 //!

@@ -19,8 +19,8 @@ use super::{NetworkTask, SLACK, sleep_until};
 use crate::rpc::{self, Counters, FrameReader, Hello, OutgoingBytes, Priority, Sending};
 use crate::system::{locked, now};
 
-/// How often the client asks its member who leads while requests wait. This also checks that the member still
-/// answers.
+/// How often the client sends a leader query (a request for the member list) while requests wait. This also
+/// checks that the member still answers.
 const LOOK_EVERY: Duration = Duration::from_millis(150);
 /// A member that has not answered the leader query for this long counts as unresponsive, and the client dials
 /// the others.
@@ -33,7 +33,7 @@ const SILENT_UPLOADING: Duration = Duration::from_secs(3);
 /// The longest interval between leader queries. The interval grows while requests wait, because thousands of
 /// clients may wait for one lock.
 const LOOK_MAX: Duration = Duration::from_secs(5);
-/// The pause before the client leaves a member that is stopping, or repeats a question that the member could
+/// The pause before the client leaves a member that is stopping, or repeats a request that the member could
 /// not answer yet.
 const STOPPING: Duration = Duration::from_millis(10);
 /// An upper bound on the round trips that a client needs to reconnect and attach its leases.
@@ -90,7 +90,7 @@ impl NetworkTask {
         let mut ping = now() + rpc::PING_EVERY;
         // Set while a leader query is unanswered: when it was sent, or when bytes last arrived since.
         let mut asked: Option<Instant> = None;
-        // When the last question about the leader was sent, and the grace that the client has asked for.
+        // When the last leader query was sent, and the grace that the client has asked for.
         let (mut sent, mut requested_grace) = (Instant::ZERO, Duration::ZERO);
         let mut moving: Option<DialResult> = None;
         // Whether the client leaves because the member is silent.
@@ -242,8 +242,8 @@ impl NetworkTask {
         true
     }
 
-    /// Returns the interval between two questions about the leader. The interval is longer when all requests
-    /// have waited for long, as requests that queue for a lock do.
+    /// Returns the interval between two leader queries. The interval is longer when all requests
+    /// have waited a long time, as requests that queue for a lock do.
     fn look_every(&self, soon: bool, time: Instant) -> Duration {
         let latest = self.waiting.last_key_value().map(|(_, pending)| time - pending.asked);
         let waited = latest.filter(|_| !soon && self.leaderless == 0).unwrap_or_default();
