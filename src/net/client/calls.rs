@@ -699,7 +699,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_for_a_session_takes_as_many_as_it_needs_and_keeps_its_order() {
+    fn queued_commands_keep_their_order_across_several_sessions() {
         const COMMANDS: usize = 10_000;
         let member = Arc::new(SlowMember::default());
         let client = Client::new(member.clone(), ClientSettings::default());
@@ -734,7 +734,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_have_happened_before_is_not_called_refused() {
+    fn an_unknown_outcome_stays_unknown_after_a_failed_retry() {
         let stopped = || ReplicaError::Stopped("the member has ended".into());
         assert_eq!(put([stopped()]), ClientFailure::Stopped("the member has ended".to_owned()));
         assert_eq!(put([ReplicaError::Unknown, stopped()]), ClientFailure::Unknown);

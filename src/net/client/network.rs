@@ -4,7 +4,7 @@
 //! ```text
 //!   submit ──► inbox ──► the client's thread ── requests ──► a member
 //!                          │  waiting requests, by id ◄── replies ──
-//!                          └── the connection has ended: dial the other endpoints, resend repeatable requests
+//!                          └── the connection has ended: dial the others, resend repeatable requests
 //! ```
 //!
 //! Any member accepts requests, but only the leader can serve them without forwarding. So the client

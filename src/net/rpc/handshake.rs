@@ -318,21 +318,21 @@ pub async fn accept<S: Channel>(
         if let Some(user) = opening.hello.user() {
             accepted = accepted.iter().map(|secret| Secret::new(secret.named(user).as_bytes())).collect();
         }
-        let stranger = opening.refusal(&hello.cluster, version, secret);
+        let hello_refusal = opening.refusal(&hello.cluster, version, secret);
         // An end that is refused for its hello alone does not learn the members and their addresses. An end
         // with a wrong secret does, because its proof arrives only later.
-        let shown = if stranger.is_some() { hello.anonymous() } else { hello.clone() };
+        let shown = if hello_refusal.is_some() { hello.anonymous() } else { hello.clone() };
         let route = stream.route();
         let ours = WireHello::new(&shown, version, secret, route)?.to_bytes();
         send(stream, &ours).await?;
         let binding = stream.binding()?;
         let said = &transcript(&theirs, &ours, binding.as_ref());
-        let word: HandshakeVerdict = decode(receive(stream).await?)?;
-        let proved = accepted.iter().find(|secret| secret.verify(DIALS, said, &word.proof));
+        let their_verdict: HandshakeVerdict = decode(receive(stream).await?)?;
+        let proved = accepted.iter().find(|secret| secret.verify(DIALS, said, &their_verdict.proof));
         let unproved = secret.filter(|_| proved.is_none());
         // `judge` comes last: its reasons, such as a name that is taken, are only for ends that know the
         // secret.
-        let refusal = stranger
+        let refusal = hello_refusal
             .or_else(|| unproved.map(|_| HandshakeRefusal::Secret))
             .or_else(|| judge(&opening.hello, version.min(opening.version_max)));
         // An end without the secret gets no proof, against which it could test guesses. A refusal carries a
@@ -343,7 +343,7 @@ pub async fn accept<S: Channel>(
             _ => Bytes::new(),
         };
         send(stream, &HandshakeVerdict { proof, refusal: refusal.clone() }.to_bytes()).await?;
-        match (refusal, word.refusal) {
+        match (refusal, their_verdict.refusal) {
             (Some(refusal), _) => Err(HandshakeError::Here(refusal)),
             (None, Some(refusal)) => Err(HandshakeError::ByPeer(refusal)),
             (None, None) => Ok(opening.agree(version, route)),
@@ -550,7 +550,7 @@ mod tests {
     }
 
     #[test]
-    fn who_shares_the_cluster_and_its_secret_learns_who_the_other_is() {
+    fn ends_with_the_same_cluster_and_secret_exchange_hellos() {
         for secret in [None, Some("a secret")] {
             let (dialled, accepted) = meet(&hello("a"), &hello("b"), (secret, secret), |_, _| None);
             assert_eq!(dialled.expect("welcome"), agreement("b"));
@@ -576,7 +576,7 @@ mod tests {
     }
 
     #[test]
-    fn both_ends_hear_why_it_comes_to_nothing() {
+    fn both_ends_learn_the_reason_for_a_refusal() {
         let other = Hello { cluster: "theirs".to_owned(), ..hello("a") };
         let (dialled, accepted) = meet(&other, &hello("b"), (None, None), |_, _| None);
         assert_eq!(
@@ -603,7 +603,7 @@ mod tests {
     }
 
     #[test]
-    fn who_proves_nothing_learns_nothing_of_the_members() {
+    fn an_end_without_a_secret_does_not_learn_the_members() {
         let (dialled, accepted) = meet(&hello("a"), &hello("b"), (None, Some("right")), |_, _| None);
         assert_eq!(why(dialled), format!("this end refused the connection: {}", HandshakeRefusal::Secret));
         assert_eq!(why(accepted), format!("this end refused the connection: {}", HandshakeRefusal::Secret));
