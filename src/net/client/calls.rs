@@ -21,10 +21,10 @@ use crate::system::locked;
 /// The settings of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientSettings {
-    /// The members' [`grace`](coterie_core::replica::ReplicaSettings::grace). When all its connections have ended, the
-    /// client relies on its leases for a little less than this, unless it can attach them again. Unless it is zero, it is
-    /// longer if the client is far away or its machine is busy, and the member has agreed. `None`: the client relies on
-    /// its leases until they expire by its own clock. Default 30 ms.
+    /// The members' [`grace`](coterie_core::replica::ReplicaSettings::grace). When all its connections have
+    /// ended, the client relies on its leases for a little less than this, unless it can attach them again. A
+    /// nonzero grace is extended, if the member agrees, for a client that is far away or on a busy machine.
+    /// With `None`, the client relies on its leases until they expire by its own clock. Default 30 ms.
     pub grace: Option<Duration>,
 }
 
@@ -105,24 +105,24 @@ struct PendingCommand {
 }
 
 /// The maximum distance between a session's latest command and its oldest unanswered one. Beyond it, the
-/// client opens a new session: otherwise one lock that is waited for long would make the members keep the
-/// results of all later commands.
+/// client opens a new session: otherwise one long wait for a lock would make the members keep the results of
+/// all later commands.
 const SPAN_MAX: usize = 4096;
 
 /// The timeout of one request for a session. It is short because commands that join the queue later may have
 /// earlier deadlines than the command that caused the request.
-const OPENING: Duration = Duration::from_secs(1);
+const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How many times a command is sent whose outcome is unknown or whose session has expired.
+/// The maximum number of attempts for a command whose outcome is unknown or whose session has expired.
 const TRIES_MAX: u32 = 16;
 
 /// The back-off for commands that an overloaded member has refused: its initial value and its maximum. A
 /// log's memory is free again when its snapshot is written, which takes up to a second.
-const REST_MIN: Duration = Duration::from_millis(2);
-const REST_MAX: Duration = Duration::from_millis(128);
+const BACKOFF_MIN: Duration = Duration::from_millis(2);
+const BACKOFF_MAX: Duration = Duration::from_millis(128);
 
 /// The timeout of a request to close a session.
-const GOODBYE: Duration = Duration::from_secs(2);
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Client {
     /// Returns a client that sends its requests through `transport`.
@@ -139,8 +139,8 @@ impl Client {
             why: OnceLock::new(),
         });
         // The client owns the transport, so a strong reference back would keep both alive forever.
-        let heard: Weak<dyn ConnectionObserver> = Arc::<ClientInner>::downgrade(&inner);
-        inner.transport.listen(heard);
+        let observer: Weak<dyn ConnectionObserver> = Arc::<ClientInner>::downgrade(&inner);
+        inner.transport.listen(observer);
         Self { inner }
     }
 
@@ -154,8 +154,7 @@ impl Client {
         self.inner.command(command, now() + timeout, Box::new(done));
     }
 
-    /// Sends a query to the store. A lease of the leader may stand in for a quorum, if the cluster has such
-    /// leases.
+    /// Sends a query to the store. If the cluster uses leader leases, the leader may answer without a quorum.
     pub fn query(
         &self,
         query: &StoreQuery,
@@ -190,13 +189,13 @@ impl Client {
             return;
         }
         // The transport closes when the last of the requests below is answered, or at once if there are none.
-        let farewell =
+        let close_guard =
             Arc::new(CloseOnDrop { inner: Arc::clone(&self.inner), done: Mutex::new(Some(Box::new(done))) });
-        self.inner.leases.close(&self.inner, &farewell);
-        self.inner.end_sessions(&farewell);
+        self.inner.leases.close(&self.inner, &close_guard);
+        self.inner.end_sessions(&close_guard);
     }
 
-    /// Returns why no member can be reached or none leads, if that is so.
+    /// Returns the reason if no member can be reached or there is no leader.
     pub fn trouble(&self) -> Option<String> {
         self.inner.transport.trouble()
     }
@@ -234,7 +233,8 @@ impl ClientInner {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Returns when the client must stop relying on the leases that it holds by a connection, if that has ended.
+    /// Returns when the client must stop relying on the leases attached to `connection`, or `None` while that
+    /// connection lasts.
     pub(super) fn cut_off_at(&self, connection: MemberConnection) -> Option<Instant> {
         self.transport.cut_off_at(connection, self.settings.grace?)
     }
@@ -259,7 +259,7 @@ impl ClientInner {
     }
 
     /// Restricts the client to requests of the first release: the connected member does not understand a
-    /// later one, or may not serve it yet.
+    /// newer request, or may not serve it yet.
     pub(super) fn take_for_first_release(&self) {
         self.first_release.store(true, Ordering::Release);
     }
@@ -312,7 +312,7 @@ impl ClientInner {
         let ask = MemberRequest::Query { query: query.clone(), consistency };
         let inner = Arc::clone(self);
         let respond = move |reply: MemberResult| match reply {
-            Err(ReplicaError::Overloaded { limit }) if inner.may_rest(&limit, refusals, deadline) => {
+            Err(ReplicaError::Overloaded { limit }) if inner.may_back_off(&limit, refusals, deadline) => {
                 inner.leases.run_later(&inner, backoff(refusals), move |inner| {
                     inner.send_query(query, consistency, deadline, refusals + 1, done);
                 });
@@ -386,7 +386,8 @@ impl ClientInner {
         mut sessions: MutexGuard<'_, ClientSessions>,
         queue: VecDeque<PendingCommand>,
     ) {
-        let timeout = queue.iter().map(|waiting| waiting.deadline).max().map_or(OPENING, |last| last - now());
+        let timeout =
+            queue.iter().map(|waiting| waiting.deadline).max().map_or(OPEN_TIMEOUT, |last| last - now());
         sessions.leave();
         sessions.current = SessionState::Opening(queue);
         drop(sessions);
@@ -396,7 +397,7 @@ impl ClientInner {
     fn open_session(self: &Arc<Self>, timeout: Duration) {
         let inner = Arc::clone(self);
         let respond = move |reply: MemberResult| inner.session_answered(reply);
-        self.transport.submit(timeout.min(OPENING), MemberRequest::OpenSession, Box::new(respond));
+        self.transport.submit(timeout.min(OPEN_TIMEOUT), MemberRequest::OpenSession, Box::new(respond));
     }
 
     fn session_answered(self: &Arc<Self>, reply: MemberResult) {
@@ -418,7 +419,7 @@ impl ClientInner {
         if let ClientFailure::Overloaded { limit } = &error {
             drop(sessions);
             for waiting in all {
-                if self.may_rest(limit, waiting.refusals, waiting.deadline) {
+                if self.may_back_off(limit, waiting.refusals, waiting.deadline) {
                     self.send_later(waiting);
                 } else {
                     (waiting.done)(Err(error.clone()));
@@ -426,16 +427,16 @@ impl ClientInner {
             }
             return;
         }
-        // A request for a session lasts for `OPENING` at most, so commands with more time wait for another
-        // one.
+        // A request for a session lasts for `OPEN_TIMEOUT` at most, so commands with more time wait for
+        // another one.
         let time = now();
         let again = matches!(error, ClientFailure::Unavailable(_)) && !self.is_closed();
-        let (patient, failed): (VecDeque<_>, VecDeque<_>) =
+        let (retried, failed): (VecDeque<_>, VecDeque<_>) =
             all.into_iter().partition(|waiting| again && waiting.deadline > time);
-        let first = patient.iter().map(|waiting| waiting.deadline - time).min();
+        let first = retried.iter().map(|waiting| waiting.deadline - time).min();
         // The state is restored before the lock is released, so that new commands queue behind these.
         if first.is_some() {
-            sessions.current = SessionState::Opening(patient);
+            sessions.current = SessionState::Opening(retried);
         }
         drop(sessions);
         for waiting in failed {
@@ -488,7 +489,7 @@ impl ClientInner {
             }
             // The command was certainly not applied, and the member may have room for it in a moment.
             Err(ReplicaError::Overloaded { limit })
-                if self.may_rest(&limit, waiting.refusals, waiting.deadline) =>
+                if self.may_back_off(&limit, waiting.refusals, waiting.deadline) =>
             {
                 self.send_later(waiting);
                 return;
@@ -511,11 +512,11 @@ impl ClientInner {
     }
 
     /// Whether a retry after the back-off may succeed, and there is time for it.
-    fn may_rest(&self, limit: &str, refusals: u32, deadline: Instant) -> bool {
+    fn may_back_off(&self, limit: &str, refusals: u32, deadline: Instant) -> bool {
         asks::is_transient(limit) && deadline > now() + backoff(refusals) && !self.is_closed()
     }
 
-    /// Converts an error into a failure for the caller, with what this client knows of the reasons.
+    /// Converts an error into a failure for the caller, and adds the cause if the client knows it.
     fn failure(&self, error: ReplicaError) -> ClientFailure {
         match (error, self.transport.trouble()) {
             // The transport only knows that it was closed. The client knows why.
@@ -558,11 +559,15 @@ impl ClientInner {
         }
         // All commands of the session are answered, so the members may forget it.
         if over {
-            self.transport.submit(GOODBYE, MemberRequest::CloseSession(stamp.session), Box::new(|_| {}));
+            self.transport.submit(
+                CLOSE_TIMEOUT,
+                MemberRequest::CloseSession(stamp.session),
+                Box::new(|_| {}),
+            );
         }
     }
 
-    fn end_sessions(self: &Arc<Self>, farewell: &Arc<CloseOnDrop>) {
+    fn end_sessions(self: &Arc<Self>, close_guard: &Arc<CloseOnDrop>) {
         let mut sessions = locked(&self.sessions);
         let failed = sessions.leave();
         let open = std::mem::take(&mut sessions.retired).into_keys();
@@ -571,9 +576,9 @@ impl ClientInner {
             (waiting.done)(Err(self.stopped()));
         }
         for session in open {
-            let farewell = Arc::clone(farewell);
-            let respond = move |_| drop(farewell);
-            self.transport.submit(GOODBYE, MemberRequest::CloseSession(session), Box::new(respond));
+            let close_guard = Arc::clone(close_guard);
+            let respond = move |_| drop(close_guard);
+            self.transport.submit(CLOSE_TIMEOUT, MemberRequest::CloseSession(session), Box::new(respond));
         }
     }
 
@@ -590,7 +595,7 @@ impl ClientInner {
 /// Returns the back-off after this many refusals.
 fn backoff(refusals: u32) -> Duration {
     // The bound on the exponent keeps the shift from overflowing.
-    (REST_MIN * (1 << refusals.min(16))).min(REST_MAX)
+    (BACKOFF_MIN * (1 << refusals.min(16))).min(BACKOFF_MAX)
 }
 
 impl Drop for ClientInner {
@@ -610,9 +615,8 @@ impl ConnectionObserver for ClientInner {
         self.seen.load(Ordering::Acquire)
     }
 
-    /// A cluster that was put back to an earlier state, or restored from a backup, would answer as if nothing
-    /// had happened: watches would miss events, and the ids of this client's sessions could be those of other
-    /// clients.
+    /// A cluster that was rolled back, or restored from a backup, would answer as if nothing had happened:
+    /// watches would miss events, and this client's session ids could belong to other clients.
     fn knows(&self, revision: Revision) -> bool {
         let seen = self.seen();
         // A restore adds `RESTORED_BY` to the revision. No cluster advances by half of that while a
@@ -695,7 +699,7 @@ mod tests {
     }
 
     #[test]
-    fn what_waits_for_a_session_takes_as_many_as_it_needs_and_keeps_its_order() {
+    fn queued_commands_keep_their_order_across_several_sessions() {
         const COMMANDS: usize = 10_000;
         let member = Arc::new(SlowMember::default());
         let client = Client::new(member.clone(), ClientSettings::default());
@@ -730,7 +734,7 @@ mod tests {
     }
 
     #[test]
-    fn what_may_have_happened_before_is_not_called_refused() {
+    fn an_unknown_outcome_stays_unknown_after_a_failed_retry() {
         let stopped = || ReplicaError::Stopped("the member has ended".into());
         assert_eq!(put([stopped()]), ClientFailure::Stopped("the member has ended".to_owned()));
         assert_eq!(put([ReplicaError::Unknown, stopped()]), ClientFailure::Unknown);

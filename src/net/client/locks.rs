@@ -18,7 +18,7 @@ use crate::system::locked;
 /// The options for acquiring a lock or a permit, or running for election.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AcquireOptions {
-    /// What is wanted.
+    /// The kind of lock, permit or election.
     pub purpose: QueuePurpose,
     /// The name of the lock, election or semaphore.
     pub name: Bytes,
@@ -26,8 +26,8 @@ pub struct AcquireOptions {
     pub value: Bytes,
     /// The time to live of the lease: how long the lock stays held when no one can renew the lease.
     pub ttl: Duration,
-    /// Whether the lock counts as held until a member reports its end, however long no member answers. Another
-    /// client may have it by then, so this is only for a lock that keeps the keys of its lease alive.
+    /// Whether the lock counts as held until a member reports its end, however long no member answers.
+    /// Another client may have it by then, so this is only for a lock that keeps the keys of its lease alive.
     pub outlasts_outages: bool,
     /// Whether to queue until the lock is held or the acquisition is [cancelled](Acquisition::cancel).
     pub wait: bool,
@@ -67,20 +67,21 @@ struct AcquireState {
     tries: u32,
 }
 
-/// How many times in a row the client joins the queue, where a place may be lost as soon as it is taken.
+/// The maximum number of times in a row that the client joins the queue, if it keeps losing its place at
+/// once.
 const TRIES_MAX: u32 = 8;
 
 /// After a place in the queue was kept for longer than this, the count of attempts starts anew.
-const KEPT: Duration = Duration::from_secs(1);
+const TRIES_RESET_AFTER: Duration = Duration::from_secs(1);
 
 /// The timeout of one request to release a lock or a place in its queue.
-const RETURN: Duration = Duration::from_secs(10);
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The delay before a failed release is retried, or a command that the members do not know yet.
-const AGAIN: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// For how long members may refuse a new command as unknown before the client reports that. A new cluster takes
-/// a moment to learn that all its members know the command.
+/// How long members may refuse a newer command as unknown before the client reports an error. A new cluster
+/// takes a moment to learn that all its members support the command.
 const UNKNOWN_FOR: Duration = Duration::from_secs(1);
 
 impl Client {
@@ -139,7 +140,7 @@ impl Acquisition {
         progress.lease = None;
         // A client that waits for long may lose its place now and then. Only losses in quick succession add
         // up.
-        if now() - progress.since > KEPT {
+        if now() - progress.since > TRIES_RESET_AFTER {
             progress.tries = 0;
         }
         let again = progress.tries < TRIES_MAX && progress.done.is_some() && self.deadline > now();
@@ -187,11 +188,11 @@ impl Acquisition {
         self.inner.command(&command, self.deadline, Box::new(answered));
     }
 
-    /// Sends the command again soon, unless the members have refused it as unknown for long.
+    /// Retries the command soon, unless the members have refused it as unknown for [`UNKNOWN_FOR`].
     fn await_upgrade(self: &Arc<Self>, lease: LeaseId) {
         if now() - self.begun < UNKNOWN_FOR {
             let this = Arc::clone(self);
-            self.inner.leases.run_later(&self.inner, AGAIN, move |_| this.queue(lease));
+            self.inner.leases.run_later(&self.inner, RETRY_DELAY, move |_| this.queue(lease));
             return;
         }
         self.inner.leases.leave(&self.inner, lease, &self.acquire.name);
@@ -326,7 +327,7 @@ impl HeldLock {
 
     /// Returns whether the lock is lost, and stops watching for its loss.
     fn is_over(&self) -> bool {
-        // The question comes first, because a settled lock no longer checks its lease.
+        // `is_lost` comes first, because a settled lock no longer checks its lease.
         let is_lost = self.lost.is_lost();
         self.lost.settle();
         self.inner.leases.unwatch(self.lease, &self.name);
@@ -354,7 +355,7 @@ fn give_back(inner: &Arc<ClientInner>, lease: LeaseId, name: &Bytes) {
     let answered = move |answer: Result<store::StoreAnswer, ClientFailure>| {
         handle_release(&again, lease, name, answer.is_ok());
     };
-    inner.command(&command, now() + RETURN, Box::new(answered));
+    inner.command(&command, now() + RELEASE_TIMEOUT, Box::new(answered));
 }
 
 /// Handles the outcome of a release: a failed one is retried.
@@ -364,7 +365,7 @@ fn handle_release(inner: &Arc<ClientInner>, lease: LeaseId, name: Bytes, done: b
     } else if inner.leases.contains(lease) {
         // The failed release may still apply, and would then free a later acquisition with the same lease.
         inner.leases.note_unknown(lease, &name);
-        inner.leases.run_later(inner, AGAIN, move |inner| {
+        inner.leases.run_later(inner, RETRY_DELAY, move |inner| {
             if inner.leases.contains(lease) {
                 give_back(inner, lease, &name);
             }
@@ -386,5 +387,5 @@ fn leave_queue(inner: &Arc<ClientInner>, lease: LeaseId, name: Bytes) {
         }
         again.leases.leave(&again, lease, &name);
     };
-    inner.command(&command, now() + RETURN, Box::new(answered));
+    inner.command(&command, now() + RELEASE_TIMEOUT, Box::new(answered));
 }

@@ -15,10 +15,11 @@ use super::turns::{self, WaitingCall};
 pub type AnswerHandler = Box<dyn FnOnce(MemberResult) + Send>;
 
 /// The callback that receives each reply to a watch, and returns whether it wants another. An error is the
-/// last reply. It is called like a [`AnswerHandler`].
+/// last reply. It is called like an [`AnswerHandler`].
 pub type WatchHandler = Box<dyn FnMut(MemberResult) -> bool + Send>;
 
-/// What leases are attached to: the connection to a member, and perhaps an idle one to a second member, the witness.
+/// The connections that leases are attached to: one to a member, and perhaps an idle one to a second member,
+/// the witness.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct MemberConnection {
     /// The member that takes the requests.
@@ -52,10 +53,10 @@ pub trait ConnectionObserver: Send + Sync {
 /// Carries a client's requests to a member, and changes to another member when necessary.
 pub trait Transport: Send + Sync {
     /// Submits a request. `respond` is called exactly once, at the latest a little after `timeout`. If the
-    /// connection ends, a request that may be [repeated](MemberRequest::is_repeatable) is sent again over the next one,
-    /// and any other request fails with
-    /// [`ReplicaError::Unknown`](coterie_core::replica::asks::ReplicaError::Unknown). All other errors mean that
-    /// nothing happened, however often the request was sent.
+    /// connection ends, a request that may be [repeated](MemberRequest::is_repeatable) is sent again over the
+    /// next one, and any other request fails with
+    /// [`ReplicaError::Unknown`](coterie_core::replica::asks::ReplicaError::Unknown). All other errors mean
+    /// that nothing happened, however often the request was sent.
     fn submit(&self, timeout: Duration, ask: MemberRequest, respond: AnswerHandler);
 
     /// Watches keys: `hear` receives all replies to this one request until the connection ends. `number`
@@ -88,15 +89,15 @@ pub trait Transport: Send + Sync {
     /// Notes that the client is about to have a lease, for which the transport may need a witness.
     fn expect_leases(&self) {}
 
-    /// Asks the members to end a lease early when the client closes its current connection, and returns that connection.
-    /// Must be called at most once for each attachment.
+    /// Asks the members to end a lease early when the client closes its current connection, and returns that
+    /// connection. Must be called at most once for each attachment.
     fn hold(&self, lease: LeaseId, attachment: u64) -> Option<MemberConnection> {
         self.submit(Duration::from_secs(1), MemberRequest::Hold { lease, attachment }, Box::new(|_| {}));
         self.connection()
     }
 
-    /// Returns when the client must stop relying on the leases that it holds by a connection, if that has ended. The
-    /// members have this `grace`. Must not call the observer.
+    /// Returns when the client must stop relying on the leases attached to `connection`, or `None` while that
+    /// connection lasts. `grace` is the members' setting. Must not call the observer.
     fn cut_off_at(&self, connection: MemberConnection, grace: Duration) -> Option<Instant> {
         cut_off_at([(self.connection() != Some(connection)).then(|| (now(), grace))])
     }
@@ -108,10 +109,10 @@ pub trait Transport: Send + Sync {
 
     /// Sets the observer of this transport's connections. A transport has nothing to report if its connection
     /// exists from the beginning, and does not end before its client does.
-    fn listen(&self, _heard: std::sync::Weak<dyn ConnectionObserver>) {}
+    fn listen(&self, _observer: std::sync::Weak<dyn ConnectionObserver>) {}
 
-    /// Polls `call` on this thread until it is ready or `until` has come. Returns whether it is ready. The thread may
-    /// do the transport's work meanwhile.
+    /// Polls `call` on this thread until it is ready or `until` has come. Returns whether it is ready. The
+    /// thread may do the transport's work meanwhile.
     fn wait(&self, until: Instant, call: &mut WaitingCall<'_>) -> bool {
         turns::park(until, call)
     }

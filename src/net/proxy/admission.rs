@@ -9,8 +9,8 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use super::Throttle;
 
-/// How long a connection must be idle before it is closed for a new client. Earlier, its next request is too likely to be
-/// on its way.
+/// How long a connection must be idle before it is closed for a new client. Before that, its next request is
+/// too likely to be in flight.
 pub(super) const IDLE_MIN: Duration = Duration::from_secs(1);
 
 pub(super) struct Admission {
@@ -38,7 +38,7 @@ impl Admission {
         Arc::clone(&self.permits).try_acquire_owned().ok()
     }
 
-    /// Asks for the end of a connection that is between two requests, and waits for a permit.
+    /// Evicts a connection that is between two requests, and waits for a permit.
     pub(super) async fn make_room(&self) -> Option<OwnedSemaphorePermit> {
         if self.warnings.allows() {
             tracing::warn!(
@@ -51,7 +51,8 @@ impl Admission {
         self.eviction.notify_one();
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
         self.is_crowded.store(false, Ordering::Relaxed);
-        // If no connection was idle, the notification is still stored, and would close a later one for nothing.
+        // If no connection was idle, the notification is still stored, and would close a later one for
+        // nothing.
         pin!(self.eviction.notified()).enable();
         permit
     }
@@ -61,8 +62,8 @@ impl Admission {
         self.eviction.notified().await;
     }
 
-    /// Returns whether the calling connection should end after its response. Otherwise clients that are never idle could
-    /// keep all others out.
+    /// Returns whether the calling connection should end after its response. Otherwise clients that are never
+    /// idle could keep all others out.
     pub(super) fn should_yield(&self) -> bool {
         self.is_crowded.load(Ordering::Relaxed) && self.is_crowded.swap(false, Ordering::Relaxed)
     }

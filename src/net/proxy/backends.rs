@@ -21,12 +21,13 @@ use super::{Failure, HealthCheck, Throttle, Upstream, locked};
 
 /// How often a backend that is down is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
-/// How long a backend gets no requests that has accepted one and then said nothing. Its system accepts connections for it,
-/// so these say nothing about it.
+/// How long a backend is avoided after it has let a request time out. Its kernel still accepts connections,
+/// so connecting does not show whether it has recovered.
 const HUNG_PAUSE: Duration = Duration::from_secs(10);
-/// How often a name is looked up. The system's resolver does not tell how long an answer holds.
+/// How often a host name is resolved. The system's resolver does not report the TTL.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
-/// What a request adds to the budget for repeated requests, and what one of those costs: one in five may be repeated.
+/// The retry budget: each request adds `INCOME` and each retry takes `COST`, so one request in five may be
+/// retried.
 const INCOME: i64 = 1;
 const COST: i64 = 5;
 const BUDGET_MAX: i64 = 500;
@@ -34,7 +35,7 @@ const BUDGET_MAX: i64 = 500;
 /// Why a backend is avoided. Several may apply at once, and each ends by itself.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Doubt {
-    /// It has let a request time out, which may be the fault of the request.
+    /// It has let a request time out, though the request itself may be the cause.
     Hung,
     /// It refuses connections, or fails the health check.
     Down,
@@ -59,21 +60,22 @@ pub(super) struct Backends {
     lookup_due: Mutex<Instant>,
     lookup_warnings: Throttle,
     is_checking: AtomicBool,
-    /// Set when no route has these backends any more. It takes the requests that have no backend yet.
+    /// Set when no route uses these backends any more. The successor takes the requests that have no backend
+    /// yet.
     successor: OnceLock<Arc<Self>>,
     /// The backends that have been used, by slot.
     table: Mutex<Vec<Option<Arc<Backend>>>>,
     doubts: Mutex<Doubts>,
-    /// The number of these, so that most requests need not look.
+    /// The number of entries in `doubts`, so that most requests need not lock it.
     doubt_count: AtomicUsize,
     /// The number of open requests of each backend. Counted only if there is a limit.
     busy: Mutex<Vec<u32>>,
-    /// Told when a request has ended, for those that wait for a backend.
+    /// Notified when a request has ended, to wake the requests that wait for a backend.
     freed: Notify,
     budget: AtomicI64,
 }
 
-/// What a request needs of a connection to a backend.
+/// A request's requirements for its connection to a backend.
 pub(super) struct BackendDemand<'a> {
     /// The key for balancers that use one.
     pub(super) key: &'a str,
@@ -105,7 +107,8 @@ impl Backends {
         })
     }
 
-    /// Returns whether these are the backends of an upstream, so that a new route can keep what is known about them.
+    /// Returns whether these are the backends of an upstream, so that a new route can keep what is known
+    /// about them.
     pub(super) fn are(&self, upstream: &Upstream) -> bool {
         self.addresses.chooser.identity() == upstream.chooser.identity() && self.check == upstream.check
     }
@@ -115,7 +118,7 @@ impl Backends {
         self.freed.notify_waiters();
     }
 
-    /// Has the names looked up in the next round.
+    /// Makes the next maintenance round resolve the host names again.
     pub(super) fn expire_lookups(&self) {
         *locked(&self.lookup_due) = Instant::now();
     }
@@ -128,14 +131,14 @@ impl Backends {
             .any(|(slot, address)| session_id(address) == id && !self.has(*slot, Doubt::Down))
     }
 
-    /// Chooses a backend for a request, and connects to it or takes an idle connection. While the request waits for a
-    /// backend, `has_left` is asked whether its client is gone.
+    /// Chooses a backend for a request, and connects to it or takes an idle connection. While the request
+    /// waits for a backend, `has_left` is asked whether its client is gone.
     pub(super) async fn connect(
         self: &Arc<Self>,
         demand: &mut BackendDemand<'_>,
         mut has_left: impl FnMut(&mut Context<'_>) -> bool,
     ) -> Result<(OpenRequest<'_>, Stream), Failure> {
-        // The cap keeps a long quiet time from saving up for a flood of repeated requests.
+        // The cap keeps a long healthy period from saving up for a retry storm.
         if self.budget.load(Ordering::Relaxed) < BUDGET_MAX {
             self.budget.fetch_add(INCOME, Ordering::Relaxed);
         }
@@ -206,14 +209,15 @@ impl Backends {
         }
     }
 
-    /// Returns whether one more request may be sent twice. Without a limit, an overloaded service would get even more
-    /// requests.
+    /// Returns whether one more request may be sent twice. Without a limit, an overloaded service would get
+    /// even more requests.
     pub(super) fn may_repeat(&self) -> bool {
         let pay = |budget| (budget >= COST).then_some(budget - COST);
         self.budget.fetch_update(Ordering::Relaxed, Ordering::Relaxed, pay).is_ok()
     }
 
-    /// Starts the health checks and lookups that are due, forgets removed backends, and closes old connections.
+    /// Starts the health checks and lookups that are due, forgets removed backends, and closes old
+    /// connections.
     pub(super) fn maintain(self: &Arc<Self>) {
         if self.check.is_some() && !self.is_checking.swap(true, Ordering::Relaxed) {
             tokio::spawn(Arc::clone(self).check_all());
@@ -244,13 +248,13 @@ impl Backends {
         self.update_doubts(|doubts| {
             doubts.retain(|(slot, _), address| is_same(in_service.get(slot), address));
         });
-        // A backend may have been added, or have come back, which ends no request.
+        // Waiting requests must also be woken for a backend that was added or has recovered.
         self.freed.notify_waiters();
     }
 
     /// Checks all backends, except those that are new or down, which have their own tasks.
     async fn check_all(self: Arc<Self>) {
-        let mut checks = JoinSet::new(); // at once, so that one that hangs holds up no other
+        let mut checks = JoinSet::new(); // concurrent, so that a hung backend delays no other check
         for (slot, address) in self.addresses.all() {
             let (backends, (backend, _)) = (Arc::clone(&self), self.backend(slot, address));
             if self.has(slot, Doubt::Down) || self.has(slot, Doubt::New) {
@@ -273,7 +277,7 @@ impl Backends {
         self.is_checking.store(false, Ordering::Relaxed);
     }
 
-    /// Checks a backend. A name passes when it has addresses, which then take its place.
+    /// Checks a backend. A host name passes if it resolves, and its addresses then take its place.
     async fn probe(&self, slot: BackendIndex, backend: &Backend) -> io::Result<()> {
         if !is_name(&backend.address) {
             return backend.check(&self.dialer, self.check.as_ref()).await;
@@ -282,8 +286,8 @@ impl Backends {
         self.addresses.look_up(&name, self.dialer.settings.connect_timeout).await
     }
 
-    /// Returns a backend, and whether this call has put it on probation: a new backend is avoided until it has passed the
-    /// health check, if there is one.
+    /// Returns a backend, and whether this call has put it on probation: a new backend is avoided until it
+    /// has passed the health check, if there is one.
     fn backend(self: &Arc<Self>, slot: BackendIndex, address: Arc<str>) -> (Arc<Backend>, bool) {
         let backend = match cell(&mut locked(&self.table), slot) {
             // The slot of a removed backend may have gone to another one.
@@ -324,7 +328,8 @@ impl Backends {
         })
     }
 
-    /// Chooses the backend that the proxy's cookie names, or has the request wait for it. `None` if it is down or gone.
+    /// Chooses the backend that the proxy's cookie names, or has the request wait for it. `None` if it is
+    /// down or gone.
     fn choose_pinned(
         &self,
         demand: &BackendDemand<'_>,
@@ -344,8 +349,8 @@ impl Backends {
         self.addresses.pick(demand.key, &others, false).ok().map(Ok)
     }
 
-    /// Chooses from the best class that has a backend, even if the request has to wait for room there: healthy ones, hung
-    /// ones, ejected ones that pass the health check, and last those that are down.
+    /// Chooses from the best class that has a backend, even if the request has to wait for room there:
+    /// healthy ones, hung ones, ejected ones that pass the health check, and last those that are down.
     fn choose_in_doubt(
         &self,
         key: &str,
@@ -377,11 +382,11 @@ impl Backends {
         if choice.is_err() && self.check.is_some() && !down.is_empty() {
             choice = pick(&down, true);
         }
-        // A backend that passes the check may have failed this request. An error is then better than the response of
-        // a backend that says that it is not ready.
+        // If a backend that passes the health check has failed this request, an error is better than a
+        // response from a backend that reports that it is not ready.
         let are_down = |slots: &[BackendIndex]| slots.iter().all(|slot| down.contains(slot));
         if choice.is_err() && are_down(full) && (self.check.is_none() || are_down(failed)) {
-            // It may be back already, which is better than a certain failure.
+            // A backend that is down may have recovered, so trying it is better than a certain failure.
             choice = pick(&[], false);
         }
         choice.map_err(|reason| {
@@ -436,7 +441,8 @@ impl Backends {
         }
     }
 
-    /// Keeps requests away from a backend: from a hung one for a while, and from one that is down until it passes a check.
+    /// Keeps requests away from a backend: from a hung one for a while, and from one that is down until it
+    /// passes a check.
     fn avoid(self: &Arc<Self>, slot: BackendIndex, backend: &Arc<Backend>, error: &io::Error, doubt: Doubt) {
         let address = Arc::clone(&backend.address);
         // The failure of a removed backend says nothing about the next one in its slot.
@@ -447,7 +453,7 @@ impl Backends {
         }
         let backends = Arc::clone(self);
         if doubt == Doubt::Down {
-            self.expire_lookups(); // its name may have moved
+            self.expire_lookups(); // its host name may have a new address
             tracing::warn!(
                 target: "coterie::proxy",
                 "{address} is unhealthy ({error}); until it recovers, it gets requests only if no backend is healthy"
@@ -465,9 +471,10 @@ impl Backends {
         }
     }
 
-    /// Records a doubt. Returns false if it is recorded already, and so has a task that ends it.
+    /// Records a reason to avoid a backend. Returns false if it is recorded already, in which case a task to
+    /// clear it exists.
     fn doubt(&self, slot: BackendIndex, address: &Arc<str>, doubt: Doubt) -> bool {
-        // A slot may have got another backend, so the address counts, too.
+        // The slot may have been reused for another backend, so the address is compared too.
         self.update_doubts(|doubts| {
             !is_same(doubts.insert((slot, doubt), Arc::clone(address)).as_ref(), address)
         })
@@ -490,7 +497,8 @@ impl Backends {
         result
     }
 
-    /// Checks a backend until it may have requests: a new one after its first success, others after several in a row.
+    /// Checks a backend until it may have requests: a new one after its first success, others after several
+    /// in a row.
     async fn readmit(self: Arc<Self>, slot: BackendIndex, backend: Arc<Backend>, mut has_failed: bool) {
         let needed = self.check.as_ref().filter(|_| has_failed).map_or(1, |check| check.successes);
         let (address, mut successes) = (&backend.address, 0);
@@ -523,13 +531,13 @@ impl Backends {
     }
 }
 
-/// Returns whether two addresses belong to the same backend. One that was removed and added again is another backend, with
-/// an equal address in another allocation: see [`super::Chooser`].
+/// Returns whether two addresses belong to the same backend. One that was removed and added again is another
+/// backend, with an equal address in another allocation: see [`super::Chooser`].
 fn is_same(known: Option<&Arc<str>>, address: &Arc<str>) -> bool {
     known.is_some_and(|known| Arc::ptr_eq(known, address))
 }
 
-/// A request that a backend has. If it is dropped, the balancer learns that nobody knows how it ended.
+/// A request in flight to a backend. If it is dropped, the balancer records it as abandoned.
 pub(super) struct OpenRequest<'a> {
     backends: &'a Arc<Backends>,
     slot: BackendIndex,
@@ -562,8 +570,8 @@ impl OpenRequest<'_> {
         self.backend.keep(stream);
     }
 
-    /// Ends a request that the backend has accepted and not answered, and keeps it from going there again. After a
-    /// timeout, other requests stay away for a while, too.
+    /// Ends a request that the backend has accepted and not answered, and keeps it from going there again.
+    /// After a timeout, other requests stay away for a while, too.
     pub(super) fn fail(&mut self, error: &io::Error, demand: &mut BackendDemand<'_>) {
         self.end(RequestOutcome::Failed);
         demand.failed.push(self.slot);
@@ -572,7 +580,8 @@ impl OpenRequest<'_> {
         }
     }
 
-    /// Ends a request whose failure is not the backend's: it counts neither as a failure nor as a slow answer.
+    /// Ends a request whose failure is not the backend's: it counts neither as a failure nor as a slow
+    /// answer.
     pub(super) fn excuse(&mut self) {
         self.latency.get_or_insert(Duration::ZERO);
         self.end(RequestOutcome::Abandoned);

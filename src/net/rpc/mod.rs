@@ -1,11 +1,11 @@
-//! Authenticated connections that carry the frames of [`coterie_core::base::wire`] over TCP. Timeouts and bounds keep
-//! either end from blocking the other forever.
+//! Authenticated connections that carry the frames of [`coterie_core::base::wire`] over TCP. Timeouts and
+//! bounds keep either end from blocking the other forever.
 //!
 //! ```text
-//!   dials ── Hello ──►  accepts      who it is, which versions it speaks, which cluster it means, a random challenge
+//!   dials ── Hello ──►  accepts      identity, protocol versions, cluster name, a random challenge
 //!         ◄── Hello ──
-//!         ── Proof ──►               that it knows the cluster's secret, over both hellos
-//!         ◄─ Verdict ─               the same of the other side; or why it is refused
+//!         ── Proof ──►               proof of the cluster's secret, over both hellos
+//!         ◄─ Verdict ─               the accepting end's proof, or the reason for a refusal
 //!         ══ frames ══►              of the agreed version
 //! ```
 //!
@@ -54,7 +54,8 @@ pub use crate::descriptors::{MarkedDescriptor, OwnedSocket, forks};
 pub const PEER_PAYLOAD_MAX: usize = 64 << 20;
 /// The greatest payload of a frame from a client, in bytes.
 pub const CLIENT_PAYLOAD_MAX: usize = 8 << 20;
-/// The greatest payload of a frame to a client, in bytes. For clients of earlier releases it is [`PEER_PAYLOAD_MAX`].
+/// The greatest payload of a frame to a client, in bytes. For clients of earlier releases it is
+/// [`PEER_PAYLOAD_MAX`].
 pub const REPLY_PAYLOAD_MAX: usize = 2 << 30;
 /// The time within which a handshake must be complete.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -63,13 +64,13 @@ pub const HANDSHAKES_MAX: usize = 256;
 
 /// A frame with a replica's message, between peers.
 pub const MESSAGE: u8 = 1;
-/// A sign of life. Who receives a part of a large frame sends one, because the other end may have nothing else to
-/// hear before that frame has arrived. It may hold a grace ([`ping`]).
+/// A keep-alive frame, which may carry a grace ([`ping`]). The receiver of a large frame also sends pings,
+/// because the sender may otherwise get no reply until the whole frame has arrived.
 pub const PING: u8 = 2;
 /// A frame with the members that a peer knows ([`KnownMember`]).
 pub const ADDRESS_BOOK: u8 = 3;
-/// A frame with a part of a large frame. The payloads of all parts together are the large frame. Other frames may
-/// come between them.
+/// A frame with a part of a large frame. The payloads of all parts together are the large frame. Other frames
+/// may come between them.
 const PART: u8 = 4;
 /// A frame with the quota under which the sender's log began, between peers. From version 5 on.
 pub const INITIAL_QUOTA: u8 = 5;
@@ -81,9 +82,9 @@ pub const PROGRESS_EVERY: Duration = Duration::from_millis(50);
 /// The time without any received byte after which a connection counts as lost.
 pub const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// Writes a ping. The `grace` is the time that clients need to connect again after their connection has ended: what a
-/// client asks for, what a member grants to it, and what a member asks the leader to wait after its own death. Releases
-/// before 0.4.0 send none, and ignore it.
+/// Writes a ping. `grace` is the time that clients need to reconnect after their connection has ended. A
+/// client sends it to request that time, and a member to grant it, or to ask the leader to wait that long if
+/// the member dies. Releases before 0.4.0 send no grace, and ignore it.
 pub fn ping(version: u16, grace: Option<Duration>, out: &mut Vec<u8>) {
     frame::write_in(version, PING, 0, out, |payload| {
         if let Some(grace) = grace {

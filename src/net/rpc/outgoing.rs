@@ -29,7 +29,7 @@ pub enum Priority {
 #[derive(Debug)]
 pub struct OutgoingBytes {
     queue: Mutex<OutgoingQueue>,
-    news: Notify,
+    wakeup: Notify,
     bytes_max: usize,
 }
 
@@ -39,7 +39,7 @@ struct OutgoingQueue {
     /// Blocks of whole messages. Urgent messages are sent between two blocks.
     bulk: VecDeque<BulkBlock>,
     bulk_bytes: usize,
-    /// What is left of the block that is being sent in parts, in bytes.
+    /// The unsent bytes of the block that is being sent in parts.
     large_bytes: usize,
     /// An empty buffer for the next block.
     spare: Vec<u8>,
@@ -57,10 +57,10 @@ impl OutgoingBytes {
     /// Returns an empty queue. It accepts messages until it holds more than `bytes_max` bytes, so the last
     /// message may exceed the bound.
     pub fn new(bytes_max: usize) -> Self {
-        Self { queue: Mutex::default(), news: Notify::new(), bytes_max }
+        Self { queue: Mutex::default(), wakeup: Notify::new(), bytes_max }
     }
 
-    /// Appends what `write` writes, unless the queue is full or closed. Returns whether it was appended.
+    /// Appends the output of `write`, unless the queue is full or closed. Returns whether it was appended.
     pub fn push(&self, priority: Priority, write: impl FnOnce(&mut Vec<u8>)) -> bool {
         let mut queue = locked(&self.queue);
         if queue.closed || queue.len() > self.bytes_max {
@@ -82,11 +82,12 @@ impl OutgoingBytes {
             }
         }
         drop(queue);
-        self.news.notify_one();
+        self.wakeup.notify_one();
         true
     }
 
-    /// As [`OutgoingBytes::push`], for a bulk message whose `tail` is not copied, because other queues may have it, too.
+    /// As [`OutgoingBytes::push`], for a bulk message whose `tail` is not copied, because other queues may
+    /// have it, too.
     pub fn push_shared(&self, head: Vec<u8>, tail: Bytes) -> bool {
         let mut queue = locked(&self.queue);
         if queue.closed || queue.len() > self.bytes_max {
@@ -96,7 +97,7 @@ impl OutgoingBytes {
         queue.bulk_bytes += block.len();
         queue.bulk.push_back(block);
         drop(queue);
-        self.news.notify_one();
+        self.wakeup.notify_one();
         true
     }
 
@@ -106,10 +107,10 @@ impl OutgoingBytes {
         queue.len() + queue.large_bytes
     }
 
-    /// Closes the queue: what it holds is still sent, and then the connection ends.
+    /// Closes the queue: the queued bytes are still sent, and then the connection ends.
     pub fn close(&self) {
         locked(&self.queue).closed = true;
-        self.news.notify_one();
+        self.wakeup.notify_one();
     }
 
     /// Discards the queued bytes, because their connection has ended.
@@ -120,8 +121,8 @@ impl OutgoingBytes {
         (queue.bulk_bytes, queue.large_bytes) = (0, 0);
     }
 
-    /// Writes queued bytes to `out` until the queue is closed or the connection fails. If `parts` is given, large
-    /// messages are sent in parts, in frames of this version, so that urgent messages pass them.
+    /// Writes queued bytes to `out` until the queue is closed or the connection fails. If `parts` is given,
+    /// large messages are sent in parts, in frames of this version, so that urgent messages pass them.
     pub async fn run(
         &self,
         out: &mut (impl AsyncWrite + Unpin),
@@ -146,18 +147,18 @@ impl OutgoingBytes {
                 return out.shutdown().await;
             } else {
                 // `Notify` keeps one permit, so a message that was pushed since `take` is not missed.
-                self.news.notified().await;
+                self.wakeup.notified().await;
             }
         }
     }
 
-    /// Moves the bytes to send next to `into`, which must be empty: urgent messages, and then a block of bulk data or
-    /// the next part of `large`. Returns whether the queue is closed.
+    /// Moves the bytes to send next to `into`, which must be empty: urgent messages, and then a block of bulk
+    /// data or the next part of `large`. Returns whether the queue is closed.
     fn take(&self, into: &mut Vec<u8>, parts: Option<u16>, large: &mut LargeBlock) -> bool {
         let mut queue = locked(&self.queue);
         std::mem::swap(&mut queue.urgent, into);
-        // Bulk data waits while much is urgent, and keeps its order: no block passes one that is sent in
-        // parts.
+        // Bulk data waits while many urgent bytes are queued. It keeps its order: no block overtakes one that
+        // is being sent in parts.
         if into.len() < BLOCK_BYTES
             && large.is_sent()
             && let Some(mut block) = queue.bulk.pop_front()
@@ -179,7 +180,7 @@ impl OutgoingBytes {
         queue.large_bytes = (large.block.len() - large.sent).saturating_sub(PART_BYTES);
         let closed = queue.closed;
         drop(queue);
-        // The part is copied and summed outside the lock, so that `push` does not wait for that.
+        // The part is copied and checksummed outside the lock, so that `push` does not wait for that.
         if let Some(version) = parts.filter(|_| !large.is_sent()) {
             large.write_part(version, into);
         }

@@ -1,8 +1,9 @@
 //! TLS 1.3 for ends that share only a secret.
 //!
-//! The accepting end presents a throwaway certificate, and the dialling end takes any. So TLS alone authenticates nobody.
-//! The proofs of the secret do, and they cover the session's exporter value (`tls-exporter`, RFC 9266). A relay that
-//! decrypts has a session with each end, whose values differ, so neither end accepts the other's proof.
+//! The accepting end presents a throwaway certificate, and the dialling end takes any. So TLS alone
+//! authenticates nobody. The proofs of the secret do, and they cover the session's exporter value
+//! (`tls-exporter`, RFC 9266). A relay that decrypts has a session with each end, whose values differ, so
+//! neither end accepts the other's proof.
 //!
 //! TLS with a pre-shared key is not used, because it would need the user's name before the handshake, to
 //! derive a named secret. Each session has one exchange of proofs, and sessions are never resumed.
@@ -29,7 +30,7 @@ const LABEL: &[u8] = b"EXPORTER-Channel-Binding";
 /// The first byte that a client of TLS sends: the type of a handshake record (RFC 8446, section 5.1).
 const TLS_HANDSHAKE: u8 = 22;
 
-/// What a member needs to accept encrypted connections by a secret alone.
+/// A member's configuration for TLS connections that are authenticated by a secret alone.
 #[derive(Clone, Debug)]
 pub struct SecretTls {
     /// The secret that these connections must prove.
@@ -55,7 +56,8 @@ impl SecretTls {
         Ok(Self { secret, is_required, server: Arc::new(server) })
     }
 
-    /// Performs the TLS handshake that the dialling end asks for, if any. `tls` has the member's certificates.
+    /// Performs the TLS handshake that the dialling end asks for, if any. `tls` has the member's
+    /// certificates.
     pub async fn accept(&self, stream: TcpStream, tls: Option<&Tls>) -> io::Result<NetworkStream> {
         if !self.is_required && tls.is_none() {
             let mut first = [0];
@@ -64,7 +66,7 @@ impl SecretTls {
                 return Ok(NetworkStream::Plain(stream));
             }
         }
-        // Plain text gets an alert here, from which also earlier releases learn that TLS is required.
+        // A plain-text client gets a TLS alert here, which tells even earlier releases that TLS is required.
         let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let has_secret = start.client_hello().alpn().is_some_and(|mut names| names.any(|it| it == PROTOCOL));
         Ok(match tls.filter(|_| !has_secret) {
@@ -97,7 +99,7 @@ pub(super) async fn connect(stream: TcpStream) -> Result<NetworkStream, Handshak
     Ok(NetworkStream::SecretTls(Box::new(stream.into())))
 }
 
-/// Returns the value that both ends of this session have, and those of no other.
+/// Returns the exporter value, which is the same at both ends and unique to this session.
 pub(super) fn exporter_value(stream: &TlsStream) -> io::Result<[u8; 32]> {
     match stream {
         TlsStream::Client(stream) => stream.get_ref().1.export_keying_material([0; 32], LABEL, Some(&[])),
