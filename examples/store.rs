@@ -11,7 +11,7 @@ use bytes::Bytes;
 use coterie_core::base::random::Random;
 use coterie_core::base::wire::Encode;
 use coterie_core::store::{
-    KeyRange, MaybeAnswer, Put, PutLease, RangeQuery, Store, StoreCommand, StoreLimits, StoreOperation,
+    Deferrable, KeyRange, Put, PutLease, RangeQuery, Store, StoreCommand, StoreLimits, StoreOperation,
     StoreQuery, WatchQuery,
 };
 
@@ -134,7 +134,7 @@ fn leases_and_locks(count: u64) {
     let mut index = 0;
     let mut submit = |store: &mut Store, command| {
         index += 1;
-        matches!(store.operate(index, command), MaybeAnswer::Later)
+        matches!(store.operate(index, command), Deferrable::Later)
     };
     measure("grant, put under the lease, revoke", count, || {
         for lease in 1..=count {

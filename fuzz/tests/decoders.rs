@@ -45,9 +45,9 @@ decoders! {
     stored_records: raft::RaftRecord, raft::Entries, raft::CommandBatch, raft::Membership, raft::Snapshot;
     python_values: WireValue, Vec<(WireValue, WireValue)>, Option<Box<WireValue>>;
     client_requests_and_replies: replica::asks::RequestEnvelope, replica::asks::AnswerEnvelope, Vec<replica::asks::RequestEnvelope>;
-    sessions_and_their_results: replica::SessionTable, replica::EntryAnswer;
+    sessions_and_their_results: replica::SessionTable, replica::EntryOutcome;
     store_commands_and_queries: store::StoreCommand, store::StoreQuery, Vec<store::StoreOperation>;
-    store_answers: store::StoreAnswer, store::CommandAnswer, Vec<store::KeyEvent>, store::LeaseTerms;
+    store_answers: store::StoreAnswer, store::CommandOutcome, Vec<store::KeyEvent>, store::LeaseTerms;
 }
 
 /// Log entries have their own encoding: a kind, followed by bytes for the state machine.

@@ -126,4 +126,4 @@ pub use run::{ByteCount, ComputeError, ComputeObserver};
 pub use solve::{SolveSettings, compute, explain};
 pub use sort::sort_lines;
 pub use split::{compute_block, cuts};
-pub use workers::functions_run;
+pub use workers::any_function_running;

@@ -66,7 +66,7 @@ pub(super) fn watched(
     let work = Arc::new(work);
     let (ended, all_ended) = crossbeam_channel::unbounded::<FunctionFailure>();
     for number in 0..threads {
-        // A thread counts from before it starts, so that `functions_run` cannot miss it.
+        // A thread counts from before it starts, so that `any_function_running` cannot miss it.
         let (work, ended, running) = (Arc::clone(&work), ended.clone(), Running::new());
         let started =
             thread::Builder::new().name("coterie-array".into()).stack_size(STACK).spawn(move || {
@@ -156,6 +156,6 @@ pub(super) fn with_deep_stack<T: Send>(
 }
 
 /// Whether functions still run in this process, as those of abandoned computations may.
-pub fn functions_run() -> bool {
+pub fn any_function_running() -> bool {
     Running::count(|threads| threads) > 0
 }

@@ -468,7 +468,7 @@ pub(super) fn array_compute(
 #[pyfunction]
 pub(super) fn array_wait(py: Python<'_>) -> PyResult<()> {
     // The functions need the interpreter to end, so this waits detached, and briefly, so that Ctrl-C works.
-    while coterie_array::functions_run() {
+    while coterie_array::any_function_running() {
         py.detach(|| std::thread::sleep(Duration::from_millis(5)));
         py.check_signals()?;
     }

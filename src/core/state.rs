@@ -61,7 +61,7 @@ pub struct HistoryExcess {
 
 /// A state machine's answer to a command or a query, which is either immediate or deferred.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum MaybeAnswer<T = Bytes> {
+pub enum Deferrable<T = Bytes> {
     /// The result.
     Now(T),
     /// No result yet: the state machine reports the result later.

@@ -17,7 +17,7 @@
 //! use std::sync::mpsc;
 //! use std::time::Duration;
 //!
-//! use coterie_core::store::{CommandAnswer, OperationResult, Put, RangeQuery, StoreCommand, StoreQuery};
+//! use coterie_core::store::{CommandOutcome, OperationOutcome, Put, RangeQuery, StoreCommand, StoreQuery};
 //! use coterie_net::client::{Client, ClientNetwork, ClientSettings, Endpoints};
 //! use coterie_net::node::{Config, Member, SecretSource, StoppedMember};
 //! use coterie_net::rpc::Secret;
@@ -50,7 +50,7 @@
 //! let (sender, receiver) = mpsc::channel();
 //! let get = StoreQuery::Range(RangeQuery::one("color".into()));
 //! client.query(&get, timeout, move |result| drop(sender.send(result)));
-//! let CommandAnswer::Done(OperationResult::Range { entries, .. }) = receiver.recv()??.reply else {
+//! let CommandOutcome::Done(OperationOutcome::Range { entries, .. }) = receiver.recv()??.reply else {
 //!     panic!("the query was refused");
 //! };
 //! assert_eq!(entries[0].value, "blue");
@@ -76,7 +76,7 @@
 //!   node      hands it to the member's thread                    node      finds the connection
 //!     ▼ ReplicaRequest                                             ▲ MemberAnswer
 //!   replica   passes it to the leader, records the request       replica   finds the pending request
-//!     ▼ LogCommand                                                 ▲ EntryAnswer
+//!     ▼ LogCommand                                                 ▲ EntryOutcome
 //!   raft      appends it to the log, sends it to the members     store     changes keys, locks and leases
 //!     ▼ RaftRecord                                                 ▲ ReplicaEvent::Apply
 //!   wal       writes it and syncs, on each member ─────────────► raft      commits it: a majority has it on disk

@@ -18,7 +18,7 @@ pub fn now() -> Instant {
 }
 
 /// Returns the wall-clock time. It may jump, so use it only for timestamps that people read.
-pub fn since_1970() -> Duration {
+pub fn unix_time() -> Duration {
     read(ClockId::Realtime).since(Instant::ZERO)
 }
 

@@ -457,7 +457,8 @@ impl Scheduler {
         }
         // A worker that claims nothing may be suspended. Taking its items back helps only if another worker
         // is idle.
-        let is_slow = waited >= SLICE && state.has_stealable_items() && (state.is_running() || self.has_idle());
+        let is_slow =
+            waited >= SLICE && state.has_stealable_items() && (state.is_running() || self.has_idle());
         let loses_items = if state.is_ready { is_slow } else { self.has_ready() };
         if loses_items {
             self.take_back(worker, lanes);

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use coterie_core::store::{
-    CommandAnswer, KeyRange, OperationResult, Put, RangeQuery, StoreAnswer, StoreCommand, StoreQuery,
+    CommandOutcome, KeyRange, OperationOutcome, Put, RangeQuery, StoreAnswer, StoreCommand, StoreQuery,
 };
 use coterie_net::client::{
     AcquireOptions, Client, ClientFailure, ClientNetwork, ClientSettings, Endpoints, HeldLock, Transport,
@@ -44,7 +44,7 @@ fn put(client: &Client, key: &str, value: &str) -> Result<StoreAnswer, ClientFai
 fn get(client: &Client, key: &str) -> Option<Bytes> {
     let query = StoreQuery::Range(RangeQuery::one(key.to_owned().into()));
     let answer = wait(|done| client.query(&query, TIMEOUT, done)).expect("read");
-    let CommandAnswer::Done(OperationResult::Range { entries, .. }) = answer.reply else {
+    let CommandOutcome::Done(OperationOutcome::Range { entries, .. }) = answer.reply else {
         panic!("{answer:?}")
     };
     entries.first().map(|entry| entry.value.clone())
@@ -120,7 +120,7 @@ fn commands_apply_exactly_once_when_leaders_are_killed_under_load() {
     // Each key was set exactly once, so no command was applied twice, even if it was sent twice.
     let count = RangeQuery { limit: 0, ..RangeQuery::of(KeyRange::prefix(Bytes::from_static(b"k"))) };
     let answer = wait(|done| client.query(&StoreQuery::Range(count), TIMEOUT, done)).expect("read");
-    let CommandAnswer::Done(OperationResult::Range { entries, .. }) = answer.reply else {
+    let CommandOutcome::Done(OperationOutcome::Range { entries, .. }) = answer.reply else {
         panic!("{answer:?}")
     };
     assert_eq!(entries.len(), sent);

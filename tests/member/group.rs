@@ -9,7 +9,7 @@ use bytes::Bytes;
 use coterie_core::base::wire::{Decode, Encode, VERSION};
 use coterie_core::replica::Consistency;
 use coterie_core::replica::asks::{MemberAnswer, MemberRequest, MemberResult, ReplicaError};
-use coterie_core::store::{self, OperationResult, Put, RangeQuery, StoreCommand, StoreQuery};
+use coterie_core::store::{self, OperationOutcome, Put, RangeQuery, StoreCommand, StoreQuery};
 use coterie_net::node::{Config, Member, MemberPart, NodeStatus, SecretSource};
 use tempfile::TempDir;
 
@@ -163,7 +163,7 @@ pub(crate) fn get_request(key: &str, consistency: Consistency) -> MemberRequest 
 pub(crate) fn value(answer: MemberAnswer) -> Option<String> {
     let MemberAnswer::Queried(result) = answer else { panic!("{answer:?}") };
     match store::StoreAnswer::from_bytes(result, VERSION).expect("an answer").reply {
-        store::CommandAnswer::Done(OperationResult::Range { entries, .. }) => {
+        store::CommandOutcome::Done(OperationOutcome::Range { entries, .. }) => {
             Some(String::from_utf8(entries.first()?.value.to_vec()).expect("text"))
         }
         other => panic!("{other:?}"),

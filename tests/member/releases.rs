@@ -175,7 +175,7 @@ fn no_member_can_be_downgraded_once_newer_semantics_are_in_effect() {
         value: "".into(),
         wait: false,
     };
-    let unknown_lease = store::CommandAnswer::Refused(store::StoreRefusal::LeaseNotFound);
+    let unknown_lease = store::CommandOutcome::Refused(store::StoreRefusal::LeaseNotFound);
     let is_known = |group: &Group| {
         let answer = execute(&group.members["a"], reads.to_bytes()).expect("an answer");
         (answer.reply == unknown_lease).then_some(())

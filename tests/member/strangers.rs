@@ -10,7 +10,7 @@ use coterie_core::base::id::NodeId;
 use coterie_core::base::wire::{Decode, Encode, VERSION, frame};
 use coterie_core::replica::Consistency;
 use coterie_core::replica::asks::{AnswerEnvelope, MemberAnswer, MemberRequest, ReplicaError};
-use coterie_core::store::{self, CommandAnswer, KeyRange, Put, PutLease, StoreCommand, WatchQuery};
+use coterie_core::store::{self, CommandOutcome, KeyRange, Put, PutLease, StoreCommand, WatchQuery};
 use coterie_net::rpc::{ConnectionParty, HandshakeError, HandshakeRefusal, Hello, MESSAGE, Secret};
 
 use crate::client::{Client, SECRET, hello, refused};
@@ -100,7 +100,7 @@ fn one_watch_request_gets_an_answer_for_each_change() {
         assert_eq!(*id, watch);
         let Ok(MemberAnswer::Queried(answer)) = reply else { return None };
         let answer = store::StoreAnswer::from_bytes(answer.clone(), VERSION).expect("an answer");
-        let CommandAnswer::Events { events, .. } = answer.reply else { panic!("events") };
+        let CommandOutcome::Events { events, .. } = answer.reply else { panic!("events") };
         Some(events.into_iter().map(|event| event.entry.mod_revision).collect::<Vec<_>>())
     };
     for number in 0..3 {
@@ -130,7 +130,7 @@ fn a_lease_ends_soon_after_its_holder_disconnects_and_other_leases_remain() {
     let grant = |client: &mut Client, key: &str| {
         let grant = StoreCommand::Grant { lease: 0, ttl: Duration::from_secs(60), home: client.member.id.0 };
         let granted = client.ask(MemberRequest::Command { stamp: None, command: grant.to_bytes() });
-        let CommandAnswer::Granted { lease, attachment } =
+        let CommandOutcome::Granted { lease, attachment } =
             result(granted.expect("up").expect("granted")).reply
         else {
             panic!("a lease")

@@ -2,9 +2,9 @@
 
 use bytes::Bytes;
 use coterie_core::base::wire::{Decode, Encode, VERSION};
-use coterie_core::replica::{EntryAnswer, SessionLimits, SessionTable, StateMachine as _};
+use coterie_core::replica::{EntryOutcome, SessionLimits, SessionTable, StateMachine as _};
 use coterie_core::store::{
-    AuditHead, Caller, CommandAnswer, KeyEntry, MaybeAnswer, OperationResult, Put, ROLES_KEY, Right,
+    AuditHead, Caller, CommandOutcome, Deferrable, KeyEntry, OperationOutcome, Put, ROLES_KEY, Right,
     SEMANTICS, Store, StoreAnswer, StoreCommand, StoreRefusal,
 };
 use proptest::collection::vec;
@@ -23,8 +23,8 @@ fn put(key: &'static [u8], value: &'static str) -> Bytes {
     StoreCommand::Put(Put::new(Bytes::from_static(key), value.into())).to_bytes()
 }
 
-fn reply(response: MaybeAnswer) -> Option<CommandAnswer> {
-    let MaybeAnswer::Now(answer) = response else { return None };
+fn reply(response: Deferrable) -> Option<CommandOutcome> {
+    let Deferrable::Now(answer) = response else { return None };
     Some(StoreAnswer::from_bytes(answer, VERSION).expect("an answer").reply)
 }
 
@@ -40,18 +40,18 @@ fn is_anns(key: &[u8]) -> bool {
     key.starts_with(b"k1") || key.windows(3).any(|part| part == b"l0\0" || part == b"l0/")
 }
 
-fn entries_in(answer: Option<CommandAnswer>) -> Vec<KeyEntry> {
+fn entries_in(answer: Option<CommandOutcome>) -> Vec<KeyEntry> {
     let of_step = |result| match result {
-        OperationResult::Put { previous } => previous.into_iter().collect(),
-        OperationResult::Deleted { previous: entries, .. } | OperationResult::Range { entries, .. } => {
+        OperationOutcome::Put { previous } => previous.into_iter().collect(),
+        OperationOutcome::Deleted { previous: entries, .. } | OperationOutcome::Range { entries, .. } => {
             entries
         }
     };
     match answer {
-        Some(CommandAnswer::Done(result)) => of_step(result),
-        Some(CommandAnswer::Transaction { results, .. }) => results.into_iter().flat_map(of_step).collect(),
-        Some(CommandAnswer::Swapped { previous, .. }) => previous.into_iter().collect(),
-        Some(CommandAnswer::Events { events, .. }) => events.into_iter().map(|event| event.entry).collect(),
+        Some(CommandOutcome::Done(result)) => of_step(result),
+        Some(CommandOutcome::Transaction { results, .. }) => results.into_iter().flat_map(of_step).collect(),
+        Some(CommandOutcome::Swapped { previous, .. }) => previous.into_iter().collect(),
+        Some(CommandOutcome::Events { events, .. }) => events.into_iter().map(|event| event.entry).collect(),
         _ => Vec::new(),
     }
 }
@@ -113,8 +113,8 @@ proptest! {
 fn only_the_outermost_caller_header_counts_and_a_missing_one_grants_no_rights() {
     let mut store = store();
     let forged = caller(false).with_header(&caller(true).with_header(&put(b"k0", ""), 0), 0);
-    assert_eq!(reply(store.execute(2, &forged)), Some(CommandAnswer::Refused(StoreRefusal::Malformed)));
-    let MaybeAnswer::Now(answer) = store.execute(3, &put(b"k1", "")) else { panic!("an answer") };
+    assert_eq!(reply(store.execute(2, &forged)), Some(CommandOutcome::Refused(StoreRefusal::Malformed)));
+    let Deferrable::Now(answer) = store.execute(3, &put(b"k1", "")) else { panic!("an answer") };
     assert_eq!(StoreAnswer::denial(&answer), Some((Right::Write, "k1".into())));
 }
 
@@ -123,7 +123,7 @@ fn earlier_semantics_refuse_a_caller_header_as_malformed() {
     let mut store = Store::default();
     store.upgrade(3);
     let answer = reply(store.execute(1, &caller(true).with_header(&put(b"k1", ""), 0)));
-    assert_eq!(answer, Some(CommandAnswer::Refused(StoreRefusal::Malformed)));
+    assert_eq!(answer, Some(CommandOutcome::Refused(StoreRefusal::Malformed)));
 }
 
 #[test]
@@ -139,7 +139,7 @@ fn the_format_of_audit_lines_is_unchanged() {
 #[test]
 fn a_session_serves_only_its_first_user_even_after_a_snapshot() {
     let mut sessions = SessionTable::new(SessionLimits::default());
-    assert_eq!(sessions.open(5), EntryAnswer::Opened(5));
+    assert_eq!(sessions.open(5), EntryOutcome::Opened(5));
     assert!(sessions.claim(5, 71));
     let mut sessions = SessionTable::from_bytes(sessions.to_bytes(), VERSION).expect("a table");
     assert!(!sessions.claim(5, 73));

@@ -6,7 +6,7 @@ use coterie_core::base::id::NodeId;
 use coterie_core::base::random::Random;
 use coterie_core::base::time::Instant;
 use coterie_core::verification::check::{
-    ConsensusJudge, LeaseJudge, LogEntryDigest, ProgressJudge, RequestJudge, Violation, VoteJudge,
+    ConsensusChecker, LeaseChecker, LogEntryDigest, ProgressChecker, RequestChecker, Violation, VoteChecker,
 };
 
 const A: NodeId = NodeId(1);
@@ -31,8 +31,8 @@ fn violates(invariant: &str, verdict: Result<(), Violation>) {
 
 /// Returns a checker with this history: A leads term 1 and has committed two entries; B has both entries, C
 /// has one.
-fn two_committed() -> ConsensusJudge {
-    let mut checker = ConsensusJudge::default();
+fn two_committed() -> ConsensusChecker {
+    let mut checker = ConsensusChecker::default();
     checker.elected(A, 1).expect("the first leader");
     checker.appended(A, 1, entries(&[1, 1])).expect("it writes");
     checker.appended(B, 1, entries(&[1, 1])).expect("it follows");
@@ -103,7 +103,7 @@ fn overlapping_membership_changes_are_detected() {
 
 #[test]
 fn a_second_vote_in_a_term_is_detected_across_restarts() {
-    let mut votes = VoteJudge::default();
+    let mut votes = VoteChecker::default();
     votes.voted(A, 3, B).expect("the first");
     votes.voted(A, 3, B).expect("the same again");
     violates("one vote in each term", votes.clone().voted(A, 3, C));
@@ -121,7 +121,7 @@ const MARGIN: Duration = Duration::from_nanos(10);
 
 #[test]
 fn a_vote_during_a_granted_lease_is_detected() {
-    let mut leases = LeaseJudge::default();
+    let mut leases = LeaseChecker::default();
     leases.granted(A, at(1_000), (1, 5), LEASE, MARGIN);
     violates("no votes while a granted lease lasts", leases.voted(A, at(1_099)));
     leases.voted(A, at(1_100)).expect("it has run out");
@@ -136,7 +136,7 @@ fn a_vote_during_a_granted_lease_is_detected() {
 
 #[test]
 fn a_lease_longer_than_the_quorum_promised_is_detected() {
-    let mut leases = LeaseJudge::default();
+    let mut leases = LeaseChecker::default();
     leases.granted(A, at(1_000), (1, 5), LEASE, MARGIN);
     // The bound allows for the member's clock being 10% slow and the leader's being fast.
     assert_eq!(leases.promised_until(A), at(1_121));
@@ -148,7 +148,7 @@ fn a_lease_longer_than_the_quorum_promised_is_detected() {
 
 #[test]
 fn an_election_during_the_lease_of_another_leader_is_detected() {
-    let mut leases = LeaseJudge::default();
+    let mut leases = LeaseChecker::default();
     leases.counts(A, 1, at(1_000), LEASE, at(2_000)).expect("promised");
     violates("no new leader while a lease lasts", leases.elected(B, 2, at(1_089)));
     leases.elected(B, 2, at(1_090)).expect("it may have run out");
@@ -180,7 +180,7 @@ fn a_leader_that_lacks_a_committed_entry_is_detected() {
 
 #[test]
 fn a_candidate_of_an_old_term_may_win_late() {
-    let mut checker = ConsensusJudge::default();
+    let mut checker = ConsensusChecker::default();
     checker.elected(A, 5).expect("the first leader");
     checker.appended(A, 1, entries(&[5])).expect("it writes");
     checker.committed(A, 1, entries(&[5])).expect("it commits");
@@ -209,7 +209,7 @@ fn a_follower_may_discard_only_uncommitted_entries() {
 fn a_member_may_discard_an_entry_until_it_learns_of_the_term_that_committed_it() {
     // A's entry of term 1 is uncommitted when C, the leader of term 2, replaces it, so A may discard it. Then
     // B commits the entry in term 3, and A must keep it once A has learned of that term.
-    let mut checker = ConsensusJudge::default();
+    let mut checker = ConsensusChecker::default();
     checker.elected(A, 1).expect("the first leader");
     checker.appended(A, 1, entries(&[1])).expect("it writes");
     checker.stepped_down(A);
@@ -226,7 +226,7 @@ fn a_member_may_discard_an_entry_until_it_learns_of_the_term_that_committed_it()
 
 #[test]
 fn logs_that_differ_before_a_matching_entry_are_detected() {
-    let mut checker = ConsensusJudge::default();
+    let mut checker = ConsensusChecker::default();
     checker.appended(A, 1, entries(&[1, 2, 3])).expect("one log");
     checker.appended(B, 1, entries(&[1, 1])).expect("another");
     violates("log matching", checker.clone().appended(B, 3, entries(&[3])));
@@ -275,7 +275,7 @@ fn the_log_matching_check_agrees_with_a_naive_model() {
     let mut agreed = [0; 2];
     for seed in 0..3_000 {
         let mut random = Random::new(seed);
-        let mut checker = ConsensusJudge::default();
+        let mut checker = ConsensusChecker::default();
         let mut logs: [Vec<LogEntryDigest>; 3] = Default::default();
         let mut all_logs: Vec<Vec<LogEntryDigest>> = Vec::new();
         let mut broken = false;
@@ -321,7 +321,7 @@ fn match_each_other(logs: &[Vec<LogEntryDigest>]) -> bool {
 
 #[test]
 fn a_stale_read_is_detected() {
-    let mut requests = RequestJudge::default();
+    let mut requests = RequestChecker::default();
     requests.asked(7, false);
     let early = requests.seen();
     requests.applied(7, 1).expect("it takes effect");
@@ -334,7 +334,7 @@ fn a_stale_read_is_detected() {
 
 #[test]
 fn lost_and_duplicated_writes_are_detected() {
-    let mut requests = RequestJudge::default();
+    let mut requests = RequestChecker::default();
     violates("only requested commands are applied", requests.clone().applied(9, 2));
     for command in [7, 8] {
         requests.asked(command, false);
@@ -350,7 +350,7 @@ fn lost_and_duplicated_writes_are_detected() {
 
 #[test]
 fn a_retried_command_may_be_refused_late_but_takes_effect_once() {
-    let mut requests = RequestJudge::default();
+    let mut requests = RequestChecker::default();
     for _ in 0..3 {
         requests.asked(7, true);
     }
@@ -363,7 +363,7 @@ fn a_retried_command_may_be_refused_late_but_takes_effect_once() {
 
 #[test]
 fn a_stall_is_detected_once_progress_is_due() {
-    let mut progress = ProgressJudge::new(Duration::from_nanos(10));
+    let mut progress = ProgressChecker::new(Duration::from_nanos(10));
     progress.check(at(1_000)).expect("nothing is due");
     progress.expect_from(at(100));
     progress.check(at(110)).expect("in time");

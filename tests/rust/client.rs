@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::store::{
-    CommandAnswer, EventKind, KeyRange, OperationResult, Put, QueuePurpose, RangeQuery, Revision,
+    CommandOutcome, EventKind, KeyRange, OperationOutcome, Put, QueuePurpose, RangeQuery, Revision,
     StoreAnswer, StoreCommand, StoreQuery, StoreRefusal,
 };
 use coterie_net::client::{
@@ -47,7 +47,7 @@ fn put(client: &Client, key: &str, value: &str) -> Revision {
 
 fn get(client: &Client, key: &str) -> Option<String> {
     let answer = wait(|done| client.query(&StoreQuery::Range(RangeQuery::one(bytes(key))), TIMEOUT, done));
-    let Ok(StoreAnswer { reply: CommandAnswer::Done(OperationResult::Range { entries, .. }), .. }) = answer
+    let Ok(StoreAnswer { reply: CommandOutcome::Done(OperationOutcome::Range { entries, .. }), .. }) = answer
     else {
         panic!("not a range: {answer:?}")
     };
@@ -81,7 +81,7 @@ fn queue_length(client: &Client) -> u64 {
     let range =
         RangeQuery { count_only: true, ..RangeQuery::of(KeyRange::prefix(bytes("\0queue/lock/lock\0"))) };
     let answer = wait(|done| client.query(&StoreQuery::Range(range), TIMEOUT, done)).expect("a count");
-    let CommandAnswer::Done(OperationResult::Range { count, .. }) = answer.reply else {
+    let CommandOutcome::Done(OperationOutcome::Range { count, .. }) = answer.reply else {
         panic!("{answer:?}")
     };
     count

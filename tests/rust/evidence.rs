@@ -231,7 +231,7 @@ fn watch(world: &mut Replicated) -> Result<Run, WorldFailure> {
             gaps.push(std::mem::take(&mut gap));
         }
     }
-    world.finish(replicated::ReplicatedJudge::finish)?;
+    world.finish(replicated::ReplicatedChecker::finish)?;
     Ok(Run { elections: newest(world).0 - first, gaps })
 }
 

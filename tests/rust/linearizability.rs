@@ -11,7 +11,7 @@ use coterie_core::base::wire::{Decode, Encode, VERSION};
 use coterie_core::raft::{Membership, RaftRequest};
 use coterie_core::replica::{Consistency, Machine, MemberAnswer, Replica, ReplicaError, ReplicaRequest};
 use coterie_core::store::{
-    CommandAnswer, KeyEntry, OperationResult, Put, RangeQuery, Store, StoreAnswer, StoreCommand, StoreQuery,
+    CommandOutcome, KeyEntry, OperationOutcome, Put, RangeQuery, Store, StoreAnswer, StoreCommand, StoreQuery,
 };
 use coterie_core::verification::check::linearizability::{
     Conflict, ConflictRole, Counter, CounterAction, Judge, JudgeLimits, JudgeProgress, Lock, LockAction,
@@ -1023,7 +1023,7 @@ impl WorldLoad<Replica> for Recorder {
         match answer {
             Ok(MemberAnswer::Queried(result)) => {
                 let answer = StoreAnswer::from_bytes(result, VERSION).expect("an answer");
-                let CommandAnswer::Done(OperationResult::Range { entries, .. }) = answer.reply else {
+                let CommandOutcome::Done(OperationOutcome::Range { entries, .. }) = answer.reply else {
                     panic!("no entries: {answer:?}");
                 };
                 let number =

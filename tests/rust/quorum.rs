@@ -6,9 +6,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use MembershipChange::{AddLearner, AddVoter, Demote, Remove};
-use VoteResult::{Lost, Pending, Won};
+use VoteStatus::{Lost, Pending, Won};
 use coterie_core::base::id::NodeId;
-use coterie_core::base::quorum::{VoteResult, both, majority, majority_vote, reached_by_majority};
+use coterie_core::base::quorum::{VoteStatus, both, majority, majority_vote, reached_by_majority};
 use coterie_core::raft::{InvalidChange, MEMBERS_MAX, Membership, MembershipChange, WEIGHT, Weight};
 use proptest::prelude::*;
 
@@ -131,7 +131,7 @@ mod votes {
     use super::*;
 
     /// Each case has the voters, the votes of the members 1, 2, … (`_` if missing), and the result.
-    const CASES: &[(&str, &str, VoteResult)] = &[
+    const CASES: &[(&str, &str, VoteStatus)] = &[
         ("1", "_", Pending),
         ("1", "n", Lost),
         ("1", "y", Won),
@@ -226,7 +226,7 @@ mod naive_models {
 
     /// The definition: a vote is decided if the missing votes cannot change the result. Both extremes are
     /// tried.
-    fn naive_vote(voters: &BTreeSet<u64>, ballots: &BTreeMap<u64, bool>) -> VoteResult {
+    fn naive_vote(voters: &BTreeSet<u64>, ballots: &BTreeMap<u64, bool>) -> VoteStatus {
         let outcome = |silent: bool| {
             let yes = voters.iter().filter(|voter| ballots.get(voter).copied().unwrap_or(silent)).count();
             yes * 2 > voters.len()

@@ -13,11 +13,11 @@ use coterie_core::raft::{
     self, CommandBatch, Index, LeaderLease, Membership, MembershipChange, RaftRecord, RaftRole,
 };
 use coterie_core::replica::{
-    Consistency, EntryAnswer, ForwardReply, Machine, MemberAnswer, Replica, ReplicaError, ReplicaEvent,
+    Consistency, EntryOutcome, ForwardReply, Machine, MemberAnswer, Replica, ReplicaError, ReplicaEvent,
     ReplicaMessage, ReplicaRequest, ReplicaSettings, ReplicaTimer, RequestToken, SessionId, SessionLimits,
     SessionStamp, SnapshotStore, StateMachine,
 };
-use coterie_core::store::MaybeAnswer;
+use coterie_core::store::Deferrable;
 use proptest::collection::vec;
 use proptest::option;
 use proptest::prelude::*;
@@ -35,13 +35,13 @@ const C: NodeId = NodeId(3);
 struct Text(String);
 
 impl StateMachine for Text {
-    fn apply(&mut self, _: Index, command: &Bytes) -> MaybeAnswer {
+    fn apply(&mut self, _: Index, command: &Bytes) -> Deferrable {
         self.0.push_str(&String::from_utf8_lossy(command));
-        MaybeAnswer::Now(Bytes::new())
+        Deferrable::Now(Bytes::new())
     }
 
-    fn query(&mut self, _: RequestToken, _: &Bytes) -> MaybeAnswer {
-        MaybeAnswer::Now(self.0.clone().into())
+    fn query(&mut self, _: RequestToken, _: &Bytes) -> Deferrable {
+        Deferrable::Now(self.0.clone().into())
     }
 
     fn snapshot(&self) -> Vec<u8> {
@@ -700,7 +700,7 @@ fn a_follower_refuses_a_forward_with_a_leader_hint_and_does_not_relay_it() {
         ]),
     );
     world.run(ms(100));
-    assert_eq!(world.members[&A].replica.nonsense(), 5);
+    assert_eq!(world.members[&A].replica.malformed_count(), 5);
     assert_eq!(world.members[&A].replica.pending(), 0);
 }
 
@@ -1015,7 +1015,7 @@ fn an_application_request_with_a_wrong_index_or_token_is_refused() {
     let applied = world.members[&A].replica.applied();
     for request in [
         ReplicaRequest::Applied { through: applied + 10, outcomes: Vec::new() },
-        ReplicaRequest::Applied { through: applied, outcomes: vec![EntryAnswer::Nothing; 1000] },
+        ReplicaRequest::Applied { through: applied, outcomes: vec![EntryOutcome::Nothing; 1000] },
         ReplicaRequest::Queried { token: 3, result: Bytes::new() },
     ] {
         let asked = world.ask(A, request);
@@ -1040,15 +1040,15 @@ fn a_stale_timer_does_nothing() {
 
 fn reply() -> impl Strategy<Value = ForwardReply> {
     let outcome = prop_oneof![
-        Just(EntryAnswer::Nothing),
+        Just(EntryOutcome::Nothing),
         (any::<u64>(), vec(any::<u8>(), 0..20))
-            .prop_map(|(index, result)| EntryAnswer::Result { index, result: result.into() }),
-        any::<u64>().prop_map(EntryAnswer::Opened),
-        Just(EntryAnswer::Closed),
-        Just(EntryAnswer::SessionExpired),
-        Just(EntryAnswer::TooManyResults),
-        Just(EntryAnswer::Answered),
-        Just(EntryAnswer::Malformed),
+            .prop_map(|(index, result)| EntryOutcome::Result { index, result: result.into() }),
+        any::<u64>().prop_map(EntryOutcome::Opened),
+        Just(EntryOutcome::Closed),
+        Just(EntryOutcome::SessionExpired),
+        Just(EntryOutcome::TooManyResults),
+        Just(EntryOutcome::Answered),
+        Just(EntryOutcome::Malformed),
     ];
     prop_oneof![
         outcome.prop_map(ForwardReply::Applied),

@@ -11,10 +11,10 @@ use coterie_core::base::time::Instant;
 use coterie_core::base::wire::{Decode, Encode, VERSION};
 use coterie_core::raft::{self, CommandBatch, Entries, Raft, RaftRecord, Run, RunPayload};
 use coterie_core::replica::{
-    self, Consistency, EntryAnswer, LogCommand, Machine, MemberAnswer, Replica, ReplicaError, ReplicaEvent,
+    self, Consistency, EntryOutcome, LogCommand, Machine, MemberAnswer, Replica, ReplicaError, ReplicaEvent,
     ReplicaMessage, ReplicaRequest, ReplicaTimer, SessionLimits, SnapshotStore,
 };
-use coterie_core::store::{CommandAnswer, Store, StoreAnswer};
+use coterie_core::store::{CommandOutcome, Store, StoreAnswer};
 use coterie_core::verification::sim::standard::replicated::{self, LIMITS, ReplicatedScenario};
 use coterie_core::verification::sim::standard::{LogEvent, RaftInside};
 use coterie_core::verification::sim::{
@@ -77,7 +77,7 @@ fn simulated_clients_follow_their_workload_settings() {
     let mut world = replicated::world(WorldSettings::new(7, 3), replica::ReplicaSettings::default(), clients)
         .expect("settings that work");
     world.run(Duration::from_secs(20)).unwrap_or_else(|failure| panic!("{failure}"));
-    world.finish(replicated::ReplicatedJudge::finish).unwrap_or_else(|failure| panic!("{failure}"));
+    world.finish(replicated::ReplicatedChecker::finish).unwrap_or_else(|failure| panic!("{failure}"));
     let (reads, writes) = world.watch().requests.counts();
     assert!((800..1_100).contains(&(reads + writes)), "20 s at 50 a second: {reads} reads, {writes} writes");
     assert_eq!(world.watch().counts().sessions, 0);
@@ -426,10 +426,10 @@ fn altered(bug: u8, entries: &Entries) -> Entries {
     altered
 }
 
-fn claim_the_swap(outcome: &mut EntryAnswer) {
-    if let EntryAnswer::Result { result, .. } = outcome
+fn claim_the_swap(outcome: &mut EntryOutcome) {
+    if let EntryOutcome::Result { result, .. } = outcome
         && let Ok(mut answer) = StoreAnswer::from_bytes(result.clone(), VERSION)
-        && let CommandAnswer::Swapped { swapped, .. } = &mut answer.reply
+        && let CommandOutcome::Swapped { swapped, .. } = &mut answer.reply
     {
         *swapped = true;
         *result = answer.to_bytes();

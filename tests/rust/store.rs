@@ -9,8 +9,8 @@ use bytes::Bytes;
 use coterie_core::base::wire::{Decode, Encode, VERSION};
 use coterie_core::replica::{SnapshotPieces as _, StateMachine as _};
 use coterie_core::store::{
-    CommandAnswer, Compare, ComparedValue, Comparison, EntryField, EventKind, HistoryExcess, ItemRequest,
-    KeyEntry, KeyRange, LeaseTerms, MaybeAnswer, OperationResult, Put, PutLease, QueuePurpose, RangeQuery,
+    CommandOutcome, Compare, ComparedValue, Comparison, Deferrable, EntryField, EventKind, HistoryExcess,
+    ItemRequest, KeyEntry, KeyRange, LeaseTerms, OperationOutcome, Put, PutLease, QueuePurpose, RangeQuery,
     ReadAt, SEMANTICS, Sort, SortDirection, Store, StoreAnswer, StoreCommand, StoreLimits, StoreOperation,
     StoreQuery, StoreRefusal, WatchQuery, lock_key, place_key,
 };
@@ -265,8 +265,8 @@ impl StoreAndModel {
         }
         self.index += 1;
         let answer = match self.store.execute(self.index, &command.to_bytes()) {
-            MaybeAnswer::Now(answer) => Some(StoreAnswer::from_bytes(answer, VERSION).expect("an answer")),
-            MaybeAnswer::Later => None,
+            Deferrable::Now(answer) => Some(StoreAnswer::from_bytes(answer, VERSION).expect("an answer")),
+            Deferrable::Later => None,
         };
         assert_eq!(answer, self.plain.operate(self.index, command), "{command:?}");
     }
@@ -289,8 +289,8 @@ impl StoreAndModel {
             watch.from = self.plain.revision() + 1;
         }
         match self.store.watch(self.token, watch.clone()) {
-            MaybeAnswer::Now(answer) => self.check_watch_answer(&watch, &answer),
-            MaybeAnswer::Later => {
+            Deferrable::Now(answer) => self.check_watch_answer(&watch, &answer),
+            Deferrable::Later => {
                 assert!(watch.wait);
                 self.watches.push((self.token, watch));
             }
@@ -300,7 +300,7 @@ impl StoreAndModel {
     /// Checks the answer to a watch: it must have all events from the watch's start up to the revision
     /// `next`.
     fn check_watch_answer(&self, watch: &WatchQuery, answer: &StoreAnswer) {
-        let CommandAnswer::Events { events, next } = &answer.reply else {
+        let CommandOutcome::Events { events, next } = &answer.reply else {
             assert_eq!(answer, &self.plain.query(&StoreQuery::Watch(watch.clone())), "{watch:?}");
             return;
         };
@@ -332,7 +332,8 @@ impl StoreAndModel {
         for (token, answer) in answers {
             let at = self.watches.iter().position(|(waits, _)| *waits == token).expect("it waits");
             let (_, watch) = self.watches.remove(at);
-            let is_quiet = matches!(&answer.reply, CommandAnswer::Events { events, .. } if events.is_empty());
+            let is_quiet =
+                matches!(&answer.reply, CommandOutcome::Events { events, .. } if events.is_empty());
             assert!(
                 !is_quiet || watch.from <= self.plain.revision(),
                 "it is told nothing, and was not behind"
@@ -401,7 +402,7 @@ proptest! {
         assert_round_trip(&command);
         assert_round_trip(&query);
         let mut store = Store::default();
-        if let MaybeAnswer::Now(answer) = store.operate(1, command) {
+        if let Deferrable::Now(answer) = store.operate(1, command) {
             assert_round_trip(&answer);
         }
         assert_round_trip(&store.query(&query));
@@ -413,8 +414,8 @@ proptest! {
         let mut store = Store::default();
         let before = store.contents();
         if let Err(refused) = StoreCommand::from_bytes(noise.clone().into(), VERSION) {
-            let answer = StoreAnswer { revision: 1, reply: CommandAnswer::Refused(StoreRefusal::Malformed) };
-            prop_assert_eq!(store.execute(1, &noise.clone().into()), MaybeAnswer::Now(answer.to_bytes()), "{}", refused);
+            let answer = StoreAnswer { revision: 1, reply: CommandOutcome::Refused(StoreRefusal::Malformed) };
+            prop_assert_eq!(store.execute(1, &noise.clone().into()), Deferrable::Now(answer.to_bytes()), "{}", refused);
             prop_assert_eq!(store.contents(), before);
         } else {
             store.execute(1, &noise.clone().into());
@@ -473,21 +474,21 @@ impl Log {
 
     /// Executes a command that does not wait, and returns its reply.
     #[track_caller]
-    fn run(&mut self, command: StoreCommand) -> CommandAnswer {
+    fn run(&mut self, command: StoreCommand) -> CommandOutcome {
         match self.submit(command) {
-            MaybeAnswer::Now(answer) => answer.reply,
-            MaybeAnswer::Later => panic!("it waits"),
+            Deferrable::Now(answer) => answer.reply,
+            Deferrable::Later => panic!("it waits"),
         }
     }
 
-    fn submit(&mut self, command: StoreCommand) -> MaybeAnswer<StoreAnswer> {
+    fn submit(&mut self, command: StoreCommand) -> Deferrable<StoreAnswer> {
         self.index += 1;
         self.store.operate(self.index, command)
     }
 
     fn put(&mut self, key: &str, value: &str) -> u64 {
         let reply = self.run(StoreCommand::Put(Put::new(bytes(key), bytes(value))));
-        assert_eq!(reply, CommandAnswer::Done(OperationResult::Put { previous: None }));
+        assert_eq!(reply, CommandOutcome::Done(OperationOutcome::Put { previous: None }));
         self.store.revision()
     }
 
@@ -499,14 +500,14 @@ impl Log {
     fn grant(&mut self, lease: u64) {
         let ttl = Duration::from_secs(10);
         let reply = self.run(StoreCommand::Grant { lease, ttl, home: 0 });
-        assert!(matches!(reply, CommandAnswer::Granted { .. }), "{reply:?}");
+        assert!(matches!(reply, CommandOutcome::Granted { .. }), "{reply:?}");
     }
 
-    fn acquire(&mut self, name: &str, lease: u64) -> Option<CommandAnswer> {
+    fn acquire(&mut self, name: &str, lease: u64) -> Option<CommandOutcome> {
         let (name, value) = (bytes(name), Bytes::new());
         match self.submit(StoreCommand::Acquire { name, lease, value, wait: true }) {
-            MaybeAnswer::Now(answer) => Some(answer.reply),
-            MaybeAnswer::Later => None,
+            Deferrable::Now(answer) => Some(answer.reply),
+            Deferrable::Later => None,
         }
     }
 
@@ -515,7 +516,7 @@ impl Log {
     fn events_of(&self, key: &str, from: u64) -> Vec<(u64, Option<String>)> {
         let watch =
             WatchQuery { keys: KeyRange::One(bytes(key)), from, previous: false, wait: false, places: true };
-        let CommandAnswer::Events { events, .. } = self.store.query(&StoreQuery::Watch(watch)).reply else {
+        let CommandOutcome::Events { events, .. } = self.store.query(&StoreQuery::Watch(watch)).reply else {
             panic!("history should reach back to {from}")
         };
         let value = |entry: &KeyEntry| String::from_utf8_lossy(&entry.value).into_owned();
@@ -527,10 +528,10 @@ impl Log {
 
     fn read(&self, key: &str, past: ReadAt) -> Result<Option<String>, StoreRefusal> {
         match self.store.query(&StoreQuery::Range(RangeQuery { past, ..RangeQuery::one(bytes(key)) })).reply {
-            CommandAnswer::Done(OperationResult::Range { entries, .. }) => {
+            CommandOutcome::Done(OperationOutcome::Range { entries, .. }) => {
                 Ok(entries.first().map(|entry| String::from_utf8_lossy(&entry.value).into_owned()))
             }
-            CommandAnswer::Refused(refusal) => Err(refusal),
+            CommandOutcome::Refused(refusal) => Err(refusal),
             other => panic!("{other:?}"),
         }
     }
@@ -553,7 +554,7 @@ fn etcd_18089_and_19179_a_watch_from_the_compaction_revision_sees_a_deletion_at_
         log.put("k1", "v6");
         assert_eq!(
             log.run(StoreCommand::Compact { revision: deleted }),
-            CommandAnswer::Compacted { revision: deleted }
+            CommandOutcome::Compacted { revision: deleted }
         );
         if restarts {
             log.restart();
@@ -585,7 +586,7 @@ fn etcd_17780_and_16693_the_revision_never_decreases_after_compacting_a_deletion
     assert_eq!((log.store.revision(), log.store.digest()), (deleted, digest));
     assert_eq!(log.put("c", "3"), deleted + 1);
     let future = log.run(StoreCommand::Compact { revision: deleted + 9 });
-    assert_eq!(future, CommandAnswer::Refused(StoreRefusal::Future { revision: deleted + 1 }));
+    assert_eq!(future, CommandOutcome::Refused(StoreRefusal::Future { revision: deleted + 1 }));
 }
 
 proptest! {
@@ -618,7 +619,7 @@ fn etcd_11456_and_10811_a_lock_is_not_granted_to_a_waiter_whose_lease_ended() {
     log.grant(2);
     log.grant(3);
     let token = |reply| match reply {
-        Some(CommandAnswer::Locked { token, .. }) => token,
+        Some(CommandOutcome::Locked { token, .. }) => token,
         other => panic!("{other:?}"),
     };
     let first = token(log.acquire("lock", 1));
@@ -634,18 +635,18 @@ fn etcd_11456_and_10811_a_lock_is_not_granted_to_a_waiter_whose_lease_ended() {
     let reply = |woken: &[(u64, StoreAnswer)], ticket| {
         woken.iter().find(|(of, _)| *of == ticket).map(|(_, answer)| answer.reply.clone())
     };
-    assert_eq!(reply(&log.store.take_woken(), second), Some(CommandAnswer::Released { was_queued: true }));
+    assert_eq!(reply(&log.store.take_woken(), second), Some(CommandOutcome::Released { was_queued: true }));
     log.run(StoreCommand::Revoke { lease: 1 });
     let woken = log.store.take_woken();
     let granted = token(reply(&woken, third));
     assert!(granted > first);
     // An acquire with a lease that has ended is refused at once.
-    assert_eq!(log.acquire("lock", 1), Some(CommandAnswer::Refused(StoreRefusal::LeaseNotFound)));
+    assert_eq!(log.acquire("lock", 1), Some(CommandOutcome::Refused(StoreRefusal::LeaseNotFound)));
     // If a lease ends while its client waits for the lock, the waiting command is refused.
     log.grant(4);
     assert_eq!(log.acquire("lock", 4), None);
     log.run(StoreCommand::Revoke { lease: 4 });
-    let refused = Some(CommandAnswer::Refused(StoreRefusal::LeaseNotFound));
+    let refused = Some(CommandOutcome::Refused(StoreRefusal::LeaseNotFound));
     assert_eq!(reply(&log.store.take_woken(), log.index - 1), refused);
 }
 
@@ -655,7 +656,7 @@ fn pysyncobj_108_a_lock_has_one_holder_and_is_granted_in_queue_order() {
     let mut tokens = Vec::new();
     for lease in 1..=8 {
         log.grant(lease);
-        if let Some(CommandAnswer::Locked { token, .. }) = log.acquire("l", lease) {
+        if let Some(CommandOutcome::Locked { token, .. }) = log.acquire("l", lease) {
             tokens.push(token);
         }
     }
@@ -664,7 +665,7 @@ fn pysyncobj_108_a_lock_has_one_holder_and_is_granted_in_queue_order() {
         let entries = log.index;
         log.run(StoreCommand::Release { name: bytes("l"), lease });
         let woken = log.store.take_woken();
-        let [(_, StoreAnswer { reply: CommandAnswer::Locked { key, token }, .. })] = &woken[..] else {
+        let [(_, StoreAnswer { reply: CommandOutcome::Locked { key, token }, .. })] = &woken[..] else {
             panic!("{woken:?}")
         };
         assert_eq!((key, log.index), (&lock_key(b"l", lease + 1), entries + 1), "one entry hands it on");
@@ -692,11 +693,11 @@ fn etcd_style_locks_and_native_locks_exclude_each_other() {
     let theirs = log.store.revision();
     let held =
         log.run(StoreCommand::Acquire { name: bytes("mylock"), lease: 7, value: Bytes::new(), wait: false });
-    assert_eq!(held, CommandAnswer::Held { token: theirs });
+    assert_eq!(held, CommandOutcome::Held { token: theirs });
     assert_eq!(log.acquire("mylock", 7), None);
     log.run(StoreCommand::Delete { keys: KeyRange::One(bytes("mylock/694d")), previous: false });
     let woken = log.store.take_woken();
-    let ours = CommandAnswer::Locked { key: bytes("mylock/7"), token: theirs + 1 };
+    let ours = CommandOutcome::Locked { key: bytes("mylock/7"), token: theirs + 1 };
     assert_eq!(woken.first().map(|(_, answer)| &answer.reply), Some(&ours));
     // etcd's clients look for their predecessor this way: the newest key that is older than their own.
     let before = RangeQuery {
@@ -705,7 +706,7 @@ fn etcd_style_locks_and_native_locks_exclude_each_other() {
         sort: Sort { by: EntryField::Created, order: SortDirection::Descending },
         ..RangeQuery::of(KeyRange::prefix(bytes("mylock/")))
     };
-    let CommandAnswer::Done(OperationResult::Range { entries, .. }) =
+    let CommandOutcome::Done(OperationOutcome::Range { entries, .. }) =
         log.store.query(&StoreQuery::Range(before)).reply
     else {
         panic!()
@@ -727,25 +728,25 @@ fn a_transaction_creates_one_revision_or_has_no_effect() {
     };
     let revision = log.store.revision();
     let refused = log.run(transaction(vec![put("a", 1), put("b", 1), put("c", 9)]));
-    assert_eq!(refused, CommandAnswer::Refused(StoreRefusal::LeaseNotFound));
+    assert_eq!(refused, CommandOutcome::Refused(StoreRefusal::LeaseNotFound));
     assert_eq!((log.store.revision(), log.store.get(b"a")), (revision, None));
     let clash = StoreOperation::Delete { keys: KeyRange::prefix(bytes("a")), previous: false };
     let refused = log.run(transaction(vec![put("ab", 1), clash]));
-    assert_eq!(refused, CommandAnswer::Refused(StoreRefusal::DuplicateKey));
+    assert_eq!(refused, CommandOutcome::Refused(StoreRefusal::DuplicateKey));
     let many = (0..129).map(|n| put(&format!("k{n}"), 1)).collect();
     assert_eq!(
         log.run(transaction(many)),
-        CommandAnswer::Refused(StoreRefusal::TooMany { count: 129, limit: 128 })
+        CommandOutcome::Refused(StoreRefusal::TooMany { count: 129, limit: 128 })
     );
     let many = (0..128).map(|n| put(&format!("k{n}"), 1)).collect();
-    assert!(matches!(log.run(transaction(many)), CommandAnswer::Transaction { succeeded: true, .. }));
+    assert!(matches!(log.run(transaction(many)), CommandOutcome::Transaction { succeeded: true, .. }));
     let all = log.store.query(&StoreQuery::Range(RangeQuery::of(KeyRange::prefix(bytes("k"))))).reply;
-    let CommandAnswer::Done(OperationResult::Range { entries, count: 128, more: false }) = all else {
+    let CommandOutcome::Done(OperationOutcome::Range { entries, count: 128, more: false }) = all else {
         panic!("{all:?}")
     };
     assert!(entries.iter().all(|entry| entry.mod_revision == revision + 1));
     // If a lease ends, all its keys are also deleted in one revision.
-    assert_eq!(log.run(StoreCommand::Revoke { lease: 1 }), CommandAnswer::Revoked { count: 128 });
+    assert_eq!(log.run(StoreCommand::Revoke { lease: 1 }), CommandOutcome::Revoked { count: 128 });
     assert_eq!(log.store.revision(), revision + 2);
 }
 
@@ -766,7 +767,7 @@ fn an_idle_watch_advances_past_a_compaction() {
         log.put("other", &n.to_string());
     }
     log.run(StoreCommand::Compact { revision: 10 });
-    let reply = CommandAnswer::Events { events: Vec::new(), next: 22 };
+    let reply = CommandOutcome::Events { events: Vec::new(), next: 22 };
     assert_eq!(log.store.take_watched(), [(7, StoreAnswer { revision: 21, reply })]);
 }
 
@@ -791,8 +792,8 @@ fn claim_takes_the_same_items_as_take_item_which_needs_semantics_6() {
         log
     });
     let refusal = logs[0].store.operate(99, take.clone());
-    let malformed = CommandAnswer::Refused(StoreRefusal::Malformed);
-    assert!(matches!(refusal, MaybeAnswer::Now(answer) if answer.reply == malformed));
+    let malformed = CommandOutcome::Refused(StoreRefusal::Malformed);
+    assert!(matches!(refusal, Deferrable::Now(answer) if answer.reply == malformed));
     for name in [4, 3, 0] {
         let key = format!("q/live/item/{name}");
         for (log, command) in logs.iter_mut().zip([&claim, &take]) {
@@ -841,7 +842,7 @@ fn history_that_nearly_fills_the_store_is_compacted_without_waiting() {
         assert_eq!(log.store.crowded(), Some(HistoryExcess { revision, awaited: None }));
         log.store.compact(revision);
         assert_eq!(log.store.crowded(), None);
-        assert_eq!(log.run(StoreCommand::Compact { revision: 3 }), CommandAnswer::Compacted { revision: 3 });
+        assert_eq!(log.run(StoreCommand::Compact { revision: 3 }), CommandOutcome::Compacted { revision: 3 });
     }
 }
 
@@ -851,18 +852,18 @@ fn jepsen_a_watch_from_revision_0_starts_at_the_next_revision() {
     log.put("k", "before");
     let watch =
         WatchQuery { keys: KeyRange::One(bytes("k")), from: 0, previous: true, wait: true, places: true };
-    assert_eq!(log.store.watch(1, watch.clone()), MaybeAnswer::Later);
+    assert_eq!(log.store.watch(1, watch.clone()), Deferrable::Later);
     log.put("other", "");
     assert_eq!(log.store.take_watched(), []);
     log.put("k", "after");
     let answers = log.store.take_watched();
-    let [(1, StoreAnswer { reply: CommandAnswer::Events { events, next: 5 }, .. })] = &answers[..] else {
+    let [(1, StoreAnswer { reply: CommandOutcome::Events { events, next: 5 }, .. })] = &answers[..] else {
         panic!("{answers:?}")
     };
     assert_eq!(events.len(), 1);
     assert_eq!(events[0].entry.value, "after");
     assert_eq!(events[0].previous.as_ref().map(|entry| &entry.value[..]), Some(&b"before"[..]));
-    assert_eq!((log.store.watch(1, watch), log.store.watches()), (MaybeAnswer::Later, 1));
+    assert_eq!((log.store.watch(1, watch), log.store.watches()), (Deferrable::Later, 1));
     log.store.forget(1);
     assert_eq!(log.store.watches(), 0);
 }
@@ -876,16 +877,16 @@ fn the_events_of_one_revision_are_never_split_by_the_answer_limit() {
     log.put("k99", "");
     let watch = WatchQuery { keys: KeyRange::all(), from: 2, previous: false, wait: false, places: true };
     let first = log.store.query(&StoreQuery::Watch(watch.clone())).reply;
-    let CommandAnswer::Events { events, next: 3 } = first else { panic!("{first:?}") };
+    let CommandOutcome::Events { events, next: 3 } = first else { panic!("{first:?}") };
     assert_eq!(events.len(), 20);
     let rest = log.store.query(&StoreQuery::Watch(WatchQuery { from: 3, ..watch })).reply;
-    assert!(matches!(rest, CommandAnswer::Events { events, next: 4 } if events.len() == 1));
+    assert!(matches!(rest, CommandOutcome::Events { events, next: 4 } if events.len() == 1));
 }
 
 #[test]
 fn a_full_store_refuses_writes_until_it_has_room_and_is_disarmed() {
     let mut log = Log::with(StoreLimits { quota: 2_000, ..StoreLimits::default() });
-    let full = CommandAnswer::Refused(StoreRefusal::Quota { limit: 2_000 });
+    let full = CommandOutcome::Refused(StoreRefusal::Quota { limit: 2_000 });
     let value = "x".repeat(500);
     log.put("a", &value);
     log.put("b", &value);
@@ -898,12 +899,12 @@ fn a_full_store_refuses_writes_until_it_has_room_and_is_disarmed() {
     log.run(StoreCommand::Compact { revision: log.store.revision() });
     log.restart();
     assert!(log.store.status().alarm);
-    assert_eq!(log.run(StoreCommand::Disarm), CommandAnswer::Disarmed);
+    assert_eq!(log.run(StoreCommand::Disarm), CommandOutcome::Disarmed);
     log.put("c", &value);
 }
 
 impl Log {
-    fn put_refused(&mut self, key: &str, refused: &CommandAnswer) {
+    fn put_refused(&mut self, key: &str, refused: &CommandOutcome) {
         assert_eq!(&self.run(StoreCommand::Put(Put::new(bytes(key), Bytes::new()))), refused);
     }
 }
@@ -914,7 +915,7 @@ fn an_oversized_command_is_refused_and_history_is_bounded() {
         Log::with(StoreLimits { request_bytes_max: 100, revisions_max: 10, ..StoreLimits::default() });
     let large = StoreCommand::Put(Put::new(bytes("k"), bytes(&"x".repeat(100))));
     let size = large.to_bytes().len() as u64;
-    let MaybeAnswer::Now(refused) = log.store.execute(1, &large.to_bytes()) else {
+    let Deferrable::Now(refused) = log.store.execute(1, &large.to_bytes()) else {
         panic!("it does not wait")
     };
     let refused = StoreAnswer::from_bytes(refused, VERSION).expect("an answer");
@@ -931,7 +932,7 @@ fn an_expiry_is_ignored_once_the_lease_has_been_reattached() {
     let mut log = Log::default();
     log.grant(1);
     let attached = log.run(StoreCommand::Attach { lease: 1, home: 2 });
-    assert_eq!(attached, CommandAnswer::Attached { attachment: 2 });
+    assert_eq!(attached, CommandOutcome::Attached { attachment: 2 });
     log.store.expire(1, 1);
     assert!(log.store.lease(1).is_some());
     log.store.expire(1, 2);
@@ -962,10 +963,10 @@ fn the_version_1_encoding_of_the_store_is_unchanged() {
     for (name, command) in examples_of_commands() {
         written.insert(format!("command {name}"), hexadecimal(&command.to_bytes()));
         match log.submit(command) {
-            MaybeAnswer::Now(answer) => {
+            Deferrable::Now(answer) => {
                 written.insert(format!("answer {name}"), hexadecimal(&answer.to_bytes()));
             }
-            MaybeAnswer::Later => assert_eq!(name, "acquire, and wait"),
+            Deferrable::Later => assert_eq!(name, "acquire, and wait"),
         }
     }
     for (name, query) in examples_of_queries() {

@@ -14,7 +14,7 @@ use coterie_core::replica::{
     SessionStamp, SnapshotStore,
 };
 use coterie_core::store::{
-    self, CommandAnswer, KeyRange, LeaseId, Put, RangeQuery, Store, StoreCommand, StoreQuery, StoreRefusal,
+    self, CommandOutcome, KeyRange, LeaseId, Put, RangeQuery, Store, StoreCommand, StoreQuery, StoreRefusal,
     WatchQuery, lock_key,
 };
 use coterie_core::verification::sim::standard::PROGRESS_BOUND;
@@ -225,7 +225,7 @@ impl Cluster {
         )
     }
 
-    fn reply(&self, asked: RequestId) -> Option<CommandAnswer> {
+    fn reply(&self, asked: RequestId) -> Option<CommandOutcome> {
         let result = match self.answer(asked)? {
             Ok(MemberAnswer::Result { result, .. } | MemberAnswer::Queried(result)) => result,
             other => panic!("{other:?}"),
@@ -234,7 +234,7 @@ impl Cluster {
     }
 
     #[track_caller]
-    fn done(&mut self, node: NodeId, command: &StoreCommand) -> CommandAnswer {
+    fn done(&mut self, node: NodeId, command: &StoreCommand) -> CommandOutcome {
         let asked = self.command(node, command);
         self.run(ms(100));
         self.reply(asked).expect("an answer within 100 ms")
@@ -242,7 +242,7 @@ impl Cluster {
 
     fn grant(&mut self, node: NodeId, lease: LeaseId, ttl: Duration) -> u64 {
         match self.done(node, &StoreCommand::Grant { lease, ttl, home: node.0 }) {
-            CommandAnswer::Granted { attachment, .. } => attachment,
+            CommandOutcome::Granted { attachment, .. } => attachment,
             other => panic!("{other:?}"),
         }
     }
@@ -326,12 +326,12 @@ fn a_lock_waiter_at_a_follower_is_answered_after_the_leader_crashes() {
     let first = cluster.acquire(node, "lock", 1);
     let second = cluster.acquire(node, "lock", 2);
     cluster.run(ms(100));
-    assert!(matches!(cluster.reply(first), Some(CommandAnswer::Locked { .. })));
+    assert!(matches!(cluster.reply(first), Some(CommandOutcome::Locked { .. })));
     assert_eq!(cluster.reply(second), None, "it waits");
     cluster.world.crash(cluster.leader);
     cluster.command(node, &StoreCommand::Release { name: bytes("lock"), lease: 1 });
     cluster.run(ms(500));
-    let Some(CommandAnswer::Locked { key, .. }) = cluster.reply(second) else { panic!("it waits for ever") };
+    let Some(CommandOutcome::Locked { key, .. }) = cluster.reply(second) else { panic!("it waits for ever") };
     assert_eq!(key, lock_key(b"lock", 2));
 }
 
@@ -350,7 +350,7 @@ fn the_lock_of_a_disconnected_holder_is_freed_after_the_grace_period() {
     assert_eq!(cluster.reply(second), None, "it may come back");
     cluster.run(ms(25));
     assert!(
-        matches!(cluster.reply(second), Some(CommandAnswer::Locked { .. })),
+        matches!(cluster.reply(second), Some(CommandOutcome::Locked { .. })),
         "50 ms after its holder had gone"
     );
 }
@@ -365,7 +365,7 @@ fn a_holder_that_reconnects_within_the_grace_period_keeps_its_lock() {
     cluster.ask(node, ReplicaRequest::Detached { lease: 1, attachment });
     cluster.run(ms(10));
     let back = cluster.done(cluster.leader, &StoreCommand::Attach { lease: 1, home: cluster.leader.0 });
-    assert!(matches!(back, CommandAnswer::Attached { .. }));
+    assert!(matches!(back, CommandOutcome::Attached { .. }));
     cluster.run(ms(200));
     assert!(cluster.has_key(&lock_key(b"lock", 1)));
     // A late duplicate of the disconnection report changes nothing.
@@ -379,7 +379,7 @@ fn a_lock_is_free_only_after_both_connections_of_its_holder_have_closed() {
     let mut cluster = Cluster::new(Some(ms(30)));
     let (node, witness) = (cluster.leader, cluster.follower());
     let grant = StoreCommand::Grant { lease: 1, ttl: ms(10_000), home: 0 };
-    let CommandAnswer::Granted { attachment, .. } = cluster.done(node, &grant) else { panic!("no lease") };
+    let CommandOutcome::Granted { attachment, .. } = cluster.done(node, &grant) else { panic!("no lease") };
     cluster.acquire(node, "lock", 1);
     cluster.ask(node, ReplicaRequest::HalfClosed { other: witness, leases: vec![(1, attachment)] });
     cluster.run(ms(100));
@@ -409,7 +409,7 @@ fn a_lock_held_in_a_crashed_leader_is_freed_before_its_lease_expires() {
     assert_eq!(cluster.reply(second), None, "it waits");
     cluster.world.crash(leader);
     cluster.run(ms(1_000));
-    assert!(matches!(cluster.reply(second), Some(CommandAnswer::Locked { .. })));
+    assert!(matches!(cluster.reply(second), Some(CommandOutcome::Locked { .. })));
 }
 
 #[test]
@@ -429,7 +429,7 @@ fn a_watch_resumes_at_another_member() {
     cluster.run(ms(100));
     assert_eq!(cluster.reply(first), None, "nothing has happened");
     cluster.done(leader, &StoreCommand::Put(Put::new(bytes("k1"), bytes("a"))));
-    let Some(CommandAnswer::Events { events, next }) = cluster.reply(first) else {
+    let Some(CommandOutcome::Events { events, next }) = cluster.reply(first) else {
         panic!("it was not told")
     };
     assert_eq!((events.len(), &events[0].entry.value[..], next), (1, &b"a"[..], 3));
@@ -437,7 +437,7 @@ fn a_watch_resumes_at_another_member() {
     cluster.done(leader, &StoreCommand::Put(Put::new(bytes("other"), bytes("c"))));
     let second = cluster.query(leader, &watch(next));
     cluster.run(ms(10));
-    let Some(CommandAnswer::Events { events, next }) = cluster.reply(second) else {
+    let Some(CommandOutcome::Events { events, next }) = cluster.reply(second) else {
         panic!("it was not told")
     };
     assert_eq!((events.len(), &events[0].entry.value[..], next), (1, &b"b"[..], 5));
@@ -469,12 +469,12 @@ fn malformed_commands_are_answered_and_change_nothing() {
     let asked =
         cluster.ask(A, ReplicaRequest::Command { session: None, command: bytes("nonsense"), deadline });
     cluster.run(ms(100));
-    assert_eq!(cluster.reply(asked), Some(CommandAnswer::Refused(StoreRefusal::Malformed)));
+    assert_eq!(cluster.reply(asked), Some(CommandOutcome::Refused(StoreRefusal::Malformed)));
     let all = cluster.query(A, &StoreQuery::Range(RangeQuery::of(KeyRange::all())));
     cluster.run(ms(100));
     assert!(matches!(
         cluster.reply(all),
-        Some(CommandAnswer::Done(store::OperationResult::Range { count: 0, .. }))
+        Some(CommandOutcome::Done(store::OperationOutcome::Range { count: 0, .. }))
     ));
 }
 

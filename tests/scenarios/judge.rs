@@ -8,9 +8,9 @@ use coterie_core::base::time::Instant;
 use coterie_core::raft::{
     Entries, Index, Raft, RaftAnswer, RaftError, RaftEvent, RaftMessage, RaftRecord, RaftRequest, RunPayload,
 };
-use coterie_core::verification::check::{ProgressJudge, RequestJudge, Violation};
+use coterie_core::verification::check::{ProgressChecker, RequestChecker, Violation};
 use coterie_core::verification::sim::standard::PutKey;
-use coterie_core::verification::sim::standard::RaftJudge;
+use coterie_core::verification::sim::standard::RaftChecker;
 use coterie_core::verification::sim::standard::{KeyWrites, PROGRESS_BOUND};
 use coterie_core::verification::sim::{ProcessView, WorldWatch};
 
@@ -18,11 +18,11 @@ use coterie_core::verification::sim::{ProcessView, WorldWatch};
 #[derive(Clone, Debug)]
 pub struct StandardJudge {
     /// Checks the properties that Raft guarantees.
-    pub raft: RaftJudge,
+    pub raft: RaftChecker,
     /// Checks the reads and writes of the clients.
-    pub requests: RequestJudge,
+    pub requests: RequestChecker,
     /// Checks that there is progress after the faults have healed.
-    pub progress: ProgressJudge,
+    pub progress: ProgressChecker,
     /// The requests that have not been answered yet.
     asked: BTreeMap<RequestId, Operation>,
     /// The highest log index checked so far.
@@ -40,13 +40,13 @@ enum Operation {
 impl StandardJudge {
     /// Returns a new checker. From `healed` on, a quorum is healthy and progress is expected.
     pub fn new(healed: Option<Instant>) -> Self {
-        let mut progress = ProgressJudge::new(PROGRESS_BOUND);
+        let mut progress = ProgressChecker::new(PROGRESS_BOUND);
         if let Some(healed) = healed {
             progress.expect_from(healed);
         }
         Self {
-            raft: RaftJudge::default(),
-            requests: RequestJudge::default(),
+            raft: RaftChecker::default(),
+            requests: RequestChecker::default(),
             progress,
             asked: BTreeMap::new(),
             applied_max: 0,

@@ -13,7 +13,7 @@ use coterie_core::base::time::Instant;
 use coterie_core::base::wire::{Decode, Encode, VERSION};
 use coterie_core::replica::{self, Consistency, ReplicaError, ReplicaRequest, SessionId, SessionStamp};
 use coterie_core::store::{
-    CommandAnswer, Compare, ComparedValue, Comparison, KeyRange, LeaseId, Put, PutLease, QueuePurpose,
+    CommandOutcome, Compare, ComparedValue, Comparison, KeyRange, LeaseId, Put, PutLease, QueuePurpose,
     RangeQuery, Revision, SEMANTICS, StoreAnswer, StoreCommand, StoreOperation, StoreQuery, StoreRefusal,
     WatchQuery,
 };
@@ -314,7 +314,8 @@ impl SimulatedClient for StoreClient {
         asks: &mut LoadRequests<'_, P>,
     ) -> bool {
         if let Some(node) = script.probes.asked.remove(&id) {
-            if matches!(store_answer(answer), Some(StoreAnswer { reply: CommandAnswer::Events { .. }, .. })) {
+            if matches!(store_answer(answer), Some(StoreAnswer { reply: CommandOutcome::Events { .. }, .. }))
+            {
                 script.probes.met.insert(node);
             }
         } else if self.renewing == Some(id) {
@@ -694,12 +695,12 @@ impl StoreClient {
     fn handle_result(&mut self, command: &StoreCommand, node: NodeId, answer: &StoreAnswer) {
         self.revision = self.revision.max(answer.revision);
         match (command, &answer.reply) {
-            (_, CommandAnswer::Granted { lease, attachment }) => {
+            (_, CommandOutcome::Granted { lease, attachment }) => {
                 let (lease, attachment) = (*lease, *attachment);
                 self.lease = Some(Holding { lease, attachment, home: node, queued: Vec::new() });
                 self.idle_until = Instant::ZERO;
             }
-            (StoreCommand::Attach { .. }, CommandAnswer::Attached { attachment }) => {
+            (StoreCommand::Attach { .. }, CommandOutcome::Attached { attachment }) => {
                 if let Some(holding) = &mut self.lease {
                     (holding.attachment, holding.home) = (*attachment, node);
                 }
@@ -710,7 +711,7 @@ impl StoreClient {
                 | StoreCommand::Acquire { .. }
                 | StoreCommand::AcquireFor { .. }
                 | StoreCommand::Put(_),
-                CommandAnswer::Revoked { .. } | CommandAnswer::Refused(StoreRefusal::LeaseNotFound),
+                CommandOutcome::Revoked { .. } | CommandOutcome::Refused(StoreRefusal::LeaseNotFound),
             ) => self.lease = None,
             _ => {}
         }
@@ -723,7 +724,7 @@ impl StoreClient {
         let Some(watching) = &mut self.watch else { return false };
         watching.id = None;
         match decoded.map(|answer| (answer.revision, answer.reply)) {
-            Some((_, CommandAnswer::Events { next, .. })) => {
+            Some((_, CommandOutcome::Events { next, .. })) => {
                 (watching.from, watching.checks) = (next, false);
                 if restarts {
                     // Start again from somewhere in the past, which may be compacted.
@@ -732,11 +733,11 @@ impl StoreClient {
                 }
                 true
             }
-            Some((_, CommandAnswer::Refused(StoreRefusal::Compacted { revision }))) => {
+            Some((_, CommandOutcome::Refused(StoreRefusal::Compacted { revision }))) => {
                 (watching.from, watching.checks) = (revision, false);
                 true
             }
-            Some((_, CommandAnswer::Refused(StoreRefusal::Malformed))) => {
+            Some((_, CommandOutcome::Refused(StoreRefusal::Malformed))) => {
                 // A member of the first release refuses watches without `places`.
                 watching.places = true;
                 true

@@ -1,6 +1,6 @@
 //! The checker of a store simulation.
 //!
-//! `ReplicatedJudge` applies the log to a reference store, which runs the same code as the members. This
+//! `ReplicatedChecker` applies the log to a reference store, which runs the same code as the members. This
 //! checker also applies it to a simple model (`Plain`), which defines the meaning of each entry. From time to
 //! time the two are compared in full. Locks, leases, watches and sessions are checked against the guarantees
 //! that their clients were given.
@@ -16,14 +16,14 @@ use coterie_core::base::time::Instant;
 use coterie_core::base::wire::{Decode, Encode, VERSION};
 use coterie_core::raft::{Entries, Index, RaftRecord, Run};
 use coterie_core::replica::{
-    self, EntryAnswer, LogCommand as Entry, Machine, ReplicaError, ReplicaEvent, ReplicaRequest, SessionId,
+    self, EntryOutcome, LogCommand as Entry, Machine, ReplicaError, ReplicaEvent, ReplicaRequest, SessionId,
 };
 use coterie_core::store::{
-    self, CommandAnswer, LeaseId, OperationResult, QueuePurpose, RangeQuery, ReadAt, Revision, Store,
+    self, CommandOutcome, LeaseId, OperationOutcome, QueuePurpose, RangeQuery, ReadAt, Revision, Store,
     StoreAnswer, StoreCommand, StoreQuery, StoreRefusal, place_key,
 };
-use coterie_core::verification::check::{Asked, ProgressJudge, Violation};
-use coterie_core::verification::sim::standard::replicated::{ReplicatedJudge, Replicates, heals};
+use coterie_core::verification::check::{Asked, ProgressChecker, Violation};
+use coterie_core::verification::sim::standard::replicated::{ReplicatedChecker, Replicates, heals};
 use coterie_core::verification::sim::{Fault, FaultKind, ProcessView, SimulatedHost, WorldWatch};
 
 use super::clients::NAMED;
@@ -34,7 +34,7 @@ use super::{Plain, Scenario, limits};
 #[derive(Clone, Debug)]
 pub struct Judge {
     /// Checks the invariants of any replicated store.
-    pub log: ReplicatedJudge,
+    pub log: ReplicatedChecker,
     plain: Plain,
     /// The keys at each recent revision, which queries may still read.
     states: BTreeMap<Revision, BTreeMap<Bytes, store::KeyEntry>>,
@@ -139,7 +139,7 @@ const STATES: usize = 3_000;
 
 impl Judge {
     pub(super) fn new(scenario: &Scenario, bound: Duration) -> Self {
-        let mut progress = ProgressJudge::new(bound);
+        let mut progress = ProgressChecker::new(bound);
         let (from, core) = heals(&scenario.world.faults);
         let (live, clients) = (scenario.is_live(), &scenario.clients);
         let from = from.filter(|_| live && clients.rate > 0.0 && clients.count > 0);
@@ -157,7 +157,7 @@ impl Judge {
         }
         let answer = clients.timeout * 5 + Duration::from_secs(4);
         Self {
-            log: ReplicatedJudge::new(limits(), progress, core, answer),
+            log: ReplicatedChecker::new(limits(), progress, core, answer),
             plain: Plain::new(limits()),
             states: BTreeMap::from([(0, BTreeMap::new()), (1, BTreeMap::new())]),
             granted: BTreeMap::new(),
@@ -240,14 +240,14 @@ impl Judge {
         at: Instant,
         index: Index,
         entry: &Bytes,
-        outcome: EntryAnswer,
+        outcome: EntryOutcome,
     ) -> Result<(), Violation> {
         let decoded = Entry::decode(entry);
         if let Some(Entry::Stamped(stamp, _)) = &decoded
             && self.closed.contains(&stamp.session)
         {
             return match outcome {
-                EntryAnswer::SessionExpired => Ok(()),
+                EntryOutcome::SessionExpired => Ok(()),
                 other => Err(closed_session_violation(stamp.session, &other)),
             };
         }
@@ -255,7 +255,7 @@ impl Judge {
             Some(Entry::Plain(command) | Entry::Stamped(_, command)) => {
                 // The model has no sessions, so it gets only the commands that the reference store has not
                 // recognized as retries.
-                let fresh = matches!(outcome, EntryAnswer::Result { index: first, .. } | EntryAnswer::Waiting { ticket: first } if first == index);
+                let fresh = matches!(outcome, EntryOutcome::Result { index: first, .. } | EntryOutcome::Waiting { ticket: first } if first == index);
                 if !fresh {
                     return Ok(());
                 }
@@ -264,7 +264,7 @@ impl Judge {
                     StoreCommand::from_bytes(Bytes::copy_from_slice(command), VERSION).map_err(foreign)?;
                 let expected = self.plain.operate(index, &command);
                 let actual = match outcome {
-                    EntryAnswer::Result { result, .. } => Some(result),
+                    EntryOutcome::Result { result, .. } => Some(result),
                     _ => None,
                 };
                 // A release that was never answered may take effect after the client has acquired the lock
@@ -340,7 +340,7 @@ impl Judge {
         }
         let answer = self.log.result(index).cloned().map(|bytes| StoreAnswer::from_bytes(bytes, VERSION));
         if let Some(Ok(StoreAnswer { reply, .. })) = answer {
-            if matches!(reply, CommandAnswer::Granted { .. } | CommandAnswer::Attached { .. }) {
+            if matches!(reply, CommandOutcome::Granted { .. } | CommandOutcome::Attached { .. }) {
                 self.granted.insert(index, at);
             }
             // A repeated acquire returns its earlier token, which is not a violation.
@@ -349,8 +349,8 @@ impl Judge {
     }
 
     /// Checks that the tokens of a lock grow in the order of the log.
-    fn grant(&mut self, reply: &CommandAnswer) -> Result<(), Violation> {
-        let CommandAnswer::Locked { key, token } = reply else { return Ok(()) };
+    fn grant(&mut self, reply: &CommandOutcome) -> Result<(), Violation> {
+        let CommandOutcome::Locked { key, token } = reply else { return Ok(()) };
         // Without its lease suffix, the key has the lock's name and, from version 2 on, the purpose.
         let name = key.rsplitn(2, |byte| [b'/', 0].contains(byte)).nth(1).unwrap_or_default();
         let purpose = read_place(key).map(|(purpose, ..)| purpose);
@@ -536,7 +536,7 @@ impl Judge {
         answer: &StoreAnswer,
     ) -> Result<(), Violation> {
         match (command, &answer.reply) {
-            (StoreCommand::Grant { ttl, .. }, CommandAnswer::Granted { lease, .. }) => {
+            (StoreCommand::Grant { ttl, .. }, CommandOutcome::Granted { lease, .. }) => {
                 // A late answer to a repeated command may be about an earlier lease with the same id.
                 if self.plain.lease(*lease).is_some_and(|terms| terms.attachment == index) {
                     // If the command was repeated, the time to live may have begun with an earlier attempt.
@@ -549,7 +549,7 @@ impl Judge {
                 }
                 Ok(())
             }
-            (StoreCommand::Attach { lease, .. }, CommandAnswer::Attached { .. }) => {
+            (StoreCommand::Attach { lease, .. }, CommandOutcome::Attached { .. }) => {
                 if self.plain.lease(*lease).is_some_and(|terms| terms.attachment == index) {
                     self.touch(at, *lease);
                 }
@@ -557,7 +557,7 @@ impl Judge {
             }
             (
                 StoreCommand::Acquire { name, lease, .. } | StoreCommand::AcquireFor { name, lease, .. },
-                CommandAnswer::Locked { key, token },
+                CommandOutcome::Locked { key, token },
             ) => {
                 let let_go = |name: Bytes| self.let_go.get(&(name, *lease)).is_some_and(|at| *at >= asked);
                 // The client has requested a release since this acquire, so it does not rely on this answer.
@@ -635,7 +635,7 @@ impl Judge {
             (StoreQuery::Watch(watch), reply) => return self.check_watch(watch, answer.revision, reply),
             (
                 StoreQuery::Range(RangeQuery { past: ReadAt::At(revision), .. }),
-                CommandAnswer::Refused(refusal),
+                CommandOutcome::Refused(refusal),
             ) => {
                 let sound = match refusal {
                     StoreRefusal::Compacted { revision: first } => {
@@ -648,7 +648,7 @@ impl Judge {
                     return Err(seen());
                 }
             }
-            (StoreQuery::Holder(name), CommandAnswer::Done(OperationResult::Range { entries, .. })) => {
+            (StoreQuery::Holder(name), CommandOutcome::Done(OperationOutcome::Range { entries, .. })) => {
                 let Some(state) = self.states.get(&answer.revision) else { return Ok(()) };
                 // Before the switch to version 2, the holder was the oldest of all keys under the name.
                 let oldest = || {
@@ -661,23 +661,23 @@ impl Judge {
                     return Err(seen());
                 }
             }
-            (StoreQuery::Status, CommandAnswer::Status(status)) => {
+            (StoreQuery::Status, CommandOutcome::Status(status)) => {
                 // The digest must be that of some earlier state, usually a recent one.
                 if !self.log.digests().iter().rev().any(|digest| *digest == status.digest) {
                     return Err(seen());
                 }
             }
-            (StoreQuery::Leases, CommandAnswer::Leases(leases)) => {
+            (StoreQuery::Leases, CommandOutcome::Leases(leases)) => {
                 let known = |lease: &LeaseId| *lease >= NAMED || self.granted.contains_key(lease);
                 if !leases.is_sorted() || !leases.iter().all(known) {
                     return Err(seen());
                 }
             }
             // `self.log` has already checked ranges.
-            (StoreQuery::Range(_), CommandAnswer::Done(_))
+            (StoreQuery::Range(_), CommandOutcome::Done(_))
             | (
                 StoreQuery::Lease(_),
-                CommandAnswer::Lease { .. } | CommandAnswer::Refused(StoreRefusal::LeaseNotFound),
+                CommandOutcome::Lease { .. } | CommandOutcome::Refused(StoreRefusal::LeaseNotFound),
             ) => {}
             _ => return Err(seen()),
         }
@@ -690,10 +690,10 @@ impl Judge {
         &mut self,
         watch: &store::WatchQuery,
         revision: Revision,
-        reply: &CommandAnswer,
+        reply: &CommandOutcome,
     ) -> Result<(), Violation> {
         match reply {
-            CommandAnswer::Events { events, next } => {
+            CommandOutcome::Events { events, next } => {
                 // A watch that begins with the next event does not name a revision.
                 let first = events.first().map_or(*next, |event| event.entry.mod_revision);
                 let from = if watch.from == 0 { first } else { watch.from };
@@ -720,8 +720,8 @@ impl Judge {
                 Ok(())
             }
             // A member of the first release refuses watches without `places`.
-            CommandAnswer::Refused(StoreRefusal::Malformed) if !watch.places => Ok(()),
-            CommandAnswer::Refused(StoreRefusal::Compacted { revision: first })
+            CommandOutcome::Refused(StoreRefusal::Malformed) if !watch.places => Ok(()),
+            CommandOutcome::Refused(StoreRefusal::Compacted { revision: first })
                 if watch.from < *first && *first <= self.plain.compacted() =>
             {
                 self.counts.compacted += 1;

@@ -9,8 +9,8 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::store::{
-    CommandAnswer, CommandTicket, Compare, ComparedValue, Comparison, Contents, EntryField, EventKind,
-    KeyEntry, KeyEvent, KeyRange, LeaseId, LeaseTerms, OperationResult, Put, PutLease, QueuePurpose,
+    CommandOutcome, CommandTicket, Compare, ComparedValue, Comparison, Contents, EntryField, EventKind,
+    KeyEntry, KeyEvent, KeyRange, LeaseId, LeaseTerms, OperationOutcome, Put, PutLease, QueuePurpose,
     RangeQuery, ReadAt, Revision, SortDirection, StoreAnswer, StoreCommand, StoreLimits, StoreOperation,
     StoreQuery, StoreRefusal, WatchQuery, lock_key, place_key,
 };
@@ -115,7 +115,7 @@ impl Plain {
         let reply = match reply {
             Ok(None) => return None,
             Ok(Some(reply)) => reply,
-            Err(refusal) => CommandAnswer::Refused(refusal),
+            Err(refusal) => CommandOutcome::Refused(refusal),
         };
         Some(StoreAnswer { revision: self.revision, reply })
     }
@@ -134,25 +134,25 @@ impl Plain {
     /// Answers a query. The answer to a watch contains all events, whatever their size.
     pub fn query(&self, query: &StoreQuery) -> StoreAnswer {
         let reply = match query {
-            StoreQuery::Range(range) => self.range(range, self.state()).map(CommandAnswer::Done),
+            StoreQuery::Range(range) => self.range(range, self.state()).map(CommandOutcome::Done),
             StoreQuery::Holder(name) => {
                 let entries: Vec<KeyEntry> = self.leader(name, self.state()).cloned().into_iter().collect();
                 let count = entries.len() as u64;
-                Ok(CommandAnswer::Done(OperationResult::Range { entries, more: false, count }))
+                Ok(CommandOutcome::Done(OperationOutcome::Range { entries, more: false, count }))
             }
             StoreQuery::Lease(lease) => match self.lease(*lease) {
-                Some(terms) => Ok(CommandAnswer::Lease { ttl: terms.ttl, keys: self.keys_that_fit(*lease) }),
+                Some(terms) => Ok(CommandOutcome::Lease { ttl: terms.ttl, keys: self.keys_that_fit(*lease) }),
                 None => Err(StoreRefusal::LeaseNotFound),
             },
             StoreQuery::Leases => {
                 let fit = self.limits.answer_bytes_max as usize / 8;
-                Ok(CommandAnswer::Leases(self.leases.keys().take(fit).copied().collect()))
+                Ok(CommandOutcome::Leases(self.leases.keys().take(fit).copied().collect()))
             }
             StoreQuery::Watch(watch) => self.watch_answer(watch),
             // The model cannot know the digest of the store.
             StoreQuery::Status => Err(StoreRefusal::Malformed),
         };
-        StoreAnswer { revision: self.revision, reply: reply.unwrap_or_else(CommandAnswer::Refused) }
+        StoreAnswer { revision: self.revision, reply: reply.unwrap_or_else(CommandOutcome::Refused) }
     }
 
     /// Returns the replicated state.
@@ -190,7 +190,7 @@ impl Plain {
         index: CommandTicket,
         command: &StoreCommand,
         next: &mut State,
-    ) -> Result<Option<CommandAnswer>, StoreRefusal> {
+    ) -> Result<Option<CommandOutcome>, StoreRefusal> {
         Ok(Some(match command {
             StoreCommand::Put(put) => self.one(&StoreOperation::Put(put.clone()), next)?,
             StoreCommand::Delete { keys, previous } => {
@@ -217,17 +217,17 @@ impl Plain {
                 if swaps {
                     self.one(&step, next)?;
                 }
-                CommandAnswer::Swapped { swapped: swaps, previous }
+                CommandOutcome::Swapped { swapped: swaps, previous }
             }
             StoreCommand::Grant { lease, ttl, home } => self.grant(index, *lease, *ttl, *home)?,
             StoreCommand::Revoke { lease } => {
                 self.lease(*lease).ok_or(StoreRefusal::LeaseNotFound)?;
-                CommandAnswer::Revoked { count: self.revoke(*lease, next) }
+                CommandOutcome::Revoked { count: self.revoke(*lease, next) }
             }
             StoreCommand::Attach { lease, home } => {
                 let terms = self.leases.get_mut(lease).ok_or(StoreRefusal::LeaseNotFound)?;
                 *terms = LeaseTerms { ttl: terms.ttl, home: *home, attachment: index };
-                CommandAnswer::Attached { attachment: index }
+                CommandOutcome::Attached { attachment: index }
             }
             StoreCommand::Compact { revision } => {
                 if *revision > self.revision {
@@ -238,7 +238,7 @@ impl Plain {
                 } else if self.semantics < 5 || *revision < self.revision {
                     return Err(StoreRefusal::Compacted { revision: self.compacted });
                 }
-                CommandAnswer::Compacted { revision: *revision }
+                CommandOutcome::Compacted { revision: *revision }
             }
             StoreCommand::Acquire { name, lease, value, wait } => {
                 let purpose = if value.is_empty() || self.semantics == 1 {
@@ -259,14 +259,14 @@ impl Plain {
             }
             StoreCommand::Release { name, lease } => {
                 let gone = PURPOSES.map(|purpose| next.remove(&self.key(purpose, name, *lease)).is_some());
-                CommandAnswer::Released { was_queued: gone.contains(&true) }
+                CommandOutcome::Released { was_queued: gone.contains(&true) }
             }
             StoreCommand::Disarm => {
                 if self.bytes() >= self.limits.quota {
                     return Err(StoreRefusal::Quota { limit: self.limits.quota });
                 }
                 self.alarm = false;
-                CommandAnswer::Disarmed
+                CommandOutcome::Disarmed
             }
             StoreCommand::Claim { .. }
             | StoreCommand::TakeItem { .. }
@@ -328,15 +328,15 @@ impl Plain {
         for wait in &self.waits {
             let reply = match state.get(&wait.key) {
                 Some(entry) if self.holds_place(&wait.name, entry, state) => {
-                    CommandAnswer::Locked { key: wait.key.clone(), token: entry.create_revision }
+                    CommandOutcome::Locked { key: wait.key.clone(), token: entry.create_revision }
                 }
                 Some(_) => {
                     still.push(wait.clone());
                     continue;
                 }
                 // The place is gone. If its lease is still there, the place was released or deleted.
-                None if self.lease(wait.lease).is_some() => CommandAnswer::Released { was_queued: true },
-                None => CommandAnswer::Refused(StoreRefusal::LeaseNotFound),
+                None if self.lease(wait.lease).is_some() => CommandOutcome::Released { was_queued: true },
+                None => CommandOutcome::Refused(StoreRefusal::LeaseNotFound),
             };
             woken.push((wait.ticket, StoreAnswer { revision: self.revision, reply }));
         }
@@ -363,10 +363,10 @@ impl Plain {
 
 /// Commands on keys.
 impl Plain {
-    fn one(&mut self, step: &StoreOperation, next: &mut State) -> Result<CommandAnswer, StoreRefusal> {
+    fn one(&mut self, step: &StoreOperation, next: &mut State) -> Result<CommandOutcome, StoreRefusal> {
         self.admit(step, next)?;
         self.make_room(std::slice::from_ref(step))?;
-        Ok(CommandAnswer::Done(self.step(step, next)?))
+        Ok(CommandOutcome::Done(self.step(step, next)?))
     }
 
     fn transact(
@@ -375,7 +375,7 @@ impl Plain {
         success: &[StoreOperation],
         failure: &[StoreOperation],
         next: &mut State,
-    ) -> Result<CommandAnswer, StoreRefusal> {
+    ) -> Result<CommandOutcome, StoreRefusal> {
         let limit = self.limits.operations_max;
         for count in [compares.len() as u64, success.len() as u64, failure.len() as u64] {
             if count > limit {
@@ -403,9 +403,9 @@ impl Plain {
             self.admit(step, next)?;
         }
         self.make_room(steps)?;
-        let results: Result<Vec<OperationResult>, StoreRefusal> =
+        let results: Result<Vec<OperationOutcome>, StoreRefusal> =
             steps.iter().map(|step| self.step(step, next)).collect();
-        Ok(CommandAnswer::Transaction { succeeded, results: results? })
+        Ok(CommandOutcome::Transaction { succeeded, results: results? })
     }
 
     fn admit(&self, step: &StoreOperation, next: &State) -> Result<(), StoreRefusal> {
@@ -458,19 +458,19 @@ impl Plain {
         Err(StoreRefusal::Quota { limit })
     }
 
-    fn step(&self, step: &StoreOperation, next: &mut State) -> Result<OperationResult, StoreRefusal> {
+    fn step(&self, step: &StoreOperation, next: &mut State) -> Result<OperationOutcome, StoreRefusal> {
         match step {
             StoreOperation::Put(put) => {
                 let previous = next.get(&put.key).cloned();
                 self.set(put, next);
-                Ok(OperationResult::Put { previous: previous.filter(|_| put.previous) })
+                Ok(OperationOutcome::Put { previous: previous.filter(|_| put.previous) })
             }
             StoreOperation::Delete { keys, previous } => {
                 let gone: Vec<KeyEntry> =
                     next.values().filter(|entry| self.selects(keys, entry)).cloned().collect();
                 next.retain(|_, entry| !self.selects(keys, entry));
                 let count = gone.len() as u64;
-                Ok(OperationResult::Deleted { count, previous: if *previous { gone } else { Vec::new() } })
+                Ok(OperationOutcome::Deleted { count, previous: if *previous { gone } else { Vec::new() } })
             }
             StoreOperation::Range(range) => self.range(range, next),
         }
@@ -509,7 +509,7 @@ impl Plain {
         }
     }
 
-    fn range(&self, range: &RangeQuery, present: &State) -> Result<OperationResult, StoreRefusal> {
+    fn range(&self, range: &RangeQuery, present: &State) -> Result<OperationOutcome, StoreRefusal> {
         let within = |bounds: Option<(u64, u64)>, what: u64| {
             bounds.is_none_or(|(least, most)| (least..=most).contains(&what))
         };
@@ -523,7 +523,7 @@ impl Plain {
             .collect();
         let count = matches.len() as u64;
         if range.count_only {
-            return Ok(OperationResult::Range { entries: Vec::new(), more: false, count });
+            return Ok(OperationOutcome::Range { entries: Vec::new(), more: false, count });
         }
         matches.sort_by(|one, other| {
             let order = match range.sort.by {
@@ -552,10 +552,10 @@ impl Plain {
         let more = (entries.len() as u64) < count;
         // With a limit, all remaining entries count as one.
         let count = if range.limit > 0 { entries.len() as u64 + u64::from(more) } else { count };
-        Ok(OperationResult::Range { entries, more, count })
+        Ok(OperationOutcome::Range { entries, more, count })
     }
 
-    fn watch_answer(&self, watch: &WatchQuery) -> Result<CommandAnswer, StoreRefusal> {
+    fn watch_answer(&self, watch: &WatchQuery) -> Result<CommandOutcome, StoreRefusal> {
         let from = if watch.from == 0 { self.revision + 1 } else { watch.from };
         if from < self.compacted {
             return Err(StoreRefusal::Compacted { revision: self.compacted });
@@ -563,7 +563,7 @@ impl Plain {
         // Previous values are known only as far back as the history goes.
         let known = |entry: &KeyEntry| watch.previous && self.knows(entry);
         let events = self.events_of(watch, from, Revision::MAX, known);
-        Ok(CommandAnswer::Events { events, next: from.max(self.revision + 1) })
+        Ok(CommandOutcome::Events { events, next: from.max(self.revision + 1) })
     }
 
     /// Returns a watch's events for the revisions from `from` up to `before` (exclusive), including compacted
@@ -630,7 +630,7 @@ impl Plain {
         lease: LeaseId,
         ttl: Duration,
         home: u64,
-    ) -> Result<CommandAnswer, StoreRefusal> {
+    ) -> Result<CommandOutcome, StoreRefusal> {
         if ttl.is_zero() || ttl > Duration::from_secs(100 * 365 * 24 * 60 * 60) {
             return Err(StoreRefusal::BadTtl);
         }
@@ -646,7 +646,7 @@ impl Plain {
             }
         }
         self.leases.insert(name, LeaseTerms { ttl, home, attachment: index });
-        Ok(CommandAnswer::Granted { lease: name, attachment: index })
+        Ok(CommandOutcome::Granted { lease: name, attachment: index })
     }
 
     fn revoke(&mut self, lease: LeaseId, next: &mut State) -> u64 {
@@ -730,7 +730,7 @@ impl Plain {
         value: &Bytes,
         wait: bool,
         next: &mut State,
-    ) -> Result<Option<CommandAnswer>, StoreRefusal> {
+    ) -> Result<Option<CommandOutcome>, StoreRefusal> {
         self.lease(lease).ok_or(StoreRefusal::LeaseNotFound)?;
         // A lease keeps an existing place whose purpose is the same or, through `Any`, may be the same.
         let may_be_same = |other: &QueuePurpose| {
@@ -751,7 +751,7 @@ impl Plain {
         let place = next.get(&key).cloned().unwrap_or(new);
         let ahead = self.ahead(name, &place, next);
         if let (None, false, Some(token)) = (next.get(&key), wait, ahead) {
-            return Ok(Some(CommandAnswer::Held { token }));
+            return Ok(Some(CommandOutcome::Held { token }));
         }
         let is_unchanged = |entry: &KeyEntry| entry.value == *value && entry.lease == lease;
         if !next.get(&key).is_some_and(is_unchanged) {
@@ -759,8 +759,8 @@ impl Plain {
             self.set(&Put { lease: PutLease::With(lease), ..Put::new(key.clone(), value.clone()) }, next);
         }
         match ahead {
-            None => Ok(Some(CommandAnswer::Locked { key, token: place.create_revision })),
-            Some(token) if !wait => Ok(Some(CommandAnswer::Held { token })),
+            None => Ok(Some(CommandOutcome::Locked { key, token: place.create_revision })),
+            Some(token) if !wait => Ok(Some(CommandOutcome::Held { token })),
             Some(_) => {
                 self.waits.push(Wait { name: name.clone(), key, lease, ticket: index });
                 Ok(None)
@@ -800,8 +800,8 @@ impl Plain {
         self.wake();
         for wait in gone {
             let reply = match self.lease(wait.lease) {
-                Some(_) => CommandAnswer::Released { was_queued: true },
-                None => CommandAnswer::Refused(StoreRefusal::LeaseNotFound),
+                Some(_) => CommandOutcome::Released { was_queued: true },
+                None => CommandOutcome::Refused(StoreRefusal::LeaseNotFound),
             };
             self.woken.push((wait.ticket, StoreAnswer { revision: self.revision, reply }));
         }

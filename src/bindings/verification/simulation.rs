@@ -139,7 +139,7 @@ pub(crate) trait ExpectsProgress {
 
 impl ExpectsProgress for RaftWatcher {}
 
-impl ExpectsProgress for replicated::ReplicatedJudge {
+impl ExpectsProgress for replicated::ReplicatedChecker {
     fn expect_progress(&mut self, from: Instant) {
         self.progress.expect_from(from);
     }

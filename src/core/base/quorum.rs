@@ -7,7 +7,7 @@ use crate::base::id::NodeId;
 
 /// The result of a vote so far.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum VoteResult {
+pub enum VoteStatus {
     /// Enough voters said yes.
     Won,
     /// Too many voters said no for the vote to be won.
@@ -56,10 +56,10 @@ pub fn reached_by_majority<V: Ord + Copy>(
 pub fn majority_vote(
     voters: impl ExactSizeIterator<Item = NodeId>,
     mut answer: impl FnMut(NodeId) -> Option<bool>,
-) -> VoteResult {
+) -> VoteStatus {
     let count = voters.len();
     if count == 0 {
-        return VoteResult::Won;
+        return VoteStatus::Won;
     }
     let (mut yes, mut no) = (0, 0);
     for voter in voters {
@@ -70,20 +70,20 @@ pub fn majority_vote(
         }
     }
     if yes >= majority(count) {
-        VoteResult::Won
+        VoteStatus::Won
     } else if count - no < majority(count) {
         // Even if all remaining voters said yes, there would be no majority.
-        VoteResult::Lost
+        VoteStatus::Lost
     } else {
-        VoteResult::Pending
+        VoteStatus::Pending
     }
 }
 
 /// Returns the combined result of two votes that must both be won.
-pub const fn both(one: VoteResult, other: VoteResult) -> VoteResult {
+pub const fn both(one: VoteStatus, other: VoteStatus) -> VoteStatus {
     match (one, other) {
-        (VoteResult::Lost, _) | (_, VoteResult::Lost) => VoteResult::Lost,
-        (VoteResult::Won, VoteResult::Won) => VoteResult::Won,
-        _ => VoteResult::Pending,
+        (VoteStatus::Lost, _) | (_, VoteStatus::Lost) => VoteStatus::Lost,
+        (VoteStatus::Won, VoteStatus::Won) => VoteStatus::Won,
+        _ => VoteStatus::Pending,
     }
 }

@@ -14,7 +14,7 @@ use super::{
 };
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::Outbox;
-use crate::base::quorum::VoteResult;
+use crate::base::quorum::VoteStatus;
 use crate::base::time::Instant;
 
 /// A member's promise to vote for nobody until a certain time.
@@ -170,7 +170,7 @@ impl Raft {
 
     fn count_pre_vote(&mut self, from: NodeId, granted: bool, out: &mut Outbox<Self>) {
         self.note_vote(from, granted);
-        if self.vote_result() == VoteResult::Won {
+        if self.vote_result() == VoteStatus::Won {
             self.campaign(None, out);
         }
     }
@@ -256,11 +256,11 @@ impl Raft {
 
     fn settle_vote(&mut self, out: &mut Outbox<Self>) {
         match self.vote_result() {
-            VoteResult::Won => self.become_leader(out),
-            VoteResult::Pending => {}
+            VoteStatus::Won => self.become_leader(out),
+            VoteStatus::Pending => {}
             // An election is lost only once, whatever answers arrive later.
-            VoteResult::Lost if self.lost_term == self.hard.term => {}
-            VoteResult::Lost => {
+            VoteStatus::Lost if self.lost_term == self.hard.term => {}
+            VoteStatus::Lost => {
                 // The vote is split: campaign again soon, not after a whole timeout.
                 self.lost_term = self.hard.term;
                 self.attempts += 1;
@@ -281,7 +281,7 @@ impl Raft {
     /// Returns the result of the vote so far. Members that seem to be gone count as refusals: if one of three
     /// members is dead and the other two have voted for themselves, the vote is split, and nobody need wait
     /// for the third.
-    fn vote_result(&self) -> VoteResult {
+    fn vote_result(&self) -> VoteStatus {
         let answered =
             |voter| self.votes.iter().find(|(from, _)| *from == voter).map(|(_, granted)| *granted);
         let answer = |voter| answered(voter).or_else(|| self.suspected.contains(&voter).then_some(false));

@@ -13,7 +13,7 @@ use super::{
 };
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::Outbox;
-use crate::base::quorum::VoteResult;
+use crate::base::quorum::VoteStatus;
 use crate::base::time::Instant;
 
 /// This many unacknowledged bytes may delay the next message on a slow connection.
@@ -508,7 +508,7 @@ impl Raft {
             return;
         }
         let active = |id| Some(id == self.id || self.peer(id).is_some_and(|peer| peer.active));
-        let followed = self.membership().vote(active) == VoteResult::Won;
+        let followed = self.membership().vote(active) == VoteStatus::Won;
         // Reset even without check-quorum: snapshots and the choice of a successor use these flags, too.
         self.peers.iter_mut().for_each(|peer| peer.active = false);
         if self.settings.check_quorum && !followed {

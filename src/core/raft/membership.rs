@@ -9,7 +9,7 @@ use std::fmt;
 use coterie_macros::Dataclass;
 
 use crate::base::id::NodeId;
-use crate::base::quorum::{VoteResult, both, majority_vote, reached_by_majority};
+use crate::base::quorum::{VoteStatus, both, majority_vote, reached_by_majority};
 
 /// The priority of a voter as leader: a voter of greater weight waits less before it campaigns. A voter of
 /// weight 0 votes, but never campaigns.
@@ -174,7 +174,7 @@ impl Membership {
     }
 
     /// Returns the result of a vote in which each voter has given `answer` (`None`: not yet).
-    pub fn vote(&self, mut answer: impl FnMut(NodeId) -> Option<bool>) -> VoteResult {
+    pub fn vote(&self, mut answer: impl FnMut(NodeId) -> Option<bool>) -> VoteStatus {
         let incoming = majority_vote(self.voters.iter().map(|(id, _)| *id), &mut answer);
         // Each set needs a majority of its own. A majority of the union could be disjoint from a majority of
         // one set, which could then decide differently (§4.3).

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use super::{
-    EntryAnswer, ForwardReply, LeaseReply, MemberAnswer, Replica, ReplicaError, ReplicaMessage, RequestToken,
+    EntryOutcome, ForwardReply, LeaseReply, MemberAnswer, Replica, ReplicaError, ReplicaMessage, RequestToken,
 };
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::Outbox;
@@ -50,11 +50,11 @@ impl CommandWaiter {
 }
 
 /// The result of a command, as reported to its caller.
-pub(super) type Completion = Result<EntryAnswer, ReplicaError>;
+pub(super) type Completion = Result<EntryOutcome, ReplicaError>;
 
 /// Gives each request exactly one answer, and counts the pending requests.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct PendingAnswers {
+pub(super) struct AnswerTracker {
     pub(super) pending: usize,
     /// The number of pending commands that the leader has proposed itself.
     pub(super) own: usize,
@@ -63,7 +63,7 @@ pub(super) struct PendingAnswers {
     lease_replies: BTreeMap<NodeId, Vec<(RequestToken, LeaseReply)>>,
 }
 
-impl PendingAnswers {
+impl AnswerTracker {
     /// Answers a caller, unless that was done before.
     #[inline]
     pub(super) fn answer_caller(
@@ -142,7 +142,7 @@ fn fitting(replies: &[(RequestToken, ForwardReply)], bytes_max: usize) -> usize 
     let mut bytes = 0;
     let fits = replies.iter().take_while(|(_, reply)| {
         let before = bytes;
-        if let ForwardReply::Applied(EntryAnswer::Result { result, .. }) = reply {
+        if let ForwardReply::Applied(EntryOutcome::Result { result, .. }) = reply {
             bytes += result.len();
         }
         before == 0 || bytes <= bytes_max
@@ -152,17 +152,17 @@ fn fitting(replies: &[(RequestToken, ForwardReply)], bytes_max: usize) -> usize 
 
 /// Returns the answer for a client whose entry was applied.
 #[inline]
-fn client_answer(outcome: EntryAnswer) -> Result<MemberAnswer, ReplicaError> {
+fn client_answer(outcome: EntryOutcome) -> Result<MemberAnswer, ReplicaError> {
     match outcome {
-        EntryAnswer::Result { index, result } => Ok(MemberAnswer::Result { index, result }),
-        EntryAnswer::Opened(session) => Ok(MemberAnswer::Session(session)),
-        EntryAnswer::Closed => Ok(MemberAnswer::Done),
-        EntryAnswer::SessionExpired => Err(ReplicaError::SessionExpired),
-        EntryAnswer::TooManyResults => Err(ReplicaError::Overloaded { limit: "results_max".into() }),
-        EntryAnswer::Malformed => Err(ReplicaError::Malformed),
+        EntryOutcome::Result { index, result } => Ok(MemberAnswer::Result { index, result }),
+        EntryOutcome::Opened(session) => Ok(MemberAnswer::Session(session)),
+        EntryOutcome::Closed => Ok(MemberAnswer::Done),
+        EntryOutcome::SessionExpired => Err(ReplicaError::SessionExpired),
+        EntryOutcome::TooManyResults => Err(ReplicaError::Overloaded { limit: "results_max".into() }),
+        EntryOutcome::Malformed => Err(ReplicaError::Malformed),
         // Either the client has already acknowledged the answer, so its result is no longer kept, or the
         // command has no result yet.
-        EntryAnswer::Answered | EntryAnswer::Nothing | EntryAnswer::Waiting { .. } => {
+        EntryOutcome::Answered | EntryOutcome::Nothing | EntryOutcome::Waiting { .. } => {
             Err(ReplicaError::Unknown)
         }
     }

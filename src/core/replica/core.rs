@@ -7,14 +7,14 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::answers::{CommandSource, CommandWaiter, Completion, PendingAnswers};
+use super::answers::{AnswerTracker, CommandSource, CommandWaiter, Completion};
 use super::asks::MemberStatus;
 use super::forward_dedup::ForwardDedup;
 use super::pending::{CommandParcel, ForwardedParcel, Forwards, GatheredCommands, Proposal, Proposals};
 use super::queries::{PendingQueries, PendingQuery};
 use super::releases::MemberReleases;
 use super::{
-    Consistency, EntryAnswer, ForwardReply, LogCommand, MemberAnswer, ReplicaError, ReplicaEvent,
+    Consistency, EntryOutcome, ForwardReply, LogCommand, MemberAnswer, ReplicaError, ReplicaEvent,
     ReplicaMessage, ReplicaRequest, ReplicaSettings, ReplicaTimer, RequestToken,
 };
 use crate::base::id::{NodeId, RequestId};
@@ -36,7 +36,7 @@ pub struct Replica {
     /// Requests that were passed on to Raft: their id in Raft → the id that the replica received.
     passed: BTreeMap<RequestId, RequestId>,
 
-    answers: PendingAnswers,
+    answers: AnswerTracker,
     gathered: GatheredCommands,
     proposals: Proposals,
     /// Committed commands that were handed to the application, in the order of the log.
@@ -117,7 +117,7 @@ impl Replica {
             inner: RaftOutbox::default(),
             asked: RequestId(0),
             passed: BTreeMap::new(),
-            answers: PendingAnswers::default(),
+            answers: AnswerTracker::default(),
             gathered: GatheredCommands::default(),
             proposals: Proposals::default(),
             committed: VecDeque::new(),
@@ -199,7 +199,7 @@ impl Replica {
     }
 
     /// The number of malformed messages received.
-    pub const fn nonsense(&self) -> u64 {
+    pub const fn malformed_count(&self) -> u64 {
         self.malformed_count
     }
 }
@@ -740,7 +740,7 @@ impl Replica {
         let Some(mut waiter) = self.forwards.take(from, token) else { return };
         match completion {
             // The result comes with a later entry, and this member's own application will report it.
-            Ok(EntryAnswer::Waiting { ticket }) => {
+            Ok(EntryOutcome::Waiting { ticket }) => {
                 self.park(ticket, waiter);
                 // The application may have produced the result before this reply arrived, so ask it.
                 if ticket <= self.applied {
@@ -758,7 +758,7 @@ impl Replica {
     /// Answers the callers of parked commands with the results that the application reports.
     fn take_woken(&mut self, woken: Vec<(Index, Option<Bytes>)>, out: &mut Outbox<Self>) {
         for (ticket, result) in woken {
-            let outcome = result.map(|result| EntryAnswer::Result { index: ticket, result });
+            let outcome = result.map(|result| EntryOutcome::Result { index: ticket, result });
             for mut waiter in self.parked.remove(&ticket).unwrap_or_default() {
                 self.answers.answer_caller(&mut waiter, outcome.clone().ok_or(ReplicaError::Unknown), out);
             }
@@ -953,7 +953,7 @@ impl Replica {
     }
 
     /// Handles the application's report of the entries that it has applied.
-    fn take_applied(&mut self, through: Index, mut outcomes: Vec<EntryAnswer>, out: &mut Outbox<Self>) {
+    fn take_applied(&mut self, through: Index, mut outcomes: Vec<EntryOutcome>, out: &mut Outbox<Self>) {
         // `outcomes` covers only the last applied entries. A command at an earlier index gets `Unknown`.
         let first = through + 1 - outcomes.len() as u64;
         while let Some((index, mut waiter)) =
@@ -961,11 +961,11 @@ impl Replica {
         {
             self.committed.pop_front();
             let outcome = index.checked_sub(first).and_then(|offset| outcomes.get_mut(offset as usize));
-            let outcome = outcome.map(|outcome| std::mem::replace(outcome, EntryAnswer::Nothing));
+            let outcome = outcome.map(|outcome| std::mem::replace(outcome, EntryOutcome::Nothing));
             match (outcome, waiter.asker) {
                 // Only clients of this member wait here. A peer's client waits at that peer, which applies
                 // the same log.
-                (Some(EntryAnswer::Waiting { ticket }), CommandSource::Client(_)) => {
+                (Some(EntryOutcome::Waiting { ticket }), CommandSource::Client(_)) => {
                     self.park(ticket, waiter);
                 }
                 (outcome, _) => {

@@ -6,14 +6,14 @@ use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 use super::codec::LogCommand;
 use super::sessions::StampVerdict;
 use super::{
-    EntryAnswer, Replica, ReplicaEvent, ReplicaRequest, RequestToken, SessionLimits, SessionTable,
+    EntryOutcome, Replica, ReplicaEvent, ReplicaRequest, RequestToken, SessionLimits, SessionTable,
     SnapshotStore,
 };
 use crate::base::id::NodeId;
 use crate::base::protocol::Application;
 use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 use crate::raft::{self, Entries, Index, Position, RunPayload, Snapshot, SnapshotId};
-use crate::state::{HistoryExcess, LeaseChange, LeaseId, MaybeAnswer, Revision, SNAPSHOT_LAYOUT};
+use crate::state::{Deferrable, HistoryExcess, LeaseChange, LeaseId, Revision, SNAPSHOT_LAYOUT};
 
 /// A deterministic state machine to replicate. An implementation reads no clock, draws no random numbers and
 /// depends on no hash order, so that all members that have applied the same commands have the same state.
@@ -23,11 +23,11 @@ use crate::state::{HistoryExcess, LeaseChange, LeaseId, MaybeAnswer, Revision, S
 pub trait StateMachine {
     /// Applies the command of the entry at `index`. Every member must do the same, even for malformed bytes.
     /// If the result comes with a later entry, [`StateMachine::take_woken`] returns it with `index`.
-    fn apply(&mut self, index: Index, command: &Bytes) -> MaybeAnswer;
+    fn apply(&mut self, index: Index, command: &Bytes) -> Deferrable;
 
     /// Answers a query from the current state, without changing it. If the answer comes later,
     /// [`StateMachine::take_watched`] returns it with `token`.
-    fn query(&mut self, token: RequestToken, query: &Bytes) -> MaybeAnswer;
+    fn query(&mut self, token: RequestToken, query: &Bytes) -> Deferrable;
 
     /// Returns the whole state as bytes.
     fn snapshot(&self) -> Vec<u8>;
@@ -206,8 +206,8 @@ impl<S: StateMachine> Application<Replica> for Machine<S> {
         match event {
             ReplicaEvent::Apply { entries, wanted } => self.apply(&entries, wanted),
             ReplicaEvent::Query { token, query } => match self.state.query(token, &query) {
-                MaybeAnswer::Now(result) => vec![ReplicaRequest::Queried { token, result }],
-                MaybeAnswer::Later => vec![ReplicaRequest::Held { token }],
+                Deferrable::Now(result) => vec![ReplicaRequest::Queried { token, result }],
+                Deferrable::Later => vec![ReplicaRequest::Held { token }],
             },
             ReplicaEvent::Forget(token) => {
                 self.state.forget(token);
@@ -261,7 +261,7 @@ impl<S: StateMachine> Machine<S> {
             match &run.payload {
                 // The replica finds an outcome by its distance from the last entry, so each entry needs one.
                 RunPayload::Blank | RunPayload::Membership(_) if wanted => {
-                    outcomes.push(EntryAnswer::Nothing);
+                    outcomes.push(EntryOutcome::Nothing);
                 }
                 RunPayload::Blank | RunPayload::Membership(_) => {}
                 RunPayload::Commands(commands) => {
@@ -295,30 +295,30 @@ impl<S: StateMachine> Machine<S> {
         requests
     }
 
-    fn apply_one(&mut self, index: Index, entry: &Bytes) -> EntryAnswer {
+    fn apply_one(&mut self, index: Index, entry: &Bytes) -> EntryOutcome {
         match LogCommand::decode(entry) {
             // `slice_ref` shares the memory of the entry, so the command is not copied.
             Some(LogCommand::Plain(command)) => match self.state.apply(index, &entry.slice_ref(command)) {
-                MaybeAnswer::Now(result) => EntryAnswer::Result { index, result },
-                MaybeAnswer::Later => EntryAnswer::Waiting { ticket: index },
+                Deferrable::Now(result) => EntryOutcome::Result { index, result },
+                Deferrable::Later => EntryOutcome::Waiting { ticket: index },
             },
             // Session ids are easy to guess, and a session holds results that other users must not read.
             Some(LogCommand::Stamped(stamp, command))
                 if !self.sessions.claim(stamp.session, self.state.sender(command)) =>
             {
-                EntryAnswer::SessionExpired
+                EntryOutcome::SessionExpired
             }
             Some(LogCommand::Stamped(stamp, command)) => match self.sessions.admit(index, stamp) {
                 // The outcome is known without applying the command, for example because it is a duplicate.
                 StampVerdict::Known(outcome) => outcome,
                 StampVerdict::Fresh => match self.state.apply(index, &entry.slice_ref(command)) {
-                    MaybeAnswer::Now(result) => {
+                    Deferrable::Now(result) => {
                         self.sessions.keep(index, stamp, result.clone());
-                        EntryAnswer::Result { index, result }
+                        EntryOutcome::Result { index, result }
                     }
-                    MaybeAnswer::Later => {
+                    Deferrable::Later => {
                         self.sessions.keep_waiting(index, stamp);
-                        EntryAnswer::Waiting { ticket: index }
+                        EntryOutcome::Waiting { ticket: index }
                     }
                 },
             },
@@ -326,14 +326,14 @@ impl<S: StateMachine> Machine<S> {
             Some(LogCommand::Close(session)) => self.sessions.close(session),
             Some(LogCommand::Expire { lease, attachment }) => {
                 self.state.expire(lease, attachment);
-                EntryAnswer::Nothing
+                EntryOutcome::Nothing
             }
             Some(LogCommand::Compact(revision)) => {
                 self.state.compact(revision);
                 // If the compaction frees too little, the remaining excess is reported, even if it was
                 // reported before.
                 self.excess = HistoryExcess::default();
-                EntryAnswer::Nothing
+                EntryOutcome::Nothing
             }
             Some(LogCommand::Upgrade { semantics }) => {
                 // With the older semantics, the later commands would have other results here than on other
@@ -342,14 +342,14 @@ impl<S: StateMachine> Machine<S> {
                     self.damage =
                         Some("the log was written by a later release than this build; start that release");
                 }
-                EntryAnswer::Nothing
+                EntryOutcome::Nothing
             }
             Some(LogCommand::Quota(bytes)) => {
                 self.state.set_quota(bytes);
-                EntryAnswer::Nothing
+                EntryOutcome::Nothing
             }
             // Every member decodes the same bytes, so all of them skip the entry and stay identical.
-            None => EntryAnswer::Malformed,
+            None => EntryOutcome::Malformed,
         }
     }
 

@@ -143,7 +143,7 @@ pub enum LeaseReply {
 pub enum ForwardReply {
     /// The command was committed and applied.
     #[tag(1)]
-    Applied(EntryAnswer),
+    Applied(EntryOutcome),
     /// The command had no effect and never will: the receiver does not lead the term, or lost the entry.
     #[tag(2)]
     Refused {
@@ -162,7 +162,7 @@ pub enum ForwardReply {
 
 /// The outcome of applying one entry, which is the same on every member.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
-pub enum EntryAnswer {
+pub enum EntryOutcome {
     /// The entry holds no command.
     #[tag(1)]
     Nothing,
@@ -319,7 +319,7 @@ pub enum ReplicaRequest {
         through: Index,
         /// The outcomes of the last applied entries, one for each entry up to `through`, including entries
         /// without a command. May be empty.
-        outcomes: Vec<EntryAnswer>,
+        outcomes: Vec<EntryOutcome>,
     },
     /// The answer to [`ReplicaEvent::Query`].
     Queried {
@@ -333,7 +333,7 @@ pub enum ReplicaRequest {
         /// The token of [`ReplicaEvent::Query`].
         token: RequestToken,
     },
-    /// These commands no longer wait ([`EntryAnswer::Waiting`]): their results, or `None` if a result is
+    /// These commands no longer wait ([`EntryOutcome::Waiting`]): their results, or `None` if a result is
     /// unknown.
     Woken(Vec<(Index, Option<Bytes>)>),
     /// A member has reported, on connecting, which command semantics it supports.

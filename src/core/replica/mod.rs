@@ -54,7 +54,7 @@ pub use asks::{MemberAnswer, ReplicaError};
 pub use codec::{HEADER_BYTES, LogCommand};
 pub use machine::{Machine, SnapshotPieces, SnapshotWriting, StateMachine};
 pub use messages::{
-    Consistency, EntryAnswer, ForwardReply, LeaseReply, ReplicaEvent, ReplicaMessage, ReplicaRequest,
+    Consistency, EntryOutcome, ForwardReply, LeaseReply, ReplicaEvent, ReplicaMessage, ReplicaRequest,
     ReplicaTimer, RequestToken, SessionId, SessionStamp,
 };
 pub use sessions::{SessionLimits, SessionTable, StampVerdict};

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
 
-use super::{EntryAnswer, SessionId, SessionStamp};
+use super::{EntryOutcome, SessionId, SessionStamp};
 use crate::base::wire::{Decode, Encode, Malformed, VERSION, WireReader, write_count};
 use crate::raft::Index;
 
@@ -58,11 +58,11 @@ struct ClientSession {
     owner: u64,
     /// The results of applied commands that the client may ask for again, in the order of the sequence
     /// numbers.
-    results: VecDeque<KeptAnswer>,
+    results: VecDeque<KeptOutcome>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct KeptAnswer {
+struct KeptOutcome {
     sequence: u64,
     /// The index of the command's entry, with the bit [`WAITING`] set while the result is still to come.
     index: Index,
@@ -81,7 +81,7 @@ pub enum StampVerdict {
     /// The command is new: apply it, then [`SessionTable::keep`] the result.
     Fresh,
     /// The outcome is known: apply nothing.
-    Known(EntryAnswer),
+    Known(EntryOutcome),
 }
 
 /// The memory that a kept result takes besides its own bytes.
@@ -105,7 +105,7 @@ impl SessionTable {
     }
 
     /// Opens the session that the entry at `index` asks for.
-    pub fn open(&mut self, index: Index) -> EntryAnswer {
+    pub fn open(&mut self, index: Index) -> EntryOutcome {
         // The new session is not in the table yet, so any existing session may be expired.
         while self.open.len() >= self.limits.sessions_max.max(1) && self.expire_oldest_but(index) {}
         let session = ClientSession {
@@ -117,19 +117,19 @@ impl SessionTable {
         };
         self.open.insert(index, session);
         self.uses.insert(index, index);
-        EntryAnswer::Opened(index)
+        EntryOutcome::Opened(index)
     }
 
     /// Closes a session. Closing a session twice is harmless.
-    pub fn close(&mut self, session: SessionId) -> EntryAnswer {
+    pub fn close(&mut self, session: SessionId) -> EntryOutcome {
         if let Some(closed) = self.open.remove(&session) {
             self.uses.remove(&closed.queued_at);
-            self.result_bytes -= closed.results.iter().map(KeptAnswer::weight).sum::<usize>();
-            for waiting in closed.results.iter().filter_map(KeptAnswer::ticket) {
+            self.result_bytes -= closed.results.iter().map(KeptOutcome::weight).sum::<usize>();
+            for waiting in closed.results.iter().filter_map(KeptOutcome::ticket) {
                 self.waiting.remove(&waiting);
             }
         }
-        EntryAnswer::Closed
+        EntryOutcome::Closed
     }
 
     /// Assigns a session to the first user who sends a command in it. Returns false if it belongs to another
@@ -148,7 +148,7 @@ impl SessionTable {
     /// acknowledged.
     pub fn admit(&mut self, index: Index, stamp: SessionStamp) -> StampVerdict {
         let Some(session) = self.open.get_mut(&stamp.session) else {
-            return StampVerdict::Known(EntryAnswer::SessionExpired);
+            return StampVerdict::Known(EntryOutcome::SessionExpired);
         };
         session.last_used = index;
         // Commands may be applied out of order, so an older stamp must not lower the bound.
@@ -163,18 +163,18 @@ impl SessionTable {
         // The result is forgotten, or the client has abandoned the command. Either way it must not be
         // applied.
         if stamp.sequence < session.answered_below {
-            return StampVerdict::Known(EntryAnswer::Answered);
+            return StampVerdict::Known(EntryOutcome::Answered);
         }
         if let Some(kept) = session.find(stamp.sequence) {
             return StampVerdict::Known(match kept.ticket() {
-                Some(ticket) => EntryAnswer::Waiting { ticket },
-                None => EntryAnswer::Result { index: kept.index, result: kept.result.clone() },
+                Some(ticket) => EntryOutcome::Waiting { ticket },
+                None => EntryOutcome::Result { index: kept.index, result: kept.result.clone() },
             });
         }
         // The limits are checked before the command is applied, and after duplicates were answered: a result
         // that is dropped early would let a duplicate apply again.
         if session.results.len() >= self.limits.results_max || !self.make_room(stamp.session) {
-            return StampVerdict::Known(EntryAnswer::TooManyResults);
+            return StampVerdict::Known(EntryOutcome::TooManyResults);
         }
         StampVerdict::Fresh
     }
@@ -183,7 +183,7 @@ impl SessionTable {
     /// [`StampVerdict::Fresh`].
     pub fn keep(&mut self, index: Index, stamp: SessionStamp, result: Bytes) {
         if let Some(session) = self.open.get_mut(&stamp.session) {
-            let kept = KeptAnswer { sequence: stamp.sequence, index, result };
+            let kept = KeptOutcome { sequence: stamp.sequence, index, result };
             self.result_bytes += kept.weight();
             session.insert(kept);
         }
@@ -244,7 +244,7 @@ impl SessionTable {
 }
 
 impl ClientSession {
-    fn find(&self, sequence: u64) -> Option<&KeptAnswer> {
+    fn find(&self, sequence: u64) -> Option<&KeptOutcome> {
         // Usually the command is newer than all kept results.
         if self.results.back().is_none_or(|last| last.sequence < sequence) {
             return None;
@@ -253,7 +253,7 @@ impl ClientSession {
         self.results.get(at)
     }
 
-    fn insert(&mut self, kept: KeptAnswer) {
+    fn insert(&mut self, kept: KeptOutcome) {
         // Commands usually arrive in the order of their numbers, which saves the search.
         let at = if self.results.back().is_none_or(|last| last.sequence < kept.sequence) {
             self.results.len()
@@ -264,7 +264,7 @@ impl ClientSession {
     }
 }
 
-impl KeptAnswer {
+impl KeptOutcome {
     /// Returns the index of the command's entry, if the result is still to come.
     fn ticket(&self) -> Option<Index> {
         (self.index & WAITING != 0).then_some(self.index & !WAITING)
@@ -332,7 +332,7 @@ impl Decode for SessionTable {
         for _ in 0..input.count(ClientSession::SIZE_MIN)? {
             let id = input.u64()?;
             let session = ClientSession::decode(input)?;
-            sessions.result_bytes += session.results.iter().map(KeptAnswer::weight).sum::<usize>();
+            sessions.result_bytes += session.results.iter().map(KeptOutcome::weight).sum::<usize>();
             for kept in &session.results {
                 if let Some(ticket) = kept.ticket()
                     && sessions.waiting.insert(ticket, (id, kept.sequence)).is_some()
@@ -358,11 +358,11 @@ impl ClientSession {
     fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
         let (last_used, answered_below) = (input.u64()?, input.u64()?);
         let owner = if input.version() >= OWNERS_FROM { input.u64()? } else { 0 };
-        let mut results: VecDeque<KeptAnswer> = VecDeque::new();
+        let mut results: VecDeque<KeptOutcome> = VecDeque::new();
         for _ in 0..input.count(2 * u64::SIZE_MIN + Bytes::SIZE_MIN)? {
             let (sequence, index, result) = (input.u64()?, input.u64()?, input.range()?);
             // Copied: a slice would keep the whole snapshot in memory.
-            let kept = KeptAnswer { sequence, index, result: Bytes::copy_from_slice(&result) };
+            let kept = KeptOutcome { sequence, index, result: Bytes::copy_from_slice(&result) };
             // Results are found by binary search.
             if results.back().is_some_and(|last| last.sequence >= kept.sequence) {
                 return Err(input.malformed("results in the order of their sequence before this"));
@@ -381,25 +381,25 @@ mod tests {
         SessionStamp { session, sequence, answered_below }
     }
 
-    fn apply(sessions: &mut SessionTable, index: Index, stamp: SessionStamp) -> EntryAnswer {
+    fn apply(sessions: &mut SessionTable, index: Index, stamp: SessionStamp) -> EntryOutcome {
         match sessions.admit(index, stamp) {
             StampVerdict::Known(outcome) => outcome,
             StampVerdict::Fresh => {
                 let result = Bytes::from(format!("at {index}"));
                 sessions.keep(index, stamp, result.clone());
-                EntryAnswer::Result { index, result }
+                EntryOutcome::Result { index, result }
             }
         }
     }
 
-    fn result(index: Index) -> EntryAnswer {
-        EntryAnswer::Result { index, result: Bytes::from(format!("at {index}")) }
+    fn result(index: Index) -> EntryOutcome {
+        EntryOutcome::Result { index, result: Bytes::from(format!("at {index}")) }
     }
 
     #[test]
     fn a_duplicate_gets_the_first_result_however_late_and_in_whatever_order() {
         let mut sessions = SessionTable::new(SessionLimits::default());
-        assert_eq!(sessions.open(1), EntryAnswer::Opened(1));
+        assert_eq!(sessions.open(1), EntryOutcome::Opened(1));
         for (index, sequence) in [(2, 5), (3, 3), (4, 4)] {
             assert_eq!(apply(&mut sessions, index, stamp(1, sequence, 0)), result(index));
         }
@@ -414,7 +414,7 @@ mod tests {
         sessions.open(1);
         assert_eq!(sessions.admit(2, stamp(1, 1, 0)), StampVerdict::Fresh);
         sessions.keep_waiting(2, stamp(1, 1, 0));
-        let waits = StampVerdict::Known(EntryAnswer::Waiting { ticket: 2 });
+        let waits = StampVerdict::Known(EntryOutcome::Waiting { ticket: 2 });
         assert_eq!(sessions.admit(3, stamp(1, 1, 0)), waits);
         let mut restored = SessionTable::from_bytes(sessions.to_bytes(), crate::base::wire::VERSION)
             .expect("what was written");
@@ -437,7 +437,7 @@ mod tests {
         sessions.open(1);
         apply(&mut sessions, 2, stamp(1, 1, 0));
         assert_eq!(apply(&mut sessions, 3, stamp(1, 2, 2)), result(3));
-        assert_eq!(apply(&mut sessions, 4, stamp(1, 1, 0)), EntryAnswer::Answered);
+        assert_eq!(apply(&mut sessions, 4, stamp(1, 1, 0)), EntryOutcome::Answered);
         assert_eq!(sessions.result_bytes, KEPT_OVERHEAD + "at 3".len());
     }
 
@@ -450,8 +450,8 @@ mod tests {
         apply(&mut sessions, 4, stamp(1, 1, 0));
         sessions.open(5);
         assert!(sessions.is_open(1) && !sessions.is_open(2) && sessions.is_open(3));
-        assert_eq!(apply(&mut sessions, 6, stamp(2, 1, 0)), EntryAnswer::SessionExpired);
-        assert_eq!(sessions.close(2), EntryAnswer::Closed);
+        assert_eq!(apply(&mut sessions, 6, stamp(2, 1, 0)), EntryOutcome::SessionExpired);
+        assert_eq!(sessions.close(2), EntryOutcome::Closed);
         sessions.open(7);
         assert!(!sessions.is_open(3) && sessions.is_open(1) && sessions.is_open(5) && sessions.is_open(7));
     }
@@ -462,7 +462,7 @@ mod tests {
         sessions.open(1);
         apply(&mut sessions, 2, stamp(1, 1, 0));
         apply(&mut sessions, 3, stamp(1, 2, 0));
-        assert_eq!(apply(&mut sessions, 4, stamp(1, 3, 0)), EntryAnswer::TooManyResults);
+        assert_eq!(apply(&mut sessions, 4, stamp(1, 3, 0)), EntryOutcome::TooManyResults);
         assert_eq!(apply(&mut sessions, 5, stamp(1, 1, 0)), result(2));
         assert_eq!(apply(&mut sessions, 6, stamp(1, 3, 2)), result(6));
     }
@@ -483,7 +483,7 @@ mod tests {
         apply(&mut sessions, 8, stamp(2, 3, 0));
         assert_eq!(
             apply(&mut sessions, 9, stamp(2, 4, 0)),
-            EntryAnswer::TooManyResults,
+            EntryOutcome::TooManyResults,
             "alone with too much"
         );
         assert_eq!(apply(&mut sessions, 10, stamp(2, 4, 4)), result(10));

@@ -18,7 +18,7 @@ use super::callers::CallerHeader;
 use super::places::QueuePlace;
 use super::roles::ROLES_KEY;
 use super::versions::KeyHistory;
-use super::{CommandAnswer, Revision, StoreCommand, StoreOperation, StoreRefusal};
+use super::{CommandOutcome, Revision, StoreCommand, StoreOperation, StoreRefusal};
 use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 
 /// The position and hash of an audit trail's last line.
@@ -81,17 +81,17 @@ impl AuditTrail {
     #[inline]
     pub(super) fn note_answer(
         &mut self,
-        answer: &CommandAnswer,
+        answer: &CommandOutcome,
         command: impl FnOnce() -> Option<StoreCommand>,
     ) {
         let (reason, key) = match answer {
-            CommandAnswer::Compacted { revision } => return self.note_number("compact", *revision),
-            CommandAnswer::Disarmed => return self.fields.extend_from_slice(br#","disarm":true"#),
-            CommandAnswer::Denied { right, key } => (right.word(), Some(key.clone())),
+            CommandOutcome::Compacted { revision } => return self.note_number("compact", *revision),
+            CommandOutcome::Disarmed => return self.fields.extend_from_slice(br#","disarm":true"#),
+            CommandOutcome::Denied { right, key } => (right.word(), Some(key.clone())),
             // Not recorded: this refusal is how clients normally learn that a lease has ended.
-            CommandAnswer::Refused(StoreRefusal::LeaseNotFound) => return,
+            CommandOutcome::Refused(StoreRefusal::LeaseNotFound) => return,
             // The reason is one of two fixed words, because an error's message may change between releases.
-            CommandAnswer::Refused(refusal) => {
+            CommandOutcome::Refused(refusal) => {
                 let reason = if matches!(refusal, StoreRefusal::Quota { .. }) { "quota" } else { "invalid" };
                 (reason, command().and_then(first_key))
             }

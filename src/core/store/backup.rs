@@ -224,7 +224,7 @@ mod tests {
     use super::*;
     use crate::replica::StateMachine as _;
     use crate::store::{
-        CommandAnswer, KeyRange, Put, PutLease, RangeQuery, StoreCommand, StoreQuery, StoreRefusal,
+        CommandOutcome, KeyRange, Put, PutLease, RangeQuery, StoreCommand, StoreQuery, StoreRefusal,
         WatchQuery,
     };
 
@@ -233,7 +233,7 @@ mod tests {
     }
 
     fn backup(store: &Store) -> Bytes {
-        let CommandAnswer::Done(super::super::OperationResult::Range { entries, .. }) =
+        let CommandOutcome::Done(super::super::OperationOutcome::Range { entries, .. }) =
             store.query(&StoreQuery::Range(RangeQuery::of(KeyRange::all()))).reply
         else {
             panic!("a range")
@@ -279,7 +279,7 @@ mod tests {
                 WatchQuery { keys: KeyRange::all(), from, previous: false, wait: false, places: false };
             let reply = after.query(&StoreQuery::Watch(watch)).reply;
             let revision = after.revision();
-            assert_eq!(reply, CommandAnswer::Refused(StoreRefusal::Compacted { revision }));
+            assert_eq!(reply, CommandOutcome::Refused(StoreRefusal::Compacted { revision }));
         }
         let again = Store::from_backup(&backup(&after), 1 << 20).expect("a backup");
         assert_eq!(again.revision(), after.revision() + RESTORED_BY);

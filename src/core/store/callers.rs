@@ -14,7 +14,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::places::is_place;
 use super::roles::{ROLES_KEY, Right, Roles, UserRights};
 use super::{
-    CommandAnswer, KeyRange, LeaseId, Put, PutLease, RangeQuery, Store, StoreCommand, StoreOperation,
+    CommandOutcome, KeyRange, LeaseId, Put, PutLease, RangeQuery, Store, StoreCommand, StoreOperation,
     StoreQuery, StoreRefusal, WatchQuery,
 };
 
@@ -144,14 +144,14 @@ impl Store {
 
     /// Returns a denial if the roles forbid the current caller this command.
     #[inline]
-    pub(super) fn deny_command(&self, command: &StoreCommand) -> Option<CommandAnswer> {
+    pub(super) fn deny_command(&self, command: &StoreCommand) -> Option<CommandOutcome> {
         let (right, key) = self.check_command(self.limits_of(self.served)?, command).err()?;
-        Some(CommandAnswer::Denied { right, key })
+        Some(CommandOutcome::Denied { right, key })
     }
 
     /// Returns a denial if the roles forbid the current caller this query.
     #[inline]
-    pub(super) fn deny_query(&self, query: &StoreQuery) -> Option<CommandAnswer> {
+    pub(super) fn deny_query(&self, query: &StoreQuery) -> Option<CommandOutcome> {
         let user = self.limits_of(self.served)?;
         let checked = match query {
             StoreQuery::Range(range) => check_range(user, range),
@@ -162,7 +162,7 @@ impl Store {
             StoreQuery::Status => Ok(()),
             StoreQuery::Watch(watch) => check_watch(user, watch),
         };
-        checked.err().map(|(right, key)| CommandAnswer::Denied { right, key })
+        checked.err().map(|(right, key)| CommandOutcome::Denied { right, key })
     }
 
     /// Refuses a watch if the keys that the current caller may read in its range have changed since its first

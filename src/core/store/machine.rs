@@ -22,8 +22,8 @@ use super::roles::Roles;
 use super::watches::WaitingWatches;
 use super::work::WorkIndex;
 use super::{
-    AuditLines, CALLERS_FROM, CommandAnswer, CommandTicket, Contents, KeyEntry, LOGGED_QUOTA_FROM,
-    LeaseChange, LeaseId, LeaseTerms, MaybeAnswer, OperationResult, QueuePurpose, ROLES_KEY, Revision,
+    AuditLines, CALLERS_FROM, CommandOutcome, CommandTicket, Contents, Deferrable, KeyEntry,
+    LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms, OperationOutcome, QueuePurpose, ROLES_KEY, Revision,
     SEMANTICS, StoreAnswer, StoreCommand, StoreLimits, StoreOperation, StoreQuery, StoreRefusal, StoreStatus,
     WatchQuery, WatchToken,
 };
@@ -175,7 +175,7 @@ impl Store {
 
     /// Executes the encoded command at `index` of the log. Malformed and oversized commands are refused, on
     /// every member alike.
-    pub fn execute(&mut self, index: CommandTicket, command: &Bytes) -> MaybeAnswer {
+    pub fn execute(&mut self, index: CommandTicket, command: &Bytes) -> Deferrable {
         let (caller, rest) = self.header_of(command).unzip();
         let command = rest.map_or_else(|| command.clone(), |rest| command.slice_ref(rest));
         // Once members name callers, a command without a caller has no rights: it comes from a member that
@@ -195,14 +195,14 @@ impl Store {
             // Rights are checked here, when the entry is applied, so all members use the roles of the same
             // revision.
             Some(command) => match self.deny_command(&command) {
-                Some(reply) => MaybeAnswer::Now(StoreAnswer { revision: self.revision(), reply }),
+                Some(reply) => Deferrable::Now(StoreAnswer { revision: self.revision(), reply }),
                 None => self.operate(index, command),
             },
         };
         // The store's own next actions, such as ending a lease, are not restricted by this caller's rights.
         self.served = ServedUser::default();
         if is_named {
-            if let MaybeAnswer::Now(answer) = &response {
+            if let Deferrable::Now(answer) = &response {
                 self.audit.note_answer(&answer.reply, decode);
             }
             // A command that waits gets a line, too, because it has created its place.
@@ -219,12 +219,12 @@ impl Store {
     }
 
     /// Executes the command at `index` of the log.
-    pub fn operate(&mut self, index: CommandTicket, command: StoreCommand) -> MaybeAnswer<StoreAnswer> {
+    pub fn operate(&mut self, index: CommandTicket, command: StoreCommand) -> Deferrable<StoreAnswer> {
         // One commit for the whole command gives all its changes one revision. It comes before the answer,
         // which carries that revision.
         let reply = self.carry_out(index, command).transpose();
         self.commit();
-        reply.map_or(MaybeAnswer::Later, |reply| MaybeAnswer::Now(self.answer(reply)))
+        reply.map_or(Deferrable::Later, |reply| Deferrable::Now(self.answer(reply)))
     }
 
     /// Makes the changes of a command, without committing them. Returns `None` if the command waits for a lock.
@@ -233,7 +233,7 @@ impl Store {
         &mut self,
         index: CommandTicket,
         command: StoreCommand,
-    ) -> Result<Option<CommandAnswer>, StoreRefusal> {
+    ) -> Result<Option<CommandOutcome>, StoreRefusal> {
         let semantics = self.semantics();
         let reply = match command {
             StoreCommand::Put(put) => self.transact_one(StoreOperation::Put(put)),
@@ -256,7 +256,7 @@ impl Store {
                     && revision == self.revision()
                     && revision == self.compacted() =>
             {
-                Ok(CommandAnswer::Compacted { revision })
+                Ok(CommandOutcome::Compacted { revision })
             }
             StoreCommand::Compact { revision } => self.compact_to(revision),
             StoreCommand::Acquire { name, lease, value, wait } => {
@@ -276,7 +276,7 @@ impl Store {
             StoreCommand::Disarm => self.disarm(),
             StoreCommand::Claim { queue, consumer, now, tries } => self.claim(&queue, &consumer, now, tries),
             StoreCommand::TakeItem { queue, request } => {
-                self.take_item(&queue, &request).map(CommandAnswer::Offer)
+                self.take_item(&queue, &request).map(CommandOutcome::Offer)
             }
             StoreCommand::ReturnItem { queue, name, revision, header, has_failed } => {
                 self.return_item((&queue, &name), revision, &header, has_failed)
@@ -287,7 +287,7 @@ impl Store {
     }
 
     /// Answers an encoded query.
-    pub fn ask(&mut self, token: WatchToken, query: &Bytes) -> MaybeAnswer {
+    pub fn ask(&mut self, token: WatchToken, query: &Bytes) -> Deferrable {
         // A query is answered by this member alone, so its header does not depend on the semantics.
         let (user, rest) = CallerHeader::split(query)
             .map_or((self.served, &query[..]), |(caller, rest)| (caller.served(), rest));
@@ -298,7 +298,7 @@ impl Store {
                 self.refuse(StoreRefusal::Malformed)
             }
             Ok(StoreQuery::Watch(watch)) => self.watch(token, watch),
-            Ok(query) => MaybeAnswer::Now(self.query(&query)),
+            Ok(query) => Deferrable::Now(self.query(&query)),
             Err(_) => self.refuse(StoreRefusal::Malformed),
         };
         self.served = ServedUser::default();
@@ -311,19 +311,19 @@ impl Store {
             return StoreAnswer { revision: self.revision(), reply };
         }
         let reply = match query {
-            StoreQuery::Range(range) => self.range(range).map(CommandAnswer::Done),
+            StoreQuery::Range(range) => self.range(range).map(CommandOutcome::Done),
             StoreQuery::Holder(name) => {
                 let entry = self.locks.leader(&self.history, name).map(|slot| slot.latest.entry(&slot.key));
                 let count = u64::from(entry.is_some());
                 let entries = entry.into_iter().collect();
-                Ok(CommandAnswer::Done(OperationResult::Range { entries, more: false, count }))
+                Ok(CommandOutcome::Done(OperationOutcome::Range { entries, more: false, count }))
             }
             StoreQuery::Lease(lease) => self.describe_lease(*lease),
             StoreQuery::Leases => {
                 let fit = self.limits.answer_bytes_max as usize / size_of::<LeaseId>();
-                Ok(CommandAnswer::Leases(self.leases.all.keys().take(fit).copied().collect()))
+                Ok(CommandOutcome::Leases(self.leases.all.keys().take(fit).copied().collect()))
             }
-            StoreQuery::Status => Ok(CommandAnswer::Status(self.status())),
+            StoreQuery::Status => Ok(CommandOutcome::Status(self.status())),
             StoreQuery::Watch(watch) => self.check_continuity(watch).and_then(|()| self.read_events(watch)),
         };
         self.answer(reply)
@@ -343,7 +343,7 @@ impl Store {
 
     /// Answers with the events of some keys. If there are none and the query asks to wait, keeps the watch
     /// until there are some.
-    pub fn watch(&mut self, token: WatchToken, mut watch: WatchQuery) -> MaybeAnswer<StoreAnswer> {
+    pub fn watch(&mut self, token: WatchToken, mut watch: WatchQuery) -> Deferrable<StoreAnswer> {
         if watch.from == 0 {
             // The revision is fixed here. A waiting watch may be evaluated again later, when "the next
             // revision" would skip the events in between.
@@ -352,14 +352,14 @@ impl Store {
         if watch.wait && watch.from <= self.revision() && self.watches.is_paced() {
             let from = watch.from;
             self.watches.add_ready(token, watch, self.served, from);
-            return MaybeAnswer::Later;
+            return Deferrable::Later;
         }
         let answer = self.query(&StoreQuery::Watch(watch.clone()));
-        if watch.wait && matches!(&answer.reply, CommandAnswer::Events { events, .. } if events.is_empty()) {
+        if watch.wait && matches!(&answer.reply, CommandOutcome::Events { events, .. } if events.is_empty()) {
             self.watches.add(token, watch, self.served);
-            return MaybeAnswer::Later;
+            return Deferrable::Later;
         }
-        MaybeAnswer::Now(answer)
+        Deferrable::Now(answer)
     }
 
     /// Takes the answers of the commands that have stopped waiting.
@@ -375,7 +375,7 @@ impl Store {
             self.served = user;
             // Starts at the first revision with an event, to skip the unrelated changes before it.
             let answer = self.query(&StoreQuery::Watch(WatchQuery { from, ..watch.clone() }));
-            if let CommandAnswer::Events { events, next } = &answer.reply
+            if let CommandOutcome::Events { events, next } = &answer.reply
                 && events.is_empty()
             {
                 // The changed key was a place in a queue, which this watch leaves out, or one that its caller may not see.
@@ -388,13 +388,13 @@ impl Store {
         std::mem::take(&mut self.watched)
     }
 
-    fn refuse(&self, refusal: StoreRefusal) -> MaybeAnswer<StoreAnswer> {
-        MaybeAnswer::Now(self.answer(Err(refusal)))
+    fn refuse(&self, refusal: StoreRefusal) -> Deferrable<StoreAnswer> {
+        Deferrable::Now(self.answer(Err(refusal)))
     }
 
     #[inline]
-    fn answer(&self, reply: Result<CommandAnswer, StoreRefusal>) -> StoreAnswer {
-        StoreAnswer { revision: self.revision(), reply: reply.unwrap_or_else(CommandAnswer::Refused) }
+    fn answer(&self, reply: Result<CommandOutcome, StoreRefusal>) -> StoreAnswer {
+        StoreAnswer { revision: self.revision(), reply: reply.unwrap_or_else(CommandOutcome::Refused) }
     }
 
     /// Replaces the state with that of a snapshot. A waiting watch is answered if the new state has events
@@ -437,9 +437,9 @@ impl Store {
 }
 
 #[inline]
-fn encoded(response: MaybeAnswer<StoreAnswer>) -> MaybeAnswer {
+fn encoded(response: Deferrable<StoreAnswer>) -> Deferrable {
     match response {
-        MaybeAnswer::Now(answer) => MaybeAnswer::Now(answer.to_bytes()),
-        MaybeAnswer::Later => MaybeAnswer::Later,
+        Deferrable::Now(answer) => Deferrable::Now(answer.to_bytes()),
+        Deferrable::Later => Deferrable::Later,
     }
 }

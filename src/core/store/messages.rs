@@ -219,10 +219,10 @@ pub enum ComparedValue {
 /// A command that changes the store. Each has its own entry in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum StoreCommand {
-    /// Sets a key. Answered with [`OperationResult::Put`].
+    /// Sets a key. Answered with [`OperationOutcome::Put`].
     #[tag(1)]
     Put(Put),
-    /// Deletes keys. Answered with [`OperationResult::Deleted`].
+    /// Deletes keys. Answered with [`OperationOutcome::Deleted`].
     #[tag(2)]
     Delete {
         /// The keys to delete.
@@ -233,7 +233,7 @@ pub enum StoreCommand {
     /// Executes the steps of `success` if all conditions hold, and those of `failure` otherwise. All steps
     /// take effect in one revision or, when one of them is refused, none does. The steps of a branch must not
     /// set a key twice, nor both set and delete it. Transactions cannot be nested. Answered with
-    /// [`CommandAnswer::Transaction`].
+    /// [`CommandOutcome::Transaction`].
     #[tag(3)]
     Transaction {
         /// The conditions.
@@ -244,7 +244,7 @@ pub enum StoreCommand {
         failure: Vec<StoreOperation>,
     },
     /// Sets a key, or deletes it if `value` is `None`, provided that the key is as expected. A short form of
-    /// a transaction. Answered with [`CommandAnswer::Swapped`].
+    /// a transaction. Answered with [`CommandOutcome::Swapped`].
     #[tag(4)]
     CompareAndSwap {
         /// The key to set or to delete.
@@ -256,7 +256,7 @@ pub enum StoreCommand {
         /// The lease of the key from then on.
         lease: PutLease,
     },
-    /// Creates a lease. Answered with [`CommandAnswer::Granted`].
+    /// Creates a lease. Answered with [`CommandOutcome::Granted`].
     #[tag(5)]
     Grant {
         /// The id of the lease; 0: the store chooses a free id.
@@ -266,14 +266,14 @@ pub enum StoreCommand {
         /// The member in whose process the holder of the lease runs; 0: none.
         home: u64,
     },
-    /// Ends a lease and deletes all its keys, in one revision. Answered with [`CommandAnswer::Revoked`].
+    /// Ends a lease and deletes all its keys, in one revision. Answered with [`CommandOutcome::Revoked`].
     #[tag(6)]
     Revoke {
         /// The lease to end.
         lease: LeaseId,
     },
     /// Records that the holder of a lease has connected again, to the same or another member. Answered with
-    /// [`CommandAnswer::Attached`].
+    /// [`CommandOutcome::Attached`].
     #[tag(7)]
     Attach {
         /// The lease to attach.
@@ -282,7 +282,7 @@ pub enum StoreCommand {
         home: u64,
     },
     /// Compacts history: deletes the old versions that no read at this revision or later needs. Answered with
-    /// [`CommandAnswer::Compacted`].
+    /// [`CommandOutcome::Compacted`].
     #[tag(8)]
     Compact {
         /// The earliest revision that can still be read afterwards.
@@ -290,7 +290,7 @@ pub enum StoreCommand {
     },
     /// Queues for a lock or an election. The lease gets a place, which is a key, and the oldest place is the
     /// holder. In version 1 of the [semantics](super::SEMANTICS) the place is the ordinary key `name/`
-    /// followed by the lease in hexadecimal. Answered with [`CommandAnswer::Locked`] once the place is the
+    /// followed by the lease in hexadecimal. Answered with [`CommandOutcome::Locked`] once the place is the
     /// holder.
     #[tag(9)]
     Acquire {
@@ -302,7 +302,7 @@ pub enum StoreCommand {
         /// The value of the place's key. In an election, this is the value that the leader publishes.
         value: Bytes,
         /// Whether to wait in the queue. If not, and another lease is the holder, nothing changes, and the
-        /// answer is [`CommandAnswer::Held`].
+        /// answer is [`CommandOutcome::Held`].
         wait: bool,
     },
     /// As [`StoreCommand::Acquire`], but for one purpose: a lock, an election, a read-write lock and a
@@ -322,7 +322,7 @@ pub enum StoreCommand {
         wait: bool,
     },
     /// Leaves the queue of a lock or an election. If this lease was the holder, the next place becomes the
-    /// holder in the same entry of the log. Answered with [`CommandAnswer::Released`].
+    /// holder in the same entry of the log. Answered with [`CommandOutcome::Released`].
     #[tag(10)]
     Release {
         /// The name of the lock or election.
@@ -331,11 +331,11 @@ pub enum StoreCommand {
         lease: LeaseId,
     },
     /// Clears the out-of-space alarm, so that the store accepts new data again. Refused while the store is
-    /// full. Answered with [`CommandAnswer::Disarmed`].
+    /// full. Answered with [`CommandOutcome::Disarmed`].
     #[tag(11)]
     Disarm,
     /// Claims the first free item of a work queue, by priority and age: writes the consumer into it, and
-    /// counts an attempt. Answered with an [`OperationResult::Range`] of the item's new entry. The range is
+    /// counts an attempt. Answered with an [`OperationOutcome::Range`] of the item's new entry. The range is
     /// empty if no item is free, if the first one has used all its attempts, or if the consumer's key is
     /// gone. Refused as malformed before [`CLAIMS_FROM`](super::CLAIMS_FROM), and while the queue has an item
     /// that members cannot parse.
@@ -351,7 +351,7 @@ pub enum StoreCommand {
         tries: u64,
     },
     /// Takes the first free item of a work queue, even in a full store. It replaces [`StoreCommand::Claim`],
-    /// which clients of 0.4.0 send. Answered with [`CommandAnswer::Offer`]. Refused as malformed before
+    /// which clients of 0.4.0 send. Answered with [`CommandOutcome::Offer`]. Refused as malformed before
     /// [`ITEMS_FROM`](super::ITEMS_FROM), like the next two commands, and while the queue has an item that
     /// members cannot parse.
     #[tag(14)]
@@ -362,7 +362,7 @@ pub enum StoreCommand {
         request: ItemRequest,
     },
     /// Ends an attempt at an item, provided that the item has not changed since it was taken. Works even in a
-    /// full store. Answered with [`CommandAnswer::Transaction`], without results.
+    /// full store. Answered with [`CommandOutcome::Transaction`], without results.
     #[tag(15)]
     ReturnItem {
         /// The prefix of all keys of the queue.
@@ -378,7 +378,7 @@ pub enum StoreCommand {
     },
     /// Lists the items that a consumer holds, without their values. It changes nothing, but is a command so
     /// that the log orders it after any unanswered requests for items. Answered with
-    /// [`OperationResult::Range`].
+    /// [`OperationOutcome::Range`].
     #[tag(16)]
     HeldItems {
         /// The prefix of all keys of the queue.
@@ -427,24 +427,24 @@ pub enum WorkOffer {
 /// A query, which changes nothing.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum StoreQuery {
-    /// Reads keys. Answered with [`OperationResult::Range`].
+    /// Reads keys. Answered with [`OperationOutcome::Range`].
     #[tag(1)]
     Range(RangeQuery),
     /// The leader of an election: the key of the holder's place. In version 1 of the
     /// [semantics](super::SEMANTICS), and for its clients, locks are elections. Answered with
-    /// [`OperationResult::Range`] of one entry or none.
+    /// [`OperationOutcome::Range`] of one entry or none.
     #[tag(2)]
     Holder(Bytes),
-    /// The time to live and the keys of a lease. Answered with [`CommandAnswer::Lease`].
+    /// The time to live and the keys of a lease. Answered with [`CommandOutcome::Lease`].
     #[tag(3)]
     Lease(LeaseId),
-    /// The ids of all leases. Answered with [`CommandAnswer::Leases`].
+    /// The ids of all leases. Answered with [`CommandOutcome::Leases`].
     #[tag(4)]
     Leases,
-    /// The sizes, the alarm and the digest of the store. Answered with [`CommandAnswer::Status`].
+    /// The sizes, the alarm and the digest of the store. Answered with [`CommandOutcome::Status`].
     #[tag(5)]
     Status,
-    /// The events of some keys. Answered with [`CommandAnswer::Events`], perhaps much later.
+    /// The events of some keys. Answered with [`CommandOutcome::Events`], perhaps much later.
     #[tag(6)]
     Watch(WatchQuery),
 }
@@ -474,7 +474,7 @@ pub enum QueuePurpose {
 }
 
 /// A query for the events of some keys. It is answered once, with all available events. To receive more, a
-/// client queries any member again, from the `next` revision of [`CommandAnswer::Events`].
+/// client queries any member again, from the `next` revision of [`CommandOutcome::Events`].
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct WatchQuery {
     /// The keys to watch.
@@ -558,12 +558,12 @@ pub struct StoreAnswer {
     /// The revision of the store when the answer was given.
     pub revision: Revision,
     /// The reply.
-    pub reply: CommandAnswer,
+    pub reply: CommandOutcome,
 }
 
 /// The result of one step, alone or in a transaction.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
-pub enum OperationResult {
+pub enum OperationOutcome {
     /// The key is set.
     #[tag(1)]
     Put {
@@ -593,17 +593,17 @@ pub enum OperationResult {
 
 /// A reply of the store.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
-pub enum CommandAnswer {
+pub enum CommandOutcome {
     /// The result of a command or query that is a single step.
     #[tag(1)]
-    Done(OperationResult),
+    Done(OperationOutcome),
     /// The result of a transaction.
     #[tag(2)]
     Transaction {
         /// Whether all conditions held.
         succeeded: bool,
         /// The result of each step of the branch that was executed.
-        results: Vec<OperationResult>,
+        results: Vec<OperationOutcome>,
     },
     /// The result of a compare-and-swap.
     #[tag(3)]
@@ -631,7 +631,7 @@ pub enum CommandAnswer {
     /// The new connection of the lease's holder was recorded.
     #[tag(6)]
     Attached {
-        /// Identifies the holder's current connection, as in [`CommandAnswer::Granted`].
+        /// Identifies the holder's current connection, as in [`CommandOutcome::Granted`].
         attachment: u64,
     },
     /// History was compacted.
@@ -921,13 +921,13 @@ impl Put {
 }
 
 impl StoreAnswer {
-    /// Returns the missing right and its key, if an encoded answer is [`CommandAnswer::Denied`]. Decodes no other answer.
+    /// Returns the missing right and its key, if an encoded answer is [`CommandOutcome::Denied`]. Decodes no other answer.
     #[inline]
     pub fn denial(answer: &Bytes) -> Option<(Right, Bytes)> {
         // The tag of the reply follows the revision, and 17 is that of `Denied`.
         answer.get(size_of::<Revision>()).filter(|tag| **tag == 17)?;
         match Self::from_bytes(answer.clone(), super::VERSION).ok()?.reply {
-            CommandAnswer::Denied { right, key } => Some((right, key)),
+            CommandOutcome::Denied { right, key } => Some((right, key)),
             _ => None,
         }
     }
@@ -935,7 +935,7 @@ impl StoreAnswer {
     /// Returns the refusal, if the store has refused.
     pub const fn refusal(&self) -> Option<StoreRefusal> {
         match self.reply {
-            CommandAnswer::Refused(refusal) => Some(refusal),
+            CommandOutcome::Refused(refusal) => Some(refusal),
             _ => None,
         }
     }

@@ -74,8 +74,8 @@ pub use limits::StoreLimits;
 pub use limits::StoreMutant;
 pub use machine::Store;
 pub use messages::{
-    CommandAnswer, CommandTicket, Compare, ComparedValue, Comparison, Contents, EntryField, EventKind,
-    ItemRequest, KeyEntry, KeyEvent, KeyRange, OperationResult, Put, PutLease, QueuePurpose, RangeQuery,
+    CommandOutcome, CommandTicket, Compare, ComparedValue, Comparison, Contents, EntryField, EventKind,
+    ItemRequest, KeyEntry, KeyEvent, KeyRange, OperationOutcome, Put, PutLease, QueuePurpose, RangeQuery,
     ReadAt, Sort, SortDirection, StoreAnswer, StoreCommand, StoreOperation, StoreQuery, StoreRefusal,
     StoreStatus, WatchQuery, WatchToken, WorkOffer, lock_key,
 };
@@ -84,5 +84,5 @@ pub use roles::{ROLES_KEY, Right};
 pub use snapshot::PinnedSnapshot;
 
 pub use crate::state::{
-    HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms, MaybeAnswer, Revision, SEMANTICS,
+    Deferrable, HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms, Revision, SEMANTICS,
 };

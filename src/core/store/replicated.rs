@@ -2,9 +2,7 @@
 
 use bytes::Bytes;
 
-use super::{
-    HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, MaybeAnswer, Revision, SEMANTICS, Store,
-};
+use super::{Deferrable, HistoryExcess, LOGGED_QUOTA_FROM, LeaseChange, LeaseId, Revision, SEMANTICS, Store};
 use crate::base::wire::{Encode, Malformed};
 use crate::raft::Index;
 use crate::replica::{RequestToken, StateMachine};
@@ -17,7 +15,7 @@ const HISTORY_PART: u64 = 8;
 const REVISIONS_RECENT: u64 = 64;
 
 impl StateMachine for Store {
-    fn apply(&mut self, index: Index, command: &Bytes) -> MaybeAnswer {
+    fn apply(&mut self, index: Index, command: &Bytes) -> Deferrable {
         self.execute(index, command)
     }
 
@@ -25,7 +23,7 @@ impl StateMachine for Store {
         self.header_of(command).map_or(0, |(caller, _)| caller.served().id.0)
     }
 
-    fn query(&mut self, token: RequestToken, query: &Bytes) -> MaybeAnswer {
+    fn query(&mut self, token: RequestToken, query: &Bytes) -> Deferrable {
         self.ask(token, query)
     }
 

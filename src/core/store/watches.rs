@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use bytes::Bytes;
 
 use super::callers::ServedUser;
-use super::{CommandAnswer, KeyRange, Revision, Store, StoreAnswer, StoreQuery, WatchQuery, WatchToken};
+use super::{CommandOutcome, KeyRange, Revision, Store, StoreAnswer, StoreQuery, WatchQuery, WatchToken};
 
 /// All watches that wait for an event.
 #[derive(Clone, Debug, Default)]
@@ -197,7 +197,7 @@ impl Store {
         self.served = user;
         let answer = self.query(&StoreQuery::Watch(WatchQuery { from, ..watch.clone() }));
         self.served = ServedUser::default();
-        if matches!(&answer.reply, CommandAnswer::Events { events, .. } if events.is_empty()) {
+        if matches!(&answer.reply, CommandOutcome::Events { events, .. } if events.is_empty()) {
             // The watch keeps its original revision, which is still the client's position.
             self.watches.add(token, watch, user);
             return None;
@@ -220,7 +220,7 @@ impl Store {
         }
         let (watch, _) = self.watches.remove(token)?;
         let (revision, next) = (self.revision(), watch.from.max(self.revision() + 1));
-        Some(StoreAnswer { revision, reply: CommandAnswer::Events { events: Vec::new(), next } })
+        Some(StoreAnswer { revision, reply: CommandOutcome::Events { events: Vec::new(), next } })
     }
 }
 

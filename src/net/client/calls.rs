@@ -57,7 +57,7 @@ pub(super) struct ClientInner {
 }
 
 /// The callback that receives the result of a command or query.
-pub(super) type OnAnswer<T> = Box<dyn FnOnce(Result<T, ClientFailure>) + Send>;
+pub(super) type CallHandler<T> = Box<dyn FnOnce(Result<T, ClientFailure>) + Send>;
 
 #[derive(Default)]
 struct ClientSessions {
@@ -101,7 +101,7 @@ struct PendingCommand {
     /// Whether the outcome of an earlier attempt is unknown. The command may have been applied then, so that
     /// an error of a later attempt does not mean that it was not.
     uncertain: bool,
-    done: OnAnswer<store::StoreAnswer>,
+    done: CallHandler<store::StoreAnswer>,
 }
 
 /// The maximum distance between a session's latest command and its oldest unanswered one. Beyond it, the
@@ -260,7 +260,7 @@ impl ClientInner {
 
     /// Restricts the client to requests of the first release: the connected member does not understand a
     /// newer request, or may not serve it yet.
-    pub(super) fn take_for_first_release(&self) {
+    pub(super) fn assume_first_release(&self) {
         self.first_release.store(true, Ordering::Release);
     }
 
@@ -268,7 +268,7 @@ impl ClientInner {
         self: &Arc<Self>,
         command: &StoreCommand,
         deadline: Instant,
-        done: OnAnswer<store::StoreAnswer>,
+        done: CallHandler<store::StoreAnswer>,
     ) {
         if self.is_closed() {
             done(Err(self.stopped()));
@@ -283,7 +283,7 @@ impl ClientInner {
         query: &StoreQuery,
         consistency: Consistency,
         deadline: Instant,
-        done: OnAnswer<store::StoreAnswer>,
+        done: CallHandler<store::StoreAnswer>,
     ) {
         if self.is_closed() {
             done(Err(self.stopped()));
@@ -307,7 +307,7 @@ impl ClientInner {
         consistency: Consistency,
         deadline: Instant,
         refusals: u32,
-        done: OnAnswer<store::StoreAnswer>,
+        done: CallHandler<store::StoreAnswer>,
     ) {
         let ask = MemberRequest::Query { query: query.clone(), consistency };
         let inner = Arc::clone(self);

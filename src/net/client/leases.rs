@@ -576,7 +576,7 @@ fn grant(
     let answered = move |answer: Result<store::StoreAnswer, ClientFailure>| match answer
         .map(|answer| answer.reply)
     {
-        Ok(store::CommandAnswer::Granted { lease, attachment }) => {
+        Ok(store::CommandOutcome::Granted { lease, attachment }) => {
             let granted = ClientLease {
                 kind,
                 connection: again.transport.hold(lease, attachment),
@@ -643,7 +643,7 @@ fn attach(inner: &Arc<ClientInner>, lease: LeaseId) {
             return;
         }
         let connection = match answer.map(|answer| answer.reply) {
-            Ok(store::CommandAnswer::Attached { attachment }) => {
+            Ok(store::CommandOutcome::Attached { attachment }) => {
                 Some(again.transport.hold(lease, attachment))
             }
             _ => None,

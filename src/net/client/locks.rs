@@ -179,7 +179,7 @@ impl Acquisition {
                 this.await_upgrade(lease);
             } else if is_unknown && !is_of_first_release {
                 // Members of the first release have a single command for locks and elections.
-                this.inner.take_for_first_release();
+                this.inner.assume_first_release();
                 this.queue(lease);
             } else {
                 this.answered(lease, answer);
@@ -206,13 +206,13 @@ impl Acquisition {
     fn answered(self: &Arc<Self>, lease: LeaseId, answer: Result<store::StoreAnswer, ClientFailure>) {
         let (leases, name) = (&self.inner.leases, &self.acquire.name);
         match answer.map(|answer| answer.reply) {
-            Ok(store::CommandAnswer::Locked { key, token }) => self.granted(lease, key, token),
-            Ok(store::CommandAnswer::Held { .. }) => {
+            Ok(store::CommandOutcome::Locked { key, token }) => self.granted(lease, key, token),
+            Ok(store::CommandOutcome::Held { .. }) => {
                 leases.leave(&self.inner, lease, name);
                 self.finish(Ok(None));
             }
             // An operator has deleted the key of this place in the queue. The client joins the queue again.
-            Ok(store::CommandAnswer::Released { .. }) => {
+            Ok(store::CommandOutcome::Released { .. }) => {
                 leases.leave(&self.inner, lease, name);
                 self.begin_again();
             }
@@ -317,7 +317,7 @@ impl HeldLock {
         }
         let answered = move |answer: Result<store::StoreAnswer, ClientFailure>| {
             let released =
-                answer.map(|answer| answer.reply == store::CommandAnswer::Released { was_queued: true });
+                answer.map(|answer| answer.reply == store::CommandOutcome::Released { was_queued: true });
             handle_release(&inner, lease, name, released.is_ok());
             done(released);
         };

@@ -12,7 +12,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::replica::Consistency;
 use coterie_core::store::{
-    CommandAnswer, LeaseId, OperationResult, RangeQuery, Revision, StoreAnswer, StoreQuery,
+    CommandOutcome, LeaseId, OperationOutcome, RangeQuery, Revision, StoreAnswer, StoreQuery,
 };
 
 use super::calls::ClientInner;
@@ -105,7 +105,8 @@ impl Lost {
         let answered = move |answer: Result<StoreAnswer, ClientFailure>| {
             // A failed query proves nothing. A key of another revision belongs to a later acquisition.
             if let Ok(StoreAnswer {
-                reply: CommandAnswer::Done(OperationResult::Range { entries, .. }), ..
+                reply: CommandOutcome::Done(OperationOutcome::Range { entries, .. }),
+                ..
             }) = answer
                 && entries.first().is_none_or(|entry| entry.create_revision != this.token)
             {

@@ -282,7 +282,7 @@ impl NetworkTask {
                     tokio::spawn(line.linger());
                 }
             }
-            self.forget_what_cannot_be_repeated();
+            self.fail_unrepeatable_requests();
         }
         // The task of the witness ends with this one.
         locked(&self.shared.sockets).close_all();

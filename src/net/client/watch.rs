@@ -12,7 +12,7 @@ use coterie_core::base::time::Instant;
 use coterie_core::replica::Consistency;
 use coterie_core::replica::asks::{self, MemberResult};
 use coterie_core::store::{
-    CommandAnswer, KeyEvent, KeyRange, Revision, StoreAnswer, StoreQuery, StoreRefusal, WatchQuery,
+    CommandOutcome, KeyEvent, KeyRange, Revision, StoreAnswer, StoreQuery, StoreRefusal, WatchQuery,
 };
 
 use super::calls::ClientInner;
@@ -235,7 +235,7 @@ impl Watcher {
             let Some(this) = this.upgrade() else { return };
             // With `places`, the request is one that the first release knows, so its refusal is a real error.
             if is_unknown(&answer) && !places {
-                this.inner.take_for_first_release();
+                this.inner.assume_first_release();
                 this.ask(wait);
             } else if let Some(wait) = this.answered(wait, answer) {
                 this.ask(wait);
@@ -254,7 +254,7 @@ impl Watcher {
         let hear = move |reply: MemberResult| {
             let Some(this) = this.upgrade() else { return false };
             let mut answer = this.inner.queried(reply);
-            if let Ok(StoreAnswer { reply: CommandAnswer::Events { events, next }, .. }) = &mut answer
+            if let Ok(StoreAnswer { reply: CommandOutcome::Events { events, next }, .. }) = &mut answer
                 && (*next == 0 || !pieces.is_empty())
             {
                 pieces.append(events);
@@ -264,7 +264,7 @@ impl Watcher {
                 *events = std::mem::take(&mut pieces);
             }
             if is_unknown(&answer) {
-                this.inner.take_for_first_release();
+                this.inner.assume_first_release();
                 this.ask(true);
                 return false;
             }
@@ -293,7 +293,7 @@ impl Watcher {
         let begun =
             if matches!(answer, Err(ClientFailure::Unavailable(_))) { None } else { progress.begun.take() };
         if let Some(begun) = begun {
-            if let Ok(StoreAnswer { reply: CommandAnswer::Events { next, .. }, .. }) = &answer {
+            if let Ok(StoreAnswer { reply: CommandOutcome::Events { next, .. }, .. }) = &answer {
                 // The position is set before the callback runs, which may ask for it.
                 progress.next = progress.next.or(Some(*next));
             }
@@ -302,7 +302,7 @@ impl Watcher {
             progress = locked(&self.progress);
         }
         let result = match answer.map(|answer| answer.reply) {
-            Ok(CommandAnswer::Events { events, next }) => {
+            Ok(CommandOutcome::Events { events, next }) => {
                 // An answer from a member that lags behind must not move the position back.
                 let next = progress.next.map_or(next, |before| before.max(next));
                 progress.next = Some(next);

@@ -21,8 +21,8 @@ use coterie_core::raft::{
 };
 use coterie_core::replica::{Machine, ReplicaEvent, SessionLimits, SnapshotStore};
 use coterie_core::store::{
-    BackupPages, CommandAnswer, KeyRange, OperationResult, ROLES_KEY, RangeQuery, ReadAt, Store, StoreAnswer,
-    StoreLimits, StoreQuery,
+    BackupPages, CommandOutcome, KeyRange, OperationOutcome, ROLES_KEY, RangeQuery, ReadAt, Store,
+    StoreAnswer, StoreLimits, StoreQuery,
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -77,7 +77,7 @@ impl BackupWriter {
 
     /// Writes the answer to the last query as a page. Returns whether there are more pages.
     pub fn take(&mut self, answer: StoreAnswer) -> io::Result<bool> {
-        let CommandAnswer::Done(OperationResult::Range { entries, more, .. }) = answer.reply else {
+        let CommandOutcome::Done(OperationOutcome::Range { entries, more, .. }) = answer.reply else {
             return Err(io::ErrorKind::InvalidData.into());
         };
         let backup = self.backup.get_or_insert_with(|| BackupPages::new(answer.revision));

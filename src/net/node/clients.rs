@@ -38,7 +38,7 @@ pub(super) struct ServedConnection {
     /// The version of the frames in which large replies are sent in parts, if the client can read parts.
     parts: Option<u16>,
     /// The replies from the present batch of inputs.
-    replies: Mutex<BatchAnswers>,
+    replies: Mutex<AnswerBatch>,
     /// See [`Agreement::reads_large_replies`].
     pub(super) reads_large_replies: bool,
     lease_count: Mutex<LeaseCount>,
@@ -58,7 +58,7 @@ pub(super) struct ServedConnection {
 }
 
 #[derive(Default)]
-struct BatchAnswers {
+struct AnswerBatch {
     urgent: Vec<AnswerEnvelope>,
     bulk: Vec<AnswerEnvelope>,
     bytes: usize,

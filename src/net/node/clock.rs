@@ -9,7 +9,7 @@ use coterie_core::base::time::Instant;
 use tokio::time::{Instant as Moment, Sleep, sleep_until};
 
 use super::inbox::Inbox;
-pub(super) use crate::system::{now, since_1970};
+pub(super) use crate::system::{now, unix_time};
 
 /// The alarm that wakes a member's thread.
 pub(super) struct ThreadAlarm(Pin<Box<Sleep>>);

@@ -427,7 +427,7 @@ impl MemberNetwork {
             let address = given.unwrap_or_else(|| peer.address.borrow().clone());
             is_given = !is_given;
             let outcome = self.introduce(&address).await;
-            peer.refuses.set(outcome.as_ref().is_err_and(HandshakeError::is_lasting));
+            peer.refuses.set(outcome.as_ref().is_err_and(HandshakeError::is_permanent));
             match outcome {
                 Ok(connection) if connection.agreement.hello.name == peer.name => {
                     (pause, refused, is_given) = (PAUSE_MIN, false, false);

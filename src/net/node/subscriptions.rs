@@ -38,7 +38,7 @@ impl Subscription {
     pub(super) fn hear(&mut self, reply: &MemberResult) -> bool {
         let Ok(MemberAnswer::Queried(answer)) = reply else { return false };
         match store::StoreAnswer::from_bytes(answer.clone(), store::VERSION).map(|answer| answer.reply) {
-            Ok(store::CommandAnswer::Events { next, .. }) => {
+            Ok(store::CommandOutcome::Events { next, .. }) => {
                 (self.watch.from, self.has_begun) = (next, true);
                 true
             }

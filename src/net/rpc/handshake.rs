@@ -167,7 +167,7 @@ pub enum HandshakeError {
 
 impl HandshakeError {
     /// Whether the settings of the two ends are incompatible, so that dialling again would not help.
-    pub fn is_lasting(&self) -> bool {
+    pub fn is_permanent(&self) -> bool {
         use HandshakeRefusal::{NameTaken, NoMember, OtherCluster, Secret, Version};
         match self {
             Self::Here(refusal) | Self::ByPeer(refusal) => {

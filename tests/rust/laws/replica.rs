@@ -7,7 +7,7 @@ use coterie_core::base::random::Random;
 use coterie_core::base::time::Instant;
 use coterie_core::raft::{self, Membership, Raft, RunPayload};
 use coterie_core::replica::{
-    Consistency, EntryAnswer, ForwardReply, LeaseReply, Replica, ReplicaError, ReplicaEvent, ReplicaMessage,
+    Consistency, EntryOutcome, ForwardReply, LeaseReply, Replica, ReplicaError, ReplicaEvent, ReplicaMessage,
     ReplicaRequest, ReplicaSettings, ReplicaTimer, SessionStamp,
 };
 use coterie_core::store::{LeaseChange, LeaseTerms};
@@ -79,11 +79,11 @@ impl Subject for Replica {
                     let commands = matches!(run.payload, RunPayload::Commands(_));
                     (run.first..=run.last()).map(move |index| {
                         if commands && index % 7 == 0 {
-                            EntryAnswer::Waiting { ticket: index }
+                            EntryOutcome::Waiting { ticket: index }
                         } else if commands {
-                            EntryAnswer::Result { index, result: "applied".into() }
+                            EntryOutcome::Result { index, result: "applied".into() }
                         } else {
-                            EntryAnswer::Nothing
+                            EntryOutcome::Nothing
                         }
                     })
                 });
@@ -214,8 +214,8 @@ fn any_lease_reply(random: &mut Random) -> LeaseReply {
 
 fn any_reply(random: &mut Random) -> ForwardReply {
     match random.below(5) {
-        4 => ForwardReply::Applied(EntryAnswer::Waiting { ticket: random.below(30) }),
-        0 => ForwardReply::Applied(EntryAnswer::Result { index: random.word(), result: "made up".into() }),
+        4 => ForwardReply::Applied(EntryOutcome::Waiting { ticket: random.below(30) }),
+        0 => ForwardReply::Applied(EntryOutcome::Result { index: random.word(), result: "made up".into() }),
         1 => ForwardReply::Refused { term: random.word(), leader: Some(NodeId(random.below(9))) },
         2 => ForwardReply::Overloaded,
         _ => ForwardReply::Unknown,

@@ -10,8 +10,8 @@ use bytes::Bytes;
 use coterie_core::raft::RaftRole;
 use coterie_core::replica::MemberAnswer;
 use coterie_core::store::{
-    CommandAnswer, Compare, ComparedValue, Comparison, EventKind, ItemRequest, KeyEntry, KeyRange,
-    OperationResult, Put, RangeQuery, StoreAnswer, StoreOperation, WorkOffer,
+    CommandOutcome, Compare, ComparedValue, Comparison, EventKind, ItemRequest, KeyEntry, KeyRange,
+    OperationOutcome, Put, RangeQuery, StoreAnswer, StoreOperation, WorkOffer,
 };
 use coterie_net::client::HeldLock;
 use pyo3::IntoPyObjectExt as _;
@@ -108,7 +108,7 @@ fn unexpected() -> PyErr {
 
 /// Converts the answer to a grant into the id of the lease.
 pub(super) fn lease(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
-    let CommandAnswer::Granted { lease, .. } = answer.reply else { return Err(unexpected()) };
+    let CommandOutcome::Granted { lease, .. } = answer.reply else { return Err(unexpected()) };
     lease.into_py_any(py)
 }
 
@@ -126,21 +126,21 @@ pub(super) fn revision(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny
 }
 
 pub(super) fn value(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
-    let CommandAnswer::Done(OperationResult::Range { entries, .. }) = answer.reply else {
+    let CommandOutcome::Done(OperationOutcome::Range { entries, .. }) = answer.reply else {
         return Err(unexpected());
     };
     entries.first().map(|entry| PyBytes::new(py, &entry.value)).into_py_any(py)
 }
 
 pub(super) fn first(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
-    let CommandAnswer::Done(OperationResult::Range { entries, .. }) = answer.reply else {
+    let CommandOutcome::Done(OperationOutcome::Range { entries, .. }) = answer.reply else {
         return Err(unexpected());
     };
     entries.first().map(|stored| entry(py, stored)).transpose()?.into_py_any(py)
 }
 
 pub(super) fn offer(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
-    let CommandAnswer::Offer(offer) = answer.reply else { return Err(unexpected()) };
+    let CommandOutcome::Offer(offer) = answer.reply else { return Err(unexpected()) };
     let (kind, item, due) = match offer {
         WorkOffer::Taken(item) => ("taken", Some(item), None),
         WorkOffer::Exhausted(item) => ("exhausted", Some(item), None),
@@ -151,39 +151,39 @@ pub(super) fn offer(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> 
 }
 
 pub(super) fn range(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
-    let CommandAnswer::Done(OperationResult::Range { entries, more, count }) = answer.reply else {
+    let CommandOutcome::Done(OperationOutcome::Range { entries, more, count }) = answer.reply else {
         return Err(unexpected());
     };
     (entries_of(py, &entries)?, more, count, answer.revision).into_py_any(py)
 }
 
 pub(super) fn count(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
-    let CommandAnswer::Done(OperationResult::Deleted { count, .. }) = answer.reply else {
+    let CommandOutcome::Done(OperationOutcome::Deleted { count, .. }) = answer.reply else {
         return Err(unexpected());
     };
     count.into_py_any(py)
 }
 
 pub(super) fn swapped(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
-    let CommandAnswer::Swapped { swapped, .. } = answer.reply else { return Err(unexpected()) };
+    let CommandOutcome::Swapped { swapped, .. } = answer.reply else { return Err(unexpected()) };
     swapped.into_py_any(py)
 }
 
 pub(super) fn transaction(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
-    let CommandAnswer::Transaction { succeeded, results } = answer.reply else { return Err(unexpected()) };
+    let CommandOutcome::Transaction { succeeded, results } = answer.reply else { return Err(unexpected()) };
     let shown = PyList::empty(py);
     for result in results {
         match result {
-            OperationResult::Put { .. } => shown.append(py.None())?,
-            OperationResult::Deleted { count, .. } => shown.append(count)?,
-            OperationResult::Range { entries, .. } => shown.append(entries_of(py, &entries)?)?,
+            OperationOutcome::Put { .. } => shown.append(py.None())?,
+            OperationOutcome::Deleted { count, .. } => shown.append(count)?,
+            OperationOutcome::Range { entries, .. } => shown.append(entries_of(py, &entries)?)?,
         }
     }
     (succeeded, shown, answer.revision).into_py_any(py)
 }
 
 pub(super) fn status(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
-    let CommandAnswer::Status(status) = answer.reply else { return Err(unexpected()) };
+    let CommandOutcome::Status(status) = answer.reply else { return Err(unexpected()) };
     (answer.revision, status.compacted, status.keys, status.leases, status.bytes, status.alarm, status.digest)
         .into_py_any(py)
 }

@@ -9,7 +9,7 @@ use super::Store;
 use crate::store::places::is_place;
 use crate::store::work::{CONSUMERS, FAILED, ITEMS, ItemRecord, LIVE, TICKETS, WorkIndex, queue_of};
 use crate::store::{
-    CLAIMS_FROM, CommandAnswer, ITEMS_FROM, ItemRequest, KeyRange, OperationResult, Put, Revision,
+    CLAIMS_FROM, CommandOutcome, ITEMS_FROM, ItemRequest, KeyRange, OperationOutcome, Put, Revision,
     StoreOperation, StoreRefusal, WorkOffer,
 };
 
@@ -60,13 +60,13 @@ impl Store {
         revision: Revision,
         header: &[u8],
         has_failed: bool,
-    ) -> Result<CommandAnswer, StoreRefusal> {
+    ) -> Result<CommandOutcome, StoreRefusal> {
         let key = [&self.live_prefix(queue)?[..], ITEMS, name].concat();
         if header.len() > HEADER_BYTES_MAX || first_line(header) != Some(header) {
             return Err(StoreRefusal::Malformed);
         }
         let Some(slot) = self.history.get(&key).filter(|slot| slot.latest.mod_revision == revision) else {
-            return Ok(CommandAnswer::Transaction { succeeded: false, results: Vec::new() });
+            return Ok(CommandOutcome::Transaction { succeeded: false, results: Vec::new() });
         };
         let value = slot.latest.value();
         let value = [header, &value[first_line(value).ok_or(StoreRefusal::Malformed)?.len()..]].concat();
@@ -77,7 +77,7 @@ impl Store {
         } else {
             self.replace(&key, &value);
         }
-        Ok(CommandAnswer::Transaction { succeeded: true, results: Vec::new() })
+        Ok(CommandOutcome::Transaction { succeeded: true, results: Vec::new() })
     }
 
     /// Executes [`StoreCommand::HeldItems`](crate::store::StoreCommand::HeldItems).
@@ -85,7 +85,7 @@ impl Store {
         &mut self,
         queue: &[u8],
         consumer: &[u8],
-    ) -> Result<CommandAnswer, StoreRefusal> {
+    ) -> Result<CommandOutcome, StoreRefusal> {
         let live = self.live_prefix(queue)?;
         let id = plain_id(consumer).ok_or(StoreRefusal::Malformed)?;
         self.build_index(&live);
@@ -94,7 +94,7 @@ impl Store {
             held.filter_map(|(key, _)| Some(self.history.get(key)?.latest.outline(key))).collect();
         entries.sort_unstable_by(|one, other| one.key.cmp(&other.key));
         let count = entries.len() as u64;
-        Ok(CommandAnswer::Done(OperationResult::Range { entries, more: false, count }))
+        Ok(CommandOutcome::Done(OperationOutcome::Range { entries, more: false, count }))
     }
 
     /// Executes [`StoreCommand::Claim`](crate::store::StoreCommand::Claim), which the quota does limit.
@@ -104,7 +104,7 @@ impl Store {
         consumer: &[u8],
         now: u64,
         tries: u64,
-    ) -> Result<CommandAnswer, StoreRefusal> {
+    ) -> Result<CommandOutcome, StoreRefusal> {
         // Members of earlier releases refuse this command as malformed, so every member must do so.
         let id = plain_id(consumer).filter(|id| !id.is_empty() && self.semantics() >= CLAIMS_FROM);
         let id = id.ok_or(StoreRefusal::Malformed)?;
@@ -127,7 +127,7 @@ impl Store {
             }
         }
         let count = entries.len() as u64;
-        Ok(CommandAnswer::Done(OperationResult::Range { entries, more: false, count }))
+        Ok(CommandOutcome::Done(OperationOutcome::Range { entries, more: false, count }))
     }
 
     /// Returns the prefix of a queue's items and consumers, if the commands for items may use this queue.

@@ -11,17 +11,17 @@ use crate::store::places::{QueuePlace, is_place};
 use crate::store::roles::Roles;
 use crate::store::versions::{KeyHistory, KeyVersion};
 use crate::store::{
-    CALLERS_FROM, CommandAnswer, Compare, ComparedValue, Comparison, KeyRange, LOGGED_QUOTA_FROM, LeaseId,
-    OperationResult, Put, PutLease, ROLES_KEY, Revision, StoreAnswer, StoreOperation, StoreRefusal,
+    CALLERS_FROM, CommandOutcome, Compare, ComparedValue, Comparison, KeyRange, LOGGED_QUOTA_FROM, LeaseId,
+    OperationOutcome, Put, PutLease, ROLES_KEY, Revision, StoreAnswer, StoreOperation, StoreRefusal,
 };
 
 impl Store {
     /// Executes a transaction that has one step and no conditions.
     #[inline]
-    pub(super) fn transact_one(&mut self, operation: StoreOperation) -> Result<CommandAnswer, StoreRefusal> {
+    pub(super) fn transact_one(&mut self, operation: StoreOperation) -> Result<CommandOutcome, StoreRefusal> {
         self.admit(&operation)?;
         self.make_room(std::slice::from_ref(&operation))?;
-        Ok(CommandAnswer::Done(self.step(operation)?))
+        Ok(CommandOutcome::Done(self.step(operation)?))
     }
 
     pub(super) fn transact(
@@ -29,7 +29,7 @@ impl Store {
         compares: &[Compare],
         success: &[StoreOperation],
         failure: &[StoreOperation],
-    ) -> Result<CommandAnswer, StoreRefusal> {
+    ) -> Result<CommandOutcome, StoreRefusal> {
         for count in [compares.len(), success.len(), failure.len()] {
             let (count, limit) = (count as u64, self.limits.operations_max);
             if count > limit {
@@ -61,7 +61,7 @@ impl Store {
                 self.commit();
             }
         }
-        Ok(CommandAnswer::Transaction { succeeded, results })
+        Ok(CommandOutcome::Transaction { succeeded, results })
     }
 
     pub(super) fn compare_and_swap(
@@ -70,7 +70,7 @@ impl Store {
         expected: Option<&ComparedValue>,
         value: Option<Bytes>,
         lease: PutLease,
-    ) -> Result<CommandAnswer, StoreRefusal> {
+    ) -> Result<CommandOutcome, StoreRefusal> {
         let there = self.history.get(key);
         let as_expected = match (there, expected) {
             (None, None) => true,
@@ -92,7 +92,7 @@ impl Store {
             self.make_room(std::slice::from_ref(&step))?;
             self.step(step)?;
         }
-        Ok(CommandAnswer::Swapped { swapped: as_expected, previous })
+        Ok(CommandOutcome::Swapped { swapped: as_expected, previous })
     }
 
     /// Refuses an invalid step. A step that passes this check cannot fail later.
@@ -177,7 +177,7 @@ impl Store {
 
     /// Executes a step that `admit` has accepted.
     #[inline]
-    fn step(&mut self, step: StoreOperation) -> Result<OperationResult, StoreRefusal> {
+    fn step(&mut self, step: StoreOperation) -> Result<OperationOutcome, StoreRefusal> {
         match step {
             StoreOperation::Put(put) => Ok(self.put(put)),
             StoreOperation::Delete { keys, previous } => Ok(self.delete(&keys, previous)),
@@ -186,7 +186,7 @@ impl Store {
     }
 
     #[inline]
-    fn put(&mut self, put: Put) -> OperationResult {
+    fn put(&mut self, put: Put) -> OperationOutcome {
         let there = self.history.get(&put.key);
         let before = there.map_or(0, |slot| slot.latest.lease());
         let value = put.value.or_else(|| there.map(|slot| slot.latest.read_value())).unwrap_or_default();
@@ -197,7 +197,7 @@ impl Store {
             PutLease::Keep => before,
         };
         self.set(&put.key, &value, lease, before);
-        OperationResult::Put { previous }
+        OperationOutcome::Put { previous }
     }
 
     pub(super) fn set(&mut self, key: &[u8], value: &[u8], lease: LeaseId, before: LeaseId) {
@@ -211,7 +211,7 @@ impl Store {
         }
     }
 
-    pub(super) fn delete(&mut self, keys: &KeyRange, previous: bool) -> OperationResult {
+    pub(super) fn delete(&mut self, keys: &KeyRange, previous: bool) -> OperationOutcome {
         let revision = self.revision() + 1;
         let mut entries = Vec::new();
         // A single key is found by its hash, without a search in the order of the keys.
@@ -233,7 +233,7 @@ impl Store {
         self.history.delete(revision, &key_ids);
         let count = key_ids.len() as u64;
         self.changed_keys.extend(key_ids);
-        OperationResult::Deleted { count, previous: entries }
+        OperationOutcome::Deleted { count, previous: entries }
     }
 
     /// Makes all changes of the command visible, in one new revision.
@@ -290,7 +290,10 @@ impl Store {
         }
     }
 
-    pub(in crate::store) fn compact_to(&mut self, revision: Revision) -> Result<CommandAnswer, StoreRefusal> {
+    pub(in crate::store) fn compact_to(
+        &mut self,
+        revision: Revision,
+    ) -> Result<CommandOutcome, StoreRefusal> {
         if revision > self.revision() {
             return Err(StoreRefusal::Future { revision: self.revision() });
         }
@@ -302,18 +305,18 @@ impl Store {
         // Compaction would overtake them otherwise, and every member would refuse their next query.
         let (latest, half) = (self.revision(), revision + (self.revision() - revision) / 2);
         for token in self.watches.take_quiet(half) {
-            let reply = CommandAnswer::Events { events: Vec::new(), next: latest + 1 };
+            let reply = CommandOutcome::Events { events: Vec::new(), next: latest + 1 };
             self.watched.push((token, StoreAnswer { revision: latest, reply }));
         }
-        Ok(CommandAnswer::Compacted { revision })
+        Ok(CommandOutcome::Compacted { revision })
     }
 
-    pub(super) fn disarm(&mut self) -> Result<CommandAnswer, StoreRefusal> {
+    pub(super) fn disarm(&mut self) -> Result<CommandOutcome, StoreRefusal> {
         if self.bytes() >= self.limits.quota {
             return Err(StoreRefusal::Quota { limit: self.limits.quota });
         }
         self.alarm = false;
-        Ok(CommandAnswer::Disarmed)
+        Ok(CommandOutcome::Disarmed)
     }
 
     fn holds(&self, compare: &Compare) -> bool {

@@ -7,7 +7,7 @@ use bytes::Bytes;
 
 use super::Store;
 use crate::store::leases::{LEASE_WEIGHT, StoreLease, TTL_MAX};
-use crate::store::{CommandAnswer, CommandTicket, KeyRange, LeaseChange, LeaseId, LeaseTerms, StoreRefusal};
+use crate::store::{CommandOutcome, CommandTicket, KeyRange, LeaseChange, LeaseId, LeaseTerms, StoreRefusal};
 
 impl Store {
     pub(super) fn grant(
@@ -16,7 +16,7 @@ impl Store {
         lease: LeaseId,
         ttl: Duration,
         home: u64,
-    ) -> Result<CommandAnswer, StoreRefusal> {
+    ) -> Result<CommandOutcome, StoreRefusal> {
         if ttl.is_zero() || ttl > TTL_MAX {
             return Err(StoreRefusal::BadTtl);
         }
@@ -29,7 +29,7 @@ impl Store {
         let terms = LeaseTerms { ttl, home, attachment: index };
         self.leases.all.insert(lease, StoreLease { terms, keys: BTreeSet::new(), owner: self.served.id });
         self.lease_changes.push(LeaseChange { lease, terms: Some(terms) });
-        Ok(CommandAnswer::Granted { lease, attachment: index })
+        Ok(CommandOutcome::Granted { lease, attachment: index })
     }
 
     pub(super) fn attach(
@@ -37,15 +37,15 @@ impl Store {
         index: CommandTicket,
         lease: LeaseId,
         home: u64,
-    ) -> Result<CommandAnswer, StoreRefusal> {
+    ) -> Result<CommandOutcome, StoreRefusal> {
         let terms = &mut self.leases.all.get_mut(&lease).ok_or(StoreRefusal::LeaseNotFound)?.terms;
         // An expiry names the attachment that it ends, so one that is already in flight has no effect.
         (terms.home, terms.attachment) = (home, index);
         self.lease_changes.push(LeaseChange { lease, terms: Some(*terms) });
-        Ok(CommandAnswer::Attached { attachment: index })
+        Ok(CommandOutcome::Attached { attachment: index })
     }
 
-    pub(in crate::store) fn revoke(&mut self, lease: LeaseId) -> Result<CommandAnswer, StoreRefusal> {
+    pub(in crate::store) fn revoke(&mut self, lease: LeaseId) -> Result<CommandOutcome, StoreRefusal> {
         // The lease is removed first, so that its waiting commands are told that it has ended, not that they
         // were released.
         let removed = self.leases.all.remove(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
@@ -54,10 +54,10 @@ impl Store {
         for key in removed.keys {
             self.delete(&KeyRange::One(key), false);
         }
-        Ok(CommandAnswer::Revoked { count })
+        Ok(CommandOutcome::Revoked { count })
     }
 
-    pub(super) fn describe_lease(&self, lease: LeaseId) -> Result<CommandAnswer, StoreRefusal> {
+    pub(super) fn describe_lease(&self, lease: LeaseId) -> Result<CommandOutcome, StoreRefusal> {
         let lease = self.leases.all.get(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
         let mut bytes = 0;
         let fits = |key: &&Bytes| {
@@ -65,7 +65,7 @@ impl Store {
             bytes += key.len() as u64 + 4;
             bytes <= self.limits.answer_bytes_max
         };
-        Ok(CommandAnswer::Lease {
+        Ok(CommandOutcome::Lease {
             ttl: lease.terms.ttl,
             keys: lease.keys.iter().take_while(fits).cloned().collect(),
         })

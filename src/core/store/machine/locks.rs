@@ -8,7 +8,8 @@ use crate::store::locks::EndedWait;
 use crate::store::places::permits;
 use crate::store::versions::KeyVersion;
 use crate::store::{
-    CommandAnswer, CommandTicket, KeyRange, LeaseId, OperationResult, QueuePurpose, StoreAnswer, StoreRefusal,
+    CommandOutcome, CommandTicket, KeyRange, LeaseId, OperationOutcome, QueuePurpose, StoreAnswer,
+    StoreRefusal,
 };
 
 impl Store {
@@ -20,7 +21,7 @@ impl Store {
         lease: LeaseId,
         value: &Bytes,
         wait: bool,
-    ) -> Result<Option<CommandAnswer>, StoreRefusal> {
+    ) -> Result<Option<CommandOutcome>, StoreRefusal> {
         // The lease is checked here, where its place is created, and no earlier: it may end while a command
         // is in flight.
         if !self.leases.contains(lease) && !mutant!(self, LockOfADeadLease) {
@@ -60,8 +61,8 @@ impl Store {
             self.set(&key, value, lease, before);
         }
         match holder {
-            None => Ok(Some(CommandAnswer::Locked { key, token: own.0 })),
-            Some(token) if !wait => Ok(Some(CommandAnswer::Held { token })),
+            None => Ok(Some(CommandOutcome::Locked { key, token: own.0 })),
+            Some(token) if !wait => Ok(Some(CommandOutcome::Held { token })),
             Some(_) => {
                 // The entry that grants the lock will answer this command, which saves a round trip at each
                 // hand-over.
@@ -71,26 +72,28 @@ impl Store {
         }
     }
 
-    pub(super) fn release(&mut self, name: &[u8], lease: LeaseId) -> CommandAnswer {
+    pub(super) fn release(&mut self, name: &[u8], lease: LeaseId) -> CommandOutcome {
         let mut was_queued = false;
         // A release names no purpose, so it deletes the lease's places for all of them.
         for key in self.locks.keys(name, lease).collect::<Vec<_>>() {
             was_queued |=
-                matches!(self.delete(&KeyRange::One(key), false), OperationResult::Deleted { count: 1, .. });
+                matches!(self.delete(&KeyRange::One(key), false), OperationOutcome::Deleted { count: 1, .. });
         }
-        CommandAnswer::Released { was_queued }
+        CommandOutcome::Released { was_queued }
     }
 
     /// Queues the answers to the commands whose wait has ended.
     pub(super) fn answer_ended_wait(&mut self, turn: EndedWait) {
         let (tickets, reply) = match turn {
-            EndedWait::Holds { tickets, key, token } => (tickets, CommandAnswer::Locked { key, token }),
+            EndedWait::Holds { tickets, key, token } => (tickets, CommandOutcome::Locked { key, token }),
             // If the lease is alive, its place was released or deleted. Otherwise the place has ended with
             // the lease.
             EndedWait::Gone { tickets, lease } if self.leases.contains(lease) => {
-                (tickets, CommandAnswer::Released { was_queued: true })
+                (tickets, CommandOutcome::Released { was_queued: true })
             }
-            EndedWait::Gone { tickets, .. } => (tickets, CommandAnswer::Refused(StoreRefusal::LeaseNotFound)),
+            EndedWait::Gone { tickets, .. } => {
+                (tickets, CommandOutcome::Refused(StoreRefusal::LeaseNotFound))
+            }
         };
         let answer = StoreAnswer { revision: self.revision(), reply };
         self.woken.extend(tickets.into_iter().map(|ticket| (ticket, answer.clone())));

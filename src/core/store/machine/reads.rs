@@ -8,7 +8,7 @@ use crate::store::order::KeyId;
 use crate::store::places::{asks_for_places, is_place};
 use crate::store::versions::{KeyHistory, KeyVersion};
 use crate::store::{
-    CommandAnswer, EntryField, KeyEvent, KeyRange, OperationResult, RangeQuery, ReadAt, Revision,
+    CommandOutcome, EntryField, KeyEvent, KeyRange, OperationOutcome, RangeQuery, ReadAt, Revision,
     SortDirection, StoreRefusal, WatchQuery,
 };
 
@@ -54,7 +54,7 @@ impl Store {
     }
 
     /// Reads the keys of a range, at the current or a past revision.
-    pub(super) fn range(&self, range: &RangeQuery) -> Result<OperationResult, StoreRefusal> {
+    pub(super) fn range(&self, range: &RangeQuery) -> Result<OperationOutcome, StoreRefusal> {
         let fits = |version: &KeyVersion| {
             let within = |bounds: Option<(u64, u64)>, what| {
                 bounds.is_none_or(|(least, most)| least <= what && what <= most)
@@ -88,7 +88,7 @@ impl Store {
         &self,
         range: &RangeQuery,
         matches: impl DoubleEndedIterator<Item = (&'a KeyHistory, &'a KeyVersion)>,
-    ) -> OperationResult {
+    ) -> OperationOutcome {
         let descends = range.sort.order == SortDirection::Descending;
         match range.sort.by {
             _ if range.count_only => self.gather(range, matches),
@@ -112,10 +112,10 @@ impl Store {
         &self,
         range: &RangeQuery,
         mut matches: impl Iterator<Item = (&'a KeyHistory, &'a KeyVersion)>,
-    ) -> OperationResult {
+    ) -> OperationOutcome {
         if range.count_only {
             let count = matches.count() as u64;
-            return OperationResult::Range { entries: Vec::new(), more: false, count };
+            return OperationOutcome::Range { entries: Vec::new(), more: false, count };
         }
         let limit = if range.limit == 0 { u64::MAX } else { range.limit };
         let (mut entries, mut bytes, mut more) = (Vec::new(), 0, false);
@@ -134,11 +134,11 @@ impl Store {
         // A query with a limit wants one page and should not wait while all other entries are counted.
         let rest = if more && range.limit == 0 { 1 + matches.count() as u64 } else { u64::from(more) };
         let count = entries.len() as u64 + rest;
-        OperationResult::Range { entries, more, count }
+        OperationOutcome::Range { entries, more, count }
     }
 
     /// Returns the events of the watched keys from the watch's revision on.
-    pub(super) fn read_events(&self, watch: &WatchQuery) -> Result<CommandAnswer, StoreRefusal> {
+    pub(super) fn read_events(&self, watch: &WatchQuery) -> Result<CommandOutcome, StoreRefusal> {
         let from = if watch.from == 0 { self.revision() + 1 } else { watch.from };
         // The events before the compaction are gone, and an answer without them would hide that.
         if from < self.compacted() {
@@ -163,7 +163,7 @@ impl Store {
             // A stable sort: when a place has moved, its deletion stays before the event that sets it again.
             events.sort_by(|one, other| order_of(one).cmp(&order_of(other)));
         }
-        Ok(CommandAnswer::Events { events, next })
+        Ok(CommandOutcome::Events { events, next })
     }
 }
 

@@ -10,7 +10,7 @@ use crate::base::time::Instant;
 
 /// Checks that each request is answered. `T` describes a request.
 #[derive(Clone, Debug)]
-pub struct AnswerJudge<T> {
+pub struct AnswerChecker<T> {
     pending: BTreeMap<RequestId, Asked<T>>,
     /// The members that are eventually healthy; empty if all are.
     core: Vec<NodeId>,
@@ -28,7 +28,7 @@ pub struct Asked<T> {
     pub what: T,
 }
 
-impl<T: Debug> AnswerJudge<T> {
+impl<T: Debug> AnswerChecker<T> {
     /// Creates a checker that expects an answer within `bound` from each member in `core`; an empty `core`
     /// means all members.
     pub const fn new(core: Vec<NodeId>, bound: Duration) -> Self {

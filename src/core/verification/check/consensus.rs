@@ -23,7 +23,7 @@ pub struct LogEntryDigest {
 
 /// Checks a replicated log while it grows. Indexes count from 1.
 #[derive(Clone, Debug, Default)]
-pub struct ConsensusJudge {
+pub struct ConsensusChecker {
     /// By term: the member that was elected, and its incarnation at the time.
     elected: BTreeMap<u64, (NodeId, u32)>,
     members: BTreeMap<NodeId, MemberLog>,
@@ -95,7 +95,7 @@ impl MemberLog {
     }
 }
 
-impl ConsensusJudge {
+impl ConsensusChecker {
     /// Records that `leader` was elected in `term`. A term has one leader, and the newest leader has all
     /// committed entries.
     pub fn elected(&mut self, leader: NodeId, term: u64) -> Result<(), Violation> {

@@ -16,7 +16,7 @@ const DRIFT: u32 = 10;
 
 /// Checks leases.
 #[derive(Clone, Debug, Default)]
-pub struct LeaseJudge {
+pub struct LeaseChecker {
     granted: BTreeMap<NodeId, GrantedLease>,
     /// By leader: its term, and the time until which it certainly relies on its lease.
     counted: BTreeMap<NodeId, (u64, Instant)>,
@@ -34,7 +34,7 @@ struct GrantedLease {
     ends: Instant,
 }
 
-impl LeaseJudge {
+impl LeaseChecker {
     /// Records that `member` promises, in a round and term (`given`), to vote for nobody for `length` plus a
     /// clock `margin`.
     pub fn granted(

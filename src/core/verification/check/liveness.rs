@@ -7,7 +7,7 @@ use crate::base::time::Instant;
 
 /// Checks that there is progress.
 #[derive(Clone, Debug)]
-pub struct ProgressJudge {
+pub struct ProgressChecker {
     bound: Duration,
     /// The time from which progress is expected.
     from: Option<Instant>,
@@ -15,7 +15,7 @@ pub struct ProgressJudge {
     longest: Duration,
 }
 
-impl ProgressJudge {
+impl ProgressChecker {
     /// Creates a checker that expects progress at least once per `bound`, after a call of
     /// [`expect_from`](Self::expect_from).
     pub const fn new(bound: Duration) -> Self {

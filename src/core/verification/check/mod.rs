@@ -12,12 +12,12 @@ mod liveness;
 mod requests;
 mod votes;
 
-pub use answers::{AnswerJudge, Asked};
-pub use consensus::{ConsensusJudge, LogEntryDigest};
-pub use leases::LeaseJudge;
-pub use liveness::ProgressJudge;
-pub use requests::RequestJudge;
-pub use votes::VoteJudge;
+pub use answers::{AnswerChecker, Asked};
+pub use consensus::{ConsensusChecker, LogEntryDigest};
+pub use leases::LeaseChecker;
+pub use liveness::ProgressChecker;
+pub use requests::RequestChecker;
+pub use votes::VoteChecker;
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

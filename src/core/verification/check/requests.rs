@@ -12,7 +12,7 @@ use super::Violation;
 /// Checks commands and reads while they happen. The caller numbers the commands: the requests for one command
 /// have the same number.
 #[derive(Clone, Debug, Default)]
-pub struct RequestJudge {
+pub struct RequestChecker {
     commands: BTreeMap<u64, JudgedCommand>,
     /// The latest state that a client has seen, as an index of the log or a revision.
     seen: u64,
@@ -30,7 +30,7 @@ struct JudgedCommand {
     applied: SmallVec<[u64; 1]>,
 }
 
-impl RequestJudge {
+impl RequestChecker {
     /// Records a request for `command`. With `once`, further requests are retries, and the command may take
     /// effect only once.
     pub fn asked(&mut self, command: u64, once: bool) {

@@ -7,13 +7,13 @@ use crate::base::id::NodeId;
 
 /// Checks the votes of the members.
 #[derive(Clone, Debug, Default)]
-pub struct VoteJudge {
+pub struct VoteChecker {
     /// By member: the latest term in which the member told others its vote, and the candidate.
     given: BTreeMap<NodeId, (u64, NodeId)>,
     latest: Option<NodeId>,
 }
 
-impl VoteJudge {
+impl VoteChecker {
     /// Records that `member` told others that it votes for `candidate` in `term`. A candidate votes for
     /// itself by requesting votes.
     pub fn voted(&mut self, member: NodeId, term: u64, candidate: NodeId) -> Result<(), Violation> {

@@ -100,7 +100,7 @@ struct ProcessAlarm<T> {
 }
 
 /// The result of handling a timer's event.
-pub(super) enum AlarmResult {
+pub(super) enum TimerState {
     /// The timer has expired.
     Now,
     /// The timer was set to a later time.
@@ -152,13 +152,13 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
 
     /// Handles the timer event with the number `generation`, at the time `now` on the process's clock.
     #[inline]
-    pub(super) fn ring(&mut self, timer: T, generation: u32, now: Instant) -> AlarmResult {
+    pub(super) fn ring(&mut self, timer: T, generation: u32, now: Instant) -> TimerState {
         let Ok(position) = self.alarms.binary_search_by(|alarm| alarm.timer.cmp(&timer)) else {
-            return AlarmResult::Never;
+            return TimerState::Never;
         };
         let alarm = &mut self.alarms[position];
         if alarm.event.is_none_or(|(number, _)| number != generation) {
-            return AlarmResult::Never;
+            return TimerState::Never;
         }
         // The event is consumed, so the next `set` pushes a new one, including the `set` that follows
         // `Later`.
@@ -166,12 +166,12 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
         match alarm.at {
             Some(at) if at <= now => {
                 alarm.at = None;
-                AlarmResult::Now
+                TimerState::Now
             }
-            Some(at) => AlarmResult::Later(at),
+            Some(at) => TimerState::Later(at),
             None => {
                 self.alarms.remove(position);
-                AlarmResult::Never
+                TimerState::Never
             }
         }
     }

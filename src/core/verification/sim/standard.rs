@@ -18,7 +18,7 @@ use std::time::Duration;
 pub use keys::{KeySnapshots, KeyWrites, PutKey};
 pub use load::{LoadGenerator, PendingRequest, Serves, SimulatedClient, own_alarm};
 pub use operator::{Operator, Orders};
-pub use raft::{LogEvent, RaftInside, RaftJudge};
+pub use raft::{LogEvent, RaftChecker, RaftInside};
 pub use watcher::{RaftWatcher, SpeaksRaft};
 
 use crate::base::id::NodeId;

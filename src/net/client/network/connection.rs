@@ -13,7 +13,7 @@ use coterie_core::replica::asks::{
 };
 use coterie_core::store::{RangeQuery, StoreQuery};
 
-use super::dialling::{DialResult, OpenConnection, dial};
+use super::dialling::{DialFuture, OpenConnection, dial};
 use super::sockets::TrackedConnection;
 use super::{NetworkTask, SLACK, sleep_until};
 use crate::rpc::{self, Counters, FrameReader, Hello, OutgoingBytes, Priority, Sending};
@@ -92,7 +92,7 @@ impl NetworkTask {
         let mut asked: Option<Instant> = None;
         // When the last leader query was sent, and the grace that the client has asked for.
         let (mut sent, mut requested_grace) = (Instant::ZERO, Duration::ZERO);
-        let mut moving: Option<DialResult> = None;
+        let mut moving: Option<DialFuture> = None;
         // Whether the client leaves because the member is silent.
         let mut is_suspect = false;
         // Whether the connection is new or the task was woken since the last check. An idle client sends no
@@ -252,7 +252,7 @@ impl NetworkTask {
 
     /// Learns the members' addresses from `reply`. Returns an attempt to connect to the leader, if another
     /// member leads, or to any other address, if the member has known of no leader twice in a row.
-    fn leader_elsewhere(&mut self, here: &Hello, reply: MemberResult) -> Option<DialResult> {
+    fn leader_elsewhere(&mut self, here: &Hello, reply: MemberResult) -> Option<DialFuture> {
         let Ok(MemberAnswer::Members { leader, members, .. }) = reply else { return None };
         if self.endpoints.stays {
             return None;

@@ -50,7 +50,7 @@ pub(super) struct OpenConnection {
 }
 
 /// An attempt to connect that is under way.
-pub(super) type DialResult = Pin<Box<dyn Future<Output = Result<OpenConnection, HandshakeError>> + Send>>;
+pub(super) type DialFuture = Pin<Box<dyn Future<Output = Result<OpenConnection, HandshakeError>> + Send>>;
 
 impl NetworkTask {
     /// Dials all endpoints until one answers. Returns `None` if the client is closed.
@@ -70,7 +70,7 @@ impl NetworkTask {
                             self.note_slow_dial(&error);
                             locked(&self.shared.trouble).unreached.insert(address, error.to_string());
                             full += usize::from(matches!(error, HandshakeError::ByPeer(HandshakeRefusal::Full)));
-                            if error.is_lasting() {
+                            if error.is_permanent() {
                                 refusals += 1;
                                 why = error.to_string();
                             }
@@ -149,7 +149,7 @@ impl NetworkTask {
     }
 
     /// Dials all endpoints except `here`, and resolves to the first connection that is established.
-    pub(super) fn dial_another(&self, here: &str) -> DialResult {
+    pub(super) fn dial_another(&self, here: &str) -> DialFuture {
         let elsewhere: Vec<String> =
             self.addresses.iter().filter(|address| *address != here).cloned().collect();
         self.dial_first(&elsewhere, |_| true)
@@ -160,7 +160,7 @@ impl NetworkTask {
         &self,
         addresses: &[String],
         is_wanted: impl Fn(&OpenConnection) -> bool + Send + 'static,
-    ) -> DialResult {
+    ) -> DialFuture {
         let mut dialling = self.dial_all(addresses);
         Box::pin(async move {
             let mut failure = None;

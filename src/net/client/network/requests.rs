@@ -223,7 +223,7 @@ impl NetworkTask {
 
     /// Fails the requests that were sent over the ended connection and must not be repeated. Their outcomes
     /// are unknown.
-    pub(super) fn forget_what_cannot_be_repeated(&mut self) {
+    pub(super) fn fail_unrepeatable_requests(&mut self) {
         // A watch may have received events. Only its watcher knows from which revision to continue.
         let ends = |pending: &WaitingRequest| {
             pending.sent > 0 && (pending.is_watch() || !pending.ask.is_repeatable())

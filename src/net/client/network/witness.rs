@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 
 use super::NetworkTask;
 use super::connection::replies_in;
-use super::dialling::{DialResult, OpenConnection};
+use super::dialling::{DialFuture, OpenConnection};
 use super::sockets::{ChosenSockets, LINGER_EVERY, TrackedConnection};
 use crate::rpc::{self, FrameReader, HandshakeError};
 use crate::system::{locked, now};
@@ -28,7 +28,7 @@ pub(super) struct WitnessSearch {
     witness: Option<Witness>,
     /// The ids of the other members, once the connected member has listed them.
     others: Option<Vec<NodeId>>,
-    pub(super) dialling: Option<DialResult>,
+    pub(super) dialling: Option<DialFuture>,
     /// Until when leases wait for a witness, once the search has begun.
     awaited_until: Option<Instant>,
     /// When the next attempt begins, and the pause before it.

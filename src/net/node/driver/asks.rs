@@ -13,7 +13,7 @@ use coterie_core::replica::asks::{
     WATCHES_LIMIT,
 };
 use coterie_core::replica::{ReplicaMessage, ReplicaRequest};
-use coterie_core::store::{self, CommandAnswer, StoreAnswer, StoreCommand};
+use coterie_core::store::{self, CommandOutcome, StoreAnswer, StoreCommand};
 use tokio::time::timeout;
 
 use super::Driver;
@@ -144,7 +144,7 @@ impl Driver {
         count.requested -= 1;
         if let Ok(MemberAnswer::Result { result, .. }) = reply
             && let Ok(answer) = StoreAnswer::from_bytes(result.clone(), store::VERSION)
-            && let CommandAnswer::Granted { lease, attachment } = answer.reply
+            && let CommandOutcome::Granted { lease, attachment } = answer.reply
         {
             count.add(lease, attachment, self.replica());
         }

@@ -148,7 +148,7 @@ impl Driver {
                 }
                 // Under earlier semantics, some member may not understand the header.
                 if self.work.semantics >= CALLERS_FROM {
-                    *command = caller.with_header(command, clock::since_1970().as_millis() as u64);
+                    *command = caller.with_header(command, clock::unix_time().as_millis() as u64);
                 }
             }
             // A query is not written to the log, so it needs a header only for restricted callers, and no

@@ -16,7 +16,7 @@ use coterie_core::base::time::Instant;
 use coterie_core::base::wire::Encode;
 use coterie_core::replica::asks::MemberAnswer;
 use coterie_core::replica::{ReplicaEvent, ReplicaRequest, RequestToken};
-use coterie_core::store::{CommandAnswer, KeyEvent, Revision, StoreAnswer};
+use coterie_core::store::{CommandOutcome, KeyEvent, Revision, StoreAnswer};
 
 use super::Driver;
 use crate::node::clients::{LARGE, ServedConnection};
@@ -234,7 +234,7 @@ impl Driver {
         };
         match answer {
             // The events of a revision come in one answer, and one deletion may concern the whole store.
-            Some(StoreAnswer { revision, reply: CommandAnswer::Events { events, next } })
+            Some(StoreAnswer { revision, reply: CommandOutcome::Events { events, next } })
                 if takes_pieces && events.iter().map(KeyEvent::weight).sum::<usize>() > 2 * PIECE_BYTES =>
             {
                 self.send_piece(lane, token, Box::new(UnsentEvents { revision, events: events.into(), next }))
@@ -272,7 +272,7 @@ impl Driver {
             events.push(event);
         }
         let next = if unsent.events.is_empty() { unsent.next } else { 0 };
-        let piece = StoreAnswer { revision: unsent.revision, reply: CommandAnswer::Events { events, next } }
+        let piece = StoreAnswer { revision: unsent.revision, reply: CommandOutcome::Events { events, next } }
             .to_bytes();
         if unsent.events.is_empty() {
             return self.answer_query(token, piece);

@@ -76,7 +76,7 @@ impl Driver {
     pub(super) fn report(&self, caller: &Caller, first: u64) -> String {
         let (now, seen, config) = (clock::now(), &self.work.observations, &self.config);
         let age = |then: Instant| now.since(then).as_secs_f64();
-        let (own, time) = (self.replica().id(), clock::since_1970().as_secs_f64());
+        let (own, time) = (self.replica().id(), clock::unix_time().as_secs_f64());
         let peer = |id: NodeId| {
             let (version, trouble) = self.network.state_of(id);
             json!({

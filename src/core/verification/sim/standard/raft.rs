@@ -16,17 +16,17 @@ use crate::raft::{
     Entries, HardState, Index, Membership, Position, Raft, RaftAnswer, RaftError, RaftEvent, RaftMessage,
     RaftRecord, RaftRequest, RaftRole, Run, RunPayload, Snapshot, Term,
 };
-use crate::verification::check::{ConsensusJudge, LeaseJudge, LogEntryDigest, Violation, VoteJudge};
+use crate::verification::check::{ConsensusChecker, LeaseChecker, LogEntryDigest, Violation, VoteChecker};
 
 /// Reports the actions of each member's Raft to the checkers in `check`, as plain values.
 #[derive(Clone, Debug, Default)]
-pub struct RaftJudge {
+pub struct RaftChecker {
     /// Checks the properties that Raft guarantees.
-    pub consensus: ConsensusJudge,
+    pub consensus: ConsensusChecker,
     /// Checks the votes of the members.
-    pub votes: VoteJudge,
+    pub votes: VoteChecker,
     /// Checks the leases that members grant and that leaders rely on.
-    pub leases: LeaseJudge,
+    pub leases: LeaseChecker,
     roles: ByProcess<LastSeen>,
     /// By member: the index of the entry that set its membership.
     changed: BTreeMap<NodeId, Index>,
@@ -108,7 +108,7 @@ pub enum LogEvent<'a> {
     Nothing,
 }
 
-impl RaftJudge {
+impl RaftChecker {
     /// Called before a process starts from these records.
     pub fn recovered(&mut self, node: NodeId, records: &[RaftRecord]) -> Result<(), Violation> {
         let (base, entries) = recall(records);
@@ -286,7 +286,7 @@ impl RaftJudge {
 
 /// Reports a record that a member has written.
 pub(super) fn wrote(
-    consensus: &mut ConsensusJudge,
+    consensus: &mut ConsensusChecker,
     node: NodeId,
     record: &RaftRecord,
 ) -> Result<(), Violation> {
@@ -307,7 +307,7 @@ pub(super) fn wrote(
 
 /// Reports what an event of a member means for the log.
 pub(super) fn check_event(
-    consensus: &mut ConsensusJudge,
+    consensus: &mut ConsensusChecker,
     node: NodeId,
     event: LogEvent<'_>,
 ) -> Result<(), Violation> {

@@ -6,7 +6,7 @@ mod judge;
 use std::time::Duration;
 
 pub use client::{StoreClient, StoreClientScript};
-pub use judge::{AskedRequest, JudgedCounts, ReplicatedJudge};
+pub use judge::{AskedRequest, JudgedCounts, ReplicatedChecker};
 
 use super::super::clients::ClientWorkload;
 use super::super::faults::FaultKind;
@@ -26,10 +26,10 @@ use crate::replica::{
     SessionLimits, SnapshotStore, StateMachine,
 };
 use crate::store::{CALLERS_FROM, Store, StoreLimits};
-use crate::verification::check::ProgressJudge;
+use crate::verification::check::ProgressChecker;
 
 /// The simulation of a replicated store.
-pub type Replicated<M = ValueMedium> = World<Replica, Machine<Store>, ReplicatedJudge, StoreClients, M>;
+pub type Replicated<M = ValueMedium> = World<Replica, Machine<Store>, ReplicatedChecker, StoreClients, M>;
 
 /// The clients of a replicated store, and the operator.
 pub type StoreClients = LoadGenerator<StoreClient>;
@@ -80,7 +80,7 @@ impl ReplicatedScenario {
     pub fn build_with<P, H, M>(
         self,
         make: impl Fn(NodeId, replica::ReplicaSettings) -> P + Send + 'static,
-    ) -> World<P, H, ReplicatedJudge, StoreClients, M>
+    ) -> World<P, H, ReplicatedChecker, StoreClients, M>
     where
         P: Replicates + Fingerprint,
         H: SimulatedHost<P> + AsRef<Machine<Store>>,
@@ -103,7 +103,7 @@ impl ReplicatedScenario {
         let longest_wait = (self.replica.raft.election_timeout * 20).max(self.clients.timeout * 12);
         let bound = PROGRESS_BOUND.max(longest_wait);
         let (from, core) = heals(&self.world.faults);
-        let mut progress = ProgressJudge::new(bound);
+        let mut progress = ProgressChecker::new(bound);
         // Progress means an acknowledged command, so there is none to expect without clients.
         if let Some(from) =
             from.filter(|_| self.is_live() && self.clients.rate > 0.0 && self.clients.count > 0)
@@ -111,7 +111,7 @@ impl ReplicatedScenario {
             progress.expect_from(Instant::ZERO + from);
         }
         let answer = self.clients.timeout * 2 + Duration::from_secs(4);
-        let judge = ReplicatedJudge::new(StoreLimits::default(), progress, core, answer);
+        let judge = ReplicatedChecker::new(StoreLimits::default(), progress, core, answer);
         // A sole member writes its semantics version to the log, so a later version would change the digests
         // that users have stored.
         let settings =
@@ -133,7 +133,9 @@ pub fn world(
 
 /// Runs a standard simulation to its end, and makes the checks that are possible only there: that there was
 /// progress, and that every request to a healthy member was answered.
-pub fn finish<P, H, M>(world: &mut World<P, H, ReplicatedJudge, StoreClients, M>) -> Result<(), WorldFailure>
+pub fn finish<P, H, M>(
+    world: &mut World<P, H, ReplicatedChecker, StoreClients, M>,
+) -> Result<(), WorldFailure>
 where
     P: Replicates + Fingerprint,
     H: SimulatedHost<P> + AsRef<Machine<Store>>,
@@ -144,7 +146,7 @@ where
 
 /// Runs a simulation for `length` only, and makes the same checks as [`finish`].
 pub fn finish_within<P, H, M>(
-    world: &mut World<P, H, ReplicatedJudge, StoreClients, M>,
+    world: &mut World<P, H, ReplicatedChecker, StoreClients, M>,
     length: Duration,
 ) -> Result<(), WorldFailure>
 where
@@ -153,7 +155,7 @@ where
     M: Medium<P>,
 {
     world.run(length)?;
-    world.finish(ReplicatedJudge::finish)
+    world.finish(ReplicatedChecker::finish)
 }
 
 /// A replica, or a wrapper around a replica in a test.

@@ -5,7 +5,7 @@ use crate::base::id::NodeId;
 use crate::base::protocol::{Effect, Protocol};
 use crate::base::time::Instant;
 use crate::raft::{Raft, RaftEvent, RaftRecord, RaftRole, Term};
-use crate::verification::check::{ConsensusJudge, Violation};
+use crate::verification::check::{ConsensusChecker, Violation};
 use crate::verification::sim::standard::raft::{RaftInside as _, check_event, recall, wrote};
 use crate::verification::sim::{LEADER, ProcessView, WorldWatch};
 
@@ -36,7 +36,7 @@ impl SpeaksRaft for Raft {
 /// Reports events of Raft to the checker of consensus.
 #[derive(Debug, Default)]
 pub struct RaftWatcher {
-    consensus: ConsensusJudge,
+    consensus: ConsensusChecker,
     roles: ByProcess<(RaftRole, Term)>,
 }
 

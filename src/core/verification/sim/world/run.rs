@@ -8,7 +8,7 @@ use crate::base::protocol::Outbox;
 use crate::base::time::Instant;
 use crate::verification::sim::host::{SimulatedHost, WorldLoad, WorldWatch};
 use crate::verification::sim::medium::{Damage, Medium};
-use crate::verification::sim::process::AlarmResult;
+use crate::verification::sim::process::TimerState;
 use crate::verification::sim::trace::{Fingerprint, Row, TraceVerb};
 
 impl<P, H, W, L, M> World<P, H, W, L, M>
@@ -138,13 +138,13 @@ where
             }
             WorldEvent::Expire { incarnation, timer, generation } if incarnation == current => {
                 match self.processes[node].alarms.ring(timer, generation, now) {
-                    AlarmResult::Now => {
+                    TimerState::Now => {
                         self.take(TraceVerb::Expire, node, None, P::of_timer(timer), None, &timer);
                         self.machine_of(node, |machine| machine.expire(now, timer, out));
                     }
                     // The timer was postponed after this event was pushed, or the clock has slowed down.
-                    AlarmResult::Later(at) => self.set(node, timer, at),
-                    AlarmResult::Never => {}
+                    TimerState::Later(at) => self.set(node, timer, at),
+                    TimerState::Never => {}
                 }
             }
             WorldEvent::Request { id, request } => {

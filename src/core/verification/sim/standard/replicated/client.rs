@@ -13,7 +13,7 @@ use crate::base::time::Instant;
 use crate::base::wire::{Decode, Encode, VERSION};
 use crate::replica::{Consistency, MemberAnswer, ReplicaError, ReplicaRequest, SessionId, SessionStamp};
 use crate::store::{
-    CommandAnswer, ComparedValue, KeyRange, OperationResult, Put, PutLease, RangeQuery, StoreAnswer,
+    CommandOutcome, ComparedValue, KeyRange, OperationOutcome, Put, PutLease, RangeQuery, StoreAnswer,
     StoreCommand, StoreQuery,
 };
 
@@ -261,7 +261,8 @@ impl StoreClient {
                 self.session = None;
             }
             (StoreIntent::Value(key), Ok(MemberAnswer::Queried(result))) => {
-                if let Some(CommandAnswer::Done(OperationResult::Range { mut entries, .. })) = reply(result) {
+                if let Some(CommandOutcome::Done(OperationOutcome::Range { mut entries, .. })) = reply(result)
+                {
                     self.seen.insert(key, entries.pop().map(|entry| entry.value));
                 }
             }
@@ -277,14 +278,14 @@ impl StoreClient {
         }
     }
 
-    fn wrote(&mut self, command: StoreCommand, reply: Option<CommandAnswer>) {
+    fn wrote(&mut self, command: StoreCommand, reply: Option<CommandOutcome>) {
         match (command, reply) {
             (StoreCommand::Put(Put { key, value, .. }), _) => {
                 self.seen.insert(key, value);
             }
             (
                 StoreCommand::CompareAndSwap { key, value, .. },
-                Some(CommandAnswer::Swapped { swapped, previous }),
+                Some(CommandOutcome::Swapped { swapped, previous }),
             ) => {
                 let there = if swapped { value } else { previous.map(|entry| entry.value) };
                 self.seen.insert(key, there);
@@ -297,7 +298,7 @@ impl StoreClient {
     }
 }
 
-fn reply(result: Bytes) -> Option<CommandAnswer> {
+fn reply(result: Bytes) -> Option<CommandOutcome> {
     Some(StoreAnswer::from_bytes(result, VERSION).ok()?.reply)
 }
 

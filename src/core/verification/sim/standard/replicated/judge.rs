@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::super::super::host::{ProcessView, SimulatedHost, WorldWatch};
 use super::super::ByProcess;
-use super::super::raft::RaftJudge;
+use super::super::raft::RaftChecker;
 use super::{LIMITS, Replicates};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Application, Effect};
@@ -17,29 +17,29 @@ use crate::base::time::Instant;
 use crate::base::wire::{Decode, Encode, VERSION};
 use crate::raft::{Entries, Index, RaftEvent, RaftRecord, RaftRequest, Run, RunPayload};
 use crate::replica::{
-    Consistency, EntryAnswer, LogCommand, Machine, MemberAnswer, Replica, ReplicaError, ReplicaEvent,
+    Consistency, EntryOutcome, LogCommand, Machine, MemberAnswer, Replica, ReplicaError, ReplicaEvent,
     ReplicaRequest, SessionId, SessionStamp, SnapshotStore,
 };
 use crate::store::{
-    CommandAnswer, ReadAt, Revision, Store, StoreAnswer, StoreLimits, StoreQuery, StoreRefusal,
+    CommandOutcome, ReadAt, Revision, Store, StoreAnswer, StoreLimits, StoreQuery, StoreRefusal,
 };
-use crate::verification::check::{AnswerJudge, Asked, ProgressJudge, RequestJudge, Violation};
+use crate::verification::check::{AnswerChecker, Asked, ProgressChecker, RequestChecker, Violation};
 
 /// Applies the log to a store of its own, and compares each answer and the state of each member with it.
 #[derive(Clone, Debug)]
-pub struct ReplicatedJudge {
+pub struct ReplicatedChecker {
     /// Checks the properties that Raft guarantees.
-    pub raft: RaftJudge,
+    pub raft: RaftChecker,
     /// Checks the commands and reads of the clients.
-    pub requests: RequestJudge,
+    pub requests: RequestChecker,
     /// Checks that there is progress after the heal.
-    pub progress: ProgressJudge,
+    pub progress: ProgressChecker,
     reference: Machine<Store>,
     /// By index: the digest of the store after that entry.
     digests: Vec<u64>,
     /// By index: the result of the command there, once it is known.
     results: BTreeMap<Index, Bytes>,
-    answers: AnswerJudge<AskedRequest>,
+    answers: AnswerChecker<AskedRequest>,
     /// By running member: the index that it had applied at the last check, and its revision then.
     members: ByProcess<(Index, Revision)>,
     /// By index: the digest of the sessions in a snapshot at that index.
@@ -73,20 +73,20 @@ pub struct JudgedCounts {
     pub states: u64,
 }
 
-impl ReplicatedJudge {
+impl ReplicatedChecker {
     /// Creates the checker of stores with these limits. A request to one of the members in `core` (all if
     /// empty) must be answered within `answer`.
-    pub fn new(limits: StoreLimits, progress: ProgressJudge, core: Vec<NodeId>, answer: Duration) -> Self {
+    pub fn new(limits: StoreLimits, progress: ProgressChecker, core: Vec<NodeId>, answer: Duration) -> Self {
         let reference = Machine::open(NodeId(0), Store::new(limits), LIMITS, SnapshotStore::new());
         Self {
-            raft: RaftJudge::default(),
-            requests: RequestJudge::default(),
+            raft: RaftChecker::default(),
+            requests: RequestChecker::default(),
             progress,
             // Index 0 is the empty store, so the length is always the next index to apply.
             digests: vec![reference.state().digest()],
             reference,
             results: BTreeMap::new(),
-            answers: AnswerJudge::new(core, answer),
+            answers: AnswerChecker::new(core, answer),
             members: ByProcess::default(),
             sessions: BTreeMap::new(),
             ungiven: BTreeSet::new(),
@@ -122,7 +122,7 @@ impl ReplicatedJudge {
 }
 
 /// The log and the states of the members.
-impl ReplicatedJudge {
+impl ReplicatedChecker {
     /// Splits off the entries that no member has applied before, as runs of one entry.
     pub fn fresh(&self, entries: &Entries) -> impl Iterator<Item = Run> + use<> {
         let next = self.digests.len() as Index;
@@ -133,7 +133,7 @@ impl ReplicatedJudge {
     }
 
     /// Applies the next entry to the reference store. Returns the entry, if it holds a command, and its outcome.
-    pub fn apply(&mut self, run: Run) -> Result<Option<(Bytes, EntryAnswer)>, Violation> {
+    pub fn apply(&mut self, run: Run) -> Result<Option<(Bytes, EntryOutcome)>, Violation> {
         let index = run.first;
         let entry = match &run.payload {
             RunPayload::Commands(batch) => batch.shared().next(),
@@ -141,7 +141,7 @@ impl ReplicatedJudge {
         };
         // Applies one entry at a time, because a member's state may be compared with the digest at any index.
         let event = ReplicaEvent::Apply { entries: Entries::one(run), wanted: true };
-        let mut outcome = EntryAnswer::Nothing;
+        let mut outcome = EntryOutcome::Nothing;
         for request in Application::<Replica>::hear(&mut self.reference, event) {
             match request {
                 ReplicaRequest::Applied { mut outcomes, .. } => outcome = outcomes.pop().unwrap_or(outcome),
@@ -174,11 +174,11 @@ impl ReplicatedJudge {
             match &outcome {
                 // A retry gets the result of the first entry, with that entry's index. So only an entry that
                 // names its own index has taken effect.
-                EntryAnswer::Result { index: first, result } if *first == index => {
+                EntryOutcome::Result { index: first, result } if *first == index => {
                     self.results.insert(index, result.clone());
                     self.requests.applied(name_of(stamp, command), index)?;
                 }
-                EntryAnswer::Waiting { ticket } if *ticket == index => {
+                EntryOutcome::Waiting { ticket } if *ticket == index => {
                     self.requests.applied(name_of(stamp, command), index)?;
                 }
                 _ => self.counts.repeated += 1,
@@ -221,7 +221,7 @@ impl ReplicatedJudge {
 }
 
 /// The requests of the clients, and their answers.
-impl ReplicatedJudge {
+impl ReplicatedChecker {
     /// Records a request. A command to a member that is down may have any outcome.
     pub fn asked(&mut self, at: Instant, node: NodeId, id: RequestId, request: &ReplicaRequest) {
         let there = self.members.get(node);
@@ -312,7 +312,7 @@ impl ReplicatedJudge {
     /// Checks that a query of keys saw the state at the revision that the answer names.
     fn read(&self, query: &Bytes, answer: &StoreAnswer) -> Result<(), Violation> {
         let query = StoreQuery::from_bytes(query.clone(), VERSION);
-        let (Ok(StoreQuery::Range(mut range)), CommandAnswer::Done(_)) = (query, &answer.reply) else {
+        let (Ok(StoreQuery::Range(mut range)), CommandOutcome::Done(_)) = (query, &answer.reply) else {
             return Ok(());
         };
         // The reference store may be ahead by now, so it is queried at the answer's revision.
@@ -322,7 +322,7 @@ impl ReplicatedJudge {
         let expected = self.store().query(&StoreQuery::Range(range)).reply;
         // History that the reference store has compacted since then can no longer be compared.
         if expected == answer.reply
-            || matches!(expected, CommandAnswer::Refused(StoreRefusal::Compacted { .. }))
+            || matches!(expected, CommandOutcome::Refused(StoreRefusal::Compacted { .. }))
         {
             return Ok(());
         }
@@ -350,7 +350,7 @@ fn read_answer(id: RequestId, result: &Bytes) -> Result<StoreAnswer, Violation> 
     StoreAnswer::from_bytes(result.clone(), VERSION).map_err(malformed)
 }
 
-impl<P: Replicates, H: SimulatedHost<P> + AsRef<Machine<Store>>> WorldWatch<P, H> for ReplicatedJudge {
+impl<P: Replicates, H: SimulatedHost<P> + AsRef<Machine<Store>>> WorldWatch<P, H> for ReplicatedChecker {
     fn recovered(&mut self, at: Instant, node: NodeId, records: &[RaftRecord]) -> Result<(), Violation> {
         self.progress.begun(at);
         self.members.insert(node, (0, 0));
