@@ -2,8 +2,8 @@
 //! backend.
 //!
 //! The balancer chooses a name, and then one of its addresses is chosen here: by the request's key if the
-//! balancer uses keys, and otherwise the least busy one. Slot `2 n` is the balancer's slot `n`, and slot `2 n
-//! + 1` is the address `n`.
+//! balancer uses keys, and otherwise the least busy one. Slot `2 n` is the balancer's slot `n`, and
+//! slot `2 n + 1` is the address `n`.
 
 use std::io;
 use std::net::SocketAddr;
