@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import concurrent.futures
+import copyreg
 import dataclasses
 import decimal
 import inspect
@@ -111,7 +112,10 @@ def fail(kind: type[Exception]) -> None:
 @pytest.mark.slow
 @pytest.mark.parametrize("backend", ["process", "thread"])
 @pytest.mark.parametrize("kind", [UnprintableError, FrozenError])
-def test_an_odd_exception_does_not_end_the_worker(kind: type[Exception], backend: Any) -> None:
+def test_an_odd_exception_does_not_end_the_worker(
+    kind: type[Exception], backend: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delitem(copyreg.dispatch_table, kind, raising=False)  # Dask may have let tblib take over
     errors: list[BaseException] = []
     with Pool(1, backend=backend) as pool:
         pool.apply_async(fail, (kind,), error_callback=errors.append).wait(TIMEOUT)

@@ -9,6 +9,7 @@ from programs import output_of
 
 import coterie
 from coterie import raft, sim
+from coterie.sim._world import script_of
 
 
 class Forgetful(sim.Process):
@@ -80,7 +81,7 @@ def test_the_line_of_a_native_world_needs_nothing_but_the_package() -> None:
             sim.Heal(start=5.0),
         ],
     )
-    line = world._line(world.faults, 4.25)
+    line = script_of(world).line(world.faults, 4.25)
     assert "Drop(start=1.0, length=2.0, rate=0.25, on=sim.Links(receiver=2))" in line
     assert "key=77" in line
     program = f"from coterie import raft, sim; world = {line.rpartition('.run')[0]}; world.run(4.25); print(world.digest)"

@@ -114,9 +114,10 @@ def is_marked(kind: type, name: str) -> bool:
     return hasattr(getattr(attribute, "fget", attribute), "_coterie_reads")
 
 
+@functools.cache
 def is_method(kind: Any, name: str) -> bool:
     """Return whether looking up a name of a class gives its instances something to call."""
-    attribute = getattr(kind, name)
+    attribute = None if class_attribute(kind, name) is None else getattr(kind, name, None)
     if callable(attribute):
         return True
     if isinstance(attribute, functools.cached_property) or not inspect.ismethoddescriptor(attribute):

@@ -170,7 +170,7 @@ def _reading(kind: type, name: str) -> Callable[..., object]:
                 raise
             if type(value) in IMMUTABLE:
                 return value
-            value = follower.replica.outside(value)
+            value = follower.replica.outside(value, name)
         return self if value is WHOLE else value
 
     def get(self: Proxy, key: object, default: object = None, /) -> object:

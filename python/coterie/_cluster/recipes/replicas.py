@@ -35,6 +35,7 @@ from coterie._cluster.recipes.methods import (
     compared_arguments,
     depends_on_order,
     is_marked,
+    is_method,
     pop_least,
     takes_iterables,
 )
@@ -318,7 +319,7 @@ class Replica:
                 self._failed.append(self.commands)
                 self.doubted = self.doubted if is_ours else self.commands
             if is_ours:
-                outcomes.append(self._outside(outcome))
+                outcomes.append(self._outside(outcome, method))
             elif tag and isinstance(outcome.error, LOCAL_ERRORS) and not self.is_forced:
                 raise CannotFollowError(
                     f"{method} has raised {outcome.error!r}, perhaps only in this process"
@@ -452,13 +453,13 @@ class Replica:
         finally:
             applying.name = ""
 
-    def _outside(self, outcome: Outcome) -> Outcome:
+    def _outside(self, outcome: Outcome, method: str) -> Outcome:
         if outcome.error is not None:
             detach_error(outcome.error)
         if type(outcome.value) in IMMUTABLE:
             return outcome
         try:
-            return Outcome(self.outside(outcome.value), outcome.error)
+            return Outcome(self.outside(outcome.value, method), outcome.error)
         except StoppedError as error:  # this error would imply that nothing has changed
             message = f"the call has taken effect in {self.name!r}, but its result is lost: {error}"
             return Outcome(None, UnknownOutcomeError(message))
@@ -742,13 +743,10 @@ class Replica:
         if is_marked(self.kind, name):
             self.note_read(name)
         try:
-            value = self.outside(self._call(self.state, name, args, named))
+            return self.outside(self._call(self.state, name, args, named), name)
         except Exception as error:
             detach_error(error)
             raise
-        # A bound method in an attribute, or from `__getattr__`, looks like a method of the shared object.
-        is_disguised = owner_of(value) is not None and class_attribute(self.kind, name) is None
-        return read_only(value, name) if is_disguised else value
 
     def note_read(self, name: str) -> None:
         """Note that a method with the mark `reads` is about to run."""
@@ -760,12 +758,13 @@ class Replica:
         if is_set_pop and state and not (args or named):
             return pop_least(state, self.kind.__module__)
         member = getattr(state, name)
-        return member(*args, **named) if callable(member) and class_attribute(self.kind, name) else member
+        return member(*args, **named) if callable(member) and is_method(self.kind, name) else member
 
-    def outside(self, value: object) -> object:
+    def outside(self, value: object, name: str) -> object:
         """Return a copy of a part of the state, so that a caller cannot change the state through it.
 
-        Returns `WHOLE` instead of the whole state, for which the caller has a shared object.
+        `name` is the method or attribute that has returned it. Returns `WHOLE` instead of the whole state,
+        for which the caller has a shared object.
         """
         if type(value) in IMMUTABLE or value is NotImplemented:
             return value
@@ -776,7 +775,12 @@ class Replica:
             return iter(copy_of(list(value)))
         if isinstance(value, (KeysView, ItemsView, ValuesView)):
             return _view_of(value)
-        return detached(value, self.state) if callable(value) else copy_of(value)
+        if not callable(value):
+            return copy_of(value)
+        function = detached(value, self.state)
+        # A bound method from an attribute or a property looks like a method of the shared object.
+        is_disguised = owner_of(function) is not None and not is_method(self.kind, name)
+        return read_only(function, name) if is_disguised else function
 
 
 @functools.cache

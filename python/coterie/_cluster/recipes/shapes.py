@@ -11,6 +11,7 @@ import copyreg
 import dataclasses
 import functools
 import gc
+import inspect
 import operator
 import pickle
 import weakref
@@ -340,10 +341,11 @@ class ShapeUnpickler(pickle._Unpickler):  # noqa: SLF001 - the version in Python
         if kind is self.whole:
             return values
         missing = [name for name in added if defaults[name] is None]
-        # Probably a field has another name, and its default would replace the stored value.
-        if missing or (added and removed):
+        methods = [name for name in removed if inspect.isfunction(getattr(kind, name, None))]
+        # A renamed field would get its default, and a stored field would hide a method.
+        if missing or methods or (added and removed):
             reason = (
-                f"a stored {kind.__name__} has the fields {removed}, and its class has {added} instead"
+                f"a stored {kind.__name__} has the fields {removed}, and its class has {added + methods} instead"
                 if removed
                 else f"the new fields {missing} of {kind.__name__} have no default"
             )

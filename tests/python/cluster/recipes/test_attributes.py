@@ -66,17 +66,56 @@ class Basket:
     def size(self):
         return len(self.items)
 
+    @property
+    def adder(self):
+        return self.add
+
+    @property
+    def item_type(self):
+        return int
+
+    def drain(self):
+        while self.items:
+            yield self.items.pop()
+
+    def __exit__(self, *_):
+        self.items.clear()
+
     @reads
     def check(self, *_):
         raise ValueError(self.items)
 
 
-@pytest.mark.parametrize("name", ["put", "push", "append"])
+@pytest.mark.parametrize("name", ["put", "push", "append", "adder"])
 def test_a_change_through_a_bound_method_in_an_attribute_is_refused(client, name):
     basket = client.object("basket", Basket)
     with pytest.raises(coterie.ConfigError, match=f"{name} is no method"):
         getattr(basket, name)(3)
     assert (basket.items, basket.index(1)) == ([2, 1], 1)
+
+
+def test_a_property_returns_a_callable_without_calling_it(client):
+    assert client.object("basket", Basket).item_type is int
+
+
+def test_a_generator_runs_to_its_end_within_the_call(client):
+    basket = client.object("basket", Basket)
+    assert (next(basket.drain()), basket.items) == (1, [])
+
+
+def test_a_with_block_warns_that_it_skips_the_exit_of_the_class(client, caplog):
+    with client.object("basket", Basket):
+        assert "does not call the `__exit__` of Basket" in caplog.text
+    assert client.object("basket", Basket).items == [2, 1]
+
+
+def test_a_field_that_becomes_a_method_needs_a_migration(client, release):
+    source = "import dataclasses\n@dataclasses.dataclass\nclass Order:\n    net: int\n    "
+    with client.object("orders", dict) as orders:
+        orders["first"] = release(source + "total: int").Order(1, 50)
+    release(source + "def total(self): return self.net")
+    with pytest.raises(coterie.StoppedError, match=r"has \['total'\] instead"):
+        client.object("orders", dict)["first"]
 
 
 def test_a_returned_closure_works_on_a_copy(client):

@@ -15,9 +15,9 @@ from coterie._cluster.client.tasks import OPERATORS_WAIT
 from coterie._cluster.recipes.asynchronous.calls import ObjectFollower
 from coterie._cluster.recipes.asynchronous.mirrors import Source
 from coterie._cluster.recipes.copies import at_fork
-from coterie._cluster.recipes.methods import Arguments, Keywords
+from coterie._cluster.recipes.methods import Arguments, Keywords, class_attribute
 from coterie._cluster.recipes.proxies import Proxy, class_for
-from coterie._cluster.recipes.replicas import Replica
+from coterie._cluster.recipes.replicas import Replica, log
 from coterie.exceptions import AuthError, StoppedError
 
 # By unpickled client and token: the copies of unpickled shared objects, for the next job of a pool.
@@ -74,6 +74,11 @@ class SharedObject(Proxy):
     async def __aenter__(self) -> Self:
         if not self._is_attached:
             await self._reopen()
+        if class_attribute(self._kind, "__exit__") is not None:
+            log.warning(
+                "a with block closes a shared object, and does not call the `__exit__` of %s",
+                self._kind.__name__,
+            )
         return self
 
     async def __aexit__(self, *_: object) -> None:

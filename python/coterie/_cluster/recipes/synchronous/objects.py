@@ -14,9 +14,9 @@ from coterie._cluster.client.connections import keep, opening
 from coterie._cluster.client.synchronous.contexts import BaseClient, context_of
 from coterie._cluster.client.threads import OPERATORS_WAIT
 from coterie._cluster.recipes.copies import at_fork
-from coterie._cluster.recipes.methods import Arguments, Keywords
+from coterie._cluster.recipes.methods import Arguments, Keywords, class_attribute
 from coterie._cluster.recipes.proxies import Proxy, class_for
-from coterie._cluster.recipes.replicas import Replica
+from coterie._cluster.recipes.replicas import Replica, log
 from coterie._cluster.recipes.synchronous.calls import ObjectFollower
 from coterie._cluster.recipes.synchronous.mirrors import Source
 from coterie.exceptions import AuthError, StoppedError
@@ -72,6 +72,11 @@ class SharedObject(Proxy):
     def __enter__(self) -> Self:
         if not self._is_attached:
             self._reopen()
+        if class_attribute(self._kind, "__exit__") is not None:
+            log.warning(
+                "a with block closes a shared object, and does not call the `__exit__` of %s",
+                self._kind.__name__,
+            )
         return self
 
     def __exit__(self, *_: object) -> None:
