@@ -11,7 +11,6 @@ unexport PYTHONPATH PYTHONHOME VIRTUAL_ENV
 # Most installed modules are never imported. The others are compiled at their first import, and then cached.
 unexport PYTHONDONTWRITEBYTECODE
 INSTALL := $(BIN)/python -m pip install --quiet --no-compile
-COVERAGE := COVERAGE_FILE=$(CURDIR)/target/coverage/lines $(BIN)/python -m coverage
 # One name for the build's interpreter in every step, so that cargo never builds PyO3 twice.
 export PYO3_PYTHON := $(CURDIR)/$(BIN)/python
 # The bindings are not linked with libpython, also where cargo builds them without maturin.
@@ -135,7 +134,7 @@ $(VENV)/.tools: $(VENV)/.test
 	$(INSTALL) --group check
 	@touch $@
 
-$(VENV)/.engines $(VENV)/.scientific $(VENV)/.coverage: $(VENV)/.%: $(VENV)/.test
+$(VENV)/.engines $(VENV)/.scientific: $(VENV)/.%: $(VENV)/.test
 	$(INSTALL) --group $*
 	@touch $@
 
@@ -367,12 +366,11 @@ engines-lowest: test-lowest
 test-scientific: $(VENV)/.scientific wheel ## pools and arrays with about 30 scientific packages; installs several gigabytes
 	$(BIN)/python -m pytest tests/python/pool/test_libraries.py tests/python/array/test_libraries.py
 
+# Only the processes of pytest are measured, so lines that run only in workers and commands count as missed.
 COVERED ?= tests/python
 .PHONY: coverage
-coverage: $(VENV)/.coverage wheel ## the lines of the Python package that no test reaches (COVERED="tests/python tests/engines")
-	mkdir -p target/coverage && $(COVERAGE) erase
-	-$(COVERAGE) run -m pytest -q -n 3 --dist worksteal $(COVERED)
-	$(COVERAGE) combine --quiet && $(COVERAGE) report
+coverage: set-up-tests wheel ## the lines of the Python package that no test reaches (COVERED="tests/python tests/engines")
+	$(PYTEST) --cov $(COVERED)
 
 .PHONY: chaos-engines
 chaos-engines: set-up-engines wheel ## Redis, etcd and ZooKeeper fail for SECONDS seconds each: no lock is held twice (COTERIE_CHAOS_SEED=N)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import importlib
 import importlib.util
-import inspect
 import os
 import pkgutil
 import signal
@@ -27,9 +26,6 @@ from coterie.testing import _options
 # No example fails because the machine is busy.
 settings.register_profile("patient", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("patient")
-# `make coverage` replaces this function, which tests send to workers by its name.
-if inspect.isfunction(os._exit):
-    os._exit.__module__, os._exit.__qualname__ = "os", "_exit"
 
 
 def public_modules() -> list[ModuleType]:
