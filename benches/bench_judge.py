@@ -29,8 +29,6 @@ from statistics import median
 
 from coterie import check
 
-HERE = Path(__file__).resolve().parent
-
 # Microseconds per history with porcupine 55508eb (2026-06-26): the minimum of 41 runs (11 for the slow
 # histories) with GOMAXPROCS=1 and 2, Go 1.19.8, on 2 shared cores of the machine on which the other figures
 # were measured, 2026-11-28. The figure for etcd_002 comes from an earlier, quieter measurement with Go
@@ -82,8 +80,7 @@ func TestCoterieTimes(t *testing.T) {
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    beside = HERE.parents[1] / "shared" / "acceptance" / "histories"
-    parser.add_argument("--histories", type=Path, default=Path(os.environ.get("COTERIE_HISTORIES", beside)))
+    parser.add_argument("--histories", type=Path, default=os.environ.get("COTERIE_HISTORIES", "histories"))
     parser.add_argument("--porcupine", type=Path, default=os.environ.get("PORCUPINE"))
     parser.add_argument("--rounds", type=int, default=41)
     chosen = parser.parse_args()

@@ -108,3 +108,16 @@ def engine(request: pytest.FixtureRequest) -> Engine:
         return Engine(f"memory:{uuid.uuid4()}", {})
     cluster: coterie.Cluster = request.getfixturevalue("cluster")
     return Engine(cluster.url, {"secret": cluster.secret})
+
+
+@pytest.fixture
+def connect():
+    """A function that connects clients to one cluster in memory, and closes them when the test ends."""
+    url = f"memory:{uuid.uuid4()}"
+    with contextlib.ExitStack() as clients:
+
+        def connect():
+            return clients.enter_context(coterie.connect(url, timeout=30))
+
+        connect()  # the cluster lives as long as a client is connected to it
+        yield connect

@@ -17,7 +17,7 @@ import threading
 import time
 import types
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -61,21 +61,6 @@ def release(*changes: tuple[str, str], **names: Any) -> Any:
     scope = {"__name__": "bank", **names}
     exec(compile(source, "<string>", "exec", dont_inherit=True), scope)
     return scope["Account"]
-
-
-@pytest.fixture
-def connect() -> Iterator[Connect]:
-    """A function that connects clients to one cluster in memory."""
-    url, clients = f"memory:{uuid.uuid4()}", list[Client]()
-
-    def connect() -> Client:
-        clients.append(coterie.connect(url, timeout=30))
-        return clients[-1]
-
-    connect()
-    yield connect
-    for client in clients:
-        client.close()
 
 
 @pytest.fixture

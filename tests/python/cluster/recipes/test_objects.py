@@ -13,7 +13,6 @@ import sys
 import textwrap
 import threading
 import time
-import uuid
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -30,21 +29,6 @@ from coterie._cluster.recipes.synchronous.mirrors import Follower
 from coterie.client import Client, reads
 
 Connect = Callable[[], Client]
-
-
-@pytest.fixture
-def connect() -> Iterator[Connect]:
-    """A function that connects clients to one cluster in memory."""
-    url, clients = f"memory:{uuid.uuid4()}", list[Client]()
-
-    def connect() -> Client:
-        clients.append(coterie.connect(url))
-        return clients[-1]
-
-    connect()
-    yield connect
-    for client in clients:
-        client.close()
 
 
 class Bank:

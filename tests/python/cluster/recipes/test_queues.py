@@ -10,7 +10,7 @@ import queue
 import threading
 import time
 import uuid
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
@@ -26,21 +26,6 @@ from coterie._cluster.recipes.synchronous import queues
 from coterie.client import Client
 
 Connect = Callable[[], Client]
-
-
-@pytest.fixture
-def connect() -> Iterator[Connect]:
-    """A function that connects clients to one cluster in memory."""
-    url, clients = f"memory:{uuid.uuid4()}", list[Client]()
-
-    def connect() -> Client:
-        clients.append(coterie.connect(url, timeout=30))
-        return clients[-1]
-
-    connect()
-    yield connect
-    for client in clients:
-        client.close()
 
 
 def take(jobs: Any, timeout: float | None = 30) -> tuple[bytes, int]:

@@ -32,21 +32,6 @@ Connect = Callable[[], Client]
 
 
 @pytest.fixture
-def connect() -> Iterator[Connect]:
-    """A function that connects clients to one cluster in memory."""
-    url, clients = f"memory:{uuid.uuid4()}", list[Client]()
-
-    def connect() -> Client:
-        clients.append(coterie.connect(url))
-        return clients[-1]
-
-    connect()
-    yield connect
-    for client in clients:
-        client.close()
-
-
-@pytest.fixture
 def name() -> str:
     """A name that no other test uses."""
     return f"test-{uuid.uuid4()}"
