@@ -20,7 +20,7 @@ PROSE = {
     "If the lock is lost, the body of its ``async with`` is canceled, and `LockLostError` is raised.": "A thread cannot be interrupted when its lock is lost, so long work under a lock should check `lost`.",
     "A canceled task gives up its place": "Ctrl-C ends the wait, and gives up the place",
     "from when `async with` is entered, or otherwise from when a member receives the request": "from now on",
-    "It belongs to the event loop that first uses it, and to this process": "It is thread-safe, and belongs to this process",
+    "The client belongs to the event loop that first uses it, and to this process": "The client is thread-safe, and belongs to this process",
     ", for one event loop. Created by `coterie.aio.connect`.": ". Created by `coterie.connect`. It is thread-safe.",
     "again, with the methods of `asyncio.Lock`": "again, with the methods of `threading.RLock`",
     "an `asyncio.Lock`": "a `threading.Lock`",

@@ -100,14 +100,15 @@ impl Variant {
     }
 }
 
-/// Returns the text of an option in `#[attribute(option, option = "…")]`: empty if the option has no text,
-/// and `None` if there is no such option.
+/// Returns the text of an option in `#[attribute(option, option = "…")]`. The result is empty if the option has no
+/// text, and `None` if the option is absent.
 pub(crate) fn option(attributes: &[Attribute], name: &str, option: &str) -> Result<Option<String>> {
     let mut setting = None;
     for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident(name)) {
         attribute.parse_nested_meta(|meta| {
             let has_text = meta.input.peek(syn::Token![=]);
-            // Every option's text is parsed, even that of other options, to advance the parser.
+            // The text of every option is parsed, not only that of the requested option, because the parser must
+            // advance past it.
             let text = if has_text { meta.value()?.parse::<syn::LitStr>()?.value() } else { String::new() };
             if meta.path.is_ident(option) {
                 setting = Some(text);

@@ -23,8 +23,8 @@ pub(crate) fn expand(item: Item) -> Result<proc_macro2::TokenStream> {
 }
 
 fn shield(signature: &mut Signature, body: &mut syn::Block) {
-    // `__traverse__` has its own error type, because the garbage collector allows no exceptions. A `const`
-    // function only reads a field.
+    // Two kinds of function are not wrapped: `__traverse__`, which has its own error type because the garbage collector
+    // allows no exceptions, and `const` functions, which only read a field.
     if signature.ident == "__traverse__" || signature.constness.is_some() {
         return;
     }

@@ -54,7 +54,7 @@ fn enumeration(declaration: &Declaration) -> Result<(TokenStream, TokenStream, T
     }
     let wanted = format!("the tag of a {} before this", declaration.name);
     let decode = quote!(match input.u8()? { #(#read,)* _ => Err(input.malformed(#wanted)) });
-    // The tag alone is a lower bound of the size, which is all that `SIZE_MIN` has to be.
+    // `SIZE_MIN` only has to be a lower bound of the size, so it counts just the tag.
     Ok((quote!(match self { #(#written)* }), quote!(1), decode))
 }
 

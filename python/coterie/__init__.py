@@ -183,7 +183,7 @@ _LAZY_NAMES = {
 }
 if sys.platform not in ("linux", "darwin"):
     _LAZY_NAMES |= dict.fromkeys(("AsyncResult", "Executor", "Future", "Pool"), "coterie._pool.unsupported")
-# Modules that need other packages. `dir` leaves them out, for tools that import every name.
+# Modules that need other packages. `dir` omits them, because some tools import every name that it lists.
 _OPTIONAL_MODULES = ("array", "joblib")
 _MODULES = (
     "aio",
@@ -212,16 +212,16 @@ def _load(name: str) -> object:
     if name in _LAZY_NAMES:
         value = getattr(import_module(_LAZY_NAMES[name]), name)
     elif name == "__version__":
-        # From the compiled module: reading the package's metadata would take milliseconds.
+        # The version comes from the compiled module, because reading the package's metadata would take milliseconds.
         value = import_module("coterie._coterie").version()
     else:
         raise AttributeError(f"module 'coterie' has no attribute {name!r}")
-    # The next access finds the name without this function.
+    # Cache the value, so that the next access does not call this function.
     globals()[name] = value
     return value
 
 
-# Hidden from type checkers, which would accept any misspelled name.
+# `__getattr__` is hidden from type checkers, because it would make them accept any misspelled name.
 if not TYPE_CHECKING:
     __getattr__ = _load
 

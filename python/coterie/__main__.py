@@ -46,7 +46,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     named = next((word for word in words if not word.startswith("-")), None)
     for name, summary in COMMANDS.items():
         command = commands.add_parser(name, help=summary)
-        # Only the command that runs is imported, so that it starts quickly. Completion needs the options of all.
+        # Import only the command that runs, so that it starts quickly. Completion needs the options of all commands.
         if named in (name, "completion"):
             module = import_module(f"coterie._cli.{name.replace('-', '_')}")
             module.declare(command)
@@ -78,9 +78,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _open_closed_outputs() -> None:
-    """Replace a closed standard output or error, as some supervisors and cron jobs leave it.
+    """Replace a closed stdout or stderr with the null device. Some supervisors and cron jobs close them.
 
-    The null device also takes the free descriptor, which a member's next file would get otherwise.
+    This also occupies the free descriptor, which would otherwise go to the next file that a member opens.
     """
     for name in ("stdout", "stderr"):
         if getattr(sys, name) is None:

@@ -91,7 +91,7 @@ __all__ = [
     "reads",
 ]
 
-# `coterie` always loads this module, because the classes are pickled under their names here.
+# `coterie` always loads this module, because pickles refer to the classes by their names in this module.
 _VALUES = ("Entries", "Entry", "Event", "Leader", "LockInfo", "MemberInfo", "Status", "TransactionResult")
 __getattr__ = import_on_use(
     __name__,

@@ -82,7 +82,8 @@ class CoterieError(Exception):
         return str(self.args[0]) if self.args else ""
 
     def __reduce__(self) -> tuple[object, ...]:
-        # Without a call of `__init__`, so that it works for all subclasses, whatever their constructors take.
+        # Rebuild the exception without calling `__init__`, so that pickling works for all subclasses, whatever
+        # arguments their constructors take.
         return _rebuild, (type(self), self.args, self.__dict__.copy())
 
 
@@ -307,7 +308,7 @@ class UnavailableError(CoterieError, ConnectionError):
 
 
 class _MembersFullError(OverloadedError, UnavailableError):
-    """No member has room for a new client. Programs of release 0.3 and earlier catch this as `UnavailableError`."""
+    """No member has room for a new client. Code for release 0.3 and earlier catches this as `UnavailableError`."""
 
 
 class StorageError(CoterieError, OSError):
@@ -370,7 +371,7 @@ class WorkerDiedError(TaskError):
     signal : int or None
         The signal that killed the worker; None if it exited by itself.
     index : int or None
-        The position of the item that it ran.
+        The position of the item that the worker was running.
 
     Examples
     --------

@@ -103,12 +103,12 @@ class _MappedFiles:
         wants_files = self.settings != (_MAX_NBYTES, None, "r")
         self._largest = max_nbytes if wants_files and max_nbytes is not None else float("inf")
         self._copies = runtime_of(pool).copies
-        # The large arrays that were sent. As with joblib's own backends, they must not be changed before the
-        # call of joblib ends, so they need not be compared with their copies.
+        # The large arrays that were sent. As with joblib's own backends, the user must not change them before the
+        # joblib call ends, so they need not be compared with their copies.
         self._sent: set[Key] = set()
         self._unlinked: dict[int, bool] = {}
-        # joblib submits its calls a few at a time, so the pool may be without work between two that use the
-        # same array.
+        # Keep the copies while the pool is idle. joblib submits its calls a few at a time, so the pool may run out of
+        # work between two calls that use the same array.
         self._copies.keep(True)
         self._directories = TemporaryResourcesManager(temp_folder)
         reducers, _ = get_memmapping_reducers(
@@ -130,13 +130,15 @@ class _MappedFiles:
             if mapped is None:
                 if array.nbytes > self._largest and not array.dtype.hasobject:
                     return reduce(array)
-            # The file of a copy-on-write mapping lacks the changes.
+            # Changes to a copy-on-write mapping (mode "c") are not in its file, so workers cannot map that file.
             elif mapped.mode != "c" and mapped.filename is not None and not self._is_unlinked(mapped):
                 is_fortran = mapped.ndim > 1 and mapped.flags.f_contiguous
                 is_in_order = array.flags.f_contiguous if is_fortran else array.flags.c_contiguous
-                # joblib's reducer scrambles views in another order than the file's, and those that run backwards.
+                # joblib's reducer scrambles a view whose memory order differs from the file's, or that has negative
+                # strides.
                 return reduce(array) if is_in_order else _reduce_view(array, mapped)
-            # Many calls are likely to use the same array: the samples to learn from, for instance.
+            # Share the array at once, because many calls are likely to use the same array, such as the training
+            # samples.
             shared = self._copies.reduce_array(array, at_once=True)
             if shared is not None:
                 return shared
@@ -194,7 +196,8 @@ class _Call:
         self._reduced: Reduced | None = None
 
     def __reduce__(self) -> Reduced:
-        # The pool pickles a function again if its pickle mentions `__main__`, as scikit-learn's warning filters do.
+        # Cache the result, because the pool pickles a function a second time if its pickle mentions `__main__`, as
+        # scikit-learn's warning filters do.
         if self._reduced is None:
             data, buffers = self._files.dump(self._call)
             self._reduced = load, (data, *buffers)
@@ -208,12 +211,13 @@ class _SentOnce:
     """Replaces the large arguments of calls on a cluster by pickles that the pool sends only once."""
 
     def __init__(self) -> None:
-        # By the id of the argument, which is kept so that no id is reused. The last one used is at the end.
+        # Maps an argument's id to the argument and its pickle. The argument is kept alive so that its id is not reused.
+        # The most recently used entry is last.
         self._kept: dict[int, tuple[object, Pickle]] = {}
         self._dump = Dumper(Main())
 
     def changed(self, batch: Any) -> Any:
-        """Change a batch of joblib, and return it."""
+        """Replace the large arguments of a joblib batch in place, and return the batch."""
         sent = self._sent
         batch.items = [
             (sent(function), tuple(map(sent, args)), {name: sent(one) for name, one in keywords.items()})
@@ -321,7 +325,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             asked if cluster else n_jobs, self.inner_max_num_threads, initializer, initargs
         )
         if cluster:
-            # With all CPUs, the pool follows a cluster that grows.
+            # If all CPUs were requested, the pool gets no fixed size, so that it grows with the cluster.
             workers = None if asked in (None, -1) else n_jobs
             options = {"blas_threads": self.inner_max_num_threads, "retries": _RETRIES} | cluster
             self._pool, self._sent_once = Pool(workers, initializer, initargs, **options), _SentOnce()
@@ -354,7 +358,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         )
 
     def start_call(self) -> None:
-        """Begin a call of joblib. Its arguments may have changed since an earlier one."""
+        """Begin a joblib call. Drop the cached pickles, because arguments may have changed since an earlier call."""
         self._sent_once = self._sent_once and _SentOnce()
 
     def retrieve_result_callback(self, out: tuple[object, BaseException | None]) -> Any:
@@ -416,16 +420,17 @@ class _Idle:
                 return idle.pool
             idle.pool.terminate()
         size, blas_threads, initializer, initargs = wanted
-        # As with loky, a notebook's cells share the workers: joblib's calls bring their functions by value.
+        # As with loky, the workers are reused across a notebook's cells. That is safe because joblib's calls send their
+        # functions by value.
         return UnseededPool(size, initializer, initargs, blas_threads=blas_threads, keep_workers=True)
 
     def keep(self, idle: _IdlePool | None) -> None:
-        """Keep a pool for reuse, or none, and end the one that was kept before."""
+        """Keep `idle` for reuse (nothing if it is None), and terminate the pool that was kept before."""
         if (before := self._swap(idle)) is not None:
             before.pool.terminate()
 
     def _swap(self, idle: _IdlePool | None) -> _IdlePool | None:
-        """Replace the idle pool. Return the previous one, unless a fork has inherited it from the parent."""
+        """Replace the idle pool. Return the previous pool, unless it was inherited from the parent process."""
         with self._lock:
             before, self._kept = self._kept, idle
         return before if before is not None and runtime_of(before.pool).owner == os.getpid() else None

@@ -51,7 +51,7 @@ _PROBES = {
 
 
 class _Sample(NamedTuple):
-    """A value of one time series. Its name is that of the metric with an ending such as ``_total``."""
+    """A value of one time series. Its name is the metric's name plus a suffix such as ``_total``."""
 
     name: str
     labels: dict[str, str]
@@ -59,7 +59,7 @@ class _Sample(NamedTuple):
 
 
 class _Metric(NamedTuple):
-    """A metric. Without samples, it is unknown at the moment."""
+    """A metric. It has no samples if its value is currently unknown."""
 
     name: str
     kind: Literal["gauge", "counter", "histogram"]
@@ -70,7 +70,7 @@ class _Metric(NamedTuple):
 class _Measured(NamedTuple):
     """A source, the label and the name that distinguish it, and the function that reads it."""
 
-    # A registry lives as long as the program, and must not keep a pool's processes alive.
+    # The reference is weak, because a registry lives as long as the program and must not keep a pool's processes alive.
     source: weakref.ref[Source]
     label: str
     name: str
@@ -102,7 +102,7 @@ class _Collector:
         return list(metrics.values())
 
     def describe(self) -> Iterator[object]:
-        """Yield all metrics for ``prometheus_client``, which finds them by these names for ``?name[]=``."""
+        """Yield all metrics for ``prometheus_client``, which uses their names to answer ``?name[]=`` queries."""
         return map(_family, self.read())
 
     def collect(self) -> Iterator[object]:
@@ -269,7 +269,7 @@ class MetricsServer:
                 self.send_response(status)
                 self.send_header("Content-Type", kind)
                 self.send_header("Content-Length", str(len(body)))
-                # A probe may have given up meanwhile.
+                # The client of a health probe may have disconnected in the meantime.
                 with contextlib.suppress(ConnectionError):
                     self.end_headers()
                     self.wfile.write(body)
@@ -347,7 +347,7 @@ def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
     """Return a member's own metrics, and the store's metrics as confirmed by a majority."""
     values = measurements.read(member)
     if values is None:
-        return  # it has stopped, which /health reports
+        return  # the member has stopped, which /health reports
     status, report, store, archive = values
     labels = {"member": name}
     gauge, counter = partial(_gauge, **labels), partial(_counter, **labels)
@@ -420,7 +420,7 @@ def _balancer(balancer: Balancer[str], name: str) -> Iterator[_Metric]:
         (_gauge, "latency_seconds", "Expected latency.", attrgetter("latency")),
         (_gauge, "is_active", "Whether the backend gets requests.", _is_active),
     ):
-        # The metric is named even without a backend, because some may be added later.
+        # Yield the metric's name even if there are no backends, because backends may be added later.
         yield make(f"coterie_balancer_{metric}", text, None)
         for backend, each in backends:
             yield make(f"coterie_balancer_{metric}", text, value(each), balancer=name, backend=str(backend))
@@ -431,7 +431,7 @@ def _is_active(backend: BackendStats) -> bool:
 
 
 def _proxy(proxy: Proxy, name: str) -> Iterator[_Metric]:
-    """Return the figures of a proxy, those of its balancer with the same name, and those of its routes."""
+    """Return the metrics of a proxy, of its balancer (under the proxy's name), and of its routes' balancers."""
     proxy_stats = proxy.stats()
     gauge, counter = partial(_gauge, proxy=name), partial(_counter, proxy=name)
     yield counter("coterie_proxy_connections", "Connections of clients.", proxy_stats.connections)
@@ -448,7 +448,7 @@ def _proxy(proxy: Proxy, name: str) -> Iterator[_Metric]:
 
 
 def _process() -> Iterator[_Metric]:
-    """Return the figures of this process that `prometheus_client` has, too."""
+    """Return the process metrics that `prometheus_client` also provides."""
     yield _gauge(
         "process_max_fds", "Files that the process may open.", resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     )
@@ -473,7 +473,7 @@ def _text(metric: _Metric, names: list[str] | None) -> str:
 
 
 def _escaped(text: str) -> str:
-    # Backslashes first, or those of the other two replacements would be doubled.
+    # Escape backslashes first, or the backslashes that the other two replacements add would be doubled.
     return text.replace("\\", r"\\").replace("\n", r"\n").replace('"', r"\"")
 
 

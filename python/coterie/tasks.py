@@ -64,15 +64,17 @@ _NO_RESULT = {
 }
 # Seconds between two attempts in an outage, and the longest time between two checks for due periodic tasks.
 _INTERVAL = 1.0
-# Kills the process group when its input ends, which is when the process that runs jobs has ended in any way. It runs
-# in the background, so that it is not among the descendants that the pool kills.
+# A shell script that kills the process group when its standard input is closed. That happens when the process that runs
+# jobs ends, for whatever reason. The script runs in the background, so that it is not among the descendants that the
+# pool kills.
 _WATCHDOG = "trap '' TERM; exec 3<&0 >/dev/null 2>&1; (read _ <&3; kill -9 0) &"
-# By module, qualified name and task name. That is how a worker process finds a function, so none is ever pickled.
+# The registered tasks, keyed by module, qualified name and task name. A worker process looks up a function by this key,
+# so no function is ever pickled.
 _registered: weakref.WeakValueDictionary[tuple[str, str, str], TaskSpec] = weakref.WeakValueDictionary()
 
 
 class Postpone(Exception):  # noqa: N818 - no error
-    """Raise it in a task to run the job again after `delay` seconds, without using up a try.
+    """Raise this exception in a task to run the job again after `delay` seconds, without using up a try.
 
     Examples
     --------
@@ -94,7 +96,8 @@ class Tasks:
     name
         The name of the queue.
     client
-        A client for threads. By default, that of `coterie worker`, or else ``coterie.connect()`` at the first use.
+        A client for threads. By default, the client of `coterie worker`. Outside of a worker, ``coterie.connect()`` is
+        called on first use.
     result_ttl
         Seconds for which the result of a job is kept.
     **settings
@@ -137,7 +140,7 @@ class Tasks:
 
     @property
     def queue(self) -> WorkQueue:
-        """The queue, which has the counts and the failures."""
+        """The underlying work queue, which holds the job counts and the failed jobs."""
         return self._store.queue
 
     @overload
@@ -164,9 +167,10 @@ class Tasks:
         name
             The name by which jobs refer to the task. By default, that of the function.
         time_limit
-            Seconds after which the job's process is killed, and the try has failed. By default, the worker's.
+            Seconds after which the job's process is killed, and the try counts as failed. By default, the worker's time
+            limit.
         every
-            Seconds. The workers together enqueue one job without arguments in each period of this length.
+            The length of a period in seconds. In each period, the workers together enqueue one job without arguments.
         """
         if function is None:
             return functools.partial(self.task, name=name, time_limit=time_limit, every=every)
@@ -190,9 +194,9 @@ class Tasks:
     ) -> None:
         """Run `concurrency` jobs at a time, by default one for each CPU, as `coterie worker` does.
 
-        `time_limit` applies to tasks that have none. With `burst`, the call returns as soon as no job is due.
-        After Ctrl-C, it takes no more jobs, and returns when the running ones have ended. A second Ctrl-C kills
-        them, and returns them to the queue without using up a try.
+        `time_limit` applies to tasks that have no time limit of their own. With `burst`, the call returns as soon as no
+        job is due. After Ctrl-C, the call takes no more jobs, and returns when the running jobs have ended. A second
+        Ctrl-C kills the running jobs, and returns them to the queue without using up a try.
         """
         count = cpus.available() if concurrency is None else whole_number("concurrency", concurrency, 1)
         _Worker(self._store, count, _optional_seconds("time_limit", time_limit), burst=burst).run()
@@ -246,7 +250,7 @@ class Task(Generic[P, R]):
     def options(
         self, *, priority: int | None = None, delay: float | None = None, key: str | None = None
     ) -> Self:
-        """Return this task with these further options of `coterie.client.WorkQueue.put` for its `enqueue`."""
+        """Return a variant of this task whose `enqueue` passes these options to `coterie.client.WorkQueue.put`."""
         key = None if key is None else json.dumps([self.name, text("key", key)])
         task: Self = copy.copy(self)
         given = {"priority": priority, "delay": delay, "key": key}
@@ -283,7 +287,7 @@ class Job(Generic[R]):
         return self._store.read(self.id).status
 
     def result(self, timeout: float | None = None) -> R:
-        """Wait until the job has ended, and return its result as JSON has preserved it.
+        """Wait until the job has ended, and return its result as decoded from JSON.
 
         Raises
         ------
@@ -307,13 +311,17 @@ class Job(Generic[R]):
                 watch.next_batch(None if limit is None else left)
 
     def cancel(self) -> bool:
-        """Remove the job if it is waiting, also for a retry. Return whether it is canceled; a running job goes on."""
+        """Remove the job if it is waiting for its first try or for a retry, and return whether it is canceled.
+
+        A running job is not interrupted.
+        """
         store = self._store
         while True:
             status, _, item, _ = store.read(self.id)
             if item is None or status != "waiting":
                 return status == "canceled"
-            # First, so that a reader always finds either the job or this key. The key counts only once the job is gone.
+            # Write the "canceled" key before removing the job, so that a reader always finds either the job or the key.
+            # Readers ignore the key while the job exists.
             with contextlib.suppress(QuotaError):
                 store.client.kv.put(store.key("canceled", self.id), "", ttl=store.result_ttl)
             if store.commit([unchanged(item)], store.keys.removal(item))[0]:
@@ -324,12 +332,15 @@ class Job(Generic[R]):
 
 
 class _Worker:
-    """Has a thread for each job that may run. It takes an item, waits for a process of the pool, and ends the item."""
+    """Runs jobs, with one thread for each job that may run concurrently.
+
+    Each thread takes a queue item, waits while a process of the pool runs it, and then records the outcome.
+    """
 
     def __init__(self, store: JobStore, concurrency: int, time_limit: float | None, *, burst: bool) -> None:
         self._store, self._concurrency, self._time_limit, self._burst = store, concurrency, time_limit, burst
         self._queue, self._executor = store.queue, self._new_executor()
-        # Guards the replacement of the executor, which must not follow an abort.
+        # Guards the replacement of the executor, which must not happen after an abort.
         self._lock, self._is_aborted = threading.Lock(), False
         # The error, or None, of each thread that has ended.
         self._ends: list[BaseException | None] = []
@@ -357,7 +368,8 @@ class _Worker:
         finally:
             with self._lock:
                 self._is_aborted = True
-            # Also after a graceful stop, because an idle process would wait for the threads that jobs have left.
+            # Kill the processes even after a graceful stop, because an idle process would wait for threads that jobs
+            # have left running.
             self._executor.kill_workers()
             with contextlib.suppress(CoterieError):
                 self._queue.close()
@@ -371,7 +383,10 @@ class _Worker:
         self._wakeups.put(None)
 
     def _sleep(self, seconds: float) -> None:
-        """Sleep until a thread ends. Ctrl-C in `concurrent.futures.wait` could leave a future locked for good."""
+        """Sleep until a thread ends, for at most `seconds`.
+
+        `concurrent.futures.wait` is not used, because Ctrl-C in it could leave a future locked forever.
+        """
         with contextlib.suppress(Empty):
             self._wakeups.get(timeout=seconds)
 
@@ -392,7 +407,8 @@ class _Worker:
             try:
                 entry = self._store.client.kv.entry(key)
                 if entry is None or float(entry.value) < start:
-                    # One transaction adds the job and notes the period, unless another worker has changed the note.
+                    # One transaction adds the job and stores the period's start under `key`. It has no effect if
+                    # another worker has changed that key.
                     follower_of(self._queue).put(
                         task.encoded((), {}), note=(key, entry, repr(start).encode())
                     )
@@ -426,7 +442,7 @@ class _Worker:
             call = json.loads(item.value)
             task, args, kwargs = self._store.tasks[call["task"]], call["args"], call["kwargs"]
         except (ValueError, LookupError, TypeError):
-            # It has further tries, because a worker of a later release may know the task.
+            # The job keeps its remaining tries, because a worker of a later release may know the task.
             name, outcome = "job", _Outcome("failed", f"no registered task matches {item.value[:200]!r}")
         else:
             name, outcome = task.name, self._call(task, args, kwargs)
@@ -437,7 +453,8 @@ class _Worker:
             try:
                 item.done()
             except LockLostError:
-                # The try has counted as failed during an outage. The job needs no other one, and is no failure.
+                # This try was counted as failed during an outage, although it succeeded. Remove the job so that it is
+                # not retried, and delete any record of its failure.
                 failure = self._store.key("failed", job)
                 self._store.commit([], [*self._store.keys.removal(stored), ("delete", failure, False)])
         elif outcome.kind == "postponed":
@@ -462,7 +479,8 @@ class _Worker:
                     return _Outcome("postponed")
                 if isinstance(error, WorkerDiedError) or not isinstance(error, BrokenExecutor):
                     return _Outcome("failed", described(error))
-                # The pool gives up after many deaths in a row, which this job need not have caused.
+                # The pool gives up after many of its processes have died in a row. This job may not be the cause, so it
+                # is postponed.
                 if self._executor is executor:
                     _log.error("starting new processes: %s", error)
                     self._executor = self._new_executor()
@@ -512,9 +530,11 @@ def _start_process(client: list[Client], modules: list[str]) -> None:
         import_module(module)
     # The worker decides when jobs end, so a terminal's Ctrl-C must not reach them or their subprocesses.
     os.setsid()
-    # systemd signals all processes. Not `SIG_IGN`, which the subprocesses of a job would inherit.
+    # systemd sends SIGTERM to all processes. Ignore it with an empty handler instead of `SIG_IGN`, which a job's
+    # subprocesses would inherit.
     signal.signal(signal.SIGTERM, lambda *_: None)
-    # A forked child gets the default back. Until then the signal is blocked, or an early one would be lost.
+    # Restore the default handler in a forked child. The signal is blocked until then, because a signal that arrived
+    # earlier would be lost.
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     unblock = functools.partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, [signal.SIGTERM])
     block = functools.partial(signal.pthread_sigmask, signal.SIG_BLOCK, [signal.SIGTERM])
@@ -533,7 +553,7 @@ def _call(address: tuple[str, str, str], args: list[object], kwargs: dict[str, o
         if inspect.iscoroutine(result):
             result = import_module("asyncio").run(result)
         if os.getpid() != process:
-            sys.exit()  # the pool ends a child that the job has forked
+            sys.exit()  # this is a child that the job has forked; the pool ends it
         return _Outcome("done", result=to_json(result))
     except BaseException as error:
         if os.getpid() != process:
@@ -543,13 +563,14 @@ def _call(address: tuple[str, str, str], args: list[object], kwargs: dict[str, o
         return _Outcome("failed", described(error), traceback.format_exc().rstrip())
     finally:
         for stream in (sys.stdout, sys.stderr):
-            with contextlib.suppress(AttributeError, OSError, ValueError):  # it is None, broken or closed
+            # The stream may be None, broken or closed.
+            with contextlib.suppress(AttributeError, OSError, ValueError):
                 stream.flush()
-        signal.alarm(0)  # or it would end the next job
+        signal.alarm(0)  # cancel any pending alarm, which would kill the next job
 
 
 def _postponement(error: BaseException) -> float | None:
-    """Return the delay of a `Postpone`, also in a group that has no other exceptions."""
+    """Return the delay of a `Postpone`, or of an exception group that contains no other kind of exception."""
     if isinstance(error, BaseExceptionGroup):
         delays = [_postponement(each) for each in error.exceptions]
         return None if None in delays else max(each or 0.0 for each in delays)

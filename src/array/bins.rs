@@ -2,13 +2,13 @@
 
 /// The number of elements whose bins are estimated together.
 const GROUP: usize = 256;
-/// Adding this rounds a small number to an integer, which is then in the lowest bits of the sum.
+/// Adding this constant rounds a small number to an integer, which is then in the lowest bits of the sum.
 const ROUNDER: f64 = (1_u64 << 52) as f64;
 
 /// Counts the elements in each bin between two edges. The last bin includes its upper edge.
 ///
-/// The number of a bin is estimated by arithmetic. Near an edge it is corrected by a comparison, as in
-/// NumPy's `histogram`, so the counts are the same.
+/// An element's bin index is estimated by arithmetic. Near an edge, the estimate is corrected by a comparison, as in
+/// NumPy's `histogram`, so the counts match NumPy's.
 pub fn count_in_bins(elements: &[f64], edges: &[f64]) -> Vec<i64> {
     #[cfg(target_arch = "x86_64")]
     if super::kernel::is_modern() {
@@ -29,14 +29,14 @@ fn count_by_estimates(elements: &[f64], edges: &[f64]) -> Vec<i64> {
     // The first and the last slot are for the elements outside of the edges.
     let mut slots = vec![0; bins + 2];
     let (factor, last) = (bins as f64 / (high - low), (bins + 1) as f64);
-    // The middle of a bin is at the number of its slot. Rounding never makes the position of a greater
-    // element less, so an element that is nearer to that number than any edge is certainly in the bin.
+    // `position` maps the middle of each bin to the index of its slot. It is monotonic despite rounding, so an element
+    // whose position is nearer to that index than the position of any edge is certainly in the bin.
     let position = |element: f64| (element - low) * factor + 0.5;
     let errors = edges.iter().enumerate().map(|(number, edge)| (position(*edge) - 0.5 - number as f64).abs());
     let certain = 0.499_999 - errors.max_by(f64::total_cmp).unwrap_or(0.0);
     for group in elements.chunks(GROUP) {
-        // This loop has no branch, and compiles to vector instructions; with `zip` it does so only in some
-        // builds.
+        // This loop has no branch, so it compiles to vector instructions. Written with `zip`, it would be vectorized
+        // only in some builds.
         let (mut estimates, mut margins) = ([0_u64; GROUP], 0);
         for at in 0..group.len().min(GROUP) {
             let position = position(group[at]);
@@ -61,8 +61,7 @@ fn count_by_edges(group: &[f64], edges: &[f64], counts: &mut [i64]) {
     let last = counts.len() - 1;
     let (low, high) = (edges[0], edges[last + 1]);
     let (width, scale) = (high - low, counts.len() as f64);
-    // The estimates have a loop of their own because it compiles to vector instructions; the corrections do
-    // not.
+    // The estimates are computed in a separate loop, because that loop can be vectorized and the corrections cannot.
     let mut guesses = [0_u32; GROUP];
     for (guess, element) in guesses.iter_mut().zip(group) {
         // The cast saturates and turns nan into 0, so any element may be estimated; those outside of the

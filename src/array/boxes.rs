@@ -25,7 +25,7 @@ pub(super) fn box_count(cuts: &[Vec<usize>]) -> usize {
     cuts.iter().map(|cuts| cuts.len() - 1).fold(1, usize::saturating_mul)
 }
 
-/// Returns the coordinates of a box in its grid, from its number in C order.
+/// Returns the coordinates of a box in its grid, given its flat index in C order.
 pub(super) fn coordinates(cuts: &[Vec<usize>], mut number: usize) -> Vec<usize> {
     let mut coordinates = vec![0; cuts.len()];
     for (coordinate, cuts) in coordinates.iter_mut().zip(cuts).rev() {
@@ -35,22 +35,22 @@ pub(super) fn coordinates(cuts: &[Vec<usize>], mut number: usize) -> Vec<usize> 
     coordinates
 }
 
-/// Returns the box with this number in C order.
+/// Returns the box with this flat index in C order.
 pub(super) fn region(cuts: &[Vec<usize>], number: usize) -> Region {
     cuts.iter().zip(coordinates(cuts, number)).map(|(cuts, at)| cuts[at]..cuts[at + 1]).collect()
 }
 
-/// Finds the boxes of a list that may intersect a region, so that a task does not look at each of a thousand
-/// joined files.
+/// Finds the boxes in a list that may intersect a region. Without it, each task would have to check every box, and an
+/// array may be joined from a thousand files.
 #[derive(Debug, Default)]
 pub(super) struct BoxIndex {
     /// The axis along which the boxes differ most.
     axis: usize,
-    /// The start along that axis and the number of each short box, in ascending order.
+    /// For each box that is short along `axis`, its start on that axis and its index, in ascending order.
     short: Vec<(usize, usize)>,
     /// The greatest length of a short box.
     length: usize,
-    /// The numbers of the other boxes, which are always candidates.
+    /// The indices of the other boxes, which are always candidates.
     long: Vec<usize>,
 }
 
@@ -80,8 +80,8 @@ impl BoxIndex {
         index
     }
 
-    /// Returns the numbers of the boxes that may intersect a region, in ascending order. `range` gives the
-    /// region along an axis.
+    /// Returns the indices of the boxes that may intersect a region, in ascending order. `range` gives the region's
+    /// extent along an axis.
     pub(super) fn candidates(&self, range: impl Fn(usize) -> Range<usize>) -> SmallVec<[usize; 8]> {
         let mut numbers = SmallVec::from_slice(&self.long);
         if !self.short.is_empty() {

@@ -38,7 +38,7 @@ impl ComputeBudget {
         self.total().saturating_sub(self.used.load(Ordering::Relaxed))
     }
 
-    /// Returns the memory in which chunks may wait for later readers.
+    /// Returns how many bytes are available for caching chunks for later readers.
     pub(super) fn room_for_chunks(&self) -> usize {
         (self.left_in_machine() / 2).min(machine_memory() / 8)
     }

@@ -1,12 +1,12 @@
 //! The chunks of one computation: each is fetched or computed once, and kept until its last reader has it.
 //!
-//! [`super::schedule`] has counted the reads of each chunk before. A chunk that has to wait stays in memory
-//! while there is room, and otherwise in the spill file.
+//! [`super::schedule`] counts the reads of each chunk in advance. A chunk that will be read again stays in memory while
+//! there is room, and otherwise goes to the spill file.
 //!
-//! A thread that needs a chunk which another one is making does not idle: it makes the next chunk of the
-//! schedule. That cannot deadlock. Chunks are ranked so that each comes after its inputs, and a thread only
-//! begins or waits for chunks that rank below all those that it is making; sources need no other chunk, and
-//! so are always allowed.
+//! If a thread needs a chunk that another thread is making, it makes the next chunk of the schedule instead of idling.
+//! This cannot deadlock, because chunks are ranked so that each comes after its inputs. A thread begins or waits for a
+//! chunk only if that chunk ranks below all chunks that the thread is already making. Source chunks need no other
+//! chunk, so they are always allowed.
 
 #![forbid(unsafe_code)]
 #![expect(
@@ -24,7 +24,7 @@ use super::expression::Block;
 use super::run::{ByteCount, ComputeError};
 use super::spill::{SpillFile, SpilledBlock};
 
-/// The address of an array's expression, and the number of a chunk.
+/// The address of an array's expression, and the index of a chunk.
 pub(super) type ChunkId = (usize, usize);
 
 /// The elements of a chunk, or of the part that is needed.
@@ -79,7 +79,7 @@ const HELD_OF_FILES: usize = 128 << 20;
 
 struct Entries {
     chunks: BTreeMap<ChunkId, (Demand, State)>,
-    /// The bytes of the chunks that wait in memory, and their limit.
+    /// `held` is the size in bytes of the chunks that are cached in memory, and `room` is its limit.
     held: usize,
     room: usize,
     /// The chunks that the running passes will make, by rank, and the arrays that they belong to.
@@ -94,7 +94,7 @@ pub(super) struct ChunkCache {
     entries: Mutex<Entries>,
     changed: Condvar,
     spill: SpillFile,
-    /// The bytes of waiting chunks above which the spill file is preferred, even if there is room.
+    /// If the cached chunks exceed this many bytes, the spill file is preferred, even if there is room in memory.
     preferred: usize,
 }
 
@@ -121,8 +121,7 @@ impl ChunkCache {
         ChunkReader { cache: self, below: usize::MAX }
     }
 
-    /// Announces the chunks that the next passes will make, of which `ahead` may be made before they are
-    /// read.
+    /// Announces the chunks that the next passes will make. At most `ahead` of these chunks may be prefetched.
     pub(super) fn expect(
         &self,
         upcoming: VecDeque<ChunkId>,
@@ -155,15 +154,13 @@ impl ChunkCache {
         Ok(State::Spilled(Arc::new(self.spill.write(&chunk.block).map_err(failed)?), chunk.region.clone()))
     }
 
-    /// Moves a chunk that has further readers out of memory. Without a spill file it stays there if there is
-    /// room.
+    /// Spills a chunk that will be read again. If the chunk cannot be spilled, it stays in memory if there is room.
     fn set_aside(&self, id: ChunkId, chunk: &Chunk, is_source: bool) -> Result<(), ComputeError> {
-        // A source can be read again, so its chunks are spilled only while they leave half of the disk space
-        // free.
+        // A source can be read again, so its chunks are spilled only while half of the disk space stays free.
         let spilled =
             if is_source && !self.spill.has_plenty() { Ok(None) } else { self.spilled(chunk).map(Some) };
         let entries = &mut *self.lock();
-        // Its last reader may have come meanwhile.
+        // The chunk's last reader may have taken it in the meantime.
         let Some((_, state)) = entries.chunks.get_mut(&id) else { return Ok(()) };
         *state = match spilled {
             Ok(Some(spilled)) => spilled,
@@ -215,7 +212,7 @@ impl<'a> ChunkReader<'a> {
         self.take(array, read, true)?.ok_or(UNPLANNED)
     }
 
-    /// Calls `body` with the chunk of each read. Those that other threads are making come last.
+    /// Calls `body` with the chunk of each read. Chunks that other threads are making come last.
     pub(super) fn read_all(
         self,
         array: &ChunkedArray,
@@ -278,8 +275,8 @@ impl<'a> ChunkReader<'a> {
         Ok(entries)
     }
 
-    /// Hands out a chunk that has been made. After its first read, this decides where it is kept for the
-    /// remaining reads.
+    /// Returns a chunk that has been made, and counts the read. On the first read, also decides where the chunk is kept
+    /// for the remaining reads.
     fn count_read(
         self,
         mut guard: MutexGuard<'a, Entries>,

@@ -26,9 +26,9 @@ pub(super) struct ChunkedArray {
 
 /// The part of one chunk that a box reads.
 pub(super) struct ChunkRead {
-    /// The chunk's number, in C order.
+    /// The chunk's flat index, in C order.
     pub(super) chunk: usize,
-    /// The box of the array around the needed elements.
+    /// The bounding box of the needed elements in the array.
     pub(super) region: Region,
     /// If the elements are gathered: for each axis of the reading box, the indices that this chunk serves.
     picks: Vec<Arc<[usize]>>,
@@ -37,8 +37,8 @@ pub(super) struct ChunkRead {
 /// The chunk reads that one box requires.
 pub(super) struct Reading {
     pub(super) reads: Vec<ChunkRead>,
-    /// The box of the array into which the chunks are joined; `None` if elements are gathered into the
-    /// reading box.
+    /// The box of the array into which the chunks are joined. It is `None` if the elements are instead gathered
+    /// directly into the box that reads them.
     joined: Option<Region>,
     /// The number of elements in the result.
     pub(super) size: usize,
@@ -92,7 +92,8 @@ impl ChunkedArray {
         let numbers = chunk_numbers(cuts, &around);
         if count(&numbers) > 1 && !is_box(axes) {
             let reads = self.scattered(axes, reader);
-            // Joining is faster than gathering, but must neither make further chunks nor copy much more.
+            // Joining is faster than gathering, but is used only if it needs no extra chunks and does not copy many
+            // more elements.
             if reads.len() < count(&numbers) || count(&around) > (4 * count(reader)).max(DENSE) {
                 return Reading { reads, joined: None, size: count(reader) };
             }
@@ -109,11 +110,11 @@ impl ChunkedArray {
         Reading { reads, size: count(&around), joined: Some(around) }
     }
 
-    /// Returns the reads of only those chunks that have an element of the reading box.
+    /// Returns reads for only those chunks that contain an element that the box `reader` needs.
     fn scattered(&self, axes: &[Axis], reader: &[Range<usize>]) -> Vec<ChunkRead> {
         let cuts = &self.call().cuts;
         let coordinate = |cuts: &[usize], index: usize| cuts.partition_point(|cut| *cut <= index) - 1;
-        // For each axis of the reading box, its indices in groups, each of which reads one chunk.
+        // For each axis of the box `reader`, group the indices by the chunk that they read.
         let grouped = |(dim, range): (usize, &Range<usize>)| {
             let mut groups: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
             for k in range.clone() {
@@ -130,7 +131,7 @@ impl ChunkedArray {
         let _ = each_tile::<()>(&numbers, &vec![1; numbers.len()], |tile| {
             let picks: Vec<_> =
                 groups.iter().zip(&tile.start).map(|(all, at)| Arc::clone(&all[*at])).collect();
-            // A fixed axis has the same index for any element, so one is enough.
+            // A fixed axis has the same index for every element, so one element is enough to find its range.
             let indices =
                 |axis: &Axis| span(axis.dim().map_or(&[0][..], |dim| &picks[dim]), |k| axis.index(k));
             let region: Region = axes.iter().map(indices).collect();
@@ -173,7 +174,7 @@ impl ChunkedArray {
     }
 }
 
-/// Copies the elements that a read picks from a chunk to their places in the reading box.
+/// Copies the elements that `read` picks from a chunk to their positions in the box `reader`.
 ///
 /// # Safety
 /// `target` has room for the reading box, in C order.
@@ -207,8 +208,8 @@ unsafe fn gather(read: &ChunkRead, chunk: &Chunk, axes: &[Axis], reader: &[Range
     unsafe { scatter(memory.start.wrapping_offset(base), target, &offsets, size) }
 }
 
-/// Copies elements one by one. `offsets` has for each axis of the target where its elements are read and
-/// written.
+/// Copies elements one by one. For each axis of the target, `offsets` has the read offset and the write offset of each
+/// index.
 ///
 /// # Safety
 /// All offsets are valid for reads relative to `from`, and for writes relative to `to`.
@@ -224,7 +225,7 @@ unsafe fn scatter(from: *const u8, to: *mut u8, offsets: &[Vec<[isize; 2]>], siz
     }
 }
 
-/// Whether a box that reads an array at `axes` reads a whole box of it.
+/// Whether the elements that a box reads at `axes` form a contiguous box in the array.
 fn is_box(axes: &[Axis]) -> bool {
     axes.iter().enumerate().all(|(at, axis)| match axis {
         Axis::Fixed(_) => true,
@@ -235,12 +236,12 @@ fn is_box(axes: &[Axis]) -> bool {
     })
 }
 
-/// Returns the number of a chunk in C order.
+/// Returns the flat index of a chunk in C order.
 fn number_of(cuts: &[Vec<usize>], coordinates: impl Iterator<Item = usize>) -> usize {
     cuts.iter().zip(coordinates).fold(0, |number, (cuts, at)| number * (cuts.len() - 1) + at)
 }
 
-/// Returns for each axis the coordinates of the chunks that a box meets.
+/// Returns, for each axis, the coordinates of the chunks that a box intersects.
 pub(super) fn chunk_numbers(cuts: &[Vec<usize>], region: &[Range<usize>]) -> Region {
     let numbers = |(cuts, range): (&Vec<usize>, &Range<usize>)| {
         let first = cuts.partition_point(|cut| *cut <= range.start).saturating_sub(1);
@@ -254,7 +255,7 @@ pub(super) fn area(cuts: &[Vec<usize>], coordinates: &[Range<usize>]) -> Region 
     cuts.iter().zip(coordinates).map(|(cuts, range)| cuts[range.start]..cuts[range.end]).collect()
 }
 
-/// Returns the box of an input that the block with these coordinates needs, which covers `part` of the
+/// Returns the box of an input that one block needs. The block has these `coordinates`, and covers `part` of the
 /// result.
 pub(super) fn input_region(
     spans: &[AxisSpan],
@@ -270,7 +271,7 @@ pub(super) fn input_region(
     spans.iter().zip(shape).map(one).collect()
 }
 
-/// Returns the range from the least to the greatest `index` of some values.
+/// Applies `index` to each value, and returns the range from the least to the greatest result.
 fn span(values: &[usize], index: impl Fn(usize) -> usize) -> Range<usize> {
     let indices = values.iter().map(|value| index(*value));
     indices
@@ -279,7 +280,7 @@ fn span(values: &[usize], index: impl Fn(usize) -> usize) -> Range<usize> {
         .unwrap_or(0..0)
 }
 
-/// Returns the box of an array around the elements that `region`, which is not empty, reads at `axes`.
+/// Returns the bounding box of the array elements that `region` reads at `axes`. `region` must not be empty.
 pub(super) fn read_region(axes: &[Axis], region: &[Range<usize>]) -> Region {
     let one = |axis: &Axis| match axis {
         Axis::Fixed(at) => *at..*at + 1,

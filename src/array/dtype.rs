@@ -2,7 +2,7 @@
 
 #![forbid(unsafe_code)]
 
-/// An element type. The engine computes with the named types; elements of all others it can only copy.
+/// An element type. The engine can compute with the named types. It can only copy elements of any other type.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 #[expect(missing_docs, reason = "they are called what they are")]
 pub enum DType {

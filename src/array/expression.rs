@@ -16,7 +16,8 @@ use super::memory::{ElementMemory, strides};
 use super::program::Address;
 use super::random::Distribution;
 
-/// The greatest depth of an expression that is reshaped operation by operation, which is done recursively.
+/// The maximum depth of an expression that is reshaped operation by operation. The depth is limited because that is
+/// done recursively.
 const DEPTH_MAX: usize = 1_000;
 
 /// A shared, immutable expression.
@@ -112,8 +113,8 @@ pub enum Axis {
 }
 
 impl Axis {
-    /// Reads an axis at these indices. Consecutive indices, or one repeated index, as at the borders of
-    /// overlaps, need no table, which lets more operations share a pass.
+    /// Returns an axis that reads its input at these indices. No table is needed if the indices are consecutive or all
+    /// equal, as at the borders of overlaps. Avoiding the table lets more operations share a pass.
     pub fn at(dim: usize, indices: Vec<usize>) -> Self {
         let start = indices.first().map_or(0, |first| *first as isize);
         let step = indices.get(1).map_or(1, |second| *second as isize - start);
@@ -136,8 +137,8 @@ impl Axis {
         match self {
             Self::Fixed(at) => *at,
             Self::Along { start, step, .. } => (start + step * k as isize) as usize,
-            // A composed table has an entry for each index, but assembled boxes read only some: others may be
-            // out of range.
+            // A composed table has an entry for every index, but a box of an assembled array reads only some of the
+            // entries. The other entries may be out of range.
             Self::Table { at, .. } => at.get(k).copied().unwrap_or(0),
         }
     }
@@ -168,8 +169,8 @@ pub struct Block {
 
 /// A function that the engine does not implement: a user's, or one of NumPy's.
 pub trait BlockFunction: Any + Send + Sync {
-    /// Computes a block of the result from blocks of the inputs. `block` is the number of the block along
-    /// each axis, and `region` its place in the result.
+    /// Computes a block of the result from blocks of the inputs. `block` is the block's index along each axis, and
+    /// `region` is the box that it covers in the result.
     fn call(
         &self,
         block: &[usize],
@@ -213,8 +214,8 @@ pub struct Call {
     pub inputs: Vec<FunctionInput>,
     /// For each axis of the result, the start of each block and the end of the last one.
     pub cuts: Vec<Vec<usize>>,
-    /// Whether the function can compute any box of the result. With inputs, it is an elementwise function,
-    /// which gets blocks of any shape; without, it reads a source, whose chunks `cuts` describes.
+    /// Whether the function can compute any box of the result. If such a function has inputs, it is elementwise, and
+    /// gets blocks of any shape. If it has no inputs, it reads a source, and `cuts` describes the source's chunks.
     pub is_elastic: bool,
     /// Whether the function neither changes nor keeps its inputs, so that they may be borrowed memory.
     pub borrows: bool,
@@ -267,10 +268,11 @@ impl Drop for ExpressionNode {
     /// may have built a very deep expression.
     fn drop(&mut self) {
         let mut left: Vec<Expression> = self.op.inputs().cloned().collect();
-        // The inputs are in `left` now, so dropping the operation frees none of them.
+        // `left` holds references to the inputs, so dropping the operation frees none of them.
         self.op = Op::Gone;
         while let Some(next) = left.pop() {
-            // Only the last reference takes a node apart; others just count down.
+            // Only the last reference to a node takes its inputs. Dropping any other reference just decrements the
+            // reference count.
             if let Some(mut node) = Arc::into_inner(next) {
                 left.extend(node.op.inputs().cloned());
                 node.op = Op::Gone;
@@ -313,7 +315,8 @@ impl ExpressionNode {
         Arc::new(Self { shape, dtype, depth, op })
     }
 
-    /// Returns the same operation with this shape on other inputs, in the order of [`Op::inputs`].
+    /// Returns a copy of this operation with the given shape and with `others` as its inputs, in the order of
+    /// [`Op::inputs`].
     pub(super) fn with_inputs(&self, shape: &[usize], others: Vec<Expression>) -> Expression {
         let mut op = self.op.clone();
         let inputs: Vec<&mut Expression> = match &mut op {
@@ -390,7 +393,8 @@ impl ExpressionNode {
         let inputs: Vec<Expression> =
             inputs.into_iter().map(|input| Self::broadcast(&input, shape)).collect();
         let name = name.into();
-        // A reshape needs a copy, which a later operation may make unnecessary, so the reshape is moved last.
+        // Move the reshape after the elementwise operation. A reshape needs a copy, which a later operation may make
+        // unnecessary.
         if let Some(inputs) = before_reshape(&inputs) {
             let map = Self::make(inputs[0].shape.clone(), dtype, Op::Map { name, kernel, inputs });
             return Self::make(shape.to_vec(), dtype, Op::Reshape(map));
@@ -446,7 +450,8 @@ impl ExpressionNode {
 
     /// Returns an array that consists of boxes. Where boxes overlap, the last one counts.
     pub fn assemble(mut parts: Vec<ArrayPart>, shape: Vec<usize>, dtype: DType) -> Expression {
-        // An array that a loop changes box by box becomes a long list of boxes, not a deep expression.
+        // Flatten nested assemblies, so that a loop that changes an array box by box builds a long list of boxes
+        // instead of a deep expression.
         const BOXES: usize = 64;
         if let Some(first) = parts.first()
             && first.expression.shape == shape
@@ -513,12 +518,12 @@ impl ExpressionNode {
         if self.shape != other.shape || self.dtype != other.dtype {
             return false;
         }
-        // The comparison is recursive, so deep expressions count as different.
+        // The comparison is recursive, so deep expressions count as different to limit the recursion.
         if self.depth != other.depth || self.depth > 100 {
             return false;
         }
         match (&self.op, &other.op) {
-            // Constants are compared by value, because each use of a number has memory of its own.
+            // Constants are compared by value, because each use of a scalar has its own memory.
             (Op::Memory(a), Op::Memory(b)) => {
                 a.layout() == b.layout()
                     || self.constant().is_some_and(|bytes| Some(bytes) == other.constant())
@@ -549,8 +554,8 @@ pub(super) fn compose(axis: &Axis, outer: &[Axis], shape: &[usize]) -> Axis {
     }
 }
 
-/// Returns the inputs of an elementwise operation as they were before a change of shape, if all of them had
-/// the same one, or are numbers.
+/// Returns the inputs of an elementwise operation as they were before a reshape. Returns `None` unless every input is a
+/// constant or was reshaped from the same shape.
 fn before_reshape(inputs: &[Expression]) -> Option<Vec<Expression>> {
     let before = inputs.iter().find_map(|input| match &input.op {
         Op::Reshape(below) => Some(&below.shape),
@@ -585,7 +590,7 @@ fn reshaped(
             Some(ExpressionNode::memory(memory.with(memory.start, strides), shape.to_vec(), input.dtype))
         }
         Op::Reshape(below) => Some(ExpressionNode::reshape(below, shape.to_vec())),
-        // Both depend only on the index in C order, which a change of shape keeps.
+        // `Count` and `Random` depend only on the index in C order, which a reshape preserves.
         Op::Count => Some(ExpressionNode::count(shape.to_vec())),
         Op::Random(law, seed) => Some(ExpressionNode::random(shape.to_vec(), *law, seed.clone())),
         Op::Map { inputs, .. } if input.depth <= DEPTH_MAX => {
@@ -613,8 +618,8 @@ fn without_ones(input: &Expression, shape: &[usize]) -> Option<Expression> {
     Some(ExpressionNode::view(input, shape.to_vec(), axes))
 }
 
-/// Returns the strides for the same memory in another shape, if there are any: groups of axes that have the
-/// same number of elements in both shapes must be contiguous in memory.
+/// Returns strides that present the same memory in another shape, if such strides exist. They exist if each group of
+/// axes that has the same number of elements in both shapes is contiguous in memory.
 fn merged_strides(old: &[usize], old_strides: &[isize], new: &[usize]) -> Option<Vec<isize>> {
     // No element is ever read, so any strides will do.
     if new.contains(&0) {

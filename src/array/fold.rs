@@ -1,8 +1,8 @@
 //! Reductions: elements are accumulated in cells, and the cells of different tasks are merged.
 //!
-//! Cells are wide: sums of small integers do not overflow, and single precision is summed as exactly as
-//! double precision. The assignment of elements to cells does not depend on threads, so every run gives the
-//! same bits.
+//! Cells (accumulators) use wide types, so sums of small integers do not overflow, and single precision is summed as
+//! accurately as double precision. The assignment of elements to cells does not depend on threads, so every run gives
+//! bit-identical results.
 
 use std::num::Wrapping;
 use std::ops::{Add, Mul};
@@ -46,9 +46,9 @@ pub(super) struct ReductionLoops {
     pub(super) initial: [u64; 3],
     /// Accumulates many elements in one cell.
     pub(super) run: Kernel,
-    /// Accumulates each element in the cell at the same position.
+    /// Accumulates each element in its own cell, which has the same index as the element.
     pub(super) rows: Kernel,
-    /// Merges each cell into the one at the same position.
+    /// Merges two arrays of cells, combining the cells that have the same index.
     pub(super) merge: Kernel,
     pub(super) result: fn([u64; 3]) -> u64,
 }
@@ -78,7 +78,7 @@ impl Fold {
         Self::NAMES.iter().find(|(_, fold)| *fold == self).map_or("", |(name, _)| name)
     }
 
-    /// Whether the result is an index, so that cells have to store one.
+    /// Whether the result is an index, in which case each cell has to store an index.
     pub(super) const fn is_index(self) -> bool {
         matches!(self, Self::WhereMinimum | Self::WhereMaximum)
     }
@@ -124,7 +124,7 @@ impl Fold {
     fn of_floats<T: Copy>(self, widen: impl Fn(T) -> f64 + Copy) -> Option<ReductionLoops> {
         const LOW: u64 = f64::NEG_INFINITY.to_bits();
         const HIGH: u64 = f64::INFINITY.to_bits();
-        // nan wins, as in NumPy. Rust's `max` and `min` would skip it.
+        // nan propagates, as in NumPy. Rust's `max` and `min` would skip it.
         let greater = |a: f64, b: f64| if a >= b || a.is_nan() { a } else { b };
         let less = |a: f64, b: f64| if a <= b || a.is_nan() { a } else { b };
         Some(match self {
@@ -185,8 +185,8 @@ fn plain<T: Copy, W: Copy>(
     }
 }
 
-/// Returns the loops of a reduction whose cells have an extreme value and its index. `beats` says whether a
-/// value is more extreme than another one.
+/// Returns the loops of a reduction whose cells hold a minimum or maximum and its index. `beats(a, b)` says whether `a`
+/// is strictly less (for a minimum) or greater (for a maximum) than `b`.
 fn extreme_index<T: Copy, W: Copy + PartialEq>(
     initial: u64,
     widen: impl Fn(T) -> W + Copy,
@@ -197,8 +197,8 @@ fn extreme_index<T: Copy, W: Copy + PartialEq>(
     let same = |a: W, b: W| a == b || a != a && b != b;
     ReductionLoops {
         planes: 2,
-        // Any index is below the initial one, so an element that equals the initial value still takes the
-        // cell.
+        // Every real index is less than the initial index, so an element that equals the initial value still replaces
+        // it.
         initial: [initial, i64::MAX as u64, 0],
         run: run_index(widen, join, same),
         rows: rows_index(widen, join, beats),
@@ -210,7 +210,7 @@ fn extreme_index<T: Copy, W: Copy + PartialEq>(
 fn sum<T: Copy>(widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
     ReductionLoops {
         planes: 2,
-        // Start with −0, which changes no sum: 0 would turn the sum of −0 alone into 0.
+        // Start with −0, because adding it changes no value. Starting with 0 would turn a sum of only −0 into 0.
         initial: [(-0f64).to_bits(), 0, 0],
         run: run_sum(widen),
         // Across rows, sums are compensated only when the cells of tasks are merged.
@@ -218,7 +218,8 @@ fn sum<T: Copy>(widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
         merge: merge_sum(),
         result: |[high, low, _]| {
             let (high, low) = (f64::from_bits(high), f64::from_bits(low));
-            // Adding 0 would lose the sign of −0, and the error of an infinite sum is nan.
+            // Skip the error term `low` if it is 0, because adding 0 would lose the sign of −0. Also skip it for an
+            // infinite sum, whose error term is nan.
             if low == 0.0 || !high.is_finite() { high } else { high + low }.to_bits()
         },
     }
@@ -252,8 +253,8 @@ compiled_twice!(run_skip_deviations, run_skip_deviations_loop, <T>, (Widen: Fn(T
 compiled_twice!(rows_skip_deviations, rows_skip_deviations_loop, <T>, (Widen: Fn(T) -> f64));
 compiled_twice!(merge_deviations, merge_deviations_loop, <>, ());
 
-/// The number of partial sums that are computed side by side: a CPU starts several additions before the
-/// first one is finished.
+/// The number of partial sums that are computed side by side. This is faster because a CPU can start several additions
+/// before the first one has finished.
 const LANES: usize = 32;
 /// The number of elements after which the partial sums are added to the compensated total, so that rounding
 /// errors stay small in long sums.
@@ -306,7 +307,7 @@ unsafe fn rows_loop<T: Copy, W: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> W
     }
 }
 
-/// The second operand has the index of the first element, and the distance to the index of the next one.
+/// The second operand holds the index of the first element, and the step between the indices of consecutive elements.
 #[inline(always)]
 unsafe fn run_index_loop<T: Copy, W: Copy>(
     call: LoopCall<'_>,
@@ -317,10 +318,11 @@ unsafe fn run_index_loop<T: Copy, W: Copy>(
     // SAFETY: as the caller promises.
     let (elements, at, best, index) =
         unsafe { (call.elements::<T>(0), call.first::<[i64; 2]>(1), call.cell::<W>(0), call.cell::<i64>(1)) };
-    // First find the extreme value alone, which vectorizes. Search for its index only if it can replace the
-    // current one.
+    // First find only the minimum or maximum, because that loop vectorizes. Search for its index only if it can replace
+    // the cell's current value.
     let Some(extreme) = joined(elements, widen, join) else { return };
-    // The present extreme stays if it is better, and below also if it is equal and has the smaller index.
+    // Keep the cell's current value if it is better. The check further down also keeps it if it is equal and has the
+    // smaller index.
     if !same(join(*best, extreme), extreme) {
         return;
     }
@@ -346,7 +348,8 @@ unsafe fn rows_index_loop<T: Copy, W: Copy>(
         let end = call.count.min(start + GROUP);
         let (elements, bests, indices) =
             (&elements[start..end], &mut bests[start..end], &mut indices[start..end]);
-        // The loop has too many instructions for the CPU to get far ahead with its loads.
+        // Prefetch explicitly, because the loop has too many instructions for the CPU to issue its loads far enough
+        // ahead.
         prefetch(elements.as_ptr().wrapping_add(4 * GROUP).cast(), GROUP * size_of::<T>());
         for k in 0..end - start {
             let (value, before, index) = (widen(elements[k]), bests[k], &mut indices[k]);
@@ -417,7 +420,7 @@ fn combine_moments(a: [f64; 3], b: [f64; 3]) -> [f64; 3] {
     }
     let difference = b[1] - a[1];
     let share = b[0] / count;
-    // In this order, nothing overflows while one of the groups is empty.
+    // The factors are multiplied in this order so that nothing overflows when one of the groups is empty.
     [count, a[1] + difference * share, a[2] + b[2] + difference * (a[0] * share) * difference]
 }
 
@@ -426,8 +429,8 @@ unsafe fn run_deviations_loop<T: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> 
     // SAFETY: as the caller promises.
     let (elements, planes) =
         unsafe { (call.elements::<T>(0), [0, 1, 2].map(|plane| call.cell::<f64>(plane))) };
-    // The tile is read twice, from the cache: squares of deviations from its own mean do not cancel as the
-    // difference of two large sums would.
+    // Read the tile twice (it stays in the cache): first for its mean, and then for the squared deviations from that
+    // mean. This avoids the cancellation in a difference of two large sums.
     let Some(sum) = joined(elements, widen, |a, b| a + b) else { return };
     let mean = sum / call.count as f64;
     let square = |x: T| {
@@ -480,7 +483,7 @@ unsafe fn rows_skip_deviations_loop<T: Copy>(call: LoopCall<'_>, widen: impl Fn(
     let (elements, [counts, means, squares]) =
         unsafe { (call.elements::<T>(0), [0, 1, 2].map(|plane| call.output::<f64>(plane))) };
     for (((count, mean), squares), element) in counts.iter_mut().zip(means).zip(squares).zip(elements) {
-        // A nan counts as the mean with the weight 0, so the loop has no branch.
+        // A nan is treated as an element that equals the mean and has weight 0, so that the loop needs no branch.
         let is_nan = widen(*element).is_nan();
         let x = if is_nan { *mean } else { widen(*element) };
         *count += if is_nan { 0.0 } else { 1.0 };

@@ -22,11 +22,11 @@ impl Tile {
         self.lengths.iter().product()
     }
 
-    /// Copies the tile's elements, which are at `from` in C order, to their place in a larger box. That box
-    /// begins at the index `origin` and at the address `to`, and has the strides `steps`.
+    /// Copies the tile's elements, which are at `from` in C order, to their position in a larger box. That box begins
+    /// at the index `origin` and at the address `to`, and has the strides `steps`.
     ///
     /// # Safety
-    /// The tile lies in the box; otherwise as for [`copy`].
+    /// The tile must lie in the box. The other requirements are those of [`copy`].
     pub(super) unsafe fn copy(
         &self,
         from: *const u8,
@@ -76,11 +76,12 @@ pub(super) struct TileProgram<'a> {
     values: Vec<Operand>,
     /// For each leaf, the programs of its parts, created when a tile first touches them.
     parts: Vec<BTreeMap<usize, Self>>,
-    /// For each result that is a scalar, a buffer with copies of it, and the scalar.
+    /// For each result that is a scalar, a buffer filled with copies of the scalar, and the scalar's bytes.
     spread: Vec<Option<(Buffer, [u8; 16])>>,
 }
 
-/// The most parts of a leaf for which a thread keeps buffers: the parts of neighbouring tiles.
+/// The maximum number of parts per leaf for which a thread keeps buffers. They serve the parts that neighbouring tiles
+/// use.
 const PARTS_KEPT: usize = 64;
 
 impl<'a> TileProgram<'a> {
@@ -97,8 +98,8 @@ impl<'a> TileProgram<'a> {
         })
     }
 
-    /// Computes a tile. The first result is written to `direct` where possible; [`Self::result`] returns
-    /// where it is.
+    /// Computes a tile. The first result is written to `direct` where possible. [`Self::result`] returns the actual
+    /// location of a result.
     pub(super) fn run(&mut self, tile: &Tile, direct: Option<*mut u8>, functions: &SiteResults) {
         let count = tile.count();
         let program = self.program;
@@ -157,7 +158,8 @@ impl<'a> TileProgram<'a> {
             return operand.start;
         }
         let size = self.program.sizes[value];
-        // Most scalars are the same in the next tile, so their copies are kept together with their value.
+        // Most scalars are the same in the next tile, so the buffer of copies is cached together with the scalar's
+        // value.
         let mut element = [0; 16];
         // SAFETY: a scalar is one element.
         let bytes = unsafe { std::slice::from_raw_parts(operand.start, size) };
@@ -174,7 +176,7 @@ impl<'a> TileProgram<'a> {
         let Some(buffer) =
             self.spread[result].take().map(|(buffer, _)| buffer).or_else(|| Buffer::new(size * TILE))
         else {
-            // There is no memory for another buffer: use the value's own, which no step needs any more.
+            // There is no memory for another buffer, so use the value's own buffer, which no later step needs.
             return spread(operand.start, self.own(value), size, count);
         };
         // The whole buffer is filled, because a later tile may be longer than this one.
@@ -215,8 +217,8 @@ impl<'a> TileProgram<'a> {
                     // SAFETY: a tile has room for all its elements.
                     let output =
                         unsafe { std::slice::from_raw_parts_mut(target.cast::<u64>().add(at), next.count) };
-                    // Neighbours are drawn in one call: normal numbers are computed in blocks of 16, even if
-                    // only one of them is wanted.
+                    // Draw consecutive elements in one call, because normally distributed numbers are computed in
+                    // blocks of 16, even if only one of them is wanted.
                     if next.table.is_none() && next.step == 1 {
                         law.fill(seed, first as u64, output);
                     } else {
@@ -228,7 +230,7 @@ impl<'a> TileProgram<'a> {
                 own
             }
             LeafSource::Parts(parts, index) => {
-                // The parts are copied in their order, so that the last one counts where they overlap.
+                // The parts are copied in order, so that the last part wins where parts overlap.
                 for number in index.candidates(|axis| tile.start[axis]..tile.start[axis] + tile.lengths[axis])
                 {
                     let (within, program) = &parts[number];
@@ -277,7 +279,7 @@ fn met(within: &[Range<usize>], tile: &Tile) -> Option<Tile> {
     Some(inner)
 }
 
-/// A run of elements along the last axis: their number, and how far each is from the first one.
+/// A run of elements along the last axis: how many there are, and the offset of each from the first element.
 pub(super) struct NextElement<'a> {
     pub(super) count: usize,
     pub(super) step: isize,
@@ -291,8 +293,8 @@ impl NextElement<'_> {
     }
 }
 
-/// Calls `body` for each run of elements along the last axis of a tile. Its arguments are the number of the
-/// run's first element in the tile, where that element is read, and the positions of the elements after it.
+/// Calls `body` for each run of elements along the last axis of a tile. `body` gets the index of the run's first
+/// element in the tile, the offset at which that element is read, and the offsets of the following elements.
 fn each_run(address: &Address, tile: &Tile, mut body: impl FnMut(usize, isize, &NextElement<'_>)) {
     let ndim = tile.lengths.len();
     let offset = |dim: usize, k: usize| {
@@ -326,9 +328,10 @@ fn each_run(address: &Address, tile: &Tile, mut body: impl FnMut(usize, isize, &
     }
 }
 
-/// Returns a tile's elements where they are if they are contiguous or a single one, else a copy in `target`.
+/// Returns a tile's elements. If they are contiguous, or one repeated element, they are used in place. Otherwise they
+/// are copied to `target`.
 fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *mut u8) -> Operand {
-    // One plain loop: this runs for each tile and leaf.
+    // Everything is computed in one plain loop, because this function runs for every tile and leaf.
     let (mut first, mut dense) = (address.base, size as isize);
     let (mut is_dense, mut is_scalar, mut has_table) = (true, true, false);
     for dim in (0..tile.lengths.len()).rev() {
@@ -348,8 +351,8 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
     }
     let start = start.wrapping_offset(first);
     if is_dense || is_scalar {
-        // A tile of one element is both. `rows::join` makes loops read on beyond the tile, so it is a scalar
-        // exactly if the rest of its row is the same element.
+        // A tile of one element is both dense and scalar. `rows::join` makes loops read beyond the end of the tile, so
+        // such a tile counts as a scalar only if the rest of its row repeats the same element.
         return Operand { start, is_scalar: !is_dense || is_scalar && address.steps.last() == Some(&0) };
     }
     // SAFETY: the compiler has checked the bounds of the reads, and the buffer has room for a tile.
@@ -358,7 +361,7 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
     Operand { start: target, is_scalar: false }
 }
 
-/// Prefetches the tile after the one at `start`, if that has many short runs of elements, as with a
+/// Prefetches the tile that follows the tile at `start`, if it consists of many short runs of elements, as in a
 /// transposed matrix. The hardware prefetcher only detects long runs.
 fn prefetch_next(start: *const u8, steps: &[isize], lengths: &[usize], size: usize) {
     let mut axes = lengths.iter().copied().zip(steps.iter().copied()).filter(|(length, _)| *length > 1);
@@ -385,7 +388,7 @@ fn gather(start: *const u8, address: &Address, size: usize, tile: &Tile, target:
             } else {
                 for k in 0..next.count {
                     let element = from.wrapping_offset(next.offset(k));
-                    // With a fixed size the copy is a single instruction, and no call of `memcpy`.
+                    // With a constant size, the copy compiles to a single instruction instead of a call to `memcpy`.
                     match size {
                         8 => to.cast::<u64>().add(k).write(element.cast::<u64>().read_unaligned()),
                         4 => to.cast::<u32>().add(k).write(element.cast::<u32>().read_unaligned()),
@@ -418,7 +421,7 @@ pub(super) unsafe fn copy(
             continue;
         }
         match axes.last_mut() {
-            // Merge two axes without a gap between them.
+            // Merge two axes if there is no gap between them in either the source or the target.
             Some(last) if last.1 == from * *length as isize && last.2 == to * *length as isize => {
                 *last = (last.0 * length, *from, *to);
             }

@@ -1,5 +1,5 @@
-//! The grid of an expression: where the chunks that it reads begin and end. Tasks and the engine's own blocks
-//! follow it, so that most of them read one chunk of each source, without a copy.
+//! The grid of an expression: the boundaries of the chunks that the expression reads. Tasks and the engine's own blocks
+//! are aligned to the grid, so that most of them read just one chunk of each source, without a copy.
 
 #![forbid(unsafe_code)]
 
@@ -83,8 +83,8 @@ fn sorted(mut cuts: Cuts) -> Arc<Cuts> {
     Arc::new(cuts)
 }
 
-/// Adds the cuts of another grid, except where that would leave slivers, as a view that is shifted by one
-/// element does.
+/// Adds the cuts of another grid, except for cuts that would create very thin pieces. A view that is shifted by one
+/// element has such cuts.
 fn merged(first: Arc<Cuts>, other: &Arc<Cuts>) -> Arc<Cuts> {
     if first == *other {
         return first;
@@ -113,7 +113,7 @@ fn viewed(cuts: &Cuts, axes: &[Axis], shape: &[usize]) -> Arc<Cuts> {
         match axis {
             Axis::Fixed(_) | Axis::Along { step: 0, .. } => {}
             Axis::Along { dim, start, step } => {
-                // The number of the view's elements that lie before a cut, or for a negative step behind it.
+                // Counts the view's elements that lie before a cut, or after the cut if the step is negative.
                 let before = |cut: &usize| {
                     let far = if *step > 0 { *cut as isize - start } else { start - *cut as isize + 1 };
                     usize::try_from(far).ok().map(|far| far.div_ceil(step.unsigned_abs()))
@@ -123,7 +123,8 @@ fn viewed(cuts: &Cuts, axes: &[Axis], shape: &[usize]) -> Arc<Cuts> {
             Axis::Table { dim, at } => {
                 let chunk = |k: usize| cuts.partition_point(|cut| *cut <= at[k]);
                 let changes: Vec<usize> = (1..at.len()).filter(|k| chunk(*k) != chunk(k - 1)).collect();
-                // Shuffled indices change their chunk all the time, and are gathered instead.
+                // Shuffled indices switch between chunks too often to cut at every switch, so their elements are
+                // gathered instead.
                 if changes.len() <= (shape.iter().product::<usize>() / SMALL).max(2 * cuts.len()) {
                     all[*dim].extend(changes);
                 }

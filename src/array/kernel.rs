@@ -27,8 +27,8 @@ pub struct Operand {
 /// A loop that takes operands, outputs and a count, and writes that many results to each output.
 ///
 /// # Safety
-/// Each operand has that many elements, or one if it is a scalar. Each output has room for that many, and
-/// overlaps no operand and no other output.
+/// Each operand must have as many elements as the count, or one element if it is a scalar. Each output must have room
+/// for as many elements as the count, and must not overlap any operand or any other output.
 pub type Kernel = unsafe fn(&[Operand], &[*mut u8], usize);
 
 /// The arguments of a [`Kernel`]. Its methods are unsafe because they rely on the promises of the kernel's
@@ -57,14 +57,14 @@ impl<'a> LoopCall<'a> {
         unsafe { *self.inputs[input].start.cast::<T>() }
     }
 
-    /// Returns an output with a place for each element. A loop may take each output only once.
+    /// Returns an output with one slot per element. A loop may take each output only once.
     #[inline(always)]
     pub(super) unsafe fn output<T>(self, output: usize) -> &'a mut [T] {
         // SAFETY: as the caller promises.
         unsafe { slice::from_raw_parts_mut(self.outputs[output].cast::<T>(), self.count) }
     }
 
-    /// Returns an output with a single place, into which all elements are reduced.
+    /// Returns an output with a single slot, into which all elements are reduced.
     #[inline(always)]
     pub(super) unsafe fn cell<T>(self, output: usize) -> &'a mut T {
         // SAFETY: as the caller promises.
@@ -93,7 +93,7 @@ pub(super) fn prefetch(start: *const u8, bytes: usize) {
     const CACHE_LINE: usize = 64;
     for offset in (0..start.addr() % CACHE_LINE + bytes).step_by(CACHE_LINE) {
         #[cfg(target_arch = "x86_64")]
-        // SAFETY: it is a hint, which is ignored for an address that cannot be read.
+        // SAFETY: a prefetch is only a hint, which is ignored for an address that cannot be read.
         unsafe {
             use std::arch::x86_64::{_MM_HINT_T1, _mm_prefetch};
             _mm_prefetch::<_MM_HINT_T1>(start.wrapping_add(offset).cast());
@@ -119,8 +119,8 @@ compiled_twice!(unary, unary_loop, <A, B>, (F: Fn(A) -> B));
 compiled_twice!(binary, binary_loop, <A, B, C>, (F: Fn(A, B) -> C));
 compiled_twice!(ternary, ternary_loop, <T>, (F: Fn(T, T, T) -> T));
 compiled_twice!(
-    /// Returns a loop for a function that has a version without branches. This is used on modern CPUs
-    /// for the arguments that it supports; all others need the system's function.
+    /// Returns a loop for a function that has a branch-free version. Modern CPUs use that version for the arguments
+    /// that it supports. All other cases use the system's function.
     fitting, fitting_loop, <A>, (Fast: Fn(A) -> A, Slow: Fn(A) -> A, Fits: Fn(A) -> bool)
 );
 
@@ -181,8 +181,8 @@ unsafe fn ternary_loop<T: Copy>(call: LoopCall<'_>, f: impl Fn(T, T, T) -> T) {
     unsafe {
         let output = call.output::<T>(0);
         let all = |start: *const T| slice::from_raw_parts(start, call.count);
-        // The usual combinations have loops of their own, with the scalars in registers. Any other is read
-        // with a step of 0 or 1.
+        // The usual combinations of arrays and scalars have their own loops, which keep the scalars in registers. In
+        // any other combination, each operand is read with a step of 0 or 1.
         match steps {
             [1, 0, 0] => {
                 let (b, c) = (*b, *c);
@@ -332,7 +332,7 @@ fn arithmetic(name: &str, operand: DType) -> Option<Kernel> {
             .or_else(|| integers!(operand, T, binary(|a: T, b: T| a.wrapping_mul(b))))
             .or_else(|| bools!(operand, binary(|a: u8, b: u8| (a != 0) & (b != 0)))),
         "divide" => floats!(operand, T, binary(|a: T, b: T| a / b)),
-        // As in NumPy, an integer divided by zero is 0, and quotients round down, where Rust's round toward
+        // As in NumPy, an integer divided by zero is 0, and quotients round down. Rust's division would round toward
         // zero.
         "floor_divide" => floats!(operand, T, binary(|a: T, b: T| floor_divide(a.into(), b.into()) as T))
             .or_else(|| unsigned!(operand, T, binary(|a: T, b: T| a.checked_div(b).unwrap_or(0))))
@@ -409,8 +409,8 @@ fn bits(name: &str, operand: DType) -> Option<Kernel> {
         "bitwise_or" => integers!(operand, T, binary(|a: T, b: T| a | b)),
         "bitwise_xor" => integers!(operand, T, binary(|a: T, b: T| a ^ b)),
         "invert" => integers!(operand, T, unary(|a: T| !a)),
-        // As in NumPy, a shift by the width of the type or more moves all bits out. `wrapping_shl` alone
-        // would take it modulo the width.
+        // As in NumPy, a shift by the width of the type or more moves all bits out. `wrapping_shl` alone would take the
+        // shift amount modulo the width.
         "left_shift" => integers!(
             operand,
             T,
@@ -442,7 +442,8 @@ fn transcendental(name: &str, operand: DType) -> Option<Kernel> {
             floats!(operand, T, unary(|a: T| a.$function()))
         };
     }
-    // Single precision is computed in double precision, because the polynomials exist only for that.
+    // Single-precision arguments are computed in double precision, because the polynomials exist only for double
+    // precision.
     macro_rules! fitting {
         ($fast:expr, $slow:ident, $fits:expr) => {
             match operand {
@@ -488,8 +489,8 @@ fn floor_divide(a: f64, b: f64) -> f64 {
     if b == 0.0 {
         return a / b;
     }
-    // `(a / b).floor()` would not fit the remainder where the division rounds up to an integer: 1 // 0.1 is
-    // 9.
+    // `(a / b).floor()` would be inconsistent with the remainder when the division rounds up to an integer. For
+    // example, 1 // 0.1 must be 9, but 1 / 0.1 rounds to 10.
     let rest = a % b;
     let mut quotient = (a - rest) / b;
     if rest != 0.0 && (b < 0.0) != (rest < 0.0) {
@@ -499,7 +500,7 @@ fn floor_divide(a: f64, b: f64) -> f64 {
         return 0f64.copysign(a / b);
     }
     let floor = quotient.floor();
-    // The quotient is an integer but for the rounding of the division, so it is snapped to the nearest one.
+    // The quotient is an integer except for the rounding error of the division, so round it to the nearest integer.
     if quotient - floor > 0.5 { floor + 1.0 } else { floor }
 }
 
@@ -524,7 +525,7 @@ pub fn cast(from: DType, to: DType) -> Option<Kernel> {
     let loops = match (from, to) {
         (_, Bool) => return numbers!(from, A, unary(|x: A| x != (0 as A))),
         (Bool, _) => return numbers!(to, T, unary(|x: u8| u8::from(x != 0) as T)),
-        // NumPy's results on x86: small types keep the lowest bits of a 32-bit integer, so that -5.0 becomes
+        // This reproduces NumPy's results on x86. Small types keep the lowest bits of a 32-bit integer, so -5.0 becomes
         // 251 as U8.
         (F32 | F64, _) => floats!(from, A, {
             match to {
@@ -602,7 +603,7 @@ unsafe fn choose_loop<T: Copy>(call: LoopCall<'_>, _typed: impl Fn(T) -> T) {
     }
     let [is_mask_scalar, is_yes_scalar, is_no_scalar] =
         [0, 1, 2].map(|operand| call.inputs[operand].is_scalar);
-    // SAFETY: as the caller promises; of a scalar, only the first element is read.
+    // SAFETY: as the caller promises; for a scalar, only the first element is read.
     unsafe {
         let output = call.output::<T>(0);
         let each = |operand: usize| call.elements::<T>(operand).iter().copied();

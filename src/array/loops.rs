@@ -1,9 +1,9 @@
 //! Inlines block functions that can be traced as expressions. They become part of a pass, so their blocks
 //! need no memory.
 //!
-//! The engine asks for the expression of one block of each kind. Where an element of the result depends on
-//! elements at fixed distances alone, as in a stencil, one expression serves all blocks of a kind, or even
-//! the whole array.
+//! The engine traces the function for one block of each kind, where blocks of a kind have the same shape and relative
+//! inputs. If each element of the result depends only on input elements at fixed offsets, as in a stencil, one
+//! expression serves all blocks of a kind, or even the whole array.
 
 #![forbid(unsafe_code)]
 
@@ -69,8 +69,8 @@ fn looped(node: &Expression, call: &Call, costs: &[usize]) -> Option<Expression>
             parts.push(ArrayPart { origin, expression: kind.result(&shape, costs)? });
             (parts.len() <= PARTS).then_some(())
         };
-        // The expression depends on the place of the block, or is too expensive to join: try each block as a
-        // part of its own.
+        // If one expression for all these blocks would depend on the block's position or be too expensive, try each
+        // block as a separate part.
         if add(&blocks).is_none() {
             let single: Vec<Vec<usize>> =
                 blocks.into_iter().map(|range| (range.start..=range.end).collect()).collect();
@@ -80,8 +80,9 @@ fn looped(node: &Expression, call: &Call, costs: &[usize]) -> Option<Expression>
     Some(ExpressionNode::assemble(parts, node.shape.clone(), node.dtype))
 }
 
-/// Divides the blocks along an axis into kinds that have the same shape and the same inputs, up to their
-/// place. Returns the number of the first block of each kind, and the number of blocks.
+/// Groups the blocks along an axis into kinds. Blocks of one kind have the same shape, and the same input ranges
+/// relative to their own position. Returns the index of the first block of each kind, followed by the total number of
+/// blocks.
 fn kinds(call: &Call, dim: usize) -> Vec<usize> {
     let cuts = &call.cuts[dim];
     let last = cuts.len() - 2;
@@ -93,8 +94,8 @@ fn kinds(call: &Call, dim: usize) -> Vec<usize> {
             }
             _ => None,
         });
-        // The blocks at the ends are kinds of their own: `BlockFunction::traced` may return other expressions
-        // for them.
+        // The first and the last block are separate kinds, because `BlockFunction::traced` may return different
+        // expressions for them.
         (block == 0, block == last, cuts[block + 1] - cuts[block], inputs.collect::<Vec<_>>())
     };
     let mut starts = vec![0];
@@ -127,17 +128,17 @@ impl Costs {
                 Op::View { .. } | Op::Assemble(_) => below.max().unwrap_or(0),
                 _ => 0, // an earlier pass computes its inputs
             };
-            // The entry keeps the node, so that no other one gets its address.
+            // The entry keeps the node alive, so that no other node gets its address.
             self.0.insert(Arc::as_ptr(&node), (cost, Arc::clone(&node)));
         }
         self.0[&Arc::as_ptr(root)].0
     }
 }
 
-/// Blocks that have the same expression, up to their place.
+/// Blocks that have the same expression, apart from their position.
 struct Blocks<'a> {
     call: &'a Call,
-    /// The place of the first block in the joined expression.
+    /// The box that the first block covers in the joined expression.
     first: Vec<Range<usize>>,
     /// For each axis, whether there are other blocks along it.
     repeats: Vec<bool>,
@@ -154,7 +155,7 @@ struct Blocks<'a> {
 }
 
 impl<'a> Blocks<'a> {
-    /// Asks for the expression of the first of some blocks, whose numbers are given.
+    /// Traces the function for the first of the given blocks. `blocks` has their range of indices along each axis.
     fn new(call: &'a Call, blocks: &[Range<usize>], repeats: Vec<bool>) -> Option<Self> {
         let coordinates: Vec<usize> = blocks.iter().map(|range| range.start).collect();
         let first = area(&call.cuts, &coordinates.iter().map(|at| *at..at + 1).collect::<Vec<_>>());
@@ -205,8 +206,8 @@ impl<'a> Blocks<'a> {
                 self.joined(input, composed, shape)?
             }
             Op::Assemble(parts) => self.assembled(node, parts, &axes, shape)?,
-            // An array that the function makes itself begins anew in each block. One view serves all blocks
-            // only if it does not change along the axes on which they repeat.
+            // An array that the function creates itself is indexed from its start in every block. So one view can serve
+            // all blocks only if the array is constant along the axes that have several blocks.
             Op::Memory(memory) => {
                 let mut strides = axes.iter().zip(&memory.strides);
                 let is_same = strides.all(|(axis, stride)| *stride == 0 || self.repeated(axis).is_none());

@@ -21,7 +21,8 @@ pub(super) fn fits_sin_cos(x: f64) -> bool {
 /// Returns the sine and the cosine.
 #[inline(always)]
 pub(super) fn sin_cos(x: f64) -> (f64, f64) {
-    // π/2 in three parts (Cody and Waite 1980). With an FMA the first difference is exact.
+    // Reduce the argument with π/2 split into three parts (Cody and Waite 1980). With an FMA, the first difference is
+    // exact.
     const MIDDLE: f64 = 6.123_233_995_736_766e-17;
     const LOW: f64 = -1.497_384_904_859_183_5e-33;
     let shifted = x.mul_add(FRAC_2_PI, ROUND);
@@ -30,13 +31,12 @@ pub(super) fn sin_cos(x: f64) -> (f64, f64) {
     let a = q.mul_add(-FRAC_PI_2, x);
     let p = q * MIDDLE;
     let r = a - p;
-    // The rounding errors of r and p, and the third part of π/2: near a multiple of π they are most of the
-    // sine. They are negated, and subtracted below: -0 - 0 keeps the sign of sin(-0), which -0 + 0 would
-    // lose.
+    // `excess` holds the rounding errors of `r` and `p`, and the third part of π/2. Near a multiple of π, these terms
+    // make up most of the sine. They are negated here and subtracted below, because -0 - 0 keeps the sign of sin(-0),
+    // while -0 + 0 would lose it.
     let excess = q.mul_add(LOW, q.mul_add(MIDDLE, -p) - ((a - r) - p));
 
-    // The polynomials are evaluated by Estrin's scheme (1960): a CPU computes pairs of terms in
-    // parallel.
+    // The polynomials are evaluated by Estrin's scheme (1960), which lets a CPU compute pairs of terms in parallel.
     let z = r * r;
     let w = z * z;
     let high = z.mul_add(1.589_690_995_211_55e-10, -2.505_076_025_340_686_4e-8);
@@ -72,9 +72,9 @@ pub(super) fn exp(x: f64) -> f64 {
     let x = if x > 710.0 { 710.0 } else { x };
     let x = if x < -746.0 { -746.0 } else { x };
     let n = x.mul_add(LOG2_E, ROUND) - ROUND;
-    // ln 2 in two parts, so that the remainder keeps its precision for a large n.
+    // ln 2 is split into two parts, so that the remainder keeps its precision for a large n.
     let r = n.mul_add(-1.908_214_929_270_587_7e-10, n.mul_add(-0.693_147_180_369_123_8, x));
-    // Taylor's series, by Estrin's scheme, too.
+    // Evaluate the Taylor series by Estrin's scheme.
     let factorials = |high: f64, low: f64| r.mul_add(1.0 / high, 1.0 / low);
     let s = r * r;
     let q = s * s;
@@ -99,10 +99,11 @@ pub(super) fn ln(x: f64) -> f64 {
     const ROOT: u64 = 0x3fe6_a09e_0000_0000; // √½
     const ONE: u64 = 0x3ff0_0000_0000_0000;
     const FRACTION: u64 = (1 << 52) - 1;
-    // The addition carries into the exponent from √2 on, so x becomes 2ᵏ (1 + f) with 1 + f between √½ and
-    // √2.
+    // The addition carries into the exponent if the mantissa is at least √2. So x becomes 2ᵏ (1 + f), with 1 + f
+    // between √½ and √2.
     let bits = x.to_bits().wrapping_add(ONE - ROOT);
-    // Convert the exponent to a float by its bits: before AVX-512 there is no vector instruction for that.
+    // Convert the exponent to a float by manipulating its bits, because no vector instruction does this conversion
+    // before AVX-512.
     let k = f64::from_bits((bits >> 52) | 0x4330_0000_0000_0000) - (4_503_599_627_370_496.0 + 1023.0);
     let f = f64::from_bits((bits & FRACTION) + ROOT) - 1.0;
     // ln(1 + f) = ln(1 + s) - ln(1 - s), whose series has only odd powers of s.

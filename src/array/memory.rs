@@ -71,7 +71,7 @@ impl ElementMemory {
         Self { start, strides, reach: self.reach.clone(), owner: Arc::clone(&self.owner) }
     }
 
-    /// Whether both are parts of the same memory.
+    /// Whether `self` and `other` are views of the same memory.
     pub(super) fn has_owner_of(&self, other: &Self) -> bool {
         self.reach == other.reach
     }
@@ -136,8 +136,8 @@ unsafe impl Send for Buffer {}
 // SAFETY: as above.
 unsafe impl Sync for Buffer {}
 
-/// The size of a huge page. Large buffers ask for huge pages, because the first access to 4 KiB pages takes
-/// ten times as long.
+/// The size of a huge page. Large buffers ask for huge pages, because first touching the same memory in 4 KiB pages
+/// takes ten times as long.
 const HUGE: usize = 2 << 20;
 
 impl Buffer {
@@ -145,22 +145,22 @@ impl Buffer {
     pub(super) fn new(bytes: usize) -> Option<Self> {
         // A huge page has to begin at a multiple of its size. Other buffers begin at a cache line.
         let align = if bytes >= 2 * HUGE { HUGE } else { 64 };
-        // The buffer is aligned here. glibc's aligned allocation leaves slivers that keep freed blocks from
-        // being used again, so that memory would grow with the number of blocks.
+        // Align the buffer manually. glibc's aligned allocation leaves small fragments that prevent the reuse of freed
+        // blocks, so memory use would grow with the number of blocks.
         let layout = Layout::from_size_align(bytes.checked_add(align)?, 8).ok()?;
         // SAFETY: the size is not zero.
         let base = NonNull::new(unsafe { alloc::alloc(layout) })?.as_ptr();
         let start = base.wrapping_add(base.addr().wrapping_neg() % align);
         #[cfg(target_os = "linux")]
         if align == HUGE {
-            // SAFETY: the range was just allocated. It is advice: an error changes nothing.
+            // SAFETY: the range was just allocated. The call is only advice, so an error can be ignored.
             let _ = unsafe { mm::madvise(start.cast(), bytes / HUGE * HUGE, mm::Advice::LinuxHugepage) };
         }
         Some(Self { start, bytes, base, layout, is_file: false, _spilled: None })
     }
 
-    /// Maps a part of a temporary file, whose space is reserved or written. `spilled` is the block there, if
-    /// the file has several.
+    /// Maps a part of a temporary file. The space of that part must already be reserved or written. If the file holds
+    /// several blocks, `spilled` is the block in that part.
     pub(super) fn map(
         file: &File,
         offset: u64,
@@ -230,7 +230,7 @@ pub(super) fn copy_box(
     let (inner, outer) = (&block.memory.strides, strides(&lengths(to), size));
     let source = block.memory.start.wrapping_offset(offset(from, inner));
     let target = buffer.start().wrapping_offset(offset(to, &outer));
-    // SAFETY: the box lies in both, as asserted above.
+    // SAFETY: the box lies in both `from` and `to`, as asserted above.
     unsafe { copy(source, inner, target, &outer, &lengths(part), size) }
 }
 
@@ -243,6 +243,6 @@ pub(super) fn with_bytes<T>(block: &Block, body: impl FnOnce(&[u8]) -> T) -> io:
         (dense, buffer) = new_block(&region, block.dtype).map_err(|_| io::ErrorKind::OutOfMemory)?;
         copy_box(&region, block, &region, &buffer, &region);
     }
-    // SAFETY: the elements follow each other without a gap, and `dense` keeps them.
+    // SAFETY: the elements are contiguous, and `dense` keeps them alive.
     Ok(body(unsafe { std::slice::from_raw_parts(dense.memory.start, count(&region) * block.dtype.size()) }))
 }

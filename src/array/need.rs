@@ -1,5 +1,5 @@
-//! The box of each expression that the results depend on. Passes compute no more, so one month of a
-//! climatology, or one station, reads only its own chunks.
+//! Finds, for each expression, the box that the results depend on. Passes compute only these boxes, so selecting one
+//! month of a climatology, or one station, reads only the chunks of that selection.
 
 #![forbid(unsafe_code)]
 
@@ -86,8 +86,8 @@ pub(super) fn read_of_input(
     })
 }
 
-/// Returns the bounding box, in the shape `old`, of a box in the shape `new`. Groups of axes with the same
-/// number of elements correspond.
+/// Maps a box in the shape `new` to its bounding box in the shape `old`. Axes are matched in groups that have the same
+/// number of elements in both shapes.
 fn before_reshape(region: &[Range<usize>], new: &[usize], old: &[usize]) -> Region {
     let mut read = whole(old);
     let (mut from, mut to) = (0, 0);
@@ -100,7 +100,7 @@ fn before_reshape(region: &[Range<usize>], new: &[usize], old: &[usize]) -> Regi
         let axes = || region[to..to_end].iter().zip(&new[to..to_end]);
         let mut first = axes().fold(0, |flat, (range, length)| flat * length + range.start);
         let mut last = axes().fold(0, |flat, (range, length)| flat * length + range.end - 1);
-        // The axes after the first one on which the two ends differ are needed in full.
+        // Once the box's first and last elements differ on an axis, all later axes of the group are needed in full.
         for axis in from..from_end {
             let row = size(&old[axis + 1..from_end]);
             read[axis] = first / row..last / row + 1;

@@ -1,9 +1,9 @@
 //! The plan of a computation: which expressions get memory of their own, in which order they are computed,
 //! and how long each result is kept.
 //!
-//! All others are computed where they are needed, without memory. That may be in several places, so an
-//! expression that is needed in several and takes many operations is kept, too: time then grows with the
-//! number of operations, and does not double with each step of a loop.
+//! All other expressions are computed where they are needed, and are not stored. To avoid repeating work, an expression
+//! is also kept if it is needed in several places and takes many operations. The running time then grows with the
+//! number of operations, instead of doubling with each step of a loop.
 
 #![forbid(unsafe_code)]
 
@@ -15,7 +15,7 @@ use super::need::{Needs, needs};
 use super::rewrite;
 use super::split::in_blocks;
 
-/// The most operations for an element that are repeated rather than kept in memory.
+/// A shared expression with at most this many operations per element is recomputed rather than kept in memory.
 pub(super) const REPEATED: usize = 32;
 /// With more operations than this, an expression is kept even if it takes most of the memory.
 const ENDLESS: usize = 100_000;
@@ -29,18 +29,17 @@ struct Node {
     inputs: Vec<usize>,
     /// Whether the result gets memory of its own.
     is_kept: bool,
-    /// The number of passes after which the expression can be read. Only expressions that are kept add to it.
+    /// The number of passes that must run before the expression can be read. Only kept expressions increase the level.
     level: usize,
     /// Whether the expression is read in several places, such as at different indices or in different passes.
     is_shared: bool,
     /// An upper bound on the operations per element, not counting inputs that are kept.
     cost: usize,
-    /// The axes along which the elements come from several boxes, as bits.
+    /// A bit mask of the axes along which the elements come from several boxes.
     joined_axes: u64,
-    /// Whether the elements come from chunks of a source or blocks of a function, at least some of them.
+    /// Whether at least some elements come from chunks of a source or from blocks of a function.
     reads_chunks: bool,
-    /// Whether the expression is to be computed in blocks, which wait for their readers, instead of being
-    /// kept whole.
+    /// Whether the expression is computed in blocks that are cached until they are read, instead of being kept whole.
     wants_blocks: bool,
     /// The nesting depth of assembled arrays and block functions.
     nesting: usize,
@@ -56,7 +55,7 @@ impl Node {
         self.wants_blocks || matches!(&self.expression.op, Op::Call(call) if call.has_chunks())
     }
 
-    /// Returns the number of the pass that computes the expression, if it gets memory.
+    /// Returns the index of the pass that would compute the expression if it were kept in memory.
     fn pass(&self) -> usize {
         if self.is_kept { self.level } else { self.level + 1 }
     }
@@ -68,9 +67,9 @@ type Reader = (usize, usize);
 pub(super) struct Plan {
     /// The requested expressions, after rewriting.
     pub(super) roots: Vec<Expression>,
-    /// The needed box of each expression, if any calls a function on parts of an array.
+    /// The needed box of each expression. It is `None` unless some expression calls a function on parts of an array.
     pub(super) needs: Option<Needs>,
-    /// The expressions that are kept, by the order in which they can be computed.
+    /// The expressions that are kept, grouped by level, in the order in which the levels can be computed.
     pub(super) levels: Vec<Vec<Expression>>,
     /// For each expression the last level that reads it.
     pub(super) last_read: BTreeMap<*const ExpressionNode, usize>,
@@ -115,8 +114,8 @@ impl Plan {
                 nodes[input].is_kept |= is_reshape || is_read_whole && !nodes[input].is_memory();
             }
         }
-        // Whether a node is shared depends on the passes that read it, and keeping it adds a pass. So the
-        // levels are set before, and again after.
+        // Whether a node is shared depends on the passes that read it, and keeping a shared node adds a pass. So the
+        // levels are set both before and after choosing the nodes to keep.
         set_levels(&mut nodes);
         find_shared(&mut nodes, &root_numbers);
         keep_repeated_nodes(&mut nodes, room, may_add_blocks);
@@ -162,8 +161,8 @@ fn set_levels(nodes: &mut [Node]) {
     }
 }
 
-/// Finds the expressions that are read in several places. Elementwise operations read their inputs where they
-/// are read themselves.
+/// Finds the expressions that are read in several places. The inputs of an elementwise operation count as being read in
+/// the same place as the operation itself.
 fn find_shared(nodes: &mut [Node], roots: &BTreeSet<usize>) {
     let mut readers: Vec<Option<Reader>> = vec![None; nodes.len()];
     for root in roots {
@@ -221,7 +220,8 @@ fn keep_repeated_nodes(nodes: &mut [Node], room: usize, may_add_blocks: bool) {
         let is_nested =
             matches!(expression.op, Op::Assemble(_)) || node.has_chunks() && !node.inputs.is_empty();
         let nesting = below().map(|input| input.nesting).max().unwrap_or(0) + usize::from(is_nested);
-        // `cost` counts a shared input once for each use, so the slower `costs_more_than` confirms it.
+        // `cost` counts a shared input once for each use, so it may be too high. The slower `costs_more_than` confirms
+        // that the limit is exceeded.
         let is_repeated =
             node.is_shared && !node.has_chunks() && cost > REPEATED && costs_more_than(nodes, at, REPEATED);
         let wants_blocks = is_repeated && reads_chunks && may_add_blocks && nesting < NESTED;
@@ -237,7 +237,8 @@ fn keep_repeated_nodes(nodes: &mut [Node], room: usize, may_add_blocks: bool) {
     }
 }
 
-/// Returns the axes along which an expression consists of several boxes. `inner` has those of its inputs.
+/// Returns a bit mask of the axes along which an expression consists of several boxes. `inner` is the same mask for its
+/// inputs.
 fn joined_axes(node: &Expression, inner: u64) -> u64 {
     match &node.op {
         Op::View { axes, .. } => {
@@ -266,8 +267,8 @@ pub(super) fn weight(op: &Op) -> usize {
     }
 }
 
-/// Whether an expression takes more than `limit` operations for an element. Each is counted once for the
-/// place where it is read: an expression may use another one many times and still compute it only once.
+/// Whether an expression takes more than `limit` operations per element. Each operation is counted once per place where
+/// it is read, because an expression may use an input many times and still compute it only once.
 fn costs_more_than(nodes: &[Node], root: usize, limit: usize) -> bool {
     let mut cost = 0;
     let mut seen: BTreeSet<(usize, Reader)> = BTreeSet::new();
@@ -289,7 +290,7 @@ fn costs_more_than(nodes: &[Node], root: usize, limit: usize) -> bool {
     false
 }
 
-/// Whether the operation reads its inputs at the indices at which it is read itself.
+/// Whether each element of the result reads the operation's inputs at that element's own index.
 fn is_elementwise(op: &Op) -> bool {
     match op {
         Op::Map { .. } => true,

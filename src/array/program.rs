@@ -20,8 +20,8 @@ use super::random::Distribution;
 use super::rows;
 use super::site::{SiteInputs, Sites};
 
-/// Where an element is read, as a function of its index in the box: at `base`, plus an offset for each axis,
-/// which is `steps` times the index and an entry of `tables`.
+/// Maps an element's index in the box to the address at which the element is read. The address is `base` plus an offset
+/// for each axis. That offset is the axis's step times the index, plus the entry of the axis's table, if it has one.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Address {
     pub(super) base: isize,
@@ -81,9 +81,9 @@ pub(super) enum LeafSource {
     Memory(ElementMemory),
     Count,
     Random(Distribution, Random),
-    /// The result of a function, by the number of its site.
+    /// The result of a function, identified by the index of its call site.
     Site(usize),
-    /// Parts of the box, of which the last one counts where several overlap.
+    /// Parts of the box. Where several parts overlap, the last one wins.
     Parts(Vec<ProgramPart>, BoxIndex),
 }
 
@@ -112,7 +112,7 @@ pub(super) enum Step {
         leaf: usize,
         value: usize,
     },
-    /// `more` is the number of elements after those of a tile that are computed, too.
+    /// Applies a kernel. `more` is the number of extra elements that are computed beyond the end of the tile.
     Apply {
         kernel: Kernel,
         known: Option<Fusible>,
@@ -120,7 +120,7 @@ pub(super) enum Step {
         outputs: Vec<usize>,
         more: usize,
     },
-    /// The elements of another value, from `by` on.
+    /// The elements of the value `of`, starting at the offset `by`.
     Shift {
         of: usize,
         by: usize,
@@ -180,7 +180,7 @@ pub(super) struct Program {
 }
 
 impl Program {
-    /// Calls `body` with the number of each site whose result the program reads.
+    /// Calls `body` with the index of each call site whose result the program reads.
     pub(super) fn each_site(&self, body: &mut dyn FnMut(usize)) {
         for leaf in &self.leaves {
             match &leaf.source {
@@ -196,7 +196,7 @@ impl Program {
 #[derive(Debug)]
 pub(super) struct ProgramPiece {
     pub(super) shape: Vec<usize>,
-    /// Parts that make up the box without an overlap, in C order; mostly there is a single one.
+    /// Non-overlapping parts that make up the box, in C order. Usually there is only one part.
     pub(super) programs: Vec<ProgramPart>,
     /// The functions whose results the program reads, in the order in which they are called.
     pub(super) sites: Sites,
@@ -208,7 +208,7 @@ pub(super) type ChunkedArrays = BTreeMap<usize, Arc<ChunkedArray>>;
 /// The elements of the expressions that are computed already.
 pub(super) type FinishedResults = BTreeMap<*const ExpressionNode, ElementMemory>;
 
-/// The error of the compiler: this expression has to be computed by itself first.
+/// The error that compilation returns if this expression has to be computed separately first.
 #[derive(Debug)]
 pub(super) struct PinnedExpression(pub(super) Expression);
 
@@ -219,7 +219,7 @@ pub(super) const TILE: usize = 1024;
 /// The length of the buffers: a tile, and the elements after it that other values need.
 pub(super) const BUFFER: usize = TILE + rows::MORE;
 
-/// The number of elements that are worth a program of their own.
+/// The minimum number of elements that justifies a separate program.
 const PART: usize = 1 << 12;
 /// The greatest number of programs in a piece.
 pub(super) const PARTS: usize = 256;
@@ -239,14 +239,14 @@ impl ProgramPiece {
                 compiler.program.results.push(value);
             }
             let tile = tile(&compiler.within, &compiler.program);
-            // This comes before `finish`, because it cannot handle fused steps.
+            // `rows::join` must run before `finish`, because `rows::join` cannot handle fused steps.
             rows::join(&mut compiler.program, &tile);
             Ok((within, compiler.finish()))
         };
         let mut sites = Sites::default();
         let whole = compiled(shape.iter().map(|length| 0..*length).collect(), &mut sites)?;
         sites.finish(&whole.1);
-        // The blocks of functions divide the box already.
+        // Split the box into parts only if no function is called, because a function's blocks already divide the box.
         let programs = if sites.is_empty() {
             let parts = parts_of(shape, &whole.1).into_iter();
             parts.map(|part| compiled(part, &mut Sites::default())).collect::<Result<_, _>>()?
@@ -258,8 +258,8 @@ impl ProgramPiece {
     }
 }
 
-/// Returns parts of a box in each of which a program reads no more than one part of each joined array. A
-/// padded array is then read in place, except at its edges. Returns nothing if that is not worth it.
+/// Splits a box so that, in each part, the program reads at most one part of each joined array. A padded array is then
+/// read in place, except at its edges. Returns an empty list if splitting is not worthwhile.
 fn parts_of(shape: &[usize], program: &Program) -> Vec<Vec<Range<usize>>> {
     let mut cuts: Vec<BTreeSet<usize>> = shape.iter().map(|length| [0, *length].into()).collect();
     let mut left = vec![program];
@@ -274,7 +274,7 @@ fn parts_of(shape: &[usize], program: &Program) -> Vec<Vec<Range<usize>>> {
             }
         }
     }
-    // Each part is compiled by itself, which pays only for few parts with many elements.
+    // Each part is compiled separately, which pays off only if there are few parts with many elements each.
     let count = cuts.iter().map(|cuts| cuts.len().saturating_sub(1)).fold(1, usize::saturating_mul);
     if !(2..=PARTS.min(shape.iter().product::<usize>() / PART)).contains(&count) {
         return Vec::new();
@@ -357,7 +357,7 @@ impl<'a> Compiler<'a> {
         Self { shape, within, done, sites, arrays, program: Program::default(), known: BTreeMap::new() }
     }
 
-    /// Compiles an expression that the box reads at `axes`, and returns the number of its value.
+    /// Compiles an expression that the box reads at `axes`, and returns the index of its value.
     fn value(&mut self, node: &Expression, axes: &[Axis]) -> Result<usize, PinnedExpression> {
         let key = value_key(node, axes);
         if let Some((value, _)) = self.known.get(&key) {
@@ -425,7 +425,8 @@ impl<'a> Compiler<'a> {
         value
     }
 
-    /// Compiles an expression for a part of the box as a program of its own, which shares this one's sites.
+    /// Compiles an expression for a part of the box as a separate program, which shares its call sites with the current
+    /// program.
     fn part(
         &mut self,
         within: Vec<Range<usize>>,
@@ -483,8 +484,8 @@ impl<'a> Compiler<'a> {
             known
         } else {
             let inputs = if call.is_elementwise() {
-                // An elementwise function reads its inputs where it is read itself. Other functions need
-                // blocks of their inputs, whatever this box looks like.
+                // An elementwise function reads its inputs at the same indices as its result. Other functions need
+                // whole blocks of their inputs, regardless of this box.
                 let programs = node.op.inputs().map(|input| self.part(self.within.clone(), input, axes));
                 SiteInputs::Elementwise(programs.collect::<Result<_, _>>()?)
             } else {
@@ -567,7 +568,7 @@ impl<'a> Compiler<'a> {
     fn join_sines(&mut self) {
         let steps = &mut self.program.steps;
         for at in 0..steps.len() {
-            // `get`, because each fusion shortens the list.
+            // Use `get`, because each fusion shortens the list, so `at` may be out of range.
             let wanted = match steps.get(at).and_then(Step::fusible) {
                 Some((Fusible::Sine, inputs)) => (Fusible::Cosine, inputs),
                 Some((Fusible::Cosine, inputs)) => (Fusible::Sine, inputs),
@@ -588,8 +589,8 @@ impl<'a> Compiler<'a> {
         }
     }
 
-    /// Fuses a product, sum or difference with the sum or difference that alone uses it, so that the first
-    /// result stays in a register.
+    /// Fuses a product, sum or difference with a following sum or difference that is its only user, so that the
+    /// intermediate result stays in a register.
     fn join_sums(&mut self) {
         let Program { leaves, steps, sizes, results, .. } = &mut self.program;
         let mut uses = vec![0; sizes.len()];
@@ -628,7 +629,7 @@ impl<'a> Compiler<'a> {
                 Some((earlier, joined, inputs))
             });
             if let Some((earlier, joined, operands)) = fusion {
-                // The fused step takes the place of the later one, where all three operands are computed.
+                // The fused step replaces the later step, because all three operands have been computed by then.
                 steps.remove(earlier);
                 at -= 1;
                 if let Step::Apply { kernel, known, inputs, .. } = &mut steps[at] {
@@ -640,8 +641,8 @@ impl<'a> Compiler<'a> {
     }
 }
 
-/// Returns which part of a box reads this part of an array, and where, if the box reads the whole array at
-/// `axes`. Lists of indices have to lie in the part.
+/// The box `within` reads an assembled array at `axes`. Returns the region of that box that reads `part`, and the axes
+/// at which the region reads `part`. Lists of indices must lie entirely within `part`.
 pub(super) fn read_part(
     part: &ArrayPart,
     axes: &[Axis],
@@ -676,8 +677,8 @@ pub(super) fn read_part(
     (is_met && !within.iter().any(Range::is_empty)).then_some((within, inner))
 }
 
-/// Returns the first index in a range for which `holds` is true, by binary search: after it, `holds` stays
-/// true.
+/// Returns the first index in a range for which `holds` is true, by binary search. `holds` must stay true for all later
+/// indices.
 fn first_where(range: Range<usize>, holds: impl Fn(usize) -> bool) -> usize {
     let (mut low, mut high) = (range.start, range.end.max(range.start));
     while low < high {

@@ -13,11 +13,11 @@ pub enum Distribution {
     Uniform,
     /// The normal distribution, with mean 0 and standard deviation 1.
     Normal,
-    /// Integers from 0 to below this bound; the bound 0 stands for all 64-bit integers.
+    /// Integers from 0 up to, but not including, this bound. The bound 0 stands for all 64-bit integers.
     Below(u64),
 }
 
-/// The number of normal numbers that are computed together, in pairs (Box and Muller 1958).
+/// How many normally distributed values are computed together. They are computed in pairs (Box and Muller 1958).
 const BLOCK: usize = 16;
 const PAIRS: usize = BLOCK / 2;
 
@@ -88,7 +88,7 @@ impl Distribution {
 /// Returns a float in `[0, 1)` from the upper 52 bits of a word.
 #[inline(always)]
 fn uniform(word: u64) -> f64 {
-    // With the exponent of 1, the bits are a float in [1, 2). That needs no conversion from an integer.
+    // With the exponent bits of 1.0, the word is a float in [1, 2). This avoids a conversion from an integer.
     f64::from_bits((word >> 12) | 0x3ff0_0000_0000_0000) - 1.0
 }
 
@@ -97,7 +97,7 @@ fn normal_block(seed: &Random, first: u64, is_modern: bool) -> [f64; BLOCK] {
     let mut block = [0.0; BLOCK];
     for pair in 0..PAIRS {
         let index = first + pair as u64;
-        // In (0, 1]: its logarithm is finite.
+        // `u` is in (0, 1], so its logarithm is finite.
         let u = 1.0 - uniform(seed.nth(index));
         let angle = std::f64::consts::TAU * uniform(seed.nth(index + PAIRS as u64));
         let (ln, (sine, cosine)) =

@@ -16,7 +16,7 @@ pub fn order(roots: &[Expression]) -> Vec<Expression> {
         if is_ready {
             sorted.push(node);
         } else if known.insert(Arc::as_ptr(&node)) {
-            // The node lies below its inputs on the stack, so it comes up again after all of them.
+            // Push the node below its inputs, so that it is popped again after all of them.
             stack.push((Arc::clone(&node), true));
             stack.extend(node.op.inputs().map(|input| (Arc::clone(input), false)));
         }
@@ -41,7 +41,8 @@ pub(super) fn rewritten(
     let mut known: BTreeMap<*const ExpressionNode, Expression> = BTreeMap::new();
     for node in order {
         let inputs: Vec<_> = node.op.inputs().map(|input| Arc::clone(&known[&Arc::as_ptr(input)])).collect();
-        // An unchanged node keeps its address, by which other expressions share it.
+        // An unchanged node is reused, so that it keeps its address, which identifies it in other expressions that
+        // share it.
         let is_same = node.op.inputs().zip(&inputs).all(|(old, new)| Arc::ptr_eq(old, new));
         let new = if is_same { Arc::clone(node) } else { node.with_inputs(&node.shape, inputs) };
         known.insert(Arc::as_ptr(node), change(node, &new).unwrap_or(new));
@@ -64,7 +65,7 @@ pub(super) fn deduplicated(roots: &[Expression]) -> Vec<Expression> {
     let results: BTreeSet<_> = roots.iter().map(Arc::as_ptr).collect();
     rewritten(roots, &order(roots), |old, node| {
         let operation = match &node.op {
-            // Each result has memory of its own.
+            // Results are never merged, because each result needs its own memory.
             _ if results.contains(&Arc::as_ptr(old)) => return None,
             Op::Memory(_) => Operation::Constant(node.constant()?.to_vec()),
             Op::Map { name, .. } => Operation::Map(name.clone()),

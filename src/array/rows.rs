@@ -17,7 +17,7 @@ const OPERATIONS: usize = 256;
 
 /// A computation shared by values that begin at different offsets in a row.
 struct Shared {
-    /// The step that computes the first of them.
+    /// The step that computes the first of these values.
     step: usize,
     /// For an operation, the position of each operand.
     inputs: Vec<Position>,
@@ -27,7 +27,7 @@ struct Shared {
     reach: Option<(isize, isize)>,
 }
 
-/// The number of a [`Shared`], and how far from its own start a value begins.
+/// The index of a [`Shared`], and the offset of a value from the start of that shared computation.
 type Position = (usize, isize);
 
 impl Shared {
@@ -41,7 +41,8 @@ impl Shared {
 /// fused steps yet.
 pub(super) fn join(program: &mut Program, tile: &[usize]) {
     let count = program.steps.iter().filter(|step| matches!(step, Step::Apply { .. })).count();
-    // In other tiles, memory is read across the rows, or the rows are short.
+    // Tiles without long rows are skipped. In such tiles, either memory is read across the rows, or the array's rows
+    // are short.
     let has_rows = tile.last().is_some_and(|length| *length >= TILE / 4);
     if !has_rows || count > OPERATIONS {
         return;
@@ -55,7 +56,7 @@ pub(super) fn join(program: &mut Program, tile: &[usize]) {
         let (number, start) = positions[*value];
         shared[number].extend(start, start);
     }
-    // In reverse, because a value's reach is complete only when all of its readers have extended it.
+    // Iterate in reverse, because a value's `reach` is complete only after all of its readers have extended it.
     for number in (0..shared.len()).rev() {
         let Some((start, end)) = shared[number].reach else { continue };
         for (input, at) in shared[number].inputs.clone() {
@@ -92,7 +93,7 @@ fn find_shared(program: &Program, row: usize) -> (Vec<Shared>, Vec<Position>) {
             Step::Apply { kernel, inputs, outputs, .. } => {
                 let inputs = || inputs.iter().map(|input| positions[*input]);
                 let first = inputs().filter(|(input, _)| !shared[*input].is_constant).map(|(_, at)| at).min();
-                // Operands are placed relative to the leftmost one, so that the same operation further on in
+                // Operand offsets are relative to the leftmost operand, so that the same operation at another offset in
                 // the row has equal inputs.
                 let start = first.unwrap_or(0);
                 let inputs = inputs()
@@ -117,7 +118,7 @@ fn find_shared(program: &Program, row: usize) -> (Vec<Shared>, Vec<Position>) {
     (shared, positions)
 }
 
-/// Returns how many elements further on in the same row another leaf begins, if both read rows of the same
+/// Returns the offset in elements from leaf `one` to leaf `other` within a row, if both leaves read rows of the same
 /// memory in the same way.
 fn distance(one: &Leaf, other: &Leaf, size: usize) -> Option<isize> {
     let (LeafSource::Memory(memory), LeafSource::Memory(others)) = (&one.source, &other.source) else {

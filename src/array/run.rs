@@ -1,4 +1,4 @@
-//! Running passes: a box is divided into tasks, and threads take the next one from a shared counter.
+//! Runs passes. A box is divided into tasks, and each thread takes its next task from a shared counter.
 
 #![forbid(unsafe_code)]
 #![expect(
@@ -117,18 +117,18 @@ pub(super) struct Pass {
     pub(super) sinks: Vec<Sink>,
 }
 
-/// The number of elements that are worth a task of their own.
+/// The minimum number of elements that justifies a separate task.
 const TASK: usize = 1 << 16;
 /// The greatest number of tasks in a pass without functions.
 const TASKS: usize = 128;
 /// The number of elements that NumPy's functions receive at a time.
 const CALL: usize = 1 << 17;
-/// The last axis is divided into at most one piece for each of this many elements, to keep rows of memory
-/// long: the CPU reads ahead only within a row.
+/// The last axis is divided into at most one piece per `ROW` elements. This keeps rows in memory long, which matters
+/// because the CPU reads ahead only within a row.
 pub(super) const ROW: usize = 4096;
 
-/// The most elements in a task that follows a grid, unless a chunk has more: a broadcast or a shuffle may
-/// leave long pieces.
+/// The maximum number of elements in a task that follows a grid, unless a chunk has more. The limit is needed because a
+/// broadcast or a shuffle may leave long pieces in the grid.
 const GRID_TASK: usize = 1 << 21;
 
 /// Returns the tasks of a piece that reads chunks on this grid.
@@ -140,9 +140,9 @@ pub(super) fn cuts_on_grid(piece: &ProgramPiece, grid: &Cuts) -> Cuts {
     refined(grid.clone(), if box_count(grid) == 1 { GRID_TASK / 4 } else { GRID_TASK.max(2 * chunk) })
 }
 
-/// Returns the tasks of a piece that reads no chunks. They do not depend on the number of threads, so that
-/// sums always have the same bits. The axis `whole` is not divided, and the last one into at most one piece
-/// for each `row` elements.
+/// Returns the task boundaries for a piece that reads no chunks. The boundaries do not depend on the number of threads,
+/// so that sums are always bit-identical. The axis `whole` is not divided. The last axis is divided into at most one
+/// part per `row` elements.
 pub(super) fn cuts(
     piece: &ProgramPiece,
     reduced: &dyn Fn(usize) -> bool,
@@ -156,7 +156,8 @@ pub(super) fn cuts(
         return cuts;
     }
     let mut left = if piece.sites.is_empty() { (size / TASK).clamp(1, TASKS) } else { size.div_ceil(CALL) };
-    // Divide the axes that are kept first: the results of tasks along reduced axes have to be merged.
+    // Divide the axes that are not reduced first, because dividing a reduced axis means that the tasks' results have to
+    // be merged.
     for wants_reduced in [false, true] {
         for (dim, length) in shape.iter().enumerate() {
             if left <= 1 || reduced(dim) != wants_reduced || whole == Some(dim) {
@@ -192,8 +193,8 @@ pub(super) struct Batch {
     passes: Vec<Pass>,
     tasks: Vec<(usize, usize)>,
     cache: Arc<ChunkCache>,
-    /// The next task. Relaxed operations suffice here and below: the end of the batch waits for all threads,
-    /// and so publishes their results.
+    /// The index of the next task. Relaxed ordering suffices for this field and for `stopped`, because the end of the
+    /// batch waits for all threads, which makes their results visible.
     next: AtomicUsize,
     stopped: AtomicBool,
     failed: Mutex<Option<ComputeError>>,
@@ -202,7 +203,7 @@ pub(super) struct Batch {
 /// The buffers of a thread, which outlive its tasks.
 #[derive(Default)]
 struct ThreadBuffers<'a> {
-    /// The numbers of the last pass and of its last program, and the buffers of that program.
+    /// The indices of the most recent pass and program, and the buffers of that program.
     frame: Option<([usize; 2], TileProgram<'a>)>,
     results: SiteResults,
 }
@@ -213,17 +214,17 @@ impl Batch {
         Self { passes, tasks, cache: Arc::clone(cache), next, stopped, failed }
     }
 
-    /// Runs a pass that calls no function, and gives it back. The engine's own loops can be cancelled after
-    /// each tile, so the calling thread runs tasks too.
+    /// Runs a pass that calls no function, and returns the pass. The engine's own loops can be cancelled after each
+    /// tile, so the calling thread runs tasks too.
     pub(super) fn run_loops(
         pass: Pass,
         cache: &Arc<ChunkCache>,
         settings: ComputeSettings<'_>,
     ) -> Result<Pass, ComputeError> {
         let tasks = box_count(&pass.cuts);
-        // Starting a thread costs a few hundred thousand additions. Constants are not loaded per element, so
-        // a pass of constants costs only the sink's loop, which runs in cache and about four times as fast as
-        // a step.
+        // Starting a thread costs as much as a few hundred thousand additions. Constants do not count as steps, because
+        // they are not loaded per element. A pass of only constants costs just the sink's loop, which runs in cache and
+        // about four times as fast as a step.
         let steps = |program: &Program| {
             program
                 .steps
@@ -244,7 +245,7 @@ impl Batch {
         batch.outcome().map(|()| batch.passes.remove(0))
     }
 
-    /// Runs passes that call functions. A function cannot be interrupted, so the caller calls none and only
+    /// Runs passes that call functions. A function cannot be interrupted, so the calling thread runs no tasks and only
     /// waits.
     pub(super) fn run_calls(
         passes: Vec<Pass>,
@@ -267,7 +268,7 @@ impl Batch {
             watched(threads, settings.watch, share, move || shared.work(None))
                 .inspect_err(|_| batch.stop())?;
         }
-        // The compiled inputs hold the memory of earlier results.
+        // Clear the cache's schedule, because its compiled inputs keep the memory of earlier results alive.
         cache.expect(VecDeque::new(), BTreeMap::new(), 0);
         batch.outcome()
     }
@@ -299,7 +300,7 @@ impl Batch {
                 return Err(ComputeError::Stopped);
             }
             tiles += 1;
-            // Read the clock only every eighth time: that takes as long as a small tile.
+            // Read the clock only for every eighth tile, because reading it takes as long as computing a small tile.
             if tiles.is_multiple_of(8)
                 && let Some(watch) = watch
                 && looked.elapsed() > PROGRESS_INTERVAL
@@ -329,8 +330,8 @@ impl Batch {
         let region = region(cuts, task);
         if !piece.sites.is_empty() {
             pause()?;
-            // The results of the last task are freed only now. Otherwise the allocator would give their pages
-            // back to the system, and getting them again takes as long as a simple function.
+            // The previous task's results are freed only after this call. Otherwise the allocator would return their
+            // pages to the system, and getting the pages again takes as long as calling a simple function.
             buffers.results = piece.sites.call(&piece.shape, &region, self.cache.reader())?;
         }
         // Cells belong to the task and not to the thread, so the result does not depend on which thread takes

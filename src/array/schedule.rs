@@ -20,7 +20,7 @@ use super::run::{ByteCount, Pass};
 /// How a batch of passes runs.
 #[derive(Default)]
 pub(super) struct BatchOrder {
-    /// The number of a pass and of its task. The tasks of each pass keep their order.
+    /// Each task, as the index of its pass and its index within that pass. The tasks of each pass keep their order.
     pub(super) tasks: Vec<(usize, usize)>,
     /// The chunks that the batch makes, by rank.
     pub(super) chunks: VecDeque<ChunkId>,
@@ -30,7 +30,7 @@ pub(super) struct BatchOrder {
     pub(super) is_remote: bool,
 }
 
-/// The figures of all arrays with one name, for `explain`.
+/// The statistics of all arrays that have the same name, for `explain`.
 #[derive(Default)]
 struct Tally {
     chunks: usize,
@@ -86,7 +86,7 @@ impl Schedule {
         &self.batches[self.batches.len() - 1]
     }
 
-    /// Collects the chunks that a box needs, and the inputs of those that have not been made.
+    /// Collects the chunks that a box needs. For chunks that have not been made yet, also collects their inputs.
     fn footprint(&self, piece: &ProgramPiece, region: &[Range<usize>], needed: &mut BTreeSet<ChunkId>) {
         for (_, site, region) in piece.sites.meeting(region) {
             let Some((array, reading)) = site.reading(&region) else { continue };
@@ -101,8 +101,8 @@ impl Schedule {
         }
     }
 
-    /// Counts the reads of a box, as [`super::site::Sites::call`] will make them. Returns the greatest memory
-    /// that it needs: a result stays until its last reader has returned, and inputs only during their call.
+    /// Counts the reads that [`super::site::Sites::call`] will make for a box, and returns the peak memory use. A
+    /// result stays in memory until its last reader has returned; inputs stay only during their call.
     fn visit(&mut self, piece: &ProgramPiece, region: &[Range<usize>], order: &mut BatchOrder) -> usize {
         let mut results = BTreeMap::new();
         let (mut held, mut most) = (0, 0);
@@ -124,7 +124,7 @@ impl Schedule {
         most
     }
 
-    /// Counts a read. Returns the memory for the chunk, and for the inputs from which this read makes it.
+    /// Counts a read. Returns the bytes needed for the chunk, and for its inputs if this read has to compute it.
     fn count_read(&mut self, array: &ChunkedArray, read: &ChunkRead, order: &mut BatchOrder) -> [usize; 2] {
         let (id, call) = (array.id(read.chunk), array.call());
         let elements =
@@ -151,7 +151,7 @@ impl Schedule {
         if let Some(tally) = tally {
             (tally.chunks, tally.bytes) = (tally.chunks + 1, tally.bytes + bytes);
         }
-        // The inputs are computed one after the other, and the block takes its memory after the last one.
+        // The inputs are computed one after the other, and the block is allocated after the last input.
         let (mut inputs, mut most) = (0, 0);
         for ((piece, input), region) in
             array.inputs.iter().zip(&call.inputs).zip(array.input_regions(read.chunk))
@@ -197,7 +197,7 @@ struct Fit {
 #[derive(Default)]
 struct Heads {
     queue: BTreeSet<Fit>,
-    /// For each pass in the queue its entry there, and the true number of missing chunks.
+    /// For each queued pass, its entry in `queue` and the actual number of missing chunks.
     fits: BTreeMap<usize, (Fit, usize)>,
     /// For each chunk that has not been made, the passes whose next task needs it.
     waiting: BTreeMap<ChunkId, Vec<usize>>,

@@ -30,7 +30,7 @@ pub(super) struct Folding {
     pub(super) fold: Fold,
     pub(super) loops: ReductionLoops,
     pub(super) reduced: Vec<bool>,
-    /// The memory of the result; without it, the cells of each task are kept, as running sums need them.
+    /// The memory of the result. If it is `None`, the cells of each task are kept, because running sums need them.
     output: Option<Arc<Buffer>>,
     pub(super) cells: Mutex<TaskCells>,
 }
@@ -40,9 +40,10 @@ pub(super) struct Folding {
 pub(super) struct TaskCells {
     /// The cells of each finished task, until they are merged.
     pub(super) of_tasks: Vec<Option<Vec<u64>>>,
-    /// The cells of the whole result, into which those of the first `next` tasks are merged.
+    /// The cells of the whole result. The cells of the first `next` tasks have been merged into them.
     merged: Vec<u64>,
-    /// Replaces `merged` if the cells are in a file. Cells in memory may have a reservation instead.
+    /// Used instead of `merged` if the cells are in a file. If they are in memory, `reserved` may hold their
+    /// reservation.
     pub(super) in_file: Option<Buffer>,
     pub(super) reserved: Option<Reserved>,
     next: usize,
@@ -115,7 +116,7 @@ impl Sink {
     ) {
         match self {
             Self::Write(output) => {
-                // The last loop has written the tile to its place already.
+                // The last loop has already written the tile directly into the output.
                 if dense_address(output, tile, shape, size) == Some(elements.cast_mut()) {
                     return;
                 }
@@ -124,14 +125,14 @@ impl Sink {
             }
             Self::Fold(folding) => folding.take(elements, tile, size, state),
             Self::Scan { fold, dtype, axis, output, .. } => {
-                // One loop for each operation: a choice for each element would cost more than the addition.
+                // Each operation has its own loop, because a branch per element would cost more than the addition.
                 let scan = match (*dtype == DType::F64, *fold == Fold::Product) {
                     (false, false) => scan::<false, false>,
                     (false, true) => scan::<false, true>,
                     (true, false) => scan::<true, false>,
                     (true, true) => scan::<true, true>,
                 };
-                // SAFETY: each place of the result belongs to one task, and all have eight bytes.
+                // SAFETY: each element of the result belongs to one task, and all elements have eight bytes.
                 unsafe { scan(*axis, elements, output.start(), tile, shape, state) }
             }
         }
@@ -161,7 +162,7 @@ impl Folding {
         Ok(Self { fold, loops, reduced, output, cells })
     }
 
-    /// Returns this many cells without any elements, plane by plane.
+    /// Returns `count` cells with their initial values, laid out plane by plane.
     fn empty_cells(&self, count: usize) -> Vec<u64> {
         let words = &self.loops.initial[..self.loops.planes];
         let mut cells = Vec::with_capacity(words.len() * count);
@@ -172,14 +173,14 @@ impl Folding {
     }
 
     fn take(&self, elements: *const u8, tile: &Tile, size: usize, state: &mut SinkState) {
-        // With a single cell the whole tile is one run. Finding that out below takes half as long as summing
-        // it.
+        // Fast path: with a single cell, the whole tile is one run. The general code below would take half as long to
+        // detect this as the sum itself takes.
         if state.plane == 1 && !self.fold.is_index() {
             let start = state.cells.as_mut_ptr();
             let planes =
                 [0, 1, 2].map(|plane| start.wrapping_add(plane.min(self.loops.planes - 1)).cast::<u8>());
             let inputs = [Operand { start: elements, is_scalar: false }];
-            // SAFETY: the tile has that many elements, and the cell a word in each plane.
+            // SAFETY: the tile has `tile.count()` elements, and the cell has a word in each plane.
             return unsafe { (self.loops.run)(&inputs, &planes, tile.count()) };
         }
         let mut groups: SmallVec<[AxisGroup; 4]> = SmallVec::new();
@@ -194,8 +195,8 @@ impl Folding {
                 continue;
             }
             let group = AxisGroup { length, is_reduced, cell_step: state.steps[dim], index_step };
-            // Axes merge into one longer loop if their cells follow without a gap, and for an index their
-            // places too.
+            // Axes merge into one longer loop if their cells are contiguous. For a reduction that returns an index,
+            // their element indices must be contiguous too.
             let times = length as isize;
             match groups.last_mut() {
                 Some(last)
@@ -224,13 +225,13 @@ impl Folding {
             ];
             let start = state.cells.as_mut_ptr();
             let planes = [0, 1, 2].map(|plane| {
-                // A kernel ignores the planes that it does not have; they repeat the last one to stay in
-                // bounds.
+                // A kernel ignores the planes that it does not have. Their pointers repeat the last real plane, to stay
+                // in bounds.
                 let plane = plane.min(self.loops.planes - 1);
                 start.wrapping_add(plane * state.plane).wrapping_offset(cell).cast::<u8>()
             });
-            // SAFETY: the tile has `inner.length` elements from here on, and the task a cell for each that is
-            // kept.
+            // SAFETY: the tile has `inner.length` elements from here on, and the task has a cell for each element that
+            // is not reduced.
             unsafe { kernel(&inputs, &planes, inner.length) }
             element = element.wrapping_add(inner.length * size);
             for (axis, group) in groups.iter().enumerate().rev() {
@@ -255,7 +256,8 @@ impl Folding {
         (0..plane).map(|cell| (self.loops.result)([word(cell, 0), word(cell, 1), word(cell, 2)])).collect()
     }
 
-    /// Whether tasks share cells. A task that has the reduced axes in full has its own part of the result.
+    /// Whether tasks share cells. A task that covers the full length of the reduced axes has its own part of the
+    /// result.
     pub(super) fn merges(&self, cuts: &[Vec<usize>]) -> bool {
         cuts.iter().zip(&self.reduced).any(|(cuts, reduced)| *reduced && cuts.len() > 2)
     }
@@ -303,7 +305,8 @@ impl Folding {
         }
     }
 
-    /// Merges the cells of finished tasks, always in the order of tasks: those after an unfinished one wait.
+    /// Merges the cells of finished tasks, always in task order. The cells of tasks that follow an unfinished task are
+    /// merged later.
     fn merge(&self, shape: &[usize], cuts: &[Vec<usize>], all: &mut TaskCells) {
         let length = |dim: usize, length: usize| if self.reduced[dim] { 1 } else { length };
         let lengths: Vec<usize> = shape.iter().enumerate().map(|(dim, all)| length(dim, *all)).collect();
@@ -346,7 +349,7 @@ impl Folding {
                 let start = merged.as_mut_ptr();
                 let into =
                     [0, 1, 2].map(|at| start.wrapping_add(at.min(planes - 1) * size + offset).cast::<u8>());
-                // SAFETY: both have a row of `row` cells from here on.
+                // SAFETY: `from` and `into` both point to a row of `row` cells.
                 unsafe { (self.loops.merge)(&from, &into, row) }
                 done += row;
                 Ok(())
@@ -370,7 +373,8 @@ pub(super) fn joined(fold: Fold, dtype: DType, a: u64, b: u64) -> u64 {
 /// Writes the cumulative sums or products of a tile, which continue those in the task's state.
 ///
 /// # Safety
-/// `elements` has the elements of a tile, and `output` those of the whole array, of eight bytes each.
+/// `elements` must point to the elements of a tile, and `output` to the elements of the whole array. Each element must
+/// have eight bytes.
 unsafe fn scan<const IS_FLOAT: bool, const IS_PRODUCT: bool>(
     axis: usize,
     elements: *const u8,
@@ -383,8 +387,8 @@ unsafe fn scan<const IS_FLOAT: bool, const IS_PRODUCT: bool>(
     let fold = if IS_PRODUCT { Fold::Product } else { Fold::Sum };
     let outer = strides(shape, 1);
     let inner = strides(&tile.lengths, 1);
-    // The inner loop goes along the axis, or along the rows if they are longer or fill a cache line: sums
-    // that lie side by side do not wait for each other, and are vectorized.
+    // The inner loop runs along `axis`, or along the rows if they are longer or fill a cache line. In the latter case,
+    // adjacent sums do not depend on each other, so they are vectorized.
     let last = shape.len() - 1;
     let is_across = axis != last && tile.lengths[last] >= tile.lengths[axis].min(8);
     let along = if is_across { last } else { axis };
@@ -403,8 +407,8 @@ unsafe fn scan<const IS_FLOAT: bool, const IS_PRODUCT: bool>(
         let to = output.cast::<u64>().wrapping_offset(to);
         let cells = &mut state.cells[cell as usize..];
         if is_across {
-            // The elements may be those of the output itself. With two loops, the compiler need not rule that
-            // out.
+            // `elements` may point into the output itself. Summing and copying in separate loops means that the
+            // compiler need not rule out this aliasing.
             for (k, cell) in cells[..count].iter_mut().enumerate() {
                 // SAFETY: as the caller promises.
                 *cell = joined(fold, dtype, *cell, unsafe { from.add(k).read_unaligned() });
@@ -414,7 +418,8 @@ unsafe fn scan<const IS_FLOAT: bool, const IS_PRODUCT: bool>(
             return Ok(());
         }
         let (from_step, to_step) = (inner[axis], outer[axis]);
-        // The total stays in a register for its own type: each addition waits for the one before it.
+        // The total stays in an integer or a floating-point register, according to its type, because each addition
+        // waits for the previous one.
         let (mut integer, mut float) = (cells[0], f64::from_bits(cells[0]));
         for k in 0..count as isize {
             // SAFETY: as the caller promises.

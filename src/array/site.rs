@@ -31,13 +31,14 @@ pub(super) struct SiteResult {
 }
 
 impl SiteResult {
-    /// Returns a block as the result for a pass of this shape, which reads it at `axes`. The block begins at
-    /// `region`.
+    /// Wraps a block as the result for a pass of this `shape`, which reads the result at `axes`. The block begins at
+    /// the start of `region`.
     pub(super) fn new(block: Block, axes: &[Axis], region: &[Range<usize>], shape: &[usize]) -> Self {
         let mut address = Address::new(axes, &block.memory.strides, shape);
         let origin =
             region.iter().zip(&block.memory.strides).map(|(range, step)| range.start as isize * step);
-        // The box counts its indices in the whole result, and the block from its own first element.
+        // The box's indices are relative to the whole result, while the block's indices are relative to its own first
+        // element.
         address.base -= origin.sum::<isize>();
         Self { memory: block.memory, address }
     }
@@ -52,7 +53,7 @@ impl SiteResult {
     }
 }
 
-/// The results of a piece's functions for one box, by the number of their site.
+/// The results of a piece's functions for one box, keyed by site index.
 pub(super) type SiteResults = BTreeMap<usize, SiteResult>;
 
 /// The inputs of a function.
@@ -73,7 +74,7 @@ pub(super) struct CallSite {
     /// The part of the box that reads the result.
     within: Region,
     inputs: SiteInputs,
-    /// The earlier functions whose results nobody reads after this one was called.
+    /// The earlier sites whose results are no longer needed once this function has been called.
     pub(super) finished: Vec<usize>,
 }
 
@@ -94,12 +95,12 @@ impl Sites {
         self.list.is_empty()
     }
 
-    /// Returns the number of the site that reads the same result in the same way.
+    /// Returns the index of the site that reads the same result in the same way.
     pub(super) fn find(&self, node: &Expression, axes: &[Axis], within: &[Range<usize>]) -> Option<usize> {
         self.known.get(&Self::key(node, axes, within)).copied()
     }
 
-    /// Adds a site, and returns its number.
+    /// Adds a site, and returns its index.
     pub(super) fn add(
         &mut self,
         node: &Expression,
@@ -118,7 +119,8 @@ impl Sites {
         self.list.len() - 1
     }
 
-    /// Completes the sites of a piece with this program.
+    /// Finalizes the sites of the piece that runs `program`: finds the last reader of each result, and indexes the
+    /// sites by box.
     pub(super) fn finish(&mut self, program: &Program) {
         let mut last_reader = vec![None; self.list.len()];
         for (reader, site) in self.list.iter().enumerate() {
@@ -139,7 +141,7 @@ impl Sites {
         self.index = BoxIndex::new(&self.list.iter().map(|site| &site.within[..]).collect::<Vec<_>>());
     }
 
-    /// Returns the sites that a box reads, each with its number and the part of the box that reads it.
+    /// Returns the sites that a box reads, each with its index and the part of the box that reads it.
     pub(super) fn meeting(
         &self,
         region: &[Range<usize>],
@@ -164,7 +166,8 @@ impl Sites {
                 return Err(ComputeError::Internal("a function's block does not have all elements"));
             }
             results.insert(number, result);
-            // Freeing them here keeps a long chain of functions from holding all of its blocks at once.
+            // Finished results are freed here, so that a long chain of functions does not hold all of its blocks at
+            // once.
             for finished in &site.finished {
                 results.remove(finished);
             }
@@ -173,7 +176,7 @@ impl Sites {
     }
 }
 
-/// Whether an index depends on the axis `dim` of the box that reads an array at `axes`.
+/// Whether any of the indices in `axes` depends on the axis `dim` of the reading box.
 fn varies(axes: &[Axis], dim: usize) -> bool {
     axes.iter().any(|axis| axis.dim() == Some(dim))
 }
@@ -186,7 +189,7 @@ impl CallSite {
         }
     }
 
-    /// Returns a box of the result's own shape: one element is enough along an axis on which nothing depends.
+    /// Returns `region`, narrowed to one element along each axis on which the result does not depend.
     fn narrowed(&self, region: &[Range<usize>]) -> Region {
         let end = |dim: usize| if varies(&self.axes, dim) { region[dim].end } else { region[dim].start + 1 };
         (0..region.len()).map(|dim| region[dim].start..end(dim)).collect()

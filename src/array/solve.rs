@@ -46,7 +46,7 @@ pub struct SolveSettings<'a> {
     pub remote_threads: usize,
     /// The number of bytes that the computation may add to the memory of the process; `None` means no limit.
     pub limit: Option<usize>,
-    /// Whether results that do not fit may be stored in files, as intermediate ones do.
+    /// Whether final results that do not fit into memory may be stored in files, as intermediate results are.
     pub spills_results: bool,
     /// Receives the progress, and may cancel the computation.
     pub watch: &'a dyn ComputeObserver,
@@ -162,7 +162,7 @@ impl<'a> Solver<'a> {
         let plan = self.plan;
         if !spills_results {
             let result = |root: &Expression| {
-                // A change of shape takes over the memory of its input.
+                // A reshape reuses the memory of its input.
                 let node = if let Op::Reshape(input) = &root.op { input } else { root };
                 (Arc::as_ptr(node), root.size() * root.dtype.size())
             };
@@ -219,7 +219,7 @@ impl<'a> Solver<'a> {
             && !matches!(node.op, Op::Memory(_))
     }
 
-    /// Returns the box over which the pass for an expression goes.
+    /// Returns the box that the pass for an expression iterates over.
     fn region_of_pass(&self, node: &Expression) -> Region {
         let input = input_of_pass(node);
         let needed = self.plan.needs.as_ref().and_then(|needs| needs.get(&Arc::as_ptr(node)));
@@ -239,7 +239,7 @@ impl<'a> Solver<'a> {
         match &node.op {
             _ if self.done.contains_key(&Arc::as_ptr(node)) => Ok(()),
             _ if self.is_unneeded(node) => {
-                // Programs refer to it, but read none of its elements.
+                // Programs refer to this expression, but read none of its elements.
                 let (nothing, _) = new_block(&[], node.dtype)?;
                 let memory = nothing.memory.with(nothing.memory.start, vec![0; node.shape.len()]);
                 self.done.insert(Arc::as_ptr(node), memory);
@@ -300,7 +300,7 @@ impl<'a> Solver<'a> {
         Ok(())
     }
 
-    /// Returns the tasks of a pass: they follow the chunks that it reads, if there are any.
+    /// Returns the boundaries of a pass's tasks. If the pass reads chunks, the tasks are aligned with them.
     fn cuts(
         &mut self,
         piece: &ProgramPiece,
@@ -338,8 +338,8 @@ impl<'a> Solver<'a> {
         Ok(())
     }
 
-    /// Whether an intermediate buffer belongs in a file: it would take over half of the free memory, or part
-    /// of the last quarter, which tasks need.
+    /// Whether an intermediate buffer belongs in a file. It does if it would use more than half of the free memory, or
+    /// part of the last quarter of the budget, which tasks need.
     fn belongs_in_file(&self, bytes: usize) -> bool {
         let budget = self.settings.budget;
         let wanted: usize = self.results.values().sum();
@@ -347,7 +347,7 @@ impl<'a> Solver<'a> {
         bytes > left / 2 || bytes >= 1 << 16 && left - bytes < budget.total() / 4
     }
 
-    /// Counts the cells into which a reduction merges its tasks against the budget, or puts them into a file.
+    /// Reserves memory in the budget for a reduction's merged cells, or stores them in a file.
     fn place_cells(&self, folding: &mut Folding, node: &Expression) -> Result<(), ComputeError> {
         let bytes = node.size() * folding.loops.planes * 8;
         let cells = folding.cells.get_mut().unwrap_or_else(PoisonError::into_inner);
@@ -375,7 +375,7 @@ impl<'a> Solver<'a> {
         } else {
             self.reserved.insert(Arc::as_ptr(node), self.settings.budget.reserve(bytes, &what)?);
         }
-        // A rehearsal counts the memory against its budget, but does not take it.
+        // A rehearsal counts the memory against its budget, but does not allocate it.
         let buffer = Buffer::new(if self.is_rehearsal { 0 } else { bytes });
         buffer.map(Arc::new).ok_or(ComputeError::NoMemory(ByteCount(bytes), what))
     }
@@ -416,8 +416,8 @@ impl<'a> Solver<'a> {
     fn whole(&mut self, node: &Expression, call: &Call) -> Result<(), ComputeError> {
         let bytes = node.size() * node.dtype.size();
         let is_result = self.results.remove(&Arc::as_ptr(node)).is_some();
-        // A function may return the copy of its last input, overwritten. If that is in a file, it takes no
-        // memory.
+        // A function may overwrite the copy of its last input and return it as the result. If that copy is in a file,
+        // the result uses no memory.
         let may_overwrite = !is_result
             && !call.borrows
             && call.inputs.last().is_some_and(|input| input.expression.shape == node.shape);
@@ -478,7 +478,7 @@ impl<'a> Solver<'a> {
         if block.shape != node.shape || block.dtype.size() != node.dtype.size() {
             return Err(ComputeError::Internal("a function's result has another shape"));
         }
-        // The copies are given back to the budget first, so that the result can take their place.
+        // The copies are released first, so that the result can use their share of the budget.
         drop(copies);
         if may_overwrite && copy != Some(block.memory.layout().0) {
             self.reserved
@@ -517,7 +517,8 @@ impl<'a> Solver<'a> {
         let cuts = if is_cut {
             cuts(&piece, &|dim| dim != axis, None, ROW)
         } else {
-            // Whole lines have the same sums in any task, so rows may be shortened until each thread has two.
+            // A task that covers whole lines computes the same sums however the work is divided, so rows may be
+            // shortened until each thread has two.
             let row = node.shape[node.shape.len() - 1].div_ceil(2 * self.settings.threads.max(1));
             cuts(&piece, &|_| false, Some(axis), row.clamp(ROW / 8, ROW))
         };
@@ -608,7 +609,7 @@ fn is_pass(op: &Op) -> bool {
     }
 }
 
-/// Returns the array over which a pass goes to compute an expression.
+/// Returns the array that a pass iterates over to compute an expression.
 fn input_of_pass(node: &Expression) -> &Expression {
     match &node.op {
         Op::Fold { input, .. } => input,
@@ -622,7 +623,7 @@ fn carries(pass: &Pass, axis: usize, fold: Fold, dtype: DType, start: u64) -> Ve
     let cells = folding.cells.lock().unwrap_or_else(PoisonError::into_inner);
     let sums: Vec<Vec<u64>> = cells.of_tasks.iter().flatten().map(|cells| folding.words(cells)).collect();
     let pieces: Vec<usize> = pass.cuts.iter().map(|cuts| cuts.len() - 1).collect();
-    // The distance between the numbers of two tasks that are neighbours along the axis.
+    // The difference between the indices of two tasks that are adjacent along the axis.
     let inner: usize = pieces[axis + 1..].iter().product();
     let mut carries: Vec<Vec<u64>> = Vec::with_capacity(sums.len());
     for task in 0..sums.len() {

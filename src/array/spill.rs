@@ -59,7 +59,7 @@ impl SpillFile {
         }
     }
 
-    /// Whether the disk has more space left than the file takes.
+    /// Whether the disk's free space exceeds the space that the file occupies.
     pub(super) fn has_plenty(&self) -> bool {
         use std::os::unix::fs::MetadataExt;
         let Ok(file) = self.file() else { return false };
@@ -70,7 +70,7 @@ impl SpillFile {
     pub(super) fn write(&self, block: &Block) -> io::Result<SpilledBlock> {
         let file = self.file()?;
         with_bytes(block, |bytes| {
-            // A mapping begins at a page.
+            // A mapping must begin at a page boundary.
             let length = bytes.len().max(1).next_multiple_of(rustix::param::page_size());
             let offset = self.end.fetch_add(length as u64, Ordering::Relaxed);
             let spilled =

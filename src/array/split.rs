@@ -1,8 +1,9 @@
-//! Large changes of shape, running sums and reductions as functions on blocks, so that their results need no
-//! memory.
+//! Rewrites large reshapes, running sums and reductions as functions on blocks, so that their results need not be held
+//! in memory.
 //!
-//! Otherwise they are written to memory as a whole, which is faster. Here the input of a running sum is used
-//! twice: first to compute each block's total, from which the next block continues.
+//! Without this rewrite, each result is written to memory as a whole, which is faster. With it, the input of a running
+//! sum is read twice: once to compute each block's total, and once to compute the sums, which continue from the totals
+//! of earlier blocks.
 
 #![forbid(unsafe_code)]
 
@@ -23,9 +24,9 @@ use super::solve::{SolveSettings, compute};
 /// The number of elements in a block, if the shape allows it.
 const BLOCK: usize = 1 << 19;
 
-/// Replaces the changes of shape and the running sums that have more than `room` bytes, and the large changes
-/// of shape, running sums and reductions of arrays that come in chunks. The roots themselves stay, as their
-/// results are wanted in memory.
+/// Replaces large operations with functions on blocks. This applies to reshapes and running sums of more than `room`
+/// bytes, and to large reshapes, running sums and reductions of chunked arrays. The roots are not replaced, because
+/// their results are needed in memory.
 pub(super) fn split(roots: &[Expression], room: usize) -> Option<Vec<Expression>> {
     let mut grids = Grids::default();
     let mut is_large = |node: &Expression| match &node.op {
@@ -85,7 +86,7 @@ pub fn compute_block(expression: Expression) -> Result<Block, ComputeError> {
     Ok(compute(&[expression], settings)?.remove(0))
 }
 
-/// A function on blocks that the engine computes itself. It gets the shape of its result.
+/// A function on blocks that the engine computes itself. The closure receives the shape of its result.
 struct EngineFunction<F>(F, &'static str);
 
 impl<F: Fn(Vec<usize>, &[Expression]) -> Option<Expression> + Send + Sync + 'static> BlockFunction
@@ -127,18 +128,20 @@ fn call(
     ExpressionNode::call(call, shape, node.dtype)
 }
 
-/// Returns an input of which each block gets a range along one axis, and all of the others.
+/// Returns an input from which each block reads one of `ranges` along the axis `at`, and the full length of all other
+/// axes.
 fn input(expression: &Expression, at: usize, axis: usize, ranges: Vec<Range<usize>>) -> FunctionInput {
     let mut spans = vec![AxisSpan::All; expression.shape.len()];
     spans[at] = AxisSpan::Ranges(axis, ranges.into());
     FunctionInput { expression: Arc::clone(expression), spans }
 }
 
-/// Returns the starts of blocks of at least `length`, and the end of the last one: multiples of `unit` that
-/// lie between two chunks of the input if possible.
+/// Returns the boundaries of blocks of at least `length` along `axis`, including the end of the last block. Blocks
+/// start at multiples of `unit`, and at chunk boundaries of the input if possible.
 pub fn cuts(input: &Expression, axis: usize, length: usize, unit: usize) -> Vec<usize> {
     let (end, length) = (input.shape[axis], length.next_multiple_of(unit));
-    // Much longer chunks, or ones that never end at a multiple, would make blocks of any size.
+    // If chunks are much longer than `length`, or never end at a multiple of `unit`, aligning with them could make the
+    // blocks arbitrarily large.
     let is_fine = |grid: &Vec<usize>| {
         let usable: Vec<_> = grid.iter().filter(|cut| cut.is_multiple_of(unit) || **cut == end).collect();
         usable.windows(2).all(|pair| pair[1] - pair[0] <= 4 * length)
@@ -163,7 +166,8 @@ fn ranges(cuts: &[usize]) -> Vec<Range<usize>> {
     cuts.windows(2).map(|pair| pair[0]..pair[1]).collect()
 }
 
-/// Divides both shapes along their first axes, where that gives blocks of the same elements.
+/// Splits a reshape into blocks along the first axis of each shape, at positions where the old and the new block hold
+/// the same elements.
 fn reshape(node: &Expression, below: &Expression) -> Option<Expression> {
     let first = |shape: &[usize]| shape.iter().position(|length| *length > 1);
     let (from, to) = (first(&below.shape)?, first(&node.shape)?);
@@ -179,7 +183,7 @@ fn reshape(node: &Expression, below: &Expression) -> Option<Expression> {
     is_divided.then(|| call(function, vec![input(below, from, to, ranges(&old))], node, to, new))
 }
 
-/// Reduces each chunk by itself, if the chunks have the reduced axes in full.
+/// Reduces each chunk separately, if each chunk covers the full length of the reduced axes.
 fn reduction(node: &Expression, fold: Fold, below: &Expression, reduced: &[bool]) -> Option<Expression> {
     let (mut cuts, mut spans) = (Vec::new(), Vec::new());
     for (along, is_reduced) in refined(grid(below)?, 16 * BLOCK).into_iter().zip(reduced) {
@@ -216,8 +220,8 @@ fn scan(node: &Expression, fold: Fold, below: &Expression, axis: usize) -> Optio
         return Some(call(EngineFunction(sums_of, "running sums"), inputs, node, other, cuts));
     }
     let lanes = node.size() / node.shape[axis];
-    // With blocks at least as long as the square root of the axis, the sums of all blocks are no larger than
-    // about one block.
+    // Blocks are at least as long as the square root of the axis length, so that the totals of all blocks together are
+    // no larger than about one block.
     let cuts = cuts(below, axis, BLOCK.div_ceil(lanes).max(node.shape[axis].isqrt()), 1);
     let blocks = ranges(&cuts);
     // A function with a single block gets its inputs whole, and so would continue from its own total.

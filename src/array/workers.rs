@@ -22,12 +22,12 @@ use super::run::{ByteCount, ComputeError, ComputeObserver};
 /// The interval between calls of the observer.
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The stack of a thread that runs functions. Libraries count on the 8 MiB of a main thread: OpenBLAS
-/// overflows Rust's default of 2 MiB when it inverts a matrix. Only pages that are used take memory.
+/// The stack size of a thread that runs functions. Libraries expect the 8 MiB of a main thread: OpenBLAS overflows
+/// Rust's default of 2 MiB when it inverts a matrix. Only the pages that are used take up memory.
 const STACK: usize = 16 << 20;
 
-/// The id of a process in the upper half, and the number of its threads that run functions in the lower half.
-/// A forked child inherits the number without the threads, and sees from the id that it is not its own.
+/// The upper half holds a process id, and the lower half counts that process's threads that run functions. A forked
+/// child inherits the count but not the threads; the id tells the child that the count is not its own.
 static RUNNING: AtomicU64 = AtomicU64::new(0);
 
 /// Counts a thread while it runs, even if it panics.
@@ -39,7 +39,7 @@ impl Running {
         Self
     }
 
-    /// Changes the number of this process's threads, and returns the number before.
+    /// Applies `change` to this process's thread count, and returns the previous count.
     fn count(change: impl Fn(u32) -> u32) -> u32 {
         let process = u64::from(std::process::id());
         let threads = |word: u64| if word >> 32 == process { word as u32 } else { 0 };
@@ -50,13 +50,13 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // The number is 0 in a child that a function has forked.
+        // The count is 0 in a child process that a function has forked.
         Self::count(|threads| threads.saturating_sub(1));
     }
 }
 
-/// Runs `work` on this many other threads, and returns when all have ended, one has panicked or the observer
-/// fails. `share` returns the finished share of the work.
+/// Runs `work` on `threads` other threads. Returns when all threads have ended, a thread has panicked, or the observer
+/// fails. `share` returns the fraction of the work that is finished.
 pub(super) fn watched(
     threads: usize,
     watch: &dyn ComputeObserver,
@@ -66,7 +66,7 @@ pub(super) fn watched(
     let work = Arc::new(work);
     let (ended, all_ended) = crossbeam_channel::unbounded::<FunctionFailure>();
     for number in 0..threads {
-        // A thread counts from before it starts, so that `any_function_running` cannot miss it.
+        // A thread is counted before it starts, so that `any_function_running` cannot miss it.
         let (work, ended, running) = (Arc::clone(&work), ended.clone(), Running::new());
         let started =
             thread::Builder::new().name("coterie-array".into()).stack_size(STACK).spawn(move || {
@@ -77,7 +77,7 @@ pub(super) fn watched(
                 }
                 drop(ended);
             });
-        // Threads take their tasks from a shared counter, so one is enough to do all of the work.
+        // Threads take their tasks from a shared counter, so a single thread is enough to do all of the work.
         if started.is_err() && number == 0 {
             return Err(ComputeError::NoMemory(ByteCount(0), "a thread".into()));
         }
@@ -155,7 +155,7 @@ pub(super) fn with_deep_stack<T: Send>(
     })
 }
 
-/// Whether functions still run in this process, as those of abandoned computations may.
+/// Whether any function is still running in this process. Functions of an abandoned computation may keep running.
 pub fn any_function_running() -> bool {
     Running::count(|threads| threads) > 0
 }

@@ -59,7 +59,7 @@ fn borrowed(array: &Bound<'_, PyAny>) -> PyResult<Block> {
     Ok(Block { memory, shape, dtype })
 }
 
-/// Parses a type string of NumPy's: byte order, kind and size.
+/// Parses a NumPy type string: byte order, kind and size.
 fn parsed(kind: &str) -> DType {
     let native = if cfg!(target_endian = "little") { "<|=" } else { ">|=" };
     // Dates and durations have their unit in brackets after the size, as in `<M8[ns]`.
@@ -67,9 +67,10 @@ fn parsed(kind: &str) -> DType {
     let mut letters = kind.chars();
     match (letters.next(), letters.next()) {
         (Some(order), Some(letter)) => {
-            // The size of text is its number of characters, which have four bytes each.
+            // NumPy gives the size of a text type in characters, which have four bytes each.
             let bytes = size(letters.as_str()) * if letter == 'U' { 4 } else { 1 };
-            // The engine computes only in the machine's byte order; other elements it can still copy.
+            // The engine computes only in the machine's byte order, but it can still copy elements in the other byte
+            // order.
             if native.contains(order) { DType::new(letter, bytes) } else { DType::Opaque(bytes) }
         }
         _ => DType::Opaque(0),
@@ -155,8 +156,7 @@ impl ArrayNode {
     /// Returns random numbers: uniform, normal, or integers below a bound.
     #[staticmethod]
     fn random(shape: Vec<usize>, law: &str, bound: u64, seed: u64, draw: u64) -> Self {
-        // Each draw from a seed gets a stream of its own, so that two arrays of one generator are
-        // independent.
+        // Each draw from a seed gets its own stream, so that two arrays from the same generator are independent.
         let mut seeds = Random::new(Random::new(seed).nth(draw));
         Self(ExpressionNode::random(shape, law_of(law, bound), seeds.split()))
     }
@@ -167,8 +167,8 @@ impl ArrayNode {
         Self(ExpressionNode::random(shape, law_of(law, bound), Random::with_state(state)))
     }
 
-    /// Returns an elementwise operation, by its name in NumPy, on inputs of one type, or None if the engine
-    /// has no loop for it.
+    /// Returns the elementwise operation that NumPy calls `name`, applied to inputs of a single type. Returns None if
+    /// the engine has no loop for the operation.
     #[staticmethod]
     fn map(name: &str, inputs: Vec<PyRef<'_, Self>>, shape: Vec<usize>) -> Option<Self> {
         ExpressionNode::map(name, expressions(&inputs), &shape).map(Self)
@@ -193,8 +193,8 @@ impl ArrayNode {
         Ok(Self(ExpressionNode::assemble(parts.into_iter().map(part).collect(), shape, dtype)))
     }
 
-    /// Returns the result of a function on blocks. The function receives the number of the block, its
-    /// position, and the blocks of the inputs.
+    /// Returns the result of a function on blocks. The function receives the block's index, its position, and the
+    /// blocks of the inputs.
     #[staticmethod]
     #[pyo3(signature = (function, name, inputs, shape, kind, cuts, elastic = false, borrows = false))]
     #[expect(clippy::too_many_arguments, reason = "called from one place")]
@@ -453,7 +453,7 @@ pub(super) fn array_compute(
     let settings = SolveSettings { threads, remote_threads, limit, spills_results, watch: &watch };
     let blocks = py.detach(|| coterie_array::compute(&roots, settings));
     if blocks.is_err() {
-        // Functions may still run on other threads. The interpreter must not end before they do.
+        // Functions may still be running on other threads. The interpreter must not exit before they finish.
         static REGISTERED: AtomicBool = AtomicBool::new(false);
         if !REGISTERED.swap(true, Ordering::Relaxed) {
             let wait = wrap_pyfunction!(array_wait, py)?;
@@ -467,7 +467,8 @@ pub(super) fn array_compute(
 #[shielded]
 #[pyfunction]
 pub(super) fn array_wait(py: Python<'_>) -> PyResult<()> {
-    // The functions need the interpreter to end, so this waits detached, and briefly, so that Ctrl-C works.
+    // The functions need the interpreter in order to finish, so this thread sleeps while detached. Each sleep is short,
+    // so that Ctrl-C works.
     while coterie_array::any_function_running() {
         py.detach(|| std::thread::sleep(Duration::from_millis(5)));
         py.check_signals()?;
@@ -488,8 +489,8 @@ pub(super) fn array_explain(
     py.detach(|| coterie_array::explain(&roots, limit)).map_err(raised)
 }
 
-/// Counts the numbers in each bin between evenly spaced edges. Returns the counts as the bytes of 64-bit
-/// integers. Both arrays are one-dimensional, contiguous and of doubles.
+/// Counts the numbers in each bin between evenly spaced edges. Returns the counts as the bytes of 64-bit integers. Both
+/// arrays must be one-dimensional, contiguous arrays of doubles.
 #[shielded]
 #[pyfunction]
 #[expect(clippy::cast_ptr_alignment, reason = "the alignment is checked")]
@@ -513,8 +514,8 @@ pub(super) fn array_bins<'py>(
     Ok(PyBytes::new(py, &bytes))
 }
 
-/// Sorts an array in place along its last axis. The array must be writable, in C order and of 64-bit numbers,
-/// and no other thread may use it.
+/// Sorts an array in place along its last axis. The array must be writable, be in C order and hold 64-bit numbers, and
+/// no other thread may use it.
 #[shielded]
 #[pyfunction]
 #[expect(clippy::cast_ptr_alignment, reason = "the alignment is checked")]
@@ -526,8 +527,7 @@ pub(super) fn array_sort(py: Python<'_>, numbers: &Bound<'_, PyAny>) -> PyResult
     if !is_plain || !is_wide || count == 0 {
         return Err(errors::internal("the numbers are not a writable, contiguous array of 64-bit numbers"));
     }
-    // SAFETY: NumPy's flag says that the elements are contiguous, aligned and writable, and `memory` keeps
-    // them.
+    // SAFETY: NumPy's flag says that the elements are contiguous, aligned and writable, and `memory` keeps them alive.
     let words = unsafe { std::slice::from_raw_parts_mut(start.cast::<u64>().cast_mut(), count) };
     py.detach(|| coterie_array::sort_lines(words, shape.last().copied().unwrap_or(1), dtype));
     Ok(())
@@ -544,9 +544,9 @@ pub(super) fn array_replace(
     ArrayNode(rewrite::replaced(&node.0, &others))
 }
 
-/// Returns the steps that rebuild expressions, and the numbers of the steps that result in these expressions.
-/// A step is the name of a constructor and its arguments, in which a number stands for the result of an
-/// earlier step.
+/// Returns the steps that rebuild the given expressions, and for each expression the index of the step that produces
+/// it. A step consists of a constructor's name and its arguments. An argument refers to the result of an earlier step
+/// by that step's index.
 #[shielded]
 #[pyfunction]
 #[expect(clippy::type_complexity, reason = "it is the shape of a list in Python")]

@@ -1,4 +1,4 @@
-//! Awaitables for calls that block, such as the start and the end of a member.
+//! Awaitables for blocking calls, such as starting or stopping a member.
 //!
 //! pyo3-async-runtimes completes the futures. Its Tokio runtime is not used, because that is global, does not
 //! survive a fork, and may call into an interpreter that is shutting down. Here each awaitable has one
@@ -29,7 +29,7 @@ pub(super) fn awaitable_call(py: Python<'_>, function: Py<PyAny>) -> PyResult<Bo
     })
 }
 
-/// Wait until all threads of ``awaitable_call`` have ended. The interpreter must not shut down before.
+/// Wait until all threads of ``awaitable_call`` have ended. The interpreter must not shut down before then.
 #[shielded]
 #[pyfunction]
 #[expect(clippy::disallowed_methods, reason = "only the end of a program waits here")]
@@ -100,7 +100,7 @@ impl Runtime for Threads {
     }
 }
 
-/// No task awaits Python's coroutines, so none needs to know its event loop.
+/// No task awaits a Python coroutine, so no task needs to know its event loop.
 impl ContextExt for Threads {
     fn scope<F, R>(_: TaskLocals, task: F) -> Pin<Box<dyn Future<Output = R> + Send>>
     where

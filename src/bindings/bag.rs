@@ -55,10 +55,11 @@ fn counted(py: Python<'_>, words: WordCounts) -> CountedWords<'_> {
     (PyString::new(py, &text), PyBytes::new(py, &counts))
 }
 
-/// Return the JSON value of each line, or its items with these `keys`; None if `data` is not in UTF-8.
+/// Return the JSON value of each line or, if `keys` is given, the values of those fields. Return None if `data` is not
+/// valid UTF-8.
 ///
-/// A line that only Python can parse is returned as bytes; the second result is true if there is no such
-/// line. Several keys give tuples.
+/// A line that only Python can parse is returned as bytes; the second result is true if there is no such line. With
+/// several keys, each line yields a tuple.
 #[shielded]
 #[pyfunction]
 #[pyo3(signature = (data, keys=None))]
@@ -163,7 +164,7 @@ impl<'a, 'py> JsonValues<'a, 'py> {
         })
     }
 
-    /// Returns the items of an object that have these keys; `None` if one is missing.
+    /// Returns the values of the fields `keys` in a JSON object, or `None` if a field is missing.
     fn items(&mut self, reader: &mut JsonReader<'a>, keys: &[String]) -> Option<Bound<'py, PyAny>> {
         if reader.token()? != JsonToken::Object {
             return None;
@@ -211,7 +212,7 @@ impl<'a, 'py> JsonValues<'a, 'py> {
 /// Add the value of each pair to its key's total in `totals`. A new total starts from 0, or from the first
 /// value if `from_zero` is false.
 ///
-/// It stops reading pairs soon after there are more than `most` keys.
+/// Stop reading pairs soon after there are more than `most` keys.
 #[shielded]
 #[pyfunction]
 #[pyo3(signature = (totals, pairs, *, from_zero=true, most=None))]
@@ -242,11 +243,12 @@ pub(super) fn bag_sums(
 
 type Pair<'py> = (Bound<'py, PyAny>, Bound<'py, PyAny>);
 
-/// How many keys are looked up in a row. Without Python code between them, the CPU waits for several cache
-/// misses at once.
+/// How many keys are looked up in one batch. With no Python code between the lookups, the CPU can overlap their cache
+/// misses.
 const BATCH: usize = 512;
 
-/// Adds up pairs of a `str` and an `int` without Python objects, and returns the first other pair.
+/// Sums `(str, int)` pairs without using Python objects for the totals. Returns the first pair that it cannot sum this
+/// way.
 fn add_integers<'py>(
     totals: &Bound<'py, PyDict>,
     pairs: &mut Bound<'py, PyIterator>,
@@ -296,7 +298,7 @@ fn next_pair<'py>(pairs: &mut Bound<'py, PyIterator>) -> PyResult<Option<Pair<'p
 
 /// The values of one key.
 enum PackedValues<'py> {
-    /// Encoded as a pool encodes small items.
+    /// Encoded in the format that a pool uses for small items.
     Encoded(Vec<u8>),
     /// Kept as objects, because at least one value needs pickle.
     Objects(Bound<'py, PyList>),
@@ -315,7 +317,7 @@ pub(super) fn bag_packed<'py>(pairs: &Bound<'py, PyAny>) -> PyResult<Bound<'py, 
     let (mut encoded, mut decoder) = (Vec::new(), nested::Decoder::default());
     for pair in pairs.try_iter()? {
         let (key, value) = unpacked(&pair?)?;
-        // A dict finds the keys, so that they are compared by Python's own rules.
+        // The keys are looked up in a dict, so that they are compared by Python's own rules.
         let index = if let Some(index) = by_key.get_item(&key)? {
             index.extract()?
         } else {
@@ -339,7 +341,7 @@ pub(super) fn bag_packed<'py>(pairs: &Bound<'py, PyAny>) -> PyResult<Bound<'py, 
             }
         }
     }
-    // The same dict becomes the result: replacing its values keeps the order in which the keys first came.
+    // The same dict becomes the result, because replacing its values keeps the keys in order of first appearance.
     for (key, values) in groups {
         match values {
             PackedValues::Encoded(bytes) => by_key.set_item(key, PyBytes::new(py, &bytes))?,

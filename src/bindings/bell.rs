@@ -10,7 +10,7 @@ use pyo3::prelude::*;
 
 /// A signal between processes, in the first four bytes of a file.
 ///
-/// Each process that has the file can ring, and can wait for other processes to ring.
+/// Any process that has the file can ring the bell, and can wait for other processes to ring it.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(super) struct Bell {
     mapping: Mapping,
@@ -18,7 +18,7 @@ pub(super) struct Bell {
 
 impl Bell {
     fn word(&self) -> &AtomicU32 {
-        // SAFETY: the mapping has four bytes, begins at a page, and is accessed in no other way.
+        // SAFETY: the mapping has four bytes, is page-aligned, and is accessed in no other way.
         unsafe { self.mapping.at(0).cast().as_ref() }
     }
 }

@@ -64,7 +64,7 @@ pub(super) fn unknown_node(node: &Bound<'_, PyAny>, kind: &str) -> PyErr {
     with_fields::<UnknownNodeError>(node.py(), &message, |fields| fields.set_item("node", node))
 }
 
-/// Returns the error for a request that no backend may take, for these reasons.
+/// Returns the error for a request that no backend can accept, with the given `reasons`.
 pub(super) fn no_backend(py: Python<'_>, reasons: &[(Py<PyAny>, String)]) -> PyErr {
     let error = || -> PyResult<PyErr> {
         let table = PyDict::new(py);

@@ -14,10 +14,12 @@ use super::errors;
 /// objects. `body` must run no Python code and drop no object. Taking a free lock costs nanoseconds. If the
 /// lock is taken, the thread detaches, yields, and tries again.
 ///
-/// A thread that holds the interpreter and waits for a lock, while the lock's owner waits for the interpreter
-/// (to log, to drop an object), hangs both. So no thread ever waits for a lock while attached. And no thread
-/// holds a lock while detached, not even to wait for it: CPython forks with the GIL, or without one after it
-/// has stopped all attached threads, so no child finds a lock taken.
+/// If a thread holds the interpreter while it waits for a lock, and the lock's owner waits for the interpreter (to log,
+/// or to drop an object), the two deadlock. So no thread ever waits for a lock while attached.
+///
+/// No thread holds a lock while detached either, not even at the end of a blocking wait for it. This ensures that a
+/// forked child never finds a lock taken, because CPython forks while holding the GIL or, if there is no GIL, after
+/// stopping all attached threads.
 #[inline]
 pub(super) fn attached<T: Send, R>(
     py: Python<'_>,
@@ -33,8 +35,8 @@ pub(super) fn attached<T: Send, R>(
     }
 }
 
-/// Shows the garbage collector the objects under `lock`. If the lock is taken, the collector sees them
-/// another time.
+/// Lets the garbage collector visit the objects protected by `lock`. If the lock is taken, they are skipped until a
+/// later collection.
 pub(super) fn collecting<T>(
     lock: &Mutex<T>,
     body: impl FnOnce(&T) -> Result<(), PyTraverseError>,
@@ -42,8 +44,8 @@ pub(super) fn collecting<T>(
     lock.try_lock().map_or(Ok(()), |held| body(&held))
 }
 
-/// Runs `body`; a panic in it becomes `InternalError` and not `PanicException`, which `except Exception`
-/// misses.
+/// Runs `body`, and converts a panic to `InternalError` instead of `PanicException`, which `except Exception` would not
+/// catch.
 #[inline]
 pub(super) fn shielded<T>(body: impl FnOnce() -> PyResult<T>) -> PyResult<T> {
     // Any state that a panic leaves inconsistent is behind a poisoned lock, so no later call can see it.

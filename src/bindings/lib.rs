@@ -1,7 +1,7 @@
 //! The Python bindings. Only this crate uses `PyO3`, and no other crate depends on it. The code that the
 //! derive macros generate uses `words` and `guard`.
 //!
-//! The compiled module `coterie._coterie` is flat; the Python modules give it shape, documentation and types.
+//! The compiled module `coterie._coterie` is flat; the Python modules add structure, documentation and types.
 
 #![expect(
     clippy::doc_link_with_quotes,

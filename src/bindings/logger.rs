@@ -1,8 +1,8 @@
 //! Passes log records from Rust to Python's `logging`. That module is imported only for the first record: the
 //! import takes longer than starting a worker, and a program that never logs does not need it.
 //!
-//! Threads of members and clients never wait for the interpreter. A busy program would delay them; a program
-//! that ends, or that collects a client while it waits for the client's thread, would wait forever. So a
+//! The threads of members and clients never wait for the interpreter. If they did, a busy program would delay them, and
+//! a program would hang if it waited for a client's thread while exiting or while garbage-collecting the client. So a
 //! separate thread logs their records. Python threads log directly.
 
 use std::sync::{Arc, OnceLock};
@@ -28,8 +28,7 @@ static SENDER: ArcSwapOption<LogSender> = ArcSwapOption::const_empty();
 
 struct LazyLogger(OnceLock<pyo3_log::Logger>);
 
-/// Installs the logger. A logger that is in place already (another extension's, or Coterie's own in a second
-/// interpreter) stays.
+/// Installs the logger, unless one is already installed (by another extension, or by Coterie in another interpreter).
 pub(super) fn install() {
     if log::set_logger(&LOGGER).is_ok() {
         log::set_max_level(LEVEL_MAX);
@@ -51,9 +50,9 @@ fn flush_log(py: Python<'_>) {
 impl LazyLogger {
     fn get_or_create(&self) -> Option<&pyo3_log::Logger> {
         if self.0.get().is_none() {
-            // Loggers are cached, but levels are not, because `logging` may be configured at any time. The
-            // logger is created before it is stored: a thread that waited in `get_or_init` could
-            // hold the interpreter for which the creating thread waits.
+            // Loggers are cached, but levels are not, because `logging` may be configured at any time. The logger is
+            // created first and then stored, because `get_or_init` could deadlock: a thread waiting in it could hold
+            // the interpreter that the creating thread needs.
             let logger =
                 Python::try_attach(|py| pyo3_log::Logger::new(py, pyo3_log::Caching::Loggers).ok())??;
             let _ = self.0.set(logger.filter(LEVEL_MAX));
@@ -80,7 +79,7 @@ impl Log for LazyLogger {
     fn flush(&self) {
         if let Some(sender) = SENDER.load_full().filter(|sender| sender.process == std::process::id()) {
             let (done, flushed) = bounded(1);
-            // The channel keeps its order, so the answer comes after all earlier records are logged.
+            // The channel preserves order, so the reply comes after all earlier records are logged.
             sender.send(LogRequest::Flush(done));
             let _ = flushed.recv_timeout(FLUSH_TIMEOUT);
         }
@@ -140,8 +139,8 @@ impl LogSender {
         // If no thread can be started, the receiver is dropped, and all records are lost.
         let _ = std::thread::Builder::new().name("coterie-log".to_owned()).spawn(|| deliver(received));
         let sender = Arc::new(Self { requests, process });
-        // Two threads that arrive at the same time start a logging thread each. The one that is replaced ends
-        // once it has logged its records.
+        // If two threads get here at the same time, each starts a logging thread. The logging thread whose sender is
+        // replaced ends once it has logged its records.
         SENDER.store(Some(Arc::clone(&sender)));
         sender
     }

@@ -1,8 +1,8 @@
 //! The pool for Python: its core object, and the loop of a worker.
 //!
-//! The driver's lock may be taken here while attached to the interpreter: a thread that holds it never waits
-//! for the interpreter and touches no Python object, so no thread waits long for it. A forked child may find
-//! the lock taken forever, so it is told that the pool is stopped before any code touches the lock.
+//! Code here may take the driver's lock while attached to the interpreter. The wait is always short, because the lock's
+//! holder never waits for the interpreter and touches no Python object. In a forked child the lock may stay taken
+//! forever, so the child is told that the pool is stopped before any code touches the lock.
 
 mod call;
 mod codec;
@@ -67,7 +67,8 @@ pub(super) struct PoolCore {
 struct PyHost {
     object: Py<PyAny>,
     problem: Mutex<Option<PyErr>>,
-    /// Weak, because the garbage collector sees these objects only while `PoolCore` alone refers to them.
+    /// This reference is weak, because the garbage collector sees these objects only while `PoolCore` alone refers to
+    /// them.
     objects: Weak<Objects>,
 }
 
@@ -184,8 +185,8 @@ impl PoolCore {
         system::IS_PORTABLE
     }
 
-    /// Returns the descriptors that a worker inherits: that of the shared memory, and others where the system
-    /// needs them.
+    /// Returns the file descriptors that a worker inherits: one for the shared memory, plus any others that the system
+    /// needs.
     fn files(&self, worker: usize) -> Vec<i32> {
         self.pool.memory().files(worker)
     }
@@ -193,7 +194,8 @@ impl PoolCore {
     /// Starts any of the first `size` workers that are not running.
     fn populate(&self, py: Python<'_>, size: usize) -> PyResult<()> {
         let pool = self.ours()?;
-        // Detached, because the host may wait at the gate for a thread that needs the interpreter to fork.
+        // This thread detaches, because the host may be blocked at the gate by a forking thread, which needs the
+        // interpreter.
         if py.detach(|| pool.populate(size)).is_err() {
             let problem = guard::attached(py, &self.host.problem, Option::take)?;
             return Err(problem.unwrap_or_else(|| StoppedError::new_err("no worker can be started")));
@@ -217,8 +219,8 @@ impl PoolCore {
         Ok(self.ours()?.watch()?)
     }
 
-    /// Registers a function that tasks call. `views` are the buffers from `place` that its pickle left out;
-    /// the other arguments are those of `DefinitionHeader`.
+    /// Registers a function that tasks call. `views` are the buffers, returned by `place`, that were left out of the
+    /// function's pickle. The other arguments are fields of `DefinitionHeader`.
     #[pyo3(signature = (style, function, views = Vec::new(), *, is_fresh = false, fails_once = false))]
     fn define(
         &self,
@@ -250,8 +252,8 @@ impl PoolCore {
         Ok(PoolFunction::new(pool, number))
     }
 
-    /// Opens the job of single calls. If it is observed, the host is notified of their results; otherwise
-    /// each result is fetched by its index.
+    /// Opens the job that holds single calls. If `is_observed` is true, the host is notified of their results;
+    /// otherwise each result is fetched by its index.
     fn open_calls(slf: &Bound<'_, Self>, is_observed: bool) -> PyResult<PoolJob> {
         let order = if is_observed { ResultOrder::Calls } else { ResultOrder::Single };
         PoolJob::open(slf, order, 1, is_observed)
@@ -350,7 +352,7 @@ impl PoolCore {
     /// Waits until the pool's threads have ended, after it has stopped.
     fn join_threads(&self, py: Python<'_>) -> PyResult<()> {
         let pool = self.ours()?;
-        // Detached, because these threads may need the interpreter before they can end.
+        // This thread detaches, because the pool's threads may need the interpreter before they can end.
         py.detach(|| pool.join_threads());
         Ok(())
     }
@@ -379,7 +381,7 @@ impl PoolCore {
         self.pool.left(worker);
     }
 
-    /// Hides objects from the garbage collector while the pool's threads still use them, because they are not
+    /// Hides objects from the garbage collector while the pool's threads still use them, because such objects are not
     /// garbage.
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         if Arc::strong_count(&self.pool) == 1 {
@@ -392,18 +394,17 @@ impl PoolCore {
     }
 }
 
-/// Keeps the threads of all pools out of Python, so that this thread may fork. Returns false when they do not
-/// leave in time. `pool_resume` must follow, in the child too; after a failed call it does nothing.
+/// Keeps the threads of all pools out of Python, so that this thread may fork. Returns false if they do not leave
+/// Python in time. `pool_resume` must be called afterwards, also in the child; it does nothing if this call failed.
 #[shielded]
 #[pyfunction]
 pub(super) fn pool_hold(py: Python<'_>, timeout: f64) -> PyResult<bool> {
     let deadline = deadline(Some(timeout));
-    // Detached, because threads that are already in Python need the interpreter to finish.
+    // This thread detaches, because threads that are already in Python need the interpreter to finish.
     Ok(py.detach(|| gate::hold(deadline)))
 }
 
-/// Lets the threads of all pools into Python again. `child`: whether this is the child of a fork, which has
-/// none of them.
+/// Lets the threads of all pools into Python again. `child` is true in a forked child, which has none of those threads.
 #[shielded]
 #[pyfunction]
 #[pyo3(signature = (child = false))]
@@ -444,7 +445,7 @@ fn shared_memory(workers: usize, limit: Option<usize>) -> std::io::Result<PoolMe
     shared(quarter).or_else(|_| shared(quarter / 8)).or_else(|_| shared(0))
 }
 
-/// Prepares a fork: the child will see this process's buffers in arenas as they are now.
+/// Prepares for a fork, so that the child will see this process's arena buffers as they are at this moment.
 #[shielded]
 #[pyfunction]
 pub(super) fn pool_pin() {

@@ -1,7 +1,7 @@
 //! The bindings of `coterie.textbook`: simulated groups, and two state machines that work with Python
 //! objects.
 //!
-//! The values stay in Python, which passes numbers in their place.
+//! The user's values stay in Python; Rust sees only numbers that stand for them.
 #![forbid(unsafe_code)]
 
 use std::sync::Mutex;
@@ -30,7 +30,7 @@ fn encode_number(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.to_le_bytes())
 }
 
-/// Decodes a number. Returns `None` if none was ever written.
+/// Decodes a number. Returns `None` if no number was ever written.
 fn read(value: &Bytes) -> Option<u64> {
     Some(u64::from_le_bytes(value.as_ref().try_into().ok()?))
 }
@@ -98,7 +98,7 @@ impl TextbookPaxos {
     }
 }
 
-/// Members that elect the one with the highest weight as their leader.
+/// A group that elects the member with the highest weight as its leader.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(super) struct TextbookElection(Mutex<World<Election>>);
 
@@ -112,7 +112,7 @@ impl TextbookElection {
         Self(start_group(members, seed, make))
     }
 
-    /// Wait until all running members follow the one with the highest weight. Return the leader and its term.
+    /// Wait until all running members follow the member with the highest weight. Return the leader and its term.
     fn elect(&self, py: Python<'_>) -> PyResult<Option<(u64, u64)>> {
         guard::attached(py, &self.0, |world| {
             let _ = world.run_until(ANSWER_TIMEOUT, |world| agreed(world).is_some());
@@ -145,7 +145,8 @@ impl TextbookReplication {
         Self(start_group(members, seed, Replication::new))
     }
 
-    /// Begin a view. Return whether it serves, which means that all its members have the primary's data.
+    /// Begin a view. Return whether the view is ready to serve, which means that all its members have the primary's
+    /// data.
     fn begin(&self, py: Python<'_>, epoch: u64, primary: u64, backups: Vec<u64>) -> PyResult<bool> {
         let backups = backups.into_iter().map(NodeId).collect();
         let view = PrimaryView { epoch, primary: NodeId(primary), backups };
@@ -222,7 +223,7 @@ impl TextbookGossip {
 
     /// Send this member's number to another member. Return the other member's number if it has changed.
     fn tell(&self, py: Python<'_>, other: &Self) -> PyResult<Option<u64>> {
-        // The locks are never held together: `other` may be this member, or may be sending to it
+        // The two locks are never held together, because `other` may be this member, or may be sending to this member
         // concurrently.
         let current = guard::attached(py, &self.alone, |alone| alone.protocol.current().clone())?;
         guard::attached(py, &other.alone, |alone| {

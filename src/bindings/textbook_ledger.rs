@@ -179,7 +179,8 @@ impl TextbookLedger {
     fn lie(&self, py: Python<'_>, member: u64) -> PyResult<()> {
         self.liars.lock().unwrap_or_else(PoisonError::into_inner).insert(NodeId(member));
         guard::attached(py, &self.world, |world| {
-            // The simulation rebuilds a member at each start, and now finds this one in `liars`.
+            // The simulation rebuilds a member each time it starts, so the restart makes the new entry in `liars` take
+            // effect.
             world.crash(NodeId(member));
             world.restart(NodeId(member));
         })
@@ -206,7 +207,7 @@ pub(super) struct TextbookLedgerKeys(LedgerKeys);
 #[shielded]
 #[pymethods]
 impl TextbookLedgerKeys {
-    /// Take the name and the public key of each member, in hexadecimal.
+    /// Create the keys from each member's name and hexadecimal public key.
     #[new]
     fn new(members: Vec<(String, String)>) -> Self {
         // An invalid key becomes the empty key, which verifies no signature.
@@ -221,7 +222,8 @@ impl TextbookLedgerKeys {
         let before = before.unwrap_or_else(|| (0, hex(&self.0.chain)));
         let entries = entries.into_iter().map(|(number, text)| entry(number, text)).collect();
         let after = BlockId { height: parent.0, hash: unhex(&parent.1).unwrap_or_default() };
-        // The hash is computed from the content: the one in the row may have been changed together with it.
+        // The hash is recomputed from the content, because the hash in the row may have been changed along with the
+        // content.
         let id = LedgerBlock { height, parent: after, entries }.id(SCHEME.hash);
         if hash != hex(&id.hash) || !self.has_certified(&id, BallotKind::Notarize, signatures) {
             return Some("was changed: its members have not signed it like this");
@@ -246,8 +248,8 @@ impl TextbookLedgerKeys {
     }
 }
 
-/// Run a protocol once, without faults, and return the trace, a `coterie.sim.Trace`. Messages take a
-/// millisecond.
+/// Run a protocol once without faults, and return its `coterie.sim.Trace`. Each message takes one millisecond to
+/// arrive.
 #[shielded]
 #[pyfunction]
 pub(super) fn textbook_trace<'py>(

@@ -23,7 +23,7 @@ impl Classes {
     }
 
     fn nested(&self, value: &Bound<'_, PyAny>, depth: usize) -> PyResult<WireValue> {
-        // The bound also stops a list that contains itself from overflowing the stack.
+        // The depth limit also stops a list that contains itself from overflowing the stack.
         let Some(below) = depth.checked_sub(1) else {
             return Err(PyValueError::new_err(format!(
                 "the value is nested too deeply; at most {DEPTH_MAX} levels are allowed"

@@ -1,5 +1,4 @@
-//! Converts the values of protocols to Python: to frozen dataclasses with the names and fields of the types
-//! in Rust.
+//! Converts protocol values to frozen Python dataclasses that have the same names and fields as the Rust types.
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -12,12 +11,12 @@ use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyList, PyString, PyTuple};
 
-/// A value that can be converted to an object of Python and back.
+/// A value that can be converted to a Python object and back.
 pub(crate) trait PythonValue: Sized {
-    /// The value as an object of Python.
+    /// Converts the value to a Python object.
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>>;
 
-    /// Reads the value from an object of Python.
+    /// Reads the value from a Python object.
     fn read(value: &Bound<'_, PyAny>) -> PyResult<Self>;
 
     /// Like [`PythonValue::read`], but returns `None` if the object is of another class.
@@ -69,7 +68,7 @@ macro_rules! read_settings {
 }
 pub(crate) use read_settings;
 
-/// Reads the setting `name`. An error names it.
+/// Reads the setting `name`. An error includes the setting's name.
 pub(crate) fn setting<T: PythonValue>(given: &Bound<'_, PyDict>, name: &str) -> PyResult<T> {
     // Through `as_any`, a missing name raises `KeyError`; `PyDict::get_item` would return `None`.
     let value = given.as_any().get_item(name)?;
@@ -112,8 +111,7 @@ impl PythonValue for NodeId {
     }
 }
 
-/// Python counts time in seconds. Up to 2^51 nanoseconds (26 days), a time comes back from Python as the same
-/// nanosecond.
+/// Python counts time in seconds. Times up to 2^51 nanoseconds (26 days) survive the round trip through Python exactly.
 impl PythonValue for Instant {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         Ok(seconds_of(*self).into_pyobject(py)?.into_any())
@@ -193,12 +191,13 @@ impl<T: PythonValue> PythonValue for Box<T> {
 impl<T: PythonValue> PythonValue for Vec<T> {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         let items = self.iter().map(|item| item.show(py)).collect::<PyResult<Vec<_>>>()?;
-        // A tuple keeps the frozen dataclass around it immutable and hashable.
+        // A tuple is used so that the frozen dataclass that contains it stays immutable and hashable.
         Ok(PyTuple::new(py, items)?.into_any())
     }
 
     fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
-        // Any iterable would also let a str or bytes pass, item by item.
+        // Only tuples and lists are accepted. Accepting any iterable would let a str or bytes pass as a sequence of
+        // items.
         if !(value.is_instance_of::<PyTuple>() || value.is_instance_of::<PyList>()) {
             return Err(unexpected(value, "a tuple"));
         }

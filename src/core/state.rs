@@ -11,8 +11,8 @@ pub const SEMANTICS: u16 = 6;
 /// The first version of the semantics in which log entries set the quota.
 pub const LOGGED_QUOTA_FROM: u16 = 5;
 
-/// The format version in which backups and whole snapshots are written, unless their semantics need a later
-/// one. Later versions have the same layout, and an earlier version lets more releases read the files.
+/// The format version in which backups and whole snapshots are written, unless their semantics need a later version.
+/// Later versions have the same layout, but writing this earlier version number lets more releases read the files.
 pub const SNAPSHOT_LAYOUT: u16 = 4;
 
 /// The revision of the store, which grows with each change. An empty store is at revision 1.
@@ -26,10 +26,11 @@ pub type LeaseId = u64;
 pub struct LeaseTerms {
     /// How long the lease lasts without being renewed.
     pub ttl: Duration,
-    /// The id of the member in whose process the lease's holder runs; 0 for a holder in another process. Up to release
-    /// 0.4.0, such a holder has the id of the member to which it is connected. See also [`LeaseTerms::NO_HOLDER`].
+    /// The id of the member whose process runs the lease's holder, or 0 if the holder runs in another process. In
+    /// release 0.4.0 and earlier, a holder in another process has the id of the member to which it is connected. See
+    /// also [`LeaseTerms::NO_HOLDER`].
     pub home: u64,
-    /// The index of the log entry that granted the lease or last attached its holder, which identifies one
+    /// The index of the log entry that granted the lease or last attached its holder. This index identifies one
     /// connection of the holder.
     pub attachment: u64,
 }
@@ -55,7 +56,8 @@ pub struct LeaseChange {
 pub struct HistoryExcess {
     /// The revision before which history should be dropped.
     pub revision: Revision,
-    /// The latest revision, if the compaction can wait for watches to deliver it; `None` if it is urgent.
+    /// The latest revision, if the compaction can wait until watches have delivered that revision. `None` if the
+    /// compaction is urgent.
     pub awaited: Option<Revision>,
 }
 

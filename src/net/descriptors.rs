@@ -1,9 +1,9 @@
 //! A table of the file descriptors that members, clients and proxies own, so that a forked child process can
 //! close them.
 //!
-//! A child process inherits every descriptor. While it holds a listener or a connection, other processes
-//! cannot see that the parent's member has ended; while it holds `LOCK`, the member cannot be started again.
-//! After a fork a child must not rely on any lock, so this table is a set of atomic bits.
+//! A child process inherits every descriptor. While the child holds a listener or a connection, other processes cannot
+//! see that the parent's member has ended. While it holds the `LOCK` file, the member cannot be restarted. After a fork
+//! a child must not rely on any mutex, so this table is a set of atomic bits.
 
 use std::ops::{Deref, DerefMut};
 use std::os::fd::{AsRawFd, RawFd};
@@ -16,8 +16,8 @@ static OURS: [AtomicU64; 1024] = [const { AtomicU64::new(0) }; 1024];
 /// The number of forks that separate this process from the ancestor that registered the fork handler.
 static FORKS: AtomicU64 = AtomicU64::new(0);
 
-/// Returns a number that differs in every child that is forked from now on. Unlike the process id, it needs
-/// no system call.
+/// Returns the fork count, which will be different in any child that is forked from now on. Unlike the process id, it
+/// can be read without a system call.
 pub fn forks() -> u64 {
     guard_forks();
     FORKS.load(SeqCst)
@@ -28,7 +28,7 @@ pub fn forks() -> u64 {
 pub struct OwnedSocket<T: AsRawFd>(T);
 
 impl<T: AsRawFd> OwnedSocket<T> {
-    /// Wraps `value` and enters its descriptor in the table.
+    /// Wraps `value` and adds its descriptor to the table.
     pub fn new(value: T) -> Self {
         mark(value.as_raw_fd(), true);
         Self(value)
@@ -37,8 +37,8 @@ impl<T: AsRawFd> OwnedSocket<T> {
 
 impl<T: AsRawFd> Drop for OwnedSocket<T> {
     fn drop(&mut self) {
-        // This runs before the field is dropped and closes the descriptor, whose number another thread may
-        // get at once.
+        // Unmark the descriptor before dropping the field closes it, because another thread may reuse its number
+        // immediately.
         mark(self.0.as_raw_fd(), false);
     }
 }
@@ -63,7 +63,7 @@ impl<T: AsRawFd> DerefMut for OwnedSocket<T> {
 pub struct MarkedDescriptor(RawFd);
 
 impl MarkedDescriptor {
-    /// Enters the descriptor of `value` in the table.
+    /// Adds the descriptor of `value` to the table.
     pub fn of(value: &impl AsRawFd) -> Self {
         mark(value.as_raw_fd(), true);
         Self(value.as_raw_fd())
@@ -78,7 +78,7 @@ impl Drop for MarkedDescriptor {
 
 fn mark(descriptor: RawFd, ours: bool) {
     guard_forks();
-    // A descriptor beyond the table stays open in a child.
+    // A descriptor whose number is too large for the table stays open in a child.
     let Some((word, bit)) = bit_of(descriptor) else { return };
     if ours {
         word.fetch_or(bit, SeqCst);
@@ -102,14 +102,13 @@ fn guard_forks() {
     });
 }
 
-/// Runs first in a forked child: closes the child's copies of all owned descriptors. It does not shut the
-/// connections down, so those of the parent go on. The child must neither use nor drop any member or client
-/// of its parent.
+/// Runs first in a forked child, and closes the child's copies of all owned descriptors. It does not shut the
+/// connections down, so they stay open in the parent. The child must neither use nor drop any member or client of its
+/// parent.
 extern "C" fn close_inherited() {
     FORKS.fetch_add(1, SeqCst);
     for (at, word) in OURS.iter().enumerate() {
-        // The table is emptied, because the child may get the same numbers for files of its own and fork
-        // again.
+        // Empty the table, because the child may reuse these descriptor numbers for its own files and then fork again.
         let mut bits = word.swap(0, SeqCst);
         while bits != 0 {
             let descriptor = at * 64 + bits.trailing_zeros() as usize;

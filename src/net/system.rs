@@ -62,7 +62,8 @@ pub const fn has_received_fin(_socket: RawFd) -> bool {
     false
 }
 
-/// Returns zero if the other end of this connection is gone: other kernels do not say since when.
+/// Returns zero if the other end of this connection is gone, because kernels other than Linux do not report when that
+/// happened.
 #[cfg(not(target_os = "linux"))]
 pub fn gone_for(socket: RawFd) -> Option<Duration> {
     let mut asked = libc::pollfd { fd: socket, events: 0, revents: 0 };

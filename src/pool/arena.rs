@@ -7,12 +7,12 @@
 //!  views   │ worker 0: a bit per granule │ worker 1: … │
 //! ```
 //!
-//! An extent is a head granule and the tail granules that follow it. The head's word holds the owner of the
-//! extent, and its generation: how often that granule has become a head. The generation tells an extent from
-//! later ones in the same place. A party allocates by compare-and-swap, granule by granule from the head on;
-//! it frees the tails from the end and the head last. So at any moment each tail belongs to the head before
-//! it, and the pool can sweep up after an owner that dies half-way. There is no lock, no list and no count
-//! that could be wrong.
+//! An extent is a head granule and the tail granules that follow it. The head's word holds the extent's owner and its
+//! generation, which counts how often that granule has become a head. The generation distinguishes an extent from later
+//! extents at the same position. A party allocates by compare-and-swap, one granule at a time, starting with the head.
+//! It frees the tails in reverse order, and the head last. So at any moment each tail belongs to the head before it,
+//! and the pool can clean up after an owner that dies half-way. There is no lock, list or count that could be left
+//! inconsistent.
 //!
 //! Ownership of extents:
 //! - *Arguments* belong to the pool until the worker that reads the message takes them over, by one
@@ -20,13 +20,13 @@
 //!   The pool frees them if no worker has taken them over and none will. If an item may be retried, the
 //!   worker copies its arguments instead.
 //! - *Results* belong to the worker until the pool reads the message and takes them over.
-//! - *Shared* extents belong to the pool until it drops them. Then they are orphans, and are freed when no
-//!   worker uses them. Each worker has a bit for each granule. It sets its bit first and checks the owner
-//!   afterwards; the pool makes the extent an orphan first and checks the bits afterwards; a worker that no
-//!   longer uses the extent clears its bit first. All of this is sequentially consistent, so the last user
-//!   notices that it is the last.
-//! - *Pinned* extents were referred to by objects when this process forked. The child sees them, so they are
-//!   never reused.
+//! - *Shared* extents belong to the pool until it drops them. They then become orphans, which are freed when no worker
+//!   uses them. Each worker has an in-use bit for each granule. A worker sets its bit first and then checks the owner.
+//!   The pool makes the extent an orphan first and then checks the bits. A worker that stops using the extent clears
+//!   its bit before it checks anything. All of this is sequentially consistent, so the last user notices that it is the
+//!   last.
+//! - *Pinned* extents are those that objects referred to when this process forked. The child can see these extents, so
+//!   they are never reused.
 
 use std::any::Any;
 use std::collections::BTreeMap;
@@ -35,12 +35,12 @@ use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
-/// Size of a granule, the smallest extent, in bytes. It is a multiple of the page size, so that a single extent
-/// can be kept for forked children: kernels for these CPUs may have pages of 64 KiB.
+/// Size of a granule, the smallest extent, in bytes. It is a multiple of the page size, so that a single extent can be
+/// kept for forked children. Kernels for aarch64 and powerpc64 may use pages of 64 KiB.
 pub const GRANULE: usize =
     if cfg!(any(target_arch = "aarch64", target_arch = "powerpc64")) { 1 << 16 } else { 1 << 15 };
-/// Buffers of this many bytes or more travel through the arena. Smaller ones are copied faster than an extent
-/// is allocated.
+/// Buffers of this many bytes or more travel through the arena. Copying a smaller buffer is faster than allocating an
+/// extent.
 pub const THRESHOLD: usize = 1 << 15;
 /// Extents of this many bytes or more begin at a huge-page boundary.
 const HUGE: usize = 1 << 21;
@@ -94,7 +94,8 @@ pub struct ArenaLocation {
 /// Shared memory that is divided into granules.
 #[derive(Debug)]
 pub struct Arena {
-    /// [`Arena::lowest`], [`Arena::counter`], a word for each granule, and the views of each worker.
+    /// The index, which holds [`Arena::lowest`], [`Arena::counter`], a word for each granule, and each worker's view
+    /// bits.
     index: NonNull<[AtomicU64]>,
     base: NonNull<u8>,
     granules: usize,
@@ -160,8 +161,9 @@ impl Arena {
     /// returns the memory of free granules to the operating system.
     ///
     /// # Safety
-    /// `index` and `base` must be valid and as long as `layout` says while `memory` lives, zeroed when the
-    /// arena is new, aligned to 8 and to a granule, and shared by nobody but the arena's parties.
+    /// `index` and `base` must be valid for the sizes that `layout` gives, for as long as `memory` lives. `index` must
+    /// be aligned to 8 bytes and `base` to a granule. Both regions must be zeroed when the arena is new, and shared
+    /// only among the arena's parties.
     pub unsafe fn new(
         index: NonNull<u8>,
         base: NonNull<u8>,
@@ -259,7 +261,7 @@ impl Arena {
         let step = if count * GRANULE >= HUGE { HUGE / GRANULE } else { 1 };
         let mut head = start.next_multiple_of(step);
         'search: while head + count <= self.granules {
-            // Search from the end: a taken granule is skipped together with all granules before it.
+            // Check the range from its end, so that one taken granule lets the search skip all granules before it.
             for granule in (head..head + count).rev() {
                 if self.word(granule).load(Ordering::Relaxed) & OWNER != FREE {
                     head = (granule + 1).next_multiple_of(step);
@@ -280,7 +282,7 @@ impl Arena {
         for granule in head..head + count {
             let word = self.word(granule);
             let seen = word.load(Ordering::Relaxed);
-            // A tail keeps its generation, so that no granule ever becomes a head with the same one twice.
+            // A tail keeps its generation, so that no granule ever becomes a head twice with the same generation.
             let new = if granule == head {
                 (seen + GENERATION) & !OWNER | self.party.word()
             } else {
@@ -308,7 +310,8 @@ impl Arena {
     /// Frees an extent that this party owns.
     fn free(&self, head: usize) {
         let count = self.count(head);
-        // Release the memory before freeing the granules: afterwards another party may have written to them.
+        // Return the memory to the operating system before freeing the granules, because another party may write to
+        // them as soon as they are free.
         if self.retired.load(Ordering::Acquire) {
             (self.release)(self.at(head), count * GRANULE);
         }
@@ -470,8 +473,8 @@ impl Arena {
         (is_last, pinned)
     }
 
-    /// Prepares a fork: extents that objects of this process refer to are never reused. `keep` is passed the
-    /// address and length of each.
+    /// Prepares for a fork by pinning the extents that objects of this process refer to, so that they are never reused.
+    /// Calls `keep` with the address and length of each extent.
     pub fn pin(&self, mut keep: impl FnMut(NonNull<u8>, usize)) {
         let mut counts = self.lock_view_counts();
         for (&head, views) in counts.iter_mut().filter(|(_, views)| !views.pinned) {
@@ -583,8 +586,8 @@ impl Drop for OwnedExtent {
             return;
         }
         let own = self.arena.party.word();
-        // If a worker has taken the extent over, it is not ours to free. A worker stays the owner of its
-        // extent while it frees it, so that the extent is swept if the worker dies half-way.
+        // If a worker has taken the extent over, this party must not free it. Unlike the pool, a worker stays the owner
+        // while it frees an extent, so that the sweep finds the extent if the worker dies half-way.
         let leaving = if self.arena.party == ArenaParty::Pool { LEAVING } else { own };
         if self.arena.transfer(self.head, self.generation, own, leaving) {
             self.arena.free(self.head as usize);
@@ -629,7 +632,7 @@ impl ViewedExtent {
 impl Drop for ViewedExtent {
     fn drop(&mut self) {
         if self.0.arena.is_ours() {
-            // Runs before the field is dropped, which frees the extent unless it was pinned.
+            // This runs before the inner `OwnedExtent` is dropped. That drop frees the extent unless it was pinned.
             self.0.arena.release_view(self.0.head);
         }
     }

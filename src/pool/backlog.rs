@@ -9,11 +9,11 @@ use super::scheduler::JobId;
 
 /// Smaller offers do not count toward the load: single calls with small arguments are always encoded at once.
 const LARGE: usize = 1 << 15;
-/// The range to which the limit on bytes encoded ahead is clamped, whatever the size of the pool's memory.
+/// Bounds for the limit on the number of bytes encoded in advance. They apply whatever the size of the pool's memory.
 const AHEAD: Range<usize> = 1 << 20..1 << 26;
 
-/// Offers that are encoded and not finished: large items, and batches of small ones, by the index of their
-/// first item.
+/// The offers that are encoded but not yet finished, keyed by the index of their first item. An offer is a large item
+/// or a batch of small items.
 #[derive(Debug)]
 pub struct EncodedLoad {
     items: BTreeMap<(JobId, u64), usize>,
@@ -59,8 +59,8 @@ impl EncodedLoad {
     }
 }
 
-/// Offers of one job that wait until there is room. Single calls have their indices already, so they enter in
-/// that order.
+/// The offers of one job that wait for room in the pool. Waiting single calls already have their indices, so they enter
+/// the pool in index order.
 #[derive(Debug, Default)]
 pub struct Backlog {
     /// Single calls that are being encoded. Each takes the next index when it enters.
@@ -89,7 +89,7 @@ impl Backlog {
         count + self.entering + self.waiting - 1
     }
 
-    /// Registers that a single call has entered. Calls that wait are let in only while no other is being
+    /// Registers that a single call has entered the pool. A waiting call is admitted only while no other call is being
     /// encoded.
     pub fn entered(&mut self) {
         if self.entering > 0 {

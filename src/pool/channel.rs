@@ -52,12 +52,12 @@ const STRIDE: usize = PAGE + 2 * RING;
 pub struct PoolWords {
     /// Incremented by workers to notify the pool ("ring the bell"). The pool's threads sleep on this word.
     pub bell: AtomicU32,
-    /// How many of the pool's threads check `bell` before they sleep. If there is one, no thread needs to be
-    /// woken.
+    /// The number of pool threads that are awake and will check `bell` before they sleep. While this is nonzero, no
+    /// thread needs to be woken.
     pub awake: AtomicU32,
     /// A bit for each thread that sleeps on `bell`. Used on systems without futexes.
     asleep: AtomicU32,
-    /// Size of the arena's granules in bytes, written before any worker reads it.
+    /// The total size of all granules in the arena, in bytes. It is written before any worker reads it.
     arena: AtomicU64,
 }
 
@@ -73,7 +73,8 @@ struct WorkerWords {
 #[repr(C)]
 #[derive(Debug)]
 struct WrittenByWorker {
-    /// Items claimed (upper half) and items handed over (lower half), both modulo 2^32. The pool writes it too.
+    /// The number of items claimed (upper half) and handed over (lower half), both modulo 2^32. Unlike the other worker
+    /// words, this word is also written by the pool.
     claim: AtomicU64,
     /// The position up to which results are published.
     result_tail: AtomicU64,
@@ -94,11 +95,11 @@ struct WrittenByPool {
     task_tail: AtomicU64,
     /// The position up to which results are read.
     result_head: AtomicU64,
-    /// The number of the claim that a SIGINT is meant for, plus one; zero for none.
+    /// One plus the index of the claim that a SIGINT is meant for, or zero if there is no such claim.
     interrupt: AtomicU64,
     /// Incremented to wake the worker, which sleeps on this word.
     wake: AtomicU32,
-    /// The number of the claim at which the worker rings the bell for more items.
+    /// The index of the claim at which the worker rings the bell to ask for more items.
     refill: AtomicU32,
     /// Whether the worker should exit when it has nothing to do.
     quit: AtomicU32,
@@ -154,7 +155,7 @@ impl PoolMemory {
         let arena = unsafe { Arena::new(index, base, self.arena, party, system::release, memory) };
         let arena = Arc::new(arena);
         let mut all = arenas();
-        // Arenas do not remove themselves, so those of ended pools are dropped here.
+        // Drop the entries of pools that have ended, because arenas do not remove themselves from this list.
         all.retain(|(_, arena)| arena.strong_count() > 0);
         all.push((Arc::downgrade(self), Arc::downgrade(&arena)));
         Some(arena)
@@ -193,7 +194,7 @@ impl PoolMemory {
 
     /// Returns the control words that all workers share.
     pub fn pool(&self) -> &PoolWords {
-        // SAFETY: the first page holds the words, which are atomic, and zero is a value of each.
+        // SAFETY: the first page holds the control words, which are atomics for which zero is a valid value.
         unsafe { self.mapping.base().cast().as_ref() }
     }
 
@@ -202,7 +203,7 @@ impl PoolMemory {
         self.interrupted_claim(worker).is_some()
     }
 
-    /// Returns the worker's count of claims, if a SIGINT is meant for its last one.
+    /// Returns the worker's claim count if a SIGINT is meant for the item that it claimed last.
     pub fn interrupted_claim(&self, worker: usize) -> Option<u32> {
         let words = self.words(worker);
         let (claimed, _) = halves(words.worker.claim.load(Ordering::SeqCst));
@@ -227,7 +228,7 @@ impl PoolMemory {
     /// Returns the worker's ring of tasks and its ring of results.
     fn rings(&self, worker: usize) -> [ByteRing; 2] {
         let starts = [PAGE, PAGE + RING].map(|start| self.mapping.at(self.offset(worker) + start));
-        // SAFETY: inside the mapping, page-aligned; this worker's channel alone touches them.
+        // SAFETY: both rings are page-aligned and inside the mapping, and only this worker's channel accesses them.
         starts.map(|start| unsafe { ByteRing::new(start, RING) })
     }
 
@@ -258,14 +259,15 @@ fn arenas() -> MutexGuard<'static, Vec<(Weak<PoolMemory>, Weak<Arena>)>> {
     ARENAS.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Prepares a fork: the child will see the arena bytes that this process's objects refer to as they are now.
+/// Prepares for a fork, so that the child sees the current contents of all arena bytes that this process's objects
+/// refer to.
 pub fn pin_arenas() {
     for (memory, arena) in &*arenas() {
         if let (Some(memory), Some(arena)) = (memory.upgrade(), arena.upgrade())
             && arena.is_ours()
         {
-            // If this fails, the child lacks these pages. There is no way to tell it, and it may never read
-            // them.
+            // If this fails, the child will lack these pages. The error is ignored, because the child cannot be told
+            // and may never read them.
             arena.pin(|bytes, length| drop(memory.mapping.keep_for_children(bytes, length)));
         }
     }
@@ -279,7 +281,8 @@ pub struct WorkerLane {
     tasks: ByteRing,
     results: ByteRing,
     task_tail: u64,
-    /// Items handed over since the channel was opened, and items claimed when `claimed` was last called.
+    /// The number of items handed over since the channel was opened. The next field is the number of items claimed as
+    /// of the last call to `claimed`.
     handed: u64,
     claimed: u64,
     reader: FragmentReader,
@@ -335,8 +338,8 @@ impl WorkerLane {
         self.task_tail
     }
 
-    /// Writes as many of the messages in `bytes`, which begin at `starts`, as fit contiguously. Returns their
-    /// number and the position of the first. The worker can claim them only after [`WorkerLane::hand`].
+    /// Writes as many messages from `bytes` as fit contiguously. `starts` holds the offset of each message. Returns how
+    /// many were written and the ring position of the first. The worker can claim them only after [`WorkerLane::hand`].
     pub fn write_run(&mut self, bytes: &[u8], starts: &[u32]) -> (usize, u64) {
         let head = self.head();
         let base = starts[0] as usize;
@@ -407,17 +410,18 @@ impl WorkerLane {
         let (words, handed) = (self.words(), self.handed as u32);
         let _ = words.worker.claim.fetch_update(Ordering::SeqCst, Ordering::Relaxed, |seen| {
             let (claimed, _) = halves(seen);
-            // Stored before the items can be claimed, so that the worker knows when to ring.
+            // Store `refill` before the items can be claimed, so that the worker knows when to ring the bell.
             words.pool.refill.store(handed.wrapping_sub(handed.wrapping_sub(claimed) / 2), Ordering::Relaxed);
             Some(joined(claimed, handed))
         });
         self.wake_if_asleep();
     }
 
-    /// Takes back the last items, and returns how many. `spare` is passed the number of unclaimed items and
-    /// chooses how many of them. `back_to` is passed that count and returns the position of the first of them.
+    /// Takes back unclaimed items from the end of the ring, and returns how many. `spare` receives the number of
+    /// unclaimed items and returns how many to take back. `back_to` receives that count and returns the position of the
+    /// first item taken back.
     pub fn recall(&mut self, spare: impl Fn(u64) -> u64, back_to: impl FnOnce(u64) -> u64) -> u64 {
-        // If the worker claims an item meanwhile, the exchange fails and the rest is counted again.
+        // If the worker claims an item meanwhile, the compare-and-swap fails and the unclaimed items are counted again.
         let recalled = self.words().worker.claim.fetch_update(Ordering::SeqCst, Ordering::Acquire, |seen| {
             let ((claimed, handed), count) = (halves(seen), spare(unclaimed(seen)));
             (count > 0).then_some(joined(claimed, handed.wrapping_sub(count as u32)))
@@ -495,14 +499,14 @@ impl WorkerLane {
         self.wake_if_asleep();
     }
 
-    /// Declares the next SIGINT to be meant for the item that is claimed as number `claim` (from zero).
+    /// Marks the next SIGINT as meant for the item with the zero-based claim index `claim`.
     pub fn interrupt(&self, claim: u64) {
         self.words().pool.interrupt.store((claim & 0xffff_ffff) + 1, Ordering::SeqCst);
     }
 
-    /// Publishes a position that the worker may be waiting for, and wakes the worker if it sleeps. The
-    /// sequentially consistent store is needed: otherwise `asleep` might be read before the position is
-    /// visible, and the worker would sleep on.
+    /// Publishes a position that the worker may be waiting for, and wakes the worker if it is asleep. The store must be
+    /// sequentially consistent. Otherwise `asleep` might be read before the position is visible, and the worker would
+    /// stay asleep.
     fn publish_and_wake(&self, word: &AtomicU64, position: u64) {
         word.store(position, Ordering::SeqCst);
         self.wake_if_asleep();
@@ -610,7 +614,7 @@ impl WorkerChannel {
             let quits = self.words().pool.quit.load(Ordering::SeqCst) != 0;
             return if quits { NextTask::Quit } else { NextTask::Nothing };
         };
-        // Relaxed: the exchange above has read a count that was stored after `refill`.
+        // Relaxed is enough, because the compare-and-swap above read a count that the pool stored after `refill`.
         if claimed == words.pool.refill.load(Ordering::Relaxed) {
             // The pool then refills the ring while the worker still has half of its items to run.
             self.ring_for_new_results();
@@ -630,8 +634,8 @@ impl WorkerChannel {
         }
     }
 
-    /// Reads the next message: a claimed item, or a function's definition before it. Returns `Nothing` while
-    /// fragments of the message are missing.
+    /// Reads the next message, which is either a claimed item or a function definition that precedes it. Returns
+    /// `Nothing` while fragments of the message are missing.
     pub fn read(&mut self) -> ReaderResult<'_> {
         let tail = self.memory.words(self.worker).pool.task_tail.load(Ordering::Acquire);
         self.reader.next(&self.tasks, tail)
@@ -652,8 +656,7 @@ impl WorkerChannel {
     pub fn write_number(&mut self, number: Number) -> bool {
         let words = self.memory.words(self.worker);
         let span = number.header(0).span();
-        // An old value of the pool's position can only understate the room, so it is read again only when
-        // there seems to be none.
+        // A stale `seen_head` can only understate the free space, so it is reloaded only when the ring seems full.
         let at = self.results.reserve(self.result_tail, self.seen_head, span).or_else(|| {
             self.seen_head = words.pool.result_head.load(Ordering::Acquire);
             self.results.reserve(self.result_tail, self.seen_head, span)
@@ -711,8 +714,8 @@ impl WorkerChannel {
     /// Rings the bell, and wakes one of the pool's threads unless one is awake and checks the bell anyway.
     pub fn ring(&self) {
         let pool = self.memory.pool();
-        // The bell changes before `awake` is read; a helper lowers `awake` before it sleeps on the bell. So
-        // either this worker wakes a thread, or the helper does not fall asleep.
+        // This worker changes the bell before it reads `awake`, and a helper decrements `awake` before it sleeps on the
+        // bell. So either this worker wakes a thread, or the helper does not fall asleep.
         pool.bell.fetch_add(1, Ordering::SeqCst);
         if pool.awake.load(Ordering::SeqCst) == 0 && !self.memory.wake(Sleeper::Helper) {
             self.memory.wake(Sleeper::Dispatcher);
@@ -769,13 +772,12 @@ impl WorkerChannel {
     }
 }
 
-/// Iterations of a worker's spin before it sleeps: about 10 µs at most. A spin that finds nothing halves the
-/// next one.
-/// The loop checks for work after every pause, which crossbeam's `Backoff` does not.
+/// The maximum number of iterations that a worker spins before it sleeps, about 10 µs. A spin that finds no work halves
+/// the length of the next spin. Unlike crossbeam's `Backoff`, the loop checks for work after every pause.
 const SPINS_MAX: u32 = 1000;
 const SPINS_MIN: u32 = 32;
-/// After this many unsuccessful spins, the longest spin is tried again. The shortest spin ends before the
-/// other side can respond, so it would never grow by itself.
+/// After this many unsuccessful spins, the longest spin is tried again. The spin length would never grow by itself,
+/// because the shortest spin ends before the other side can respond.
 pub const LONG_SPIN_PERIOD: u32 = 64;
 
 const fn halves(word: u64) -> (u32, u32) {

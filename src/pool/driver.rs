@@ -9,7 +9,7 @@
 //! time.
 //!
 //! - `jobs`: items enter, and results are fetched.
-//! - `pump`: results are read from the rings, and items are handed out.
+//! - `pump`: results are read from the rings, and items are assigned to workers.
 //! - `waiting`: threads sleep and are woken.
 //! - `direct`: a thread that waits for an observed call gets its result without the dispatcher.
 //! - `workers`, `supervisor`: workers start, are signalled, and end.
@@ -128,7 +128,8 @@ struct WorkerProcess {
     handle: Option<system::Process>,
     /// Whether the worker is known to have ended: a thread has reported it, or a process could not be opened.
     ended: bool,
-    /// Whether a thread is starting the worker. Its end is handled only after that thread has registered it.
+    /// Whether a thread is starting the worker. If the worker exits, that is handled only after the starting thread has
+    /// registered the worker.
     is_claimed: bool,
     /// Whether the worker is being started and may be handed items, though its process id is not known yet.
     is_unidentified: bool,
@@ -184,7 +185,7 @@ struct LockedPool {
     created_at: Instant,
     /// How many threads wait on `Pool::changed`.
     waiting: u32,
-    /// When some thread must pump at the latest.
+    /// The latest time by which some thread must pump.
     deadline: Instant,
     terminated_at: Option<Instant>,
 }
@@ -311,7 +312,7 @@ impl Pool {
         let jobs: Vec<JobId> = core.jobs.keys().copied().collect();
         for job in jobs {
             if !core.is_over(job) {
-                // Neither a thread nor a process that survives SIGTERM may begin the items in its ring.
+                // Worker threads, and worker processes that survive SIGTERM, must not start the items in their rings.
                 let LockedPool { scheduler, rings, .. } = &mut *core;
                 scheduler.interrupt(job, rings);
                 core.forget(job);

@@ -109,15 +109,14 @@ impl KnownFunctions {
             self.versions.resize(number + 1, 0);
         }
         self.versions[number] = version;
-        // Pruned only now and then, so that not every definition costs a pass through the list.
+        // Prune the list only occasionally, so that not every definition costs a pass through it.
         if self.sent.len() > 64 {
             self.sent.retain(|(at, _)| *at >= head); // only unread definitions can be taken back
         }
         self.sent.push((position, number as u32));
     }
 
-    /// Records that the ring was set back to this position: definitions from there on did not reach the
-    /// worker.
+    /// Records that the ring was rewound to `position`, so the definitions from there on did not reach the worker.
     pub fn forget_sent_after(&mut self, position: u64) {
         while let Some((_, number)) = self.sent.pop_if(|(at, _)| *at >= position) {
             self.versions[number as usize] = 0;

@@ -11,8 +11,8 @@ use coterie_core::base::time::Instant;
 
 use super::system::{self, WaitResult};
 
-/// Set while a thread keeps the others outside in order to fork. The bits below count the threads that are
-/// inside.
+/// Set while one thread keeps the other threads out of Python in order to fork. The lower bits count the threads that
+/// are inside Python.
 const HELD: u32 = 1 << 31;
 static WORD: AtomicU32 = AtomicU32::new(0);
 
@@ -31,7 +31,8 @@ pub struct ThreadInside(());
 pub fn enter() -> ThreadInside {
     let depth = DEPTH.get();
     DEPTH.set(depth + 1);
-    // A thread that is inside may enter again at once: a thread that wants to fork waits for it.
+    // A thread that is already inside need not wait at the gate, because a thread that wants to fork is waiting for it
+    // to leave.
     if depth == 0 {
         enter_first();
     }
@@ -60,8 +61,8 @@ impl Drop for ThreadInside {
     }
 }
 
-/// Waits until all other threads have left Python, and keeps them outside. Returns false if they have not
-/// left by `deadline`, or if this thread is inside itself. Calls may be nested.
+/// Waits until all other threads have left Python, and keeps them outside. Returns false if they have not left by
+/// `deadline`, or if the calling thread is itself inside Python. Calls may be nested.
 pub fn hold(deadline: Instant) -> bool {
     // A thread that is inside would wait for itself.
     let held = HOLDS.get() > 0 || DEPTH.get() == 0 && hold_first(deadline);
@@ -70,7 +71,7 @@ pub fn hold(deadline: Instant) -> bool {
 }
 
 fn hold_first(deadline: Instant) -> bool {
-    // The gate is closed first, so that threads that keep entering cannot starve this one.
+    // Close the gate first, so that threads that keep entering cannot starve this thread.
     loop {
         let seen = WORD.load(Ordering::SeqCst);
         if seen & HELD != 0 {
@@ -81,7 +82,7 @@ fn hold_first(deadline: Instant) -> bool {
             break;
         }
     }
-    // Then the threads that are inside must leave.
+    // Then wait for the threads that are inside to leave.
     loop {
         let seen = WORD.load(Ordering::SeqCst);
         if seen == HELD {

@@ -10,8 +10,8 @@
 //!
 //! # Scheduling items
 //!
-//! An *item* is one call of a function, and a *job* is a sequence of items, such as a map. The scheduler does
-//! no I/O: you report what the workers did, and it hands out items through [`scheduler::Lanes`].
+//! An *item* is one call of a function, and a *job* is a sequence of items, such as a map. The scheduler does no I/O:
+//! you report what the workers did, and it assigns items to them through [`scheduler::Lanes`].
 //!
 //! ```
 //! use std::ops::Range;

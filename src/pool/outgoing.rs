@@ -22,7 +22,8 @@ pub(super) struct OutgoingItems {
     sending: VecDeque<(FragmentWriter, Arc<[u8]>)>,
 }
 
-/// A contiguous run of items: the number of its first item, the count of items, and its position in the ring.
+/// A contiguous run of items: the sequence number of its first item, how many items it has, and its position in the
+/// ring.
 #[derive(Clone, Copy, Debug)]
 struct ItemRunMark {
     number: u64,
@@ -80,7 +81,7 @@ impl OutgoingItems {
     ) -> bool {
         let (bytes, starts) = batch.run(offset, 1);
         let Some((header, body, _)) = split(&bytes[starts[0] as usize..]) else { return false };
-        // The position before the definition, so that taking the item back also removes the definition's
+        // Record the position before the definition, so that taking the item back also removes the definition's
         // fragments.
         let position = lane.tail();
         if let Some(definition) = definition {
@@ -88,8 +89,8 @@ impl OutgoingItems {
             self.sending.push_back((FragmentWriter::new(BodyKind::Function, batch.function), definition));
         }
         self.sending.push_back((FragmentWriter::new(header.kind, header.function), body.into()));
-        // Hand the item over before it is written: the worker claims it and reads the fragments as they come.
-        // Otherwise a full ring would wait for a reader forever.
+        // Hand the item over before it is written, so that the worker claims it and reads the fragments as they arrive.
+        // Otherwise the ring could fill up and never be read.
         self.hand(lane, 1, position);
         self.resume(lane);
         true

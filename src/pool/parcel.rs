@@ -6,8 +6,8 @@
 //!  the body, if it is inline … │ parts that found no room in the arena …
 //! ```
 //!
-//! Everything is padded to whole words. The parts after the body are the buffers that `pickle` left out of
-//! it, in its order.
+//! Everything is padded to whole words. The parts after the body are the out-of-band buffers of `pickle`, in the order
+//! in which `pickle` produced them.
 #![forbid(unsafe_code)]
 
 use super::arena::ArenaLocation;
@@ -53,8 +53,8 @@ pub struct MessageOutline<'a> {
 }
 
 impl MessageOutline<'_> {
-    /// Appends the parcel, without the bytes of [`PartMode::Here`] parts: they must follow, each by
-    /// [`append_part`].
+    /// Appends the parcel, without the bytes of its [`PartMode::Here`] parts. The caller must then append each of those
+    /// parts with [`append_part`].
     pub fn append(&self, bytes: &mut Vec<u8>) {
         let mut word = |word: u64| bytes.extend_from_slice(&word.to_le_bytes());
         let in_arena = if self.body.is_none() { IN_ARENA } else { 0 };

@@ -130,7 +130,8 @@ impl ByteRing {
     pub fn bytes(&self, from: u64, to: u64) -> &[u8] {
         let length = (to - from) as usize;
         assert!(length <= self.until_end(from));
-        // SAFETY: inside the ring, and published: the writer leaves it alone until the reader has moved on.
+        // SAFETY: the range is inside the ring and published, so the writer does not touch it until the reader has
+        // moved on.
         unsafe { std::slice::from_raw_parts(self.address(from), length) }
     }
 
@@ -230,8 +231,8 @@ impl FragmentReader {
     /// Reads the next message if it is a number; returns the number and its function.
     #[inline]
     pub fn next_number(&mut self, ring: &ByteRing, tail: u64) -> Option<(Number, u32)> {
-        // The last fragment of a message must not be mistaken for a number, and only `next` clears the
-        // previous message.
+        // Leave the read to `next` while `parts` is not empty. The last fragment of a message must not be mistaken for
+        // a number, and only `next` clears the previous message.
         if !self.parts.is_empty() || self.head >= tail {
             return None;
         }
@@ -290,7 +291,7 @@ mod tests {
     fn with_ring<R>(size: usize, body: impl FnOnce(ByteRing) -> R) -> R {
         let mut memory = vec![0_u64; size / 8];
         let base = NonNull::new(memory.as_mut_ptr().cast()).expect("memory");
-        // SAFETY: the memory outlives the ring, which stays in `body`.
+        // SAFETY: the memory outlives the ring, which does not escape from `body`.
         body(unsafe { ByteRing::new(base, size) })
     }
 

@@ -1,12 +1,13 @@
 //! Decides which worker runs which items, and when: a state machine that is passed the time and has no
 //! effects of its own.
 //!
-//! Items are handed out in the order in which they were offered, whatever their job, as in multiprocessing.
+//! Items are assigned to workers in the order in which they were offered, whatever their job, as in multiprocessing.
 //!
-//! Items of a job are handed to a worker in runs of about a millisecond, because a wake-up costs more than a
-//! hundred messages. The last runs of a job are shorter, so that all workers finish together. No item waits
-//! behind one that has run for longer than a millisecond: items that were handed to a slow worker are taken
-//! back and given to another worker. Chunks that stay together are handed out and taken back only whole.
+//! A job's items are handed to a worker in runs that take about a millisecond, because one wake-up is more expensive
+//! than a hundred messages. The last runs of a job are shorter, so that all workers finish together. No item waits
+//! behind an item that has run for longer than a millisecond: the items queued at a slow worker are taken back and
+//! given to another worker. If a job keeps its chunks together, each chunk is handed over and taken back only as a
+//! whole.
 //!
 //! The driver reports claims, results and deaths, and implements [`Lanes`]. The scheduler returns an
 //! [`ItemVerdict`] for each item that fails because of its worker.
@@ -31,8 +32,7 @@ pub type JobId = u64;
 /// How long a run of items should last, and how long an item may run before the items behind it are taken
 /// back.
 pub const SLICE: Duration = Duration::from_millis(1);
-/// The pool gives up after more than this many deaths of workers within `DEATHS_SPAN`, if no item finishes in
-/// between.
+/// The pool gives up if more than this many workers die within `DEATHS_SPAN` and no item finishes in between.
 const DEATHS_MAX: usize = 10;
 /// The period in which deaths of workers are counted.
 const DEATHS_SPAN: Duration = Duration::from_secs(10);
@@ -44,7 +44,7 @@ const RUN_MAX: u64 = 1 << 15;
 pub struct PoolSettings {
     /// The number of workers.
     pub workers: usize,
-    /// How often an item is retried after its worker died while running it.
+    /// How many times an item is retried after its worker dies while running it.
     pub retries: u32,
     /// How long an item may run; unlimited if not set.
     pub task_timeout: Option<Duration>,
@@ -80,8 +80,8 @@ impl PoolMutant {
 pub trait Lanes {
     /// Hands items to a worker; returns how many of them there was room for.
     fn hand(&mut self, worker: usize, job: JobId, items: Range<u64>) -> u64;
-    /// Takes back a worker's last items, and returns how many. `spare` is passed the number of unclaimed items
-    /// and chooses how many of them.
+    /// Takes back items from the end of a worker's queue, and returns how many. `spare` receives the number of
+    /// unclaimed items and returns how many to take back.
     fn recall(&mut self, worker: usize, spare: impl Fn(u64) -> u64) -> u64;
     /// Kills a worker whose item ran too long.
     fn kill(&mut self, worker: usize);
@@ -113,10 +113,11 @@ pub enum ItemVerdict {
 pub struct Scheduler {
     settings: PoolSettings,
     jobs: BTreeMap<JobId, PoolJob>,
-    /// Jobs with items to hand out, keyed by the turn of their first waiting item. `next_job` removes stale
-    /// entries.
+    /// The jobs that have unassigned items, keyed by the turn (see `last_offer`) of their first waiting item.
+    /// `next_job` removes stale entries.
     ready: BTreeMap<u64, JobId>,
-    /// The turn of the last offer, and its job. A turn lasts until another job is offered items.
+    /// The turn of the last offer, and that offer's job. A turn numbers a series of consecutive offers to one job, and
+    /// ends when another job is offered items.
     last_offer: (u64, Option<JobId>),
     workers: Vec<PoolWorker>,
     deaths: VecDeque<Instant>,
@@ -160,7 +161,7 @@ impl Scheduler {
         self.make_ready(job);
     }
 
-    /// Keeps each chunk together that is added to the job from now on: one worker runs all of its items, in
+    /// From now on, keeps each chunk added to the job together, so that one worker runs all of the chunk's items in
     /// order.
     pub fn keep_together(&mut self, job: JobId) {
         if let Some(state) = self.jobs.get_mut(&job) {
@@ -193,20 +194,20 @@ impl Scheduler {
         self.cancel(job, lanes);
     }
 
-    /// Returns whether a worker has items of a chunk of the job that stays together.
+    /// Returns whether any worker holds items from one of the job's chunks that are kept together.
     pub fn runs_chunk(&self, job: JobId) -> bool {
         let mut pieces = self.workers.iter().flat_map(|worker| worker.pieces.iter().chain(&worker.rest));
         pieces.any(|piece| piece.job == job && piece.together > 1)
     }
 
-    /// Cancels the items of the job that have not begun. A chunk that stays together is finished if it has begun.
+    /// Cancels the job's items that have not started. A chunk that is kept together runs to its end if it has started.
     pub fn cancel(&mut self, job: JobId, lanes: &mut impl Lanes) {
         if let Some(state) = self.jobs.get_mut(&job) {
             state.cancel();
         }
         for worker in 0..self.workers.len() {
-            // A ring can only be cut off at its end, so items of other jobs come back too, and are handed out
-            // again.
+            // A ring can only be truncated at its end, so items of other jobs are taken back too, and are assigned
+            // again later.
             if self.workers[worker].pieces.iter().any(|piece| piece.job == job) {
                 self.take_back(worker, lanes);
             }
@@ -227,7 +228,7 @@ impl Scheduler {
         self.jobs.get_mut(&job).is_some_and(|state| state.withdraw(index))
     }
 
-    /// Marks the worker as being killed because of the item that it runs. The item is not retried.
+    /// Records that the worker is being killed because of the item that it is running. The item is not retried.
     pub fn mark_overdue(&mut self, worker: usize) {
         self.workers[worker].stage = WorkerStage::Overdue;
     }
@@ -273,7 +274,7 @@ impl Scheduler {
         self.workers[worker].pieces.front().copied()
     }
 
-    /// Returns the item that the worker runs: its job, its index, and the number of its claim.
+    /// Returns the job, the item index and the claim index of the item that the worker is running.
     pub fn running(&self, worker: usize) -> Option<(JobId, u64, u64)> {
         let worker = &self.workers[worker];
         let piece = worker.pieces.front().filter(|_| worker.is_running())?;
@@ -299,14 +300,14 @@ impl Scheduler {
         }
     }
 
-    /// Registers that the worker has ended. Its results must be reported first. Returns the outcome of the
-    /// item that it was running, which then counts as finished, unless the item is retried.
+    /// Registers that the worker has ended. Its results must be reported first. Returns the outcome of the item that it
+    /// was running, and counts that item as finished. Returns `None` if the item will be retried.
     pub fn died(&mut self, worker: usize, now: Instant) -> Option<ItemVerdict> {
         let mut gone = std::mem::take(&mut self.workers[worker]);
         #[cfg(feature = "mutants")]
         self.apply_mutant(&mut gone);
         let running = gone.take_running();
-        // Items that were not begun cost no retry: they cannot have caused the death.
+        // Items that had not started do not use up a retry, because they cannot have caused the death.
         for piece in gone.rest.into_iter().chain(gone.pieces.drain(..).rev()) {
             self.give_back(piece);
         }
@@ -380,8 +381,8 @@ impl Scheduler {
         self.jobs.get(&job).map_or(0, |state| state.offered - state.finished)
     }
 
-    /// Returns how many items of the job should be in flight so that no worker runs out of work: two runs for
-    /// each worker, and at least a chunk if it stays together.
+    /// Returns how many items of the job should be in flight so that no worker runs out of work. This is two runs per
+    /// worker, and at least one chunk per worker if chunks are kept together.
     pub fn window(&self, job: JobId) -> u64 {
         let Some(state) = self.jobs.get(&job) else { return 0 };
         let workers = self.settings.workers as u64;
@@ -390,13 +391,13 @@ impl Scheduler {
         (2 * workers * state.run(SLICE)).min(RUN_MAX).max(least)
     }
 
-    /// Returns whether the job's chunks stay together, and it has too few items to give one to each worker.
+    /// Returns whether the job keeps its chunks together and has too few items to give each worker a whole chunk.
     pub fn lacks_chunks(&self, job: JobId) -> bool {
         let together = self.jobs.get(&job).map_or(1, |state| state.together(state.offered));
         together > 1 && self.unfinished(job) < self.settings.workers as u64 * together
     }
 
-    /// Hands out items, takes back items that wait behind slow ones, and kills workers whose item ran too
+    /// Assigns items to workers, takes back items that wait behind slow items, and kills workers whose item ran too
     /// long.
     pub fn poll(&mut self, now: Instant, lanes: &mut impl Lanes) {
         // Check the workers first, so that items that are taken back reach another worker in the same poll.
@@ -408,8 +409,8 @@ impl Scheduler {
         }
         // Each round gives a run to each worker that is short of work, until nothing more is handed out.
         while self.next_job().is_some() && self.hand_round(now, lanes) {}
-        // Retire workers last: one that has used up its budget may still be handed the rest of the chunk that
-        // it has begun.
+        // Retire workers last, because a worker that has used up its budget may still be handed the rest of a chunk
+        // that it has started.
         for worker in 0..self.workers.len() {
             if self.workers[worker].is_spent() {
                 self.workers[worker].stage = WorkerStage::Retiring;
@@ -423,7 +424,7 @@ impl Scheduler {
         let mut deadline = Instant::NEVER;
         for worker in self.workers.iter().filter(|worker| worker.stage == WorkerStage::Working) {
             if worker.is_ready && worker.has_stealable_items() {
-                // Its waiting items may have to move to another worker. A worker that claims nothing may be
+                // This worker's queued items may have to move to another worker. A worker that claims nothing may be
                 // suspended, so it is checked at growing intervals.
                 let waited = now - worker.since;
                 let look = if worker.is_running() {

@@ -29,8 +29,8 @@ pub struct ItemBatch {
 }
 
 impl ItemBatch {
-    /// Returns at most `most` messages, starting with number `offset`: the batch's bytes up to the end of
-    /// these messages, and the offset of each.
+    /// Selects at most `most` messages, starting at index `offset`. Returns the batch's bytes up to the end of the last
+    /// selected message, and the byte offset of each selected message.
     pub fn run(&self, offset: usize, most: u64) -> (&[u8], &[u32]) {
         let end = self.starts.len().min(offset.saturating_add(usize::try_from(most).unwrap_or(usize::MAX)));
         let until = self.starts.get(end).map_or(self.bytes.len(), |&start| start as usize);
@@ -57,16 +57,17 @@ impl PendingItems {
         self.count
     }
 
-    /// Appends items: their messages, and where each begins. An item that is larger than `body_max` must come
-    /// alone. Returns whether they start a new batch. Each batch holds one reference to its function, which the
-    /// caller releases when [`PendingItems::finished`] or [`PendingItems::functions`] reports it.
+    /// Appends items, given as their messages and the offset of each message. An item that is larger than `body_max`
+    /// must be pushed alone. Returns whether the items start a new batch. Each batch holds one reference to its
+    /// function, which the caller releases when [`PendingItems::finished`] or [`PendingItems::functions`] reports that
+    /// function.
     pub fn push(&mut self, function: u32, bytes: Vec<u8>, starts: Vec<u32>) -> bool {
         let (first, unfinished) = (self.count, starts.len() as u64);
         self.count += unfinished;
         if let Some(last) = self.batches.back_mut() {
             let fits = bytes.len() < SMALL_OFFER_BYTES && last.bytes.len() + bytes.len() <= BATCH_BYTES;
-            // A finished batch has released its bytes and its function. A gap is left by an item that was
-            // skipped.
+            // Do not extend a finished batch, which has released its bytes and its function. Nor can a batch span the
+            // gap that a skipped item leaves.
             if last.function == function && fits && last.unfinished > 0 && last.end() == first {
                 let base = last.bytes.len() as u32;
                 last.bytes.extend_from_slice(&bytes);
@@ -121,7 +122,8 @@ impl PendingItems {
             let in_batch = count.min(batch.end() - first);
             batch.unfinished -= in_batch;
             if batch.unfinished == 0 {
-                // Freed at once: the batch itself stays in the queue until those before it are finished too.
+                // Free the bytes at once, because the batch itself stays in the queue until all earlier batches are
+                // finished too.
                 batch.bytes = Vec::new();
                 release(batch.function);
             }
@@ -167,7 +169,7 @@ pub enum ResultOrder {
 pub struct PendingResults {
     order: ResultOrder,
     arrived: VecDeque<ResultRun>,
-    /// By the index of the first result.
+    /// The runs of results, keyed by the index of their first result.
     sorted: BTreeMap<u64, ResultRun>,
     next: u64,
     /// Single calls whose results will not be fetched.

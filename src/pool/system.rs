@@ -108,10 +108,10 @@ unsafe impl Send for Mapping {}
 unsafe impl Sync for Mapping {}
 
 impl Mapping {
-    /// Returns new, zeroed memory without a name, which is freed with the last process that uses it. A forked
-    /// child does not have it mapped, so that a child of the user's program can neither keep it alive nor
-    /// disturb it; workers open it by its descriptor. From the offset `buffers` on it holds large buffers,
-    /// whose pages are allocated when they are first touched.
+    /// Returns new, zeroed, anonymous memory, which is freed when the last process stops using it. It is not mapped in
+    /// forked children, so a child of the user's program can neither keep it alive nor disturb it. Workers open it by
+    /// its descriptor. The part from offset `buffers` on holds large buffers, whose pages are allocated when they are
+    /// first touched.
     pub fn shared(length: usize, buffers: usize) -> io::Result<Self> {
         let file = native::memory_file()?;
         rustix::fs::ftruncate(&file, length as u64)?;
@@ -128,7 +128,7 @@ impl Mapping {
 
     /// Opens the memory behind a descriptor that came from [`Mapping::shared`] in another process.
     pub fn open(file: OwnedFd, length: usize, buffers: usize) -> io::Result<Self> {
-        // Some systems round up to whole pages.
+        // Some systems round the file's size up to whole pages.
         let size = usize::try_from(rustix::fs::fstat(&file)?.st_size).unwrap_or(0);
         if !(length..length + HUGE_PAGE).contains(&size) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "this is not the pool's memory"));
@@ -192,7 +192,7 @@ impl Drop for Mapping {
     }
 }
 
-/// Maps a file as shared memory, or private memory without one, at an address that the system chooses.
+/// Maps `file` as shared memory, or private memory if `file` is `None`, at an address that the system chooses.
 fn map_anywhere(length: usize, file: Option<BorrowedFd<'_>>) -> io::Result<NonNull<u8>> {
     // SAFETY: the system chooses an address that is not in use.
     non_null(unsafe {
@@ -262,15 +262,14 @@ fn poll(entries: &mut [libc::pollfd], deadline: Instant) -> WaitResult {
     }
 }
 
-/// Waits for the end of `file`, a pipe from the parent, and then ends this process, because the parent is
-/// gone. With `group`, kills the whole process group, which must belong to the pool. Returns only if `file`
-/// cannot be read.
+/// Waits for EOF on `file`, a pipe from the parent, and then exits because the parent is gone. If `group` is set, kills
+/// the whole process group, which must belong to the pool. Returns only if `file` cannot be read.
 pub fn exit_with_parent(file: RawFd, group: bool) {
     loop {
         let mut byte = [0_u8; 1];
         // SAFETY: the buffer outlives the call.
         let count = unsafe { libc::read(file, byte.as_mut_ptr().cast(), 1) };
-        // The parent writes nothing. Its end of the pipe is closed by the kernel, however it dies.
+        // The parent writes nothing. The kernel closes the parent's end of the pipe, no matter how the parent dies.
         match count {
             0 => break,
             1.. => {}

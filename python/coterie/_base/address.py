@@ -28,14 +28,14 @@ class Address(NamedTuple):
 
     @classmethod
     def of(cls, url: str, form: str, port: int) -> Address:
-        """Return the parts of `url`, which must have the `form` that is shown in errors.
+        """Parse `url` into its parts. `form` describes the expected format in error messages.
 
-        `port` is the port of servers that are named without one.
+        `port` is the default for servers whose address has no port.
         """
         parts = _PARTS.fullmatch(url)
         if parts is None:
             raise wrong_address(url, form, "it has no scheme")
-        # At the last @, because a password may contain one.
+        # Split at the last @, because the password may contain an @ too.
         user, at, hosts = parts["authority"].rpartition("@")
         servers = []
         for each in hosts.split(","):
@@ -56,7 +56,8 @@ class Address(NamedTuple):
 def wrong_address(url: str, form: str, why: str) -> ConfigError:
     """Return the exception for a malformed address. The message does not show the password."""
     user, at, rest = url.partition("//")[2].rpartition("@")
-    # Such a character ends the host part too early, and the usual reason would quote a piece of the password.
+    # A /, ? or # in the credentials ends the host part too early, so the original `why` would quote part of the
+    # password.
     if at and re.search("[/?#]", user):
         why = "in a name or a password, write / as %2F, ? as %3F and # as %23"
     shown = f"{url.partition(':')[0]}://{'***@' if at else ''}{rest}"

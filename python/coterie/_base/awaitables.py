@@ -18,9 +18,10 @@ POLL_INTERVAL = 0.01
 async def in_thread(function: Callable[[], _T]) -> _T:
     """Call a function in a thread, and return its result.
 
-    A cancellation takes effect when the call has ended, so that the caller can undo it and nothing stays half started.
+    A cancellation takes effect only after the call has ended, so that the caller can undo the call and nothing is left
+    half started.
     """
-    # Register again for each call, so that the threads finish before the functions of `atexit` close their resources.
+    # Register again on each call, so that the threads are joined before other `atexit` handlers close their resources.
     atexit.unregister(_coterie.awaitable_join)
     atexit.register(_coterie.awaitable_join)
     future: asyncio.Future[_T] = _coterie.awaitable_call(function)

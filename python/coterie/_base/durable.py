@@ -13,7 +13,7 @@ _UNSUPPORTED = (errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOTTY, errno.EINVAL)
 
 
 def sync(descriptor: int) -> None:
-    """Return when an open file or directory is on the disk.
+    """Flush an open file or directory to disk, and wait until that is done.
 
     On macOS, `os.fsync` only hands the data to the drive, which may keep it in its cache.
     """
@@ -22,7 +22,7 @@ def sync(descriptor: int) -> None:
         try:
             fcntl.fcntl(descriptor, full)
         except OSError as error:
-            # After any other error the data may be lost, although a second sync succeeds.
+            # Any other error is raised, because the data may be lost even if a second sync succeeds.
             if error.errno not in _UNSUPPORTED:
                 raise
         else:
@@ -31,7 +31,7 @@ def sync(descriptor: int) -> None:
 
 
 def sync_directory(path: Path) -> None:
-    """Return when the names in a directory are on the disk."""
+    """Flush a directory's entries to disk, and wait until that is done."""
     # A user without read permission cannot sync a directory, even if it is writable.
     with contextlib.suppress(PermissionError):
         descriptor = os.open(path, os.O_RDONLY)
@@ -53,7 +53,7 @@ def make_directories(path: Path, mode: int = 0o777) -> None:
 
 def write_durably(path: Path, content: bytes, mode: int = 0o600) -> None:
     """Atomically write a file. By default, only this user can read it."""
-    # In the same directory, because a rename is atomic only within one file system.
+    # The temporary file is in the same directory, because a rename is atomic only within one file system.
     temporary = path.with_name(f".{path.name}")
     try:
         # The mode applies only to a new file, and a leftover one may be readable by other users.
@@ -61,11 +61,11 @@ def write_durably(path: Path, content: bytes, mode: int = 0o600) -> None:
         with os.fdopen(os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode), "wb") as file:
             file.write(content)
             file.flush()
-            # Before the rename, or a power loss could leave the name without its content.
+            # Sync before the rename. Otherwise a power loss could leave the renamed file without its content.
             sync(file.fileno())
         temporary.replace(path)
     except BaseException:
-        # On a full disk, each attempt would leave another partial file behind.
+        # Remove the temporary file. Otherwise each attempt on a full disk would leave another partial file behind.
         with contextlib.suppress(OSError):
             temporary.unlink()
         raise

@@ -13,13 +13,14 @@ _Class = TypeVar("_Class", bound=type)
 def public(module: str) -> Callable[[_Class], _Class]:
     """Make a class print and pickle under its name in a public module, so that its file can move.
 
-    That module must be loaded whenever the class is: cloudpickle sends a class by value otherwise. As a
-    side effect, `inspect.getsource` finds the methods of the class, but not the class itself. So a class whose
-    instances are never stored, such as `Pool`, is better off without this.
+    The public module must be loaded whenever the class is; otherwise cloudpickle sends the class by value. A side
+    effect of this decorator is that `inspect.getsource` finds the methods of the class, but not the class itself. So do
+    not use it on a class whose instances are never stored, such as `Pool`.
     """
 
     def publish(kind: _Class) -> _Class:
-        # `typing.get_type_hints` would look for the names in annotations in the public module.
+        # Bind string annotations to the defining module. Otherwise `typing.get_type_hints` would resolve them in the
+        # public module.
         annotations = kind.__annotations__
         for name, hint in annotations.items():
             text = hint.__forward_arg__ if isinstance(hint, ForwardRef) else hint

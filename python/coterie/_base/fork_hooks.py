@@ -7,18 +7,19 @@ import os
 
 from coterie._coterie import pool_hold, pool_pin, pool_resume
 
-# Seconds to wait for these threads. A callback or a task of the user may keep them busy for longer.
+# Seconds to wait for the threads of pools and proxies. A user's callback or task may keep them busy for longer.
 _TIMEOUT = 0.2
-# Whether the garbage collector was on, for each fork that is under way.
+# Whether the garbage collector was enabled, for each fork in progress.
 _gc_was_enabled: list[bool] = []
 
 
 def _before_fork() -> None:
-    # The garbage collector might find an old pool, whose finalizer waits for the threads that are held here.
+    # Disable the garbage collector, because it might collect an old pool whose finalizer waits for the threads that are
+    # paused here.
     _gc_was_enabled.append(gc.isenabled())
     gc.disable()
     pool_hold(_TIMEOUT)
-    # After the hold, so that the pools' threads make no further views of shared memory before the fork.
+    # This comes after `pool_hold`, so that the pools' threads create no more views of shared memory before the fork.
     pool_pin()
 
 
@@ -28,8 +29,8 @@ def _after_fork(*, child: bool = False) -> None:
         gc.enable()
 
 
-# At every fork, by this package or by the user's program: none of these threads may hold one of Python's
-# locks at that moment, because the lock would stay taken in the child.
+# These hooks run at every fork, whether by this package or by the user's program. No pool or proxy thread may hold one
+# of Python's locks during a fork, because the lock would stay locked in the child.
 os.register_at_fork(
     before=_before_fork,
     after_in_parent=_after_fork,

@@ -7,7 +7,8 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
-# A former module or package, and the modules in which its names are now, all below `coterie`. The first match counts.
+# Maps each former module or package to the modules that define its names in this release. All paths are relative to
+# `coterie`. The first match wins.
 _HOMES = {
     "_client.asynchronous": ("aio",),
     "_client": ("client", ""),

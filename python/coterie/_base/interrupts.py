@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-# The functions of `signal` try to turn each handler into an enum, which takes five times as long as their work.
+# `_signal` is used because the wrappers in `signal` try to convert each handler to an enum, which takes five times as
+# long as the call itself.
 import _signal as signal  # type: ignore[import-not-found]
 import threading
 from collections.abc import Callable

@@ -18,7 +18,7 @@ def free_ports(count: int) -> list[int]:
     # All probes stay open until the end, so that no port is chosen twice.
     with contextlib.ExitStack() as probes:
         while len(ports) < count:
-            # Not the shared generator: programs with the same seed would look at the same ports.
+            # The global random generator is not used, because programs with the same seed would try the same ports.
             port = random.SystemRandom().randrange(20_000, 30_000)
             try:
                 probes.enter_context(socket.create_server(("127.0.0.1", port)))

@@ -7,7 +7,7 @@ from typing import SupportsFloat, SupportsIndex, TypeAlias, TypeVar
 
 from coterie.exceptions import ConfigError
 
-# Wider than any practical weight, and narrow enough that sums and ratios of weights stay accurate floats.
+# The range covers any practical weight, yet is narrow enough that sums and ratios of weights stay accurate as floats.
 WEIGHT_MIN, WEIGHT_MAX = 1e-9, 1e9
 
 Item = TypeVar("Item", bound=Hashable)
@@ -26,7 +26,7 @@ def check_int(name: str, value: object, least: int, most: int) -> None:
 
 
 def float_or_nan(value: SupportsFloat) -> float:
-    """Return a number as a float, and NaN for anything else, which no comparison accepts."""
+    """Convert a number to a float. For any other value return NaN, which fails every range check."""
     try:
         # Text that spells a number is refused: it is more likely a setting or a column that was not parsed.
         return float("nan") if isinstance(value, (str, bytes)) else float(value)
@@ -50,7 +50,7 @@ def weighed(
     items: Iterable[Item] | Mapping[Item, float], weights: Weights[Item] | None, kind: str
 ) -> list[tuple[Item, SupportsFloat]]:
     """Return pairs of an item and its unchecked weight. `kind` is the word for an item in error messages."""
-    # Each character would become an item.
+    # Reject a single string, because each of its characters would become an item.
     if isinstance(items, (str, bytes)):
         raise TypeError(f"{kind}s is one {type(items).__name__}, not several {kind}s; put it into a list")
     if isinstance(items, Mapping):

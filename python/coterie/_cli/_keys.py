@@ -36,7 +36,7 @@ def add_client(command: argparse.ArgumentParser, *, has_json: bool = True) -> No
 
 
 def client_of(args: argparse.Namespace) -> Client:
-    """Return the client for the options of `add_client`."""
+    """Return a client configured by the options that `add_client` added."""
     given = {name: getattr(args, name) for name in ("cluster", "timeout") if getattr(args, name) is not None}
     return connect(args.url, **completed(args.url, **DEFAULTS | given | trust(args)))
 
@@ -50,7 +50,7 @@ def escaped(data: bytes, keep: str = "") -> str:
 
 
 def print_entry(args: argparse.Namespace, entry: Entry, *, has_value: bool = True, kind: str = "") -> None:
-    """Print an entry, or an event of some `kind`, as one line: JSON, or columns between tabs."""
+    """Print an entry, or an event of the given `kind`, as one line of JSON or of tab-separated columns."""
     columns = {"key": entry.key, "value": entry.value} if has_value else {"key": entry.key}
     if not args.json:
         print(*([entry.mod_revision, kind] if kind else []), *map(escaped, columns.values()), sep="\t")

@@ -32,7 +32,10 @@ _PYTHON_ADVICE = re.compile(r"pass it as `secret`; `connect` reads COTERIE_SECRE
 
 
 class Parser(argparse.ArgumentParser):
-    """Warns of a second value for an option that takes one. It is not an error, because scripts override options that way."""
+    """A parser that warns if a single-valued option is given twice.
+
+    Repeating an option is not an error, because scripts override options that way.
+    """
 
     def __init__(self, *args: Any, **settings: Any) -> None:
         super().__init__(*args, **settings)
@@ -106,7 +109,7 @@ def add_cluster(command: argparse.ArgumentParser, *, timeout: float) -> None:
 
 
 def add_source(command: argparse.ArgumentParser, dest: str, *, metavar: str, text: str) -> None:
-    """Add a first argument that may be an address, and `--url`, which takes its place."""
+    """Add a first positional argument that may be an address, and `--url` as an alternative to it."""
     summary = f"the address, in place of the first argument (default $COTERIE_URL, or {DEFAULT_URL})"
     command.add_argument("--url", dest=dest, metavar="URL", default=default_url(), help=summary)
     command.set_defaults(source_argument=command.add_argument(dest, metavar=metavar, help=text))
@@ -115,9 +118,10 @@ def add_source(command: argparse.ArgumentParser, dest: str, *, metavar: str, tex
 def with_url_option(command: argparse.ArgumentParser, words: Sequence[str]) -> list[str]:
     """Return a command's words with `--url` in place of a first argument that begins with coterie://.
 
-    It also removes the argument of `add_source` from the parser if the words have no value for it.
+    Also remove the argument that `add_source` added from the parser, if `words` has no value for that argument.
     """
-    # The address cannot be an optional argument: argparse would misread an option between it and the next one.
+    # The address cannot be an optional positional argument, because argparse would misread an option between the
+    # address and the next argument.
     words, arguments = [*words], _arguments(command, words)
     own = words[: words.index("--")] if "--" in words else words
     has_url = any(word.partition("=")[0] in ("--u", "--ur", "--url") for word in own)
@@ -126,7 +130,7 @@ def with_url_option(command: argparse.ArgumentParser, words: Sequence[str]) -> l
     if first.startswith("coterie://") and not has_url and takes_url:
         words[arguments[0]], has_url = f"--url={first}", True
     source = command.get_default("source_argument")
-    # A word such as the `verify` of `URL|verify` is never the second argument.
+    # A keyword from the metavar, such as `verify` in `URL|verify`, is never the second argument.
     if source is not None and (has_url or (len(arguments) == 1 and first not in source.metavar.split("|"))):
         actions_of(command).remove(source)
     return words
@@ -161,7 +165,8 @@ def add_settings(command: argparse.ArgumentParser, cls: type, *, without: tuple[
             continue
         kind, default = parameter.annotation, parameter.default
         summary = re.sub(r"`(\w+)`", _option, " ".join(first_sentences.get(name, "").split()))
-        summary = summary if summary[1:2].isupper() else summary[:1].lower() + summary[1:]  # PEM stays PEM
+        # Keep the case of acronyms such as PEM.
+        summary = summary if summary[1:2].isupper() else summary[:1].lower() + summary[1:]
         options: dict[str, Any] = {"type": types.get(kind), "choices": re.findall(r"'(\w+)'", kind) or None}
         if kind == "bool":
             options = {"action": "store_true"}
@@ -205,7 +210,7 @@ def trust(args: argparse.Namespace) -> dict[str, Any]:
 
 
 def dialer_of(args: argparse.Namespace, timeout: float | None = None, cluster: str | None = None) -> Dialer:
-    """Return the client settings in a command's options. `timeout` and `cluster` replace their options."""
+    """Return a `Dialer` for a command's options. `timeout` and `cluster` override the options of those names."""
     return Dialer(timeout or args.timeout, args.cluster if cluster is None else cluster, **trust(args))
 
 
@@ -250,7 +255,7 @@ def _pair(peer: str) -> tuple[str, str]:
 
 
 def with_variables(message: str, args: argparse.Namespace) -> str:
-    """Return an error message about the secret with the names of the environment variables that commands read."""
+    """Rewrite an error message about the secret so that it names the environment variables that commands read."""
     path = variable("SECRET_FILE")
     if path and getattr(args, "secret_file", None) in (None, path):
         message = re.sub(r"^secret: ", "COTERIE_SECRET_FILE: ", message)
@@ -260,17 +265,17 @@ def with_variables(message: str, args: argparse.Namespace) -> str:
 
 
 def with_options(message: str, command: argparse.ArgumentParser) -> str:
-    """Return an error message of `Member` or `connect` with the command's options in place of parameters."""
+    """Rewrite an error message of `Member` or `connect` so that it names command options instead of parameters."""
     arguments = {action.dest: action for action in actions_of(command)}
     names = {name: action.option_strings[-1] for name, action in arguments.items() if action.option_strings}
-    # Only if this command has such an option.
+    # Add the renamed options, but only those that this command has.
     names |= {name: option for name, option in _OPTION_FOR.items() if option.split(",")[0] in names.values()}
 
     def option(match: re.Match[str]) -> str:
         name = match[match.lastgroup or 0]
         if name in names:
             return names[name] + (": " if match["first"] else "")
-        # The message repeats the value of an argument that has no option, so it needs no name.
+        # Drop the name of a positional argument, because the message already shows its value.
         return "" if match["first"] and name in arguments else match[0]
 
     return _PARAMETER.sub(option, message)

@@ -1,7 +1,7 @@
 """The tour behind ``coterie demo``: one chapter for each feature, with real work.
 
-A chapter is a function that yields its output: text, and tables as lists of rows, of which the first has the titles.
-Its docstring is its title. A new chapter must be added to `CHAPTERS`.
+A chapter is a function that yields its output: text, or tables as lists of rows with the header row first. The
+function's docstring is the chapter's title. A new chapter must be added to `CHAPTERS`.
 """
 
 from __future__ import annotations
@@ -211,7 +211,7 @@ WRITE_TIMEOUT = 30.0  # seconds that a write may take; generous, because this ma
 
 def members() -> Output:
     """A cluster of three processes, in which the leader is killed while clients write."""
-    waits: dict[str, tuple[float, float]] = {}  # by key: start and end of its write
+    waits: dict[str, tuple[float, float]] = {}  # the start and end time of each key's write
     is_over = False
 
     def write(writer: int) -> None:
@@ -239,7 +239,7 @@ def members() -> Output:
                 successor, elected = cluster.wait_for_leader(WRITE_TIMEOUT), time.perf_counter()
                 wait_for(len(waits) + ENOUGH)
             finally:
-                # Also after an exception, or the executor would wait for the writers forever.
+                # Stop the writers even after an exception. Otherwise the executor would wait for them forever.
                 is_over = True
             token, held = lock.token, not lock.lost.is_set()
         with client.lock("printer") as other:
@@ -314,7 +314,7 @@ def run(*, plain: bool = False) -> None:
     finally:
         logger.setLevel(level)
     print("\ndocs/recipes.md has complete programs to start from.")
-    # The path of this interpreter, because Coterie may not be installed for any other.
+    # Print the path of this interpreter, because Coterie may not be installed for any other.
     here = min(os.path.relpath(sys.executable), sys.executable, key=len)
     print(f'Next: {shlex.quote(here)} -c "import coterie; help(coterie)"')
 

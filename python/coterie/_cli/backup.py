@@ -32,7 +32,8 @@ def declare(command: argparse.ArgumentParser) -> None:
         "and no keys that are attached to a lease."
     )
     add_notes(command, _NOTES)
-    # Errors name the parameter `data_dir`, which `with_options` removes for a positional argument of that name.
+    # The argument is called `data_dir` because errors use that name, and `with_options` strips a name from an error if
+    # it belongs to a positional argument.
     add_source(
         command,
         "data_dir",
@@ -94,7 +95,7 @@ def _back_up(args: argparse.Namespace, file: str) -> tuple[int, int, int]:
 def _back_up_directory(args: argparse.Namespace, file: str) -> tuple[int, int, int]:
     """Back up the directory of a stopped member, and warn first about writes that may be lost."""
     unused = ("cluster", "timeout", "secret_file", "tls_certificate", "tls_key", "tls_authority")
-    # An option that has no effect shows that the user may have meant a running cluster.
+    # Reject options that have no effect on a directory, because they suggest that the user meant a running cluster.
     for name in unused:
         if getattr(args, name) is not None:
             option = "--" + name.replace("_", "-")

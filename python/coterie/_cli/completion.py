@@ -49,7 +49,7 @@ def _takes_value(action: argparse.Action) -> bool:
 
 
 def _bash(commands: Mapping[str, argparse.ArgumentParser]) -> str:
-    cases = []  # command, previous word, present word
+    cases = []  # each pattern matches command:previous word:current word
     for name, command in commands.items():
         options = _options(command)
         valued = [action for action in options if _takes_value(action)]
@@ -63,7 +63,7 @@ def _bash(commands: Mapping[str, argparse.ArgumentParser]) -> str:
     lines = "\n".join(
         f"        {pattern}) words='{' '.join(map(str, words))}' ;;" for pattern, words in cases
     )
-    # Where there are no words, the shell completes names of files.
+    # If `words` is empty, the shell completes file names.
     return f"""_coterie() {{
     local words word="${{COMP_WORDS[COMP_CWORD]}}"
     case "${{COMP_WORDS[1]}}:${{COMP_WORDS[COMP_CWORD-1]}}:$word" in
@@ -88,7 +88,7 @@ def _fish(commands: Mapping[str, argparse.ArgumentParser]) -> str:
         if positional:
             lines.append(f"{seen} -f -a {quoted(' '.join(positional))}")
         for action in _options(command):
-            # A value is a file, unless there are choices.
+            # An option's value is completed as a file name, unless the option has choices.
             value = " -r" if _takes_value(action) else ""
             if action.choices:
                 value = f" -x -a {quoted(' '.join(map(str, action.choices)))}"

@@ -9,7 +9,8 @@ import sys
 from coterie._cli._keys import ENTRY_NOTES, add_client, client_of, escaped, print_entry
 from coterie._cli._shared import add_notes
 
-# Not 1 or 2, so that a script can tell a missing key from a failure or a wrong option.
+# The exit status for a missing key. It is neither 1 nor 2, so that a script can tell a missing key from a failure or a
+# wrong option.
 _MISSING = 3
 
 

@@ -20,8 +20,8 @@ from coterie.exceptions import ConfigError, CoterieError, LockLostError
 _BUSY, _LOST = 75, 76
 # Seconds between two checks of the command. The loss of the lock ends this wait at once.
 _POLL_INTERVAL = 0.02
-# Reads a process id, and kills that process when its input ends. SIGKILL of this process frees the lock, so it must
-# also end the command.
+# A shell script that reads a process id, and kills that process when the script's input ends. It is needed because
+# SIGKILL of `coterie lock` frees the lock, and so must also end the command.
 _GUARD = 'read target && { read _; kill -s KILL -- "$target"; } 2>/dev/null'
 
 _NOTES = """
@@ -49,7 +49,7 @@ def declare(command: argparse.ArgumentParser) -> None:
     )
     add_notes(command, _NOTES)
     command.add_argument("name", metavar="NAME", help="the lock's name")
-    # Unlike "+", this leaves a further -- in the command's arguments in all versions of Python.
+    # Unlike "+", `argparse.PARSER` keeps a further -- among the command's arguments in all versions of Python.
     command.add_argument(
         "words", metavar="COMMAND", nargs=argparse.PARSER, help="the command and its arguments"
     )
@@ -82,7 +82,7 @@ def run(args: argparse.Namespace) -> int:
                 lock.release()
         except LockLostError:
             status = None
-        except CoterieError as error:  # the command has run under the lock, so its status counts
+        except CoterieError as error:  # the command ran under the lock, so its exit status is still returned
             _complain(f"the lock is released when it expires: {error}", 0)
     if status is None:
         return _complain(
@@ -97,14 +97,16 @@ def _complain(message: str, status: int) -> int:
 
 
 def _supervise(words: list[str], lock: Lock, kill_after: float) -> int | None:
-    """Run the command, and return its status as a shell would; None if it was ended because the lock is lost."""
-    # In a group of its own, signals reach all children of the command. But such a group must be given the terminal.
+    """Run the command, and return its exit status as a shell would, or None if losing the lock ended it."""
+    # If the command has its own process group, signals reach all its children. But such a group can use the terminal
+    # only if the terminal is handed to it.
     has_group = not os.isatty(0)
     sign = -1 if has_group else 1
     environment = os.environ | {"COTERIE_LOCK_TOKEN": str(lock.token)}
     received: list[int] = []
     for number in (signal.SIGTERM, signal.SIGHUP, signal.SIGINT, signal.SIGQUIT):
-        if signal.getsignal(number) != signal.SIG_IGN:  # as under nohup, where the command must inherit that
+        # An ignored signal, as under nohup, must stay ignored in the command.
+        if signal.getsignal(number) != signal.SIG_IGN:
             signal.signal(number, lambda number, _: received.append(number))
     with (
         subprocess.Popen(["/bin/sh", "-c", _GUARD], stdin=subprocess.PIPE, start_new_session=True) as guard,  # noqa: S603 - a constant
@@ -112,14 +114,15 @@ def _supervise(words: list[str], lock: Lock, kill_after: float) -> int | None:
     ):
 
         def announce() -> None:
-            # In the child, so that the guard has the process id before the command runs.
+            # This runs in the child, so that the guard has the process id before the command starts.
             os.write(guard.stdin.fileno(), b"%d\n" % (sign * os.getpid()))  # type: ignore[union-attr]
 
         try:
             child = subprocess.Popen(  # noqa: S603 - the user's own command
                 words,
                 env=environment,
-                close_fds=False,  # as in `cat <(…)`; this process's own descriptors are not inheritable
+                # Needed for `cat <(…)`; descriptors that this process opened are not inheritable.
+                close_fds=False,
                 process_group=0 if has_group else None,
                 preexec_fn=announce,  # noqa: PLW1509 - it takes no lock
             )
@@ -132,14 +135,16 @@ def _supervise(words: list[str], lock: Lock, kill_after: float) -> int | None:
         while (stop := _poll(child)) is not None:
             must_continue = has_group and _await_terminal(child, stop)
             while received:
-                # The terminal has sent Ctrl-C and similar signals to a command in its own group, too.
+                # If the command shares this process's group, the terminal has already sent it Ctrl-C and similar
+                # signals.
                 if (pending := received.pop(0)) == signal.SIGTERM or has_group:
                     _signal(target, pending)
             if lock.lost.wait(_POLL_INTERVAL):
                 _end(child, target, kill_after)
                 guard.kill()
                 return None
-            # Only after that check, because the lock may have expired while this process was suspended.
+            # Resume the command only after checking the lock, because the lock may have expired while this process was
+            # suspended.
             if must_continue:
                 _signal(target, signal.SIGCONT)
         guard.kill()
@@ -147,7 +152,7 @@ def _supervise(words: list[str], lock: Lock, kill_after: float) -> int | None:
 
 
 def _poll(child: subprocess.Popen[bytes]) -> int | None:
-    """Return None if the command has ended, and otherwise the signal that has just stopped it, or 0."""
+    """Return None if the command has ended, the signal number if it has just been stopped, and otherwise 0."""
     pid, status = os.waitpid(child.pid, os.WNOHANG | os.WUNTRACED)
     if pid and not os.WIFSTOPPED(status):
         child.returncode = os.waitstatus_to_exitcode(status)
@@ -156,7 +161,7 @@ def _poll(child: subprocess.Popen[bytes]) -> int | None:
 
 
 def _await_terminal(child: subprocess.Popen[bytes], stop: int) -> bool:
-    """Return whether the terminal has stopped the command, and then give it the terminal."""
+    """Return whether the terminal has stopped the command. If so, hand the terminal to the command."""
     own = os.getpgrp()
     is_suspended = stop == signal.SIGTSTP and _pass_terminal(child.pid, own)
     if not is_suspended and stop not in (signal.SIGTTIN, signal.SIGTTOU):
@@ -169,8 +174,8 @@ def _await_terminal(child: subprocess.Popen[bytes], stop: int) -> bool:
 
 
 def _pass_terminal(old: int, new: int) -> bool:
-    """Move the terminal from one process group to another, and return whether the first one had it."""
-    # Otherwise a process in the background is stopped when it takes the terminal back.
+    """Move the terminal from process group `old` to `new`, and return whether `old` had the terminal."""
+    # Block SIGTTOU, which would stop a background process when it takes the terminal back.
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTOU])
     try:
         with open("/dev/tty", "rb", buffering=0) as terminal:  # noqa: PTH123 - a device

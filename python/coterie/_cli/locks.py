@@ -43,7 +43,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def print_lock(args: argparse.Namespace, info: LockInfo, state: str) -> None:
-    """Print a holder or a waiter as one line: JSON, or columns between tabs."""
+    """Print a holder or a waiter as one line of JSON or of tab-separated columns."""
     if args.json:
         fields = {name: value for name, value in info._asdict().items() if name not in ("name", "key")}
         print(json.dumps(json_fields({"name": info.name}) | fields))

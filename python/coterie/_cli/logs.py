@@ -56,7 +56,7 @@ def declare(command: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print the records, or their numbers, and say which members do not answer."""
+    """Print the log records or their counts, and report the members that do not answer."""
     if args.count and args.follow:
         raise ConfigError("--count and --follow exclude each other")
     is_wanted = _filter(args)
@@ -86,7 +86,7 @@ def _since(text: str | None) -> float:
         return -math.inf
     if ago := re.fullmatch(r"(\d+(?:\.\d+)?) ?([smhd]?)", text):
         return time.time() - float(ago[1]) * _UNITS[ago[2]]
-    # A time without a day is the last one that has passed.
+    # A time without a date means its most recent occurrence: today or yesterday.
     days = [datetime.now().astimezone().date() - timedelta(days) for days in (0, 1)]
     with contextlib.suppress(ValueError):
         for written in [f"{day}T{text}" for day in days] if re.match(r"\d\d:", text) else [text]:
@@ -114,7 +114,7 @@ def _print(records: list[Record], args: argparse.Namespace) -> None:
             print(
                 f"{at:%Y-%m-%d %H:%M:%S}.{at.microsecond // 1000:03} {record.level:7} {record.member}: {record.text}"
             )
-    # For `--follow` into a pipe, where the output is buffered.
+    # Flush, because the output of `--follow` would otherwise be buffered when it goes to a pipe.
     sys.stdout.flush()
 
 

@@ -34,7 +34,7 @@ _log = logging.getLogger("coterie.node")
 
 # Seconds between the main thread's checks whether the member has failed.
 _POLL_INTERVAL = 0.1
-# Seconds between its checks whether the member was removed.
+# Seconds between checks of whether the member was removed from the cluster.
 _REMOVAL_INTERVAL = 2.0
 # Seconds for which a notice may wait for room in systemd's socket.
 _NOTIFY_TIMEOUT = 1.0
@@ -76,7 +76,7 @@ def declare(command: argparse.ArgumentParser) -> None:
     command.add_argument("--next-secret-file", dest="next_secret", metavar="FILE", help=text)
     text = "serve /metrics for Prometheus, /health, /livez and /readyz"
     command.add_argument("--metrics", metavar="HOST:PORT", help=text)
-    # Without defaults, `args` shows which options were given.
+    # Suppress the defaults, so that `args` contains only the options that were given.
     defaults = {action: action.default for action in actions_of(command) if action.dest != "help"}
     for action in defaults:
         action.help = (action.help or "").replace("%(default)s", str(action.default))
@@ -103,8 +103,8 @@ def run(args: argparse.Namespace) -> int:
             from coterie import metrics  # noqa: PLC0415 - slow to import, and few runs need it
 
             stack.enter_context(metrics.serve(args.metrics, member))
-        # The handlers only record the signal, so that the member is closed cleanly by the `with` statement. Setting an
-        # `Event` would wait for the lock that the handler's own thread may hold.
+        # The handlers only record the signal, so that the `with` statement closes the member cleanly. They do not set
+        # an `Event`, because that would wait for a lock that the interrupted thread may hold.
         signals: list[int] = []
         for handled in (signal.SIGTERM, signal.SIGHUP):
             signal.signal(handled, lambda number, _: signals.append(number))
@@ -116,7 +116,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _from_environment(action: argparse.Action, default: object) -> object:
-    """Return the value of an option that the command line does not have. An empty variable counts as not set."""
+    """Return a missing option's value from the environment, or `default`. An empty variable counts as not set."""
     variable = "COTERIE_" + [action.dest, *action.option_strings][-1].lstrip("-").replace("-", "_").upper()
     if variable.endswith("SECRET_FILE"):
         return secret_in(variable.removesuffix("_FILE"))
@@ -136,7 +136,7 @@ def _from_environment(action: argparse.Action, default: object) -> object:
 
 
 def _supervise(member: Member, signals: list[int]) -> None:
-    """Return at SIGTERM or after the member's removal, and raise the member's failure."""
+    """Wait for SIGTERM or for the member's removal. If the member fails, raise its error."""
     must_notify, checked = "NOTIFY_SOCKET" in os.environ, time.monotonic()
     while signal.SIGTERM not in signals:
         runtime_of(member).raise_if_failed()
@@ -193,7 +193,8 @@ def _serve_parent(name: str) -> int:
     try:
         member = Member(name, **settings)
     except Exception as error:  # noqa: BLE001 - the parent process raises it
-        # The parent reads only after a command, and would find a closed pipe instead of this error.
+        # Wait for a command first, because the parent reads only after sending one. If this process exited earlier, the
+        # parent would get a closed pipe instead of this error.
         sys.stdin.readline()
         print(json.dumps({"error": type(error).__name__, "complaint": str(error)}), flush=True)
         return 1

@@ -57,7 +57,8 @@ def run(args: argparse.Namespace) -> int:
     with client_of(args) as client:
         if args.action != "list":
             getattr(client.members, args.action)(*words)
-            # Not the new list: the member that would give it may be the removed one, or not know of the change yet.
+            # The new member list is not printed, because the member that would supply it may be the removed one, or may
+            # not know of the change yet.
             done = json.dumps({"action": args.action, "name": args.name})
             print(done if args.json else f"{args.name} {_CHANGES[args.action]}")
             return 0

@@ -47,7 +47,7 @@ _POLICIES: dict[str, Callable[[Iterable[str]], balance.Balancer[str]]] = {
     "peak-ewma": balance.PeakEwma,
     "client": hashed,
 }
-# Seconds that open requests get after a signal.
+# Seconds that open requests have to finish after a shutdown signal.
 _GRACE = 30
 _SERVICE = re.compile(r"(coterie://[^/]+)/(.+)")
 # The options that SIGHUP can change.
@@ -136,7 +136,8 @@ def _configured(args: argparse.Namespace) -> argparse.Namespace:
         )
     if args.to is None:
         command.error("the following arguments are required: --to")
-    args.timeout = args.timeout or (3600.0 if args.tcp else 60.0)  # so that naming the default is no change
+    # Fill in the default, so that setting it explicitly does not count as a change.
+    args.timeout = args.timeout or (3600.0 if args.tcp else 60.0)
     if args.listen is None:
         raise ConfigError("listen: it is missing; name the address for clients, such as 127.0.0.1:8000")
     return args
@@ -189,7 +190,10 @@ class _Running:
     def _routes(
         self, args: argparse.Namespace, present: dict[str | None, balance.Balancer[str]]
     ) -> tuple[balance.Route, dict[str, balance.Route] | None]:
-        """Return the arguments `balancer` and `routes`. A list of addresses updates one of the `present` balancers."""
+        """Return the proxy's `balancer` and `routes` arguments.
+
+        A list of addresses updates one of the existing balancers in `present`.
+        """
         texts: dict[str | None, list[str]] = {None: args.to}
         checks: dict[str | None, dict[str, Any]] = {None: {}}
         for text in args.routes or ():
@@ -252,7 +256,7 @@ def _route_option(word: str) -> tuple[str, object]:
 
 
 class _Source:
-    """A service and its balancer. A restore of the cluster closes every client, so this one connects again."""
+    """A service and its balancer. It reconnects after a restore of the cluster, which closes every client."""
 
     def __init__(
         self,
@@ -289,12 +293,14 @@ class _Source:
 
 
 def _serve_until_signal(running: _Running) -> None:
-    # A list, because a handler that sets an `Event` would wait for the lock that its own thread holds.
+    # Signals are recorded in lists, because a handler that sets an `Event` could wait for a lock that its own thread
+    # holds.
     proxy, signals, hangups = running.proxy, list[int](), list[int]()
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, lambda number, _: signals.append(number))
     signal.signal(signal.SIGHUP, lambda number, _: hangups.append(number))
-    # Users of nginx send it for a new log file, which the proxy looks for each second anyway.
+    # Users of nginx send SIGUSR1 to reopen the log file. Ignore it, because the proxy checks for a new file every
+    # second anyway.
     signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     print("".join(f"listens on {address}\n" for address in proxy.addresses), end="", flush=True)
     while not signals:
@@ -306,7 +312,8 @@ def _serve_until_signal(running: _Running) -> None:
             source.renew()
     # If no process reads stderr, logging blocks this thread or the exit forever. SIGALRM then ends the process.
     signal.alarm(_GRACE + 15)
-    is_busy = stop_accepting(proxy)  # not `close`, whose wait a second signal could not end
+    # `close` is not used, because a second signal could not interrupt its wait.
+    is_busy = stop_accepting(proxy)
     began = time.monotonic()
     if count := proxy.stats().requests_open:
         _log.info(
@@ -350,7 +357,7 @@ def _raise_descriptor_limit(connections: int) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= wanted:
         return
-    # macOS has a further limit, which the hard one does not show.
+    # Fall back to 10,240, because macOS has another limit that the hard limit does not reflect.
     for limit in (wanted if hard == resource.RLIM_INFINITY else min(wanted, hard), 10_240):
         with contextlib.suppress(ValueError, OSError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, limit), hard))

@@ -137,7 +137,10 @@ def _state_of_archive(args: argparse.Namespace) -> bytes:
 
 
 def _warn_of_tokens(args: argparse.Namespace, earlier: int | None) -> None:
-    """Warn that fencing tokens may repeat those of an earlier restore. `earlier` is its first revision, if that is known."""
+    """Warn that fencing tokens may repeat those issued after an earlier restore.
+
+    `earlier` is the first revision of that restore, if known.
+    """
     if earlier is not None:
         print(
             f"coterie restore: warning: {args.file} was restored before, to begin at revision {earlier}. If that cluster has "

@@ -109,7 +109,7 @@ def declare(command: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Change the roles if asked to, and print them."""
-    # The URL is optional and comes before the action, which argparse cannot tell apart by position.
+    # The optional URL comes before the action, so argparse cannot tell the two apart by position.
     url = args.url or next((word for word in args.words if "://" in word), default_url())
     action, *names = [word for word in args.words if word != url] or ["list"]
     if _ACTIONS.get(action) != len(names):

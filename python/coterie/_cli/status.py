@@ -59,11 +59,11 @@ def run(args: argparse.Namespace) -> int:
 def _show(args: argparse.Namespace) -> list[str]:
     """Print the members of a cluster as a table or as JSON. Return the problems that `--check` reports.
 
-    Without a majority, the exception about the missing leader is raised after that.
+    If the cluster has no majority, the error about the missing leader is raised after the members are printed.
     """
     dialer = dialer_of(args)
     with Client(args.url, dialer.open(args.url), args.timeout) as client:
-        # The list needs no majority, so the table is printed in an outage, too.
+        # Listing the members needs no majority, so the table is printed during an outage, too.
         members = list(client.members)
         status, keys, trouble = _store_status(client)
     given = [] if args.url.startswith("memory:") else member_addresses(args.url)
@@ -73,11 +73,11 @@ def _show(args: argparse.Namespace) -> list[str]:
     latest = latest_view(answers.values())
     members = sorted(latest.members if latest else members, key=lambda member: member.name)
     if latest and status and all(member.id != status.member for member in members):
-        # The addresses lead to two clusters, and the figures must describe the one in the table.
+        # The addresses lead to two clusters. Fetch the status again, from the cluster that the table shows.
         address = next(address for address, answer in answers.items() if answer is latest)
         with Client(f"coterie://{address}", dialer.open_member(address), args.timeout) as client:
             status, keys, trouble = _store_status(client)
-    # Another member may listen at a member's address by now.
+    # Compare the ids, because a different member may have taken over an address.
     views = [it if (it := answers.get(member.address)) and it.id == member.id else None for member in members]
     silent = [member.name for member, view in zip(members, views, strict=True) if view is None]
     complaints = [f"no answer from {', '.join(silent)}"] if silent else []
@@ -105,7 +105,7 @@ def _show(args: argparse.Namespace) -> list[str]:
 
 
 def _store_status(client: Client) -> tuple[Status | None, str, UnavailableError | None]:
-    """Return the status and the number of keys, or why there are none."""
+    """Return the store's status, its key count as text, and the error if they are unavailable."""
     try:
         return client.status(), _keys(client), None
     except UnavailableError as error:
@@ -115,7 +115,7 @@ def _store_status(client: Client) -> tuple[Status | None, str, UnavailableError 
 def _print_others(members: list[MemberInfo], answers: dict[str, MemberView]) -> None:
     """Print the processes that answer but are not members of this cluster."""
     ids = {member.id for member in members}
-    # By id, because several addresses may lead to one process.
+    # Deduplicate by id, because several addresses may lead to one process.
     others = {answer.id: (address, answer) for address, answer in answers.items() if answer.id not in ids}
     for address, answer in others.values():
         if not answer.members:
@@ -148,7 +148,7 @@ def _hex(id: int) -> str:
 
 
 def _keys(client: Client) -> str:
-    """Return the number of keys for the last line; nothing if roles may hide some from this user."""
+    """Return the key count as text for the last line, or "" if roles may hide keys from this user."""
     try:
         client.kv.entry(ROLES_KEY)  # only administrators may read this key
         return f"{counted(client.kv.count(), 'key')}, "
@@ -162,7 +162,7 @@ def _ask_all(dialer: Dialer, addresses: list[str]) -> dict[str, MemberView]:
     asked = {""}  # the address of a member that serves only its own process
     while addresses := sorted({*addresses} - asked):
         asked |= {*addresses}
-        # All at once, so that silent members cost one timeout in all.
+        # Ask all members in parallel, so that unresponsive members cost only one timeout in total.
         with ThreadPoolExecutor(len(addresses)) as threads:
             results = zip(addresses, threads.map(partial(_ask, dialer), addresses), strict=True)
             answers |= {address: answer for address, answer in results if answer}
@@ -182,7 +182,8 @@ def _progress(status: Status | None, view: MemberView | None) -> str:
     if view is None:
         return "no answer"
     if status is None:
-        # A member that has just started applies its log once there is a leader, so `applied` says little.
+        # Show the last index instead of `applied`, because a member that has just started applies its log only once
+        # there is a leader.
         return f"answers, has {counted(view.last, 'entry', 'entries')}"
     behind = status.committed - view.applied
     return "up to date" if behind <= 0 else f"{counted(behind, 'entry', 'entries')} behind"

@@ -37,7 +37,7 @@ def declare(command: argparse.ArgumentParser) -> None:
 def run(args: argparse.Namespace) -> int:
     """Run jobs until a signal arrives."""
     with client_of(args) as client:
-        worker_client[:] = [client]  # before the import, which may use it
+        worker_client[:] = [client]  # set before the import, because the module may use the client
         chosen = _load(args.module)
         default = args.commands["worker"].get_default
         if chosen.client is not client and any(getattr(args, it) != default(it) for it in _CLIENT_OPTIONS):
@@ -45,7 +45,8 @@ def run(args: argparse.Namespace) -> int:
                 f"{chosen!r} has its own client: remove it there, or give no options for one here"
             )
         log_to_stderr()  # after the import, so that the module's own configuration wins
-        signal.signal(signal.SIGINT, signal.default_int_handler)  # a shell's background jobs ignore it
+        # A shell starts background jobs with SIGINT ignored.
+        signal.signal(signal.SIGINT, signal.default_int_handler)
         signal.signal(signal.SIGTERM, lambda *_: signal.raise_signal(signal.SIGINT))
         chosen.work(concurrency=args.concurrency, time_limit=args.time_limit, burst=args.burst)
     return 0
@@ -60,7 +61,7 @@ def _load(target: str) -> tasks.Tasks:
         module = import_module(path)
     except ModuleNotFoundError as error:
         if not f"{path}.".startswith(f"{error.name}."):
-            raise  # the module's own import, whose traceback the user needs
+            raise  # an import inside the module failed, and the user needs that traceback
         raise ConfigError(f"there is no module {path!r}: start in its directory, or set PYTHONPATH") from None
     worker_modules[:] = [path]
     candidates = {

@@ -15,7 +15,7 @@ from coterie.exceptions import ConfigError
 if TYPE_CHECKING:
     from coterie._engine.graph import Engine
 
-#: Dask's names for its schedulers on this machine. The first ones use only the calling thread.
+#: Dask's names for its local schedulers. The schedulers in `ALONE` use only the calling thread.
 ALONE = ("sync", "synchronous", "single-threaded")
 LOCAL = (*ALONE, "threads", "threading", "processes", "multiprocessing")
 
@@ -33,14 +33,15 @@ class Chosen(NamedTuple):
 
 
 def choose(engine: object, scheduler: object, home: Callable[[], object]) -> Any:
-    """Return the engine of a computation, in any form that `opened` takes; None stands for this machine.
+    """Return a computation's engine, in any form that `opened` accepts. None means this machine.
 
-    The arguments of the call decide. Without them, it is the cluster that `home` finds among the inputs, or else the
-    engine of the enclosing `use_engine` block.
+    Explicit `engine` and `scheduler` arguments take precedence. Without them, the result is the cluster that `home`
+    finds among the inputs, or else the engine of the enclosing `use_engine` block.
     """
     if scheduler == "distributed" and engine is None:
         scheduler = default_client() or scheduler
-    if is_client(client := getattr(scheduler, "__self__", scheduler)):  # or its method `get`
+    # `scheduler` may be a client, or the client's `get` method.
+    if is_client(client := getattr(scheduler, "__self__", scheduler)):
         if engine is not None:
             raise ConfigError("scheduler= and engine= both say where to compute; give only one")
         return client
@@ -48,7 +49,7 @@ def choose(engine: object, scheduler: object, home: Callable[[], object]) -> Any
 
 
 def opened(engine: object, processes: int | None = None) -> Engine:
-    """As `engines.open_engine`, whose module loads slowly."""
+    """Call `engines.open_engine`, importing its module only on first use because it loads slowly."""
     result: Engine = import_module("coterie._engine.engines").open_engine(engine, processes)
     return result
 
@@ -89,7 +90,7 @@ def default_engine() -> Engine | None:
 
 
 def scheduling(engine: object, settings: Mapping[str, object]) -> contextlib.AbstractContextManager[None]:
-    """Check `retries` and `resources` among a computation's settings. Return a block that applies them to its tasks."""
+    """Validate the `retries` and `resources` settings. Return a context manager that applies them to tasks."""
     options = {name: settings[name] for name in ("retries", "resources") if settings.get(name)}
     if options and getattr(engine, "is_local", True):
         raise ConfigError(f"{min(options)}= applies only to a cluster: pass its address as engine=")

@@ -18,7 +18,7 @@ from coterie._engine.graph import Handle, Polled, Task
 from coterie._pool.progress import Watcher
 from coterie.exceptions import CoterieError, UnavailableError
 
-# Seconds for which the size of a cluster is taken to stay the same.
+# How many seconds the size of a cluster is cached.
 _SIZE_AGE = 1.0
 #: The end of each message that reports lost data.
 PERSIST_AGAIN = "If the computation uses persisted data, they are lost: persist them again"
@@ -68,7 +68,7 @@ class Cluster(Polled):
 
     @property
     def is_elastic(self) -> bool:
-        """Whether the cluster was seen without a worker, or with another size."""
+        """Whether the cluster was ever seen with no workers, or has changed its size."""
         return 0 in self._sizes or len(self._sizes) > 1
 
     def own(self, handle: Handle) -> Any:
@@ -113,11 +113,11 @@ class Cluster(Polled):
 
     @abstractmethod
     def submit(self, task: Task, resources: Mapping[str, float]) -> Future[Any]:
-        """Start a pool's task, which is not repeated if its worker dies. Pass its exception to `translated`."""
+        """Start a pool's task, without a retry if its worker dies. Callers pass its exception to `translated`."""
 
     @abstractmethod
     def translated(self, error: BaseException) -> BaseException:
-        """Return the exception to raise for one of Dask's or Ray's."""
+        """Convert a Dask or Ray exception into the exception to raise."""
 
     @abstractmethod
     def _count(self) -> int:

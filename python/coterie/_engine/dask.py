@@ -43,7 +43,8 @@ _TIMEOUT = 20.0
 _STARTING = 60.0
 # Seconds between two searches for tasks that wait for a failed one.
 _ERROR_INTERVAL = 2.0
-# In bytes. A smaller shared argument is part of each task, which then need not wait for another worker.
+# A shared argument smaller than this many bytes is embedded in each task, so that the task need not wait for another
+# worker.
 _SMALL = 1 << 14
 # Graphs hold only bytes and functions of the standard library, because a worker dies if it cannot unpickle a task,
 # and the scheduler unpickles all tasks.
@@ -63,9 +64,10 @@ class _Started(NamedTuple):
 
 
 def connect(engine: Any, processes: int | None) -> Cluster:
-    """Return the cluster of a client, of a cluster object or at an address.
+    """Return the cluster for a client, a cluster object or an address.
 
-    For ``"dask"`` it is that of this program's default client, or of Dask's settings, or else one on this machine.
+    For ``"dask"``, use the cluster of this program's default client, or else the one in Dask's settings, or else one on
+    this machine.
     """
     if engine == "dask":
         try:
@@ -86,7 +88,7 @@ def connect(engine: Any, processes: int | None) -> Cluster:
     cluster = named.get(name)
     if cluster is None or not cluster.is_open:
         if is_client:
-            # The client keeps it for its next use.
+            # Store the engine on the client, so that it stays alive for the next use.
             cluster = engine._coterie_cluster = _identified(engine)  # noqa: SLF001 - our own attribute
         else:
             cluster = _reached(name, getattr(engine, "security", None))
@@ -99,7 +101,7 @@ def _reached(address: str, security: object) -> Cluster:
         client = _Client(address, set_as_default=False, timeout=_TIMEOUT, security=security)
     except (OSError, TimeoutError) as error:
         raise UnavailableError(f"no cluster answers at {address}: {error}") from error
-    except TypeError as error:  # as for tls:// without certificates
+    except TypeError as error:  # for example, tls:// without certificates
         raise ConfigError(f"Dask's settings do not fit {address}: {error}") from error
     cluster = _identified(client, [client])
     if not cluster.is_ours:
@@ -108,7 +110,7 @@ def _reached(address: str, security: object) -> Cluster:
 
 
 def _identified(client: Client, ours: Sequence[_Closable] = ()) -> Cluster:
-    """Return the open engine of a client's scheduler, or else a new one, which closes `ours` when it ends."""
+    """Return the open engine for a client's scheduler, or create a new engine that closes `ours` when it ends."""
     scheduler = client.scheduler_info(n_workers=0)["id"]
     cluster = named.get(scheduler)
     if cluster is not None and cluster.is_open:
@@ -162,7 +164,7 @@ def _close(client: Client, ours: Sequence[_Closable], plugins: list[str]) -> Non
 
 
 class _Client(Client):  # type: ignore[misc,unused-ignore]
-    """Closes when its scheduler has gone. Dask's client would try to reconnect and log errors, even if it is idle."""
+    """A client that closes when its scheduler is gone. Dask's would try to reconnect and log errors, even when idle."""
 
     async def _reconnect(self) -> None:
         self.scheduler_comm = None
@@ -177,13 +179,13 @@ class _Handlers(dask_plugin.Handlers):
 
 
 class _Modules(distributed.WorkerPlugin):  # type: ignore[misc,unused-ignore]
-    """Gives the script's modules to each worker before it receives a value of one of their classes."""
+    """Sends the script's modules to each worker before the worker receives instances of their classes."""
 
     def __init__(self, sent: modules.Modules) -> None:
         self._pickled = pickle.dumps(sent)
 
     def __reduce__(self) -> tuple[object, ...]:
-        # A worker would not start if this failed because it lacks Coterie.
+        # Ignore `ImportError`, because otherwise a worker without Coterie installed would fail to start.
         source = "try: plugin.modules = loads(pickled)\nexcept ImportError: pass"
         names = {
             "source": source,
@@ -261,7 +263,7 @@ class DaskCluster(Cluster):
 
     def _key(self, handle: Handle) -> object:
         future = self.own(handle)
-        if future.status == "cancelled":  # as after a restart of the workers
+        if future.status == "cancelled":  # for example, after the workers have restarted
             raise UnavailableError(f"the Dask cluster no longer has the input of a task. {PERSIST_AGAIN}")
         if future.client is not self._client:
             # Otherwise this graph could reach the scheduler before the other client's task.
@@ -269,7 +271,11 @@ class DaskCluster(Cluster):
         return future.key
 
     def _get(self, graph: Mapping[Any, task_spec.Task], keys: object, **options: object) -> Any:
-        """Submit a graph. Dask warns of a large one because data may be repeated in it, but a single task repeats none."""
+        """Submit a graph.
+
+        Dask warns about a large graph because it may contain duplicated data. That warning is suppressed for a single
+        task, which duplicates nothing.
+        """
         arguments = itertools.chain.from_iterable(task.args for task in graph.values())
         is_quiet = len(graph) == 1 and any(type(one) is tuple and size_of(one) > 1 << 20 for one in arguments)
         with warnings.catch_warnings() if is_quiet else contextlib.nullcontext():
@@ -279,8 +285,10 @@ class DaskCluster(Cluster):
 
     def wait(self, handles: Sequence[Handle], progress: bool | Watcher = False) -> None:
         with contextlib.ExitStack() as afterwards:
-            # A task that waits for others leaves its thread to them, or all threads could wait forever.
-            with contextlib.suppress(ValueError, AttributeError, KeyError):  # this is no task's thread
+            # A task that waits for other tasks gives up its thread slot to them. Otherwise all threads could wait
+            # forever.
+            # Raised if this thread is not running a Dask task.
+            with contextlib.suppress(ValueError, AttributeError, KeyError):
                 distributed.secede()
                 afterwards.callback(distributed.rejoin)
             super().wait(handles, progress)
@@ -341,7 +349,7 @@ class DaskCluster(Cluster):
             try:
                 return await future._result()  # noqa: SLF001 - Dask's coroutine for it
             finally:
-                future.release()  # which cancels a task that has not started
+                future.release()  # this also cancels the task if it has not started
 
         return asyncio.run_coroutine_threadsafe(result(), self._client.loop.asyncio_loop)
 
@@ -366,12 +374,13 @@ class DaskCluster(Cluster):
         return (isinstance(error, (ImportError, AttributeError)) and self._unfit_workers()) or error
 
     def _unfit_workers(self) -> ConfigError | None:
-        """Return the error that names the workers without this program's versions, if there are any."""
+        """Return an error that names the workers whose versions differ from this program's, or None if all match."""
         answers = self._client.run(eval, _ASK_VERSIONS, {}, on_error="return")
         wrong = {
             address: answer if isinstance(answer, str) else f"no coterie ({answer})"
             for address, answer in answers.items()
-            if answer != VERSIONS and not isinstance(answer, OSError)  # such a worker has just left
+            # An `OSError` means that the worker has just left.
+            if answer != VERSIONS and not isinstance(answer, OSError)
         }
         return unfit(wrong) if wrong else None
 
@@ -384,7 +393,8 @@ def _translated(
 ) -> tuple[dict[Any, task_spec.Task], list[Any]]:
     """Return Dask's graph for some values, and their keys.
 
-    Each task calls `entry`, a function and its first arguments. `new_key` gets a task's name and its other arguments.
+    `entry` is a tuple of a function and its first arguments, and every task calls it. `new_key` creates a task's key
+    from the task's name and its remaining arguments.
     """
     graph: dict[Hashable, task_spec.Task] = {}
     values: dict[Task | Output, Any] = {}
@@ -417,7 +427,8 @@ def _translated(
 def standalone(tasks: Mapping[Any, Task]) -> dict[Hashable, object]:
     """Return a graph with these keys for Dask's own functions to submit. Its tasks do not wrap their exceptions."""
 
-    # A key that the scheduler already has must come with the same task, so each is named after its content.
+    # A key that the scheduler already knows must refer to the same task, so each key is derived from its task's
+    # content.
     def new_key(name: str, *args: object) -> str:
         content = [one.key if isinstance(one, task_spec.TaskRef) else one for one in args]
         return f"{name}-{hashlib.sha256(pickle.dumps((next(iter(tasks)), content))).hexdigest()[:32]}"

@@ -12,14 +12,15 @@ _VALID = 3.0
 
 
 class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
-    """Lets the scheduler answer more requests, and count the work that pools hold back."""
+    """Adds request handlers to the scheduler, and lets it count the work that pools have not yet submitted."""
 
     name, idempotent = "coterie-handlers-2", True
 
     def start(self, scheduler: Scheduler) -> None:  # type: ignore[override,unused-ignore]
         def run_once(key: str) -> None:
-            # Dask would run a task again on three more workers if its worker dies. But a pool decides this, by its
-            # `retries`, because a call may have effects. So a call that starts has only one attempt left.
+            # If a task's worker dies, Dask would retry the task on three more workers. But a call may have side
+            # effects, so the pool's `retries` setting must decide about retries instead. A call is therefore left with
+            # only one attempt once it starts.
             if (task := scheduler.tasks.get(key)) is not None:
                 task.suspicious = scheduler.allowed_failures
 
@@ -28,7 +29,8 @@ class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
             states = ("waiting", "queued", "no-worker", "processing")
             return sum(group.states[state] for group in groups for state in states) if groups else None
 
-        # A pool submits no more tasks than can run, so an adaptive cluster would not see a reason to grow.
+        # Pools report their demand here. A pool submits only as many tasks as can run, so an adaptive cluster would
+        # otherwise see no reason to grow.
         requests: dict[str, tuple[float, int]] = {}
         own_target = scheduler.adaptive_target
 
@@ -52,7 +54,10 @@ class Handlers(SchedulerPlugin):  # type: ignore[misc] # Dask has no types here
 
 
 def _pass_on_errors(scheduler: Scheduler) -> None:
-    """Fail the tasks that wait for a failed one. Dask may leave them waiting if it failed after a worker's death."""
+    """Fail the tasks that depend on a failed task.
+
+    Dask may leave them waiting if that task failed after a worker's death.
+    """
     failed = [task for one in scheduler.erred_tasks if (task := scheduler.tasks.get(one.key))]
     seen = set(failed)
     for task in failed:

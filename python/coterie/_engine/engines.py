@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 # The kind of cluster, and its usual port, for each scheme of addresses.
 _SCHEMES = {"dask": ("dask", 8786), "tcp": ("dask", 8786), "tls": ("dask", 8786), "ray": ("ray", 10001)}
-# The engines of pools on this machine, by the addresses of the pools, which they keep alive.
+# The engine of each pool on this machine, keyed by the pool's `id`. An engine keeps its pool alive.
 _of_pools: weakref.WeakValueDictionary[int, Engine] = weakref.WeakValueDictionary()
 
 

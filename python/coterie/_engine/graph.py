@@ -53,9 +53,10 @@ class Handle:
     __slots__ = ("engine", "graph", "reference")
 
     def __init__(self, engine: Engine, reference: Any, graph: Any = None) -> None:
-        #: `reference` is a future of Dask's, or an object reference of Ray's.
+        #: `reference` is a Dask future or a Ray object reference.
         self.engine, self.reference = engine, reference
-        #: The engine's record of the tasks that were started together with this one; `total` is their number.
+        #: The engine's record of the tasks that were started together with this one. Its `total` attribute is the
+        #: number of those tasks.
         self.graph = graph
 
     def __reduce__(self) -> NoReturn:
@@ -78,7 +79,7 @@ def _unchanged(parcel: Parcel) -> Parcel:
 
 
 def constant(task: Task) -> Parcel | None:
-    """Return the result of a task that only stands for a `Shared`, which an engine need not run; otherwise None."""
+    """If a task only wraps a `Shared`, return its result, so that an engine need not run it. Else return None."""
     return task.args[0] if task.function is _unchanged else None
 
 
@@ -110,7 +111,7 @@ class Engine(ABC):
 
     @property
     def memory(self) -> float:
-        """The bytes that the smallest worker has for each task that it runs; infinite if no limit is known."""
+        """The memory per running task on the smallest worker, in bytes; infinite if no limit is known."""
         return math.inf
 
     @abstractmethod
@@ -196,11 +197,12 @@ def _dependencies(task: Task) -> Iterator[Source]:
 
 
 def calls(sources: Iterable[Source]) -> Iterator[tuple[Task, Parcel, list[Source]]]:
-    """Yield each task of a graph after those that it needs, with the arguments of `call`."""
+    """Yield each task of a graph after its dependencies, together with the arguments for `call`."""
     dump = Dumper(Main())
     seen: set[Task] = set()
     stack: list[tuple[Task | None, Iterator[Source]]] = [(None, iter(sources))]
-    while stack:  # instead of recursion, as a graph may be thousands of tasks deep
+    # Use an explicit stack instead of recursion, because a graph may be thousands of tasks deep.
+    while stack:
         task, waiting = stack[-1]
         for source in waiting:
             needed = source.task if isinstance(source, Output) else source
@@ -241,7 +243,7 @@ def call(pickled: Parcel, *values: Any) -> object:
             return one
         return opened(values[one.position], copy=True) if one.is_pickled else values[one.position]
 
-    # A worker may be a thread of the client.
+    # Clear the `use_engine` setting, because a worker may be a thread in the client's process.
     token = chosen.set(None)
     try:
         return function(*(list(map(value, arg)) if type(arg) is list else value(arg) for arg in args))

@@ -1,7 +1,8 @@
 """Arrays and bags in the graphs of Dask's own functions, such as `dask.compute` and `Client.persist`.
 
-Dask's local schedulers read a layer's tasks. A `distributed.Client` pickles the layer instead, and so gets the tasks that
-``engine=`` would run. It holds a lock of its event loop meanwhile, so nothing here may wait for the cluster.
+Dask's local schedulers read a layer's tasks directly. A `distributed.Client` pickles the layer instead, and the pickle
+contains the tasks that ``engine=`` would run. The client holds a lock of its event loop while it pickles, so nothing
+here may wait for the cluster.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ if TYPE_CHECKING:
 
 
 class Layer(Mapping[Hashable, object]):
-    """Tasks by their keys, made when first needed: most callers only ask whether there are any."""
+    """A mapping from keys to tasks. The tasks are built lazily, because most callers only ask whether any exist."""
 
     @abstractmethod
     def local(self) -> dict[Hashable, object]:
@@ -30,7 +31,10 @@ class Layer(Mapping[Hashable, object]):
 
     @abstractmethod
     def remote(self) -> Mapping[Hashable, Task] | str:
-        """Return the `Task` of each key for a cluster, or else a warning, which is empty if `local` is just as good."""
+        """Return the `Task` for each key, to run on a cluster. If there are none, return a warning message.
+
+        The message is empty if the tasks from `local` are just as good.
+        """
 
     @functools.cached_property
     def _tasks(self) -> dict[Hashable, object]:
@@ -53,7 +57,8 @@ class Layer(Mapping[Hashable, object]):
     def __reduce__(self) -> tuple[object, ...]:
         try:
             tasks = self.remote() if "distributed" in sys.modules else ""
-        except ConfigError as error:  # Dask would report only that it cannot pickle the graph
+        # Defer the error to the tasks, because here Dask would only report that it cannot pickle the graph.
+        except ConfigError as error:
             own = (key for key, task in self._tasks.items() if not is_future(task))
             return dict, (dict.fromkeys(own, (functools.partial(refuse, str(error)),)),)
         if not isinstance(tasks, str):
@@ -68,12 +73,15 @@ class Layer(Mapping[Hashable, object]):
 
 
 def threaded_scheduler(_: object) -> object:
-    """Dask's function that runs tasks on threads: collections that are computed together must have the same one."""
+    """Return Dask's threaded scheduler. Collections that are computed together must share one scheduler."""
     return import_module("dask.threaded").get
 
 
 def optimizer(_: object) -> object:
-    """The optimizer of Dask's arrays. `dask.compute` returns the results for different optimizers in the wrong order."""
+    """Return the optimizer of Dask's arrays.
+
+    The same optimizer must be used, because `dask.compute` returns results in the wrong order if the optimizers differ.
+    """
     try:
         return import_module("dask.array").Array.__dask_optimize__
     except ImportError:  # bags work without NumPy
@@ -81,7 +89,10 @@ def optimizer(_: object) -> object:
 
 
 def started(value: object) -> Any:
-    """Return a future for a delayed object that needs futures, which only their cluster has; otherwise the object."""
+    """Submit a delayed object that depends on futures, and return its future. Return other objects unchanged.
+
+    Such an object has to run on the cluster, because only the cluster has the values of its futures.
+    """
     if (client := default_client()) is None or not is_instance(value, "dask.delayed.Delayed"):
         return value
     return client.compute(value) if needs_futures(value) else value
@@ -96,5 +107,5 @@ def needs_futures(collection: Any) -> bool:
 
 
 def refuse(message: str) -> None:
-    """Raise `ConfigError`, as the task of work that Dask's client cannot send."""
+    """Raise `ConfigError`. This function replaces the tasks that Dask's client cannot send."""
     raise ConfigError(message)

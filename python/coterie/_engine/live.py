@@ -10,7 +10,7 @@ from types import CodeType, ModuleType
 from coterie._pool.initialized import plain_pickle
 from coterie._pool.reach import defined_in, globals_of
 
-#: On a worker: the globals that currently hold values of a pool's initializer, each with the id of its namespace.
+#: On a worker: the globals that currently hold values set by a pool's initializer, as pairs of namespace id and name.
 reserved: set[tuple[int, str]] = set()
 # On a worker: the pickles that were last assigned to the globals of each module.
 _assigned: weakref.WeakKeyDictionary[ModuleType, dict[str, bytes]] = weakref.WeakKeyDictionary()
@@ -34,7 +34,8 @@ def is_edited(module: ModuleType, file: str, text: str) -> bool:
     for code in codes:
         codes.extend(each for each in code.co_consts if isinstance(each, CodeType))
         defined.setdefault(code.co_qualname, []).append(_fingerprint(code))
-    # A function that the text lacks may be left from before a reload. If it is used, a worker reports it as missing.
+    # A function that is missing from the source may be left over from before a reload, so it is ignored. If it is used,
+    # a worker reports it as missing.
     return any(
         code.co_filename == file
         and code.co_qualname in defined
@@ -69,7 +70,7 @@ def assign(module: ModuleType, values: dict[str, bytes]) -> None:
         assigned = _assigned.setdefault(module, {})
         for name, data in values.items():
             if assigned.get(name) != data and (id(namespace), name) not in reserved:
-                # An equal object stays, because others may refer to it.
+                # Keep an existing object that is equal, because other objects may refer to it.
                 if name not in namespace or plain_pickle(namespace[name]) != data:
                     namespace[name] = pickle.loads(data)
                 assigned[name] = data

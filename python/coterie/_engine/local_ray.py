@@ -1,16 +1,19 @@
 """Starts a Ray cluster on this machine that talks to loopback only. Pools, tests and benchmarks all start it here.
 
-Left to itself, a Ray head reaches out in four ways, whatever its setting for usage reports is:
+By default, a Ray head node contacts other hosts in four ways, regardless of its usage reporting setting:
 
-- Its API server, which runs even without a dashboard, asks the metadata services of three clouds, and `ray start`
-  lets it report that reports are off (`UsageStatsHead.run`). Tasks do not need this server, so it is not started.
+- Its API server, which runs even without a dashboard, queries the metadata services of three clouds. With `ray start`,
+  it also sends a report saying that usage reporting is off (`UsageStatsHead.run`). Tasks do not need this server, so it
+  is not started.
 - It finds its address by connecting a socket to a public name server, and then listens on all interfaces
-  (`services.get_node_ip_address`). With clusters of several machines disabled, as on macOS, it uses loopback.
+  (`services.get_node_ip_address`). So multi-node clusters are disabled, as they are on macOS, which makes Ray use
+  loopback.
 - On a machine with TPUs it asks Google's metadata service about them. So it is told that there are none,
   and `RAY_OVERRIDE_RESOURCES`, which would override that, may not name them.
-- Its agent fetches TPU metrics from one address in the environment, and exports events to another. Both are cleared.
+- Its agent fetches TPU metrics from an address in one environment variable, and exports events to an address in
+  another. Both variables are cleared.
 
-The first two need private parts of Ray. If a version of Ray lacks them, nothing is started.
+Preventing the first two relies on private parts of Ray. If a version of Ray lacks those parts, no cluster is started.
 """
 
 from __future__ import annotations
@@ -61,7 +64,7 @@ def _loopback_only() -> Iterator[None]:
             "Remove them from the variable, or call ray.init() before you open the pool"
         )
     with contextlib.ExitStack() as changes:
-        # Not `mock.patch.dict`: other threads would see an empty environment while it restores the old one.
+        # Avoid `mock.patch.dict`, because other threads would see an empty environment while it restores the old one.
         for name, value in _ENVIRONMENT.items():
             if name in os.environ:
                 changes.callback(os.environ.update, {name: os.environ[name]})

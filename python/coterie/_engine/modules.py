@@ -1,6 +1,6 @@
-"""Brings the modules beside the script to the workers of a cluster, as source text and plain globals.
+"""Sends the modules in the script's directory to a cluster's workers, as source text and plain globals.
 
-A worker uses such a text only if it cannot import the module otherwise.
+A worker uses the source text only if it cannot import the module in any other way.
 """
 
 from __future__ import annotations
@@ -25,11 +25,12 @@ from coterie.exceptions import ConfigError
 
 # On a worker: the modules that clients have sent, by their digest.
 received: weakref.WeakValueDictionary[str, Modules] = weakref.WeakValueDictionary()
-# The latest of them are kept for tasks that were submitted before a global changed.
+# Keeps the most recently received modules alive, for tasks that were submitted before a global changed.
 _recent: collections.deque[Modules] = collections.deque(maxlen=32)
-# Its attribute `depth` counts a worker thread's nested imports of the script's modules.
+# `_importing.depth` counts a worker thread's nested imports of the script's modules.
 _importing = threading.local()
-# On a client: the length of `sys.modules` at the last search, the modules that it found, and the last ones sent.
+# On a client: the length of `sys.modules` at the last search, the modules that the search found, and the modules that
+# were last sent.
 _search: tuple[int, dict[str, _Imported], Modules | None] = (-1, {}, None)
 
 
@@ -43,7 +44,7 @@ class _Imported(NamedTuple):
 
 
 class Modules:
-    """The file name and text, and the pickled globals, of modules by their names. Unpickling lets the process import them."""
+    """The file name, source and pickled globals of each module, by name. Unpickling makes the modules importable."""
 
     def __init__(self, sources: dict[str, tuple[str, str]], values: dict[str, dict[str, bytes]]) -> None:
         self.sources, self.values = sources, values
@@ -53,7 +54,7 @@ class Modules:
         return _receive, (self.sources, self.values)
 
     def assign(self) -> None:
-        """Give the client's globals to the modules that this worker has imported, now and after each further import."""
+        """Assign the client's globals to this worker's imported modules, now and after each later import."""
         _own_files.sent = self
         if _own_files not in sys.meta_path and PathFinder in sys.meta_path:
             sys.meta_path.insert(sys.meta_path.index(PathFinder), _own_files)
@@ -62,11 +63,11 @@ class Modules:
                 live.assign(sys.modules[name], values)
 
     def activate(self) -> None:
-        """Import from these texts from now on, and forget the modules that came from other texts."""
+        """Import from these sources from now on, and unload the modules that came from different sources."""
         if self in sys.meta_path:
             return
         loaders = {name: getattr(sys.modules.get(name), "__loader__", None) for name in self.sources}
-        # All or none, because an unchanged module may hold objects of a changed one.
+        # Unload either all sent modules or none, because an unchanged module may hold objects from a changed one.
         sent = {name: loader for name, loader in loaders.items() if isinstance(loader, Modules)}
         if any(loader.sources[name] != self.sources[name] for name, loader in sent.items()):
             for name in sent:
@@ -118,7 +119,10 @@ _own_files = _OwnFiles()
 
 @contextlib.contextmanager
 def _then_assigning(module: ModuleType) -> Iterator[None]:
-    """Assign globals after the outermost import: on the client, too, the modules ran before their globals changed."""
+    """Assign globals only after the outermost import has finished.
+
+    This matches the client, where the modules also ran before their globals changed.
+    """
     depth = getattr(_importing, "depth", 0)
     _importing.depth = depth + 1
     try:
@@ -140,7 +144,7 @@ def _receive(sources: dict[str, tuple[str, str]], values: dict[str, dict[str, by
 
 
 def of_script() -> Modules | None:
-    """Return the modules that were imported from the script's directory; without a script, from the working one."""
+    """Return the modules imported from the script's directory, or from the working directory if there is no script."""
     global _search  # noqa: PLW0603 - a cache
     count, imported, modules = _search
     # A module that was reloaded has a new spec.
@@ -156,7 +160,7 @@ def of_script() -> Modules | None:
 
 
 def _beside_script(known: dict[str, _Imported]) -> dict[str, _Imported]:
-    """Search the script's modules. The files of known ones are not read again, as they may have been edited."""
+    """Find the script's modules. The files of known modules are not read again, as they may have been edited."""
     script = None if _spec("__main__") else getattr(sys.modules["__main__"], "__file__", None)
     root = Path(script).resolve().parent if script else Path.cwd()
     imported = {}
@@ -166,7 +170,7 @@ def _beside_script(known: dict[str, _Imported]) -> dict[str, _Imported]:
             continue
         stem = "/".join([str(root), *name.split(".")])
         if spec.origin in (f"{stem}.py", f"{stem}/__init__.py"):
-            with contextlib.suppress(OSError):  # it was deleted since
+            with contextlib.suppress(OSError):  # the file was deleted after the import
                 imported[name] = known.get(name) or _read(module, spec, spec.origin)
         elif spec.origin is None and stem in (spec.submodule_search_locations or ()):
             imported[name] = _Imported(module, spec, (f"{stem}/__init__.py", ""), [])  # a namespace package
@@ -177,7 +181,7 @@ def _read(module: ModuleType, spec: ModuleSpec, file: str) -> _Imported:
     text = decode_source(Path(file).read_bytes())
     if type(module) is not ModuleType:  # a lazy module, which any attribute access would load
         return _Imported(ModuleType(spec.name), spec, (file, text), [])
-    # Other loaders, such as pytest's, change the code.
+    # Check only modules that the standard loader imported, because other loaders, such as pytest's, rewrite the code.
     if type(spec.loader) is SourceFileLoader and live.is_edited(module, file, text):
         raise ConfigError(
             f"the module {spec.name} was edited after this program imported it, so workers would run different code: "
@@ -188,6 +192,6 @@ def _read(module: ModuleType, spec: ModuleSpec, file: str) -> _Imported:
 
 def _spec(name: str) -> Any:
     module = sys.modules.get(name)
-    # Not by `getattr`, which would load a lazy module.
+    # Avoid `getattr`, which would load a lazy module.
     is_module = issubclass(type(module), ModuleType)
     return object.__getattribute__(module, "__dict__").get("__spec__") if is_module else None

@@ -1,4 +1,4 @@
-"""Runs graphs of tasks on a pool of this machine. Values between tasks stay in this process."""
+"""Runs task graphs on a pool on this machine. Intermediate values are kept in this process."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class PoolEngine(Polled):
-    """The workers of a pool. The reference of a handle is a future."""
+    """An engine that runs tasks on a pool's workers. Each handle's `reference` is a future."""
 
     is_local = True
 
@@ -59,7 +59,10 @@ class PoolEngine(Polled):
 
 
 class _Count:
-    """The progress of a graph. Handles refer to it so that they do not keep the graph's other values alive."""
+    """The progress of a graph.
+
+    Handles refer to this object instead of the graph, so that they do not keep the graph's other values alive.
+    """
 
     def __init__(self, total: int) -> None:
         self.total = self.unfinished = total
@@ -76,7 +79,8 @@ class _Step(NamedTuple):
     is_single: bool
 
 
-# An event is the index of a step of which one more argument exists, or a finished call with the fields for `_pass_on`.
+# An event is either the index of a step that has received one more argument, or a finished call together with the
+# fields that `_pass_on` needs.
 _Events: TypeAlias = "queue.SimpleQueue[int | tuple[futures.Future[Any], list[futures.Future[object]], bool]]"
 
 

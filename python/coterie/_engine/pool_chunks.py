@@ -25,7 +25,7 @@ _POOLS_MAX = 8
 _DRAWING = ("dask.sizeof", "distributed.comm.core", "distributed.utils_comm", "tornado.ioloop")
 # Stands for a global that does not exist.
 _ABSENT = object()
-# The pickles that the items refer to, while those are unpickled.
+# The pickled arguments that a chunk's items refer to. It is set while the items are being unpickled.
 _arguments: ContextVar[list[bytes]] = ContextVar("arguments")
 
 
@@ -70,7 +70,7 @@ class _PoolState(initialized.Record):
 
 
 class _Turns:
-    """Lets tasks run at the same time only if they agree on the state of the process."""
+    """Lets tasks run concurrently only if they need the same process-wide state."""
 
     def __init__(self) -> None:
         # A task that waits for its turn keeps later ones from overtaking it.
@@ -100,7 +100,7 @@ class _Turns:
 
 
 _turns, _lock = _Turns(), threading.Lock()
-# By the id of the pool; the one that was used last is at the end.
+# The state of each pool, by pool id. The most recently used pool comes last.
 _states: dict[str, _PoolState] = {}
 
 
@@ -113,7 +113,7 @@ def run(
     items: Parcel,
     arguments: list[bytes],
 ) -> list[tuple[bool, Parcel | bytes]] | bytes:
-    """Call a function with each item; return whether it has failed, and its pickled value or exception.
+    """Call a function on each item. For each, return whether it failed, and the pickled value or exception.
 
     If the pool's initializer fails, return only its exception.
     """
@@ -121,23 +121,23 @@ def run(
     with _lock:
         state = _states[pool] = _states.pop(pool) if pool in _states else _PoolState()
         if len(_states) > _POOLS_MAX:
-            # Those without an initializer go first.
+            # Pools without an initializer are evicted first.
             del _states[min(list(_states)[:-1], key=lambda each: _states[each].is_ready)]
     token = initialized.of_task.set(state)
     try:
         if initializer is not None and not state.is_ready:
             try:
                 with _turns.take(state, alone=True):
-                    if not state.is_ready:  # another thread was first
+                    if not state.is_ready:  # Another thread may have run the initializer first.
                         state.initialize(*pickle.loads(initializer))
             except BaseException as error:  # noqa: BLE001 - whatever a user's function raises
                 return codec.failure(error)
-        # The generators that a seed sets belong to the whole process.
+        # A seed sets the process-wide random generators, so give these modules their own generator.
         for module in map(sys.modules.get, _DRAWING if is_seeded else ()):
             if getattr(module, "random", None) is random:
                 vars(module)["random"] = random.Random()  # noqa: S311 - not for secrets
         with _turns.take(state, alone=is_seeded):
-            # Unpickled for each chunk, so that a chunk does not see other chunks' changes to the function.
+            # Unpickle the function for each chunk, so that a chunk does not see other chunks' changes to it.
             function = pickle.loads(definition)
             (context := copy_context()).run(_arguments.set, arguments)
             return [_outcome(codec, function, style, item) for item in context.run(opened, items)]
@@ -167,7 +167,7 @@ def forget(pool: str) -> None:
     """Free the globals that a pool's initializer has set."""
     with _lock:
         state = _states.pop(pool, None)
-    # Its functions and their globals refer to each other, so they would wait for the garbage collector.
+    # Collect now, because the state's functions and their globals form reference cycles and would otherwise linger.
     if state is not None:
         del state
         gc.collect()

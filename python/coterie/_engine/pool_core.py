@@ -1,6 +1,7 @@
 """The core of a pool that runs its tasks on a Dask or Ray cluster. It has the interface of `PoolCore`.
 
-One thread submits chunks of items and takes their results, however many run. A second one runs the callbacks.
+One thread submits chunks of items and collects their results, no matter how many chunks are running. A second thread
+runs the callbacks.
 """
 
 from __future__ import annotations
@@ -32,9 +33,9 @@ from coterie._pool.host import Host
 from coterie._pool.starters import Starter
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
-# In bytes. A larger function or initializer is sent only once.
+# A function or initializer larger than this many bytes is sent only once.
 _LARGE = 1 << 18
-# Bytes of items that are pickled before their turn.
+# The limit on the bytes of items that are pickled ahead of their submission.
 _AHEAD = 64 << 20
 # Seconds between two checks of the size of the cluster while items wait.
 _TICK = 1.0
@@ -60,7 +61,11 @@ class Pickle:
         return pool_chunks.argument, (len(_arguments.get()) - 1,)
 
     def argument(self, engine: Cluster) -> bytes | Handle:
-        """Return the argument for a task. The result of a task, unlike scattered data, survives its worker."""
+        """Return the value to pass to a task.
+
+        A large pickle is passed as the result of another task, because such a result, unlike scattered data, survives
+        the death of its worker.
+        """
         if not self.is_large:
             return self._data
         if self._handle is None or self._handle.engine is not engine:
@@ -86,7 +91,7 @@ class _Chunk:
 
 
 class RemoteCore(Starter):
-    """Hands the items of a pool to a cluster, as many at a time as it can run. It is also the pool's starter."""
+    """Submits a pool's items to a cluster, as many at once as it can run. This is also the pool's `Starter`."""
 
     def __init__(self, notify: Callable[[int], None], options: SimpleNamespace) -> None:
         super().__init__()
@@ -97,14 +102,15 @@ class RemoteCore(Starter):
         self.engine = self._open()
         #: The number of tasks that can run at a time.
         self.size: int = options.processes or self.engine.size
-        # Its lock is reentrant, because the garbage collector drops jobs. The cluster is never called under it.
+        # The lock is reentrant, because the garbage collector may drop a job while it is held. The cluster is never
+        # called with the lock held.
         self.changed = threading.Condition()
         self.waiting: OrderedDict[tuple[int, int], _Chunk] = OrderedDict()
         self.running: set[_Chunk] = set()
         # The maps that may get more items, and the jobs that have a listener.
         self.unsealed: set[int] = set()
         self.observed: set[int] = set()
-        # A chunk that has ended or is to be canceled; None if something else has changed.
+        # Each event is a chunk that has ended or should be canceled, or None if something else has changed.
         self.events: queue.SimpleQueue[_Chunk | None] = queue.SimpleQueue()
         self._notices: queue.SimpleQueue[int | None] = queue.SimpleQueue()
         self._ids, self._counts, self._began = itertools.count(), Counter[str](), time.monotonic()
@@ -118,7 +124,8 @@ class RemoteCore(Starter):
         with clusters.lock:
             earlier = set(clusters.kept)
             engine = open_engine(self._options.engine, self._options.processes)
-            for name in clusters.kept.keys() - earlier:  # a pool's own connection ends with it
+            # A connection that this pool opened must close with the pool.
+            for name in clusters.kept.keys() - earlier:
                 del clusters.kept[name]
         if not isinstance(engine, Cluster):
             raise ConfigError("the engine of a pool must be a cluster, not a pool on this machine")
@@ -140,7 +147,8 @@ class RemoteCore(Starter):
     def expected_size(self) -> int:
         """The number of workers for which to divide a map."""
         if self._options.processes is None:
-            with contextlib.suppress(UnavailableError):  # the tasks report it, or reconnect
+            # If the cluster is unavailable, the tasks report that or reconnect.
+            with contextlib.suppress(UnavailableError):
                 return max(self.engine.size, _EXPECTED if self.engine.is_elastic else 1)
         return self.size
 
@@ -149,7 +157,7 @@ class RemoteCore(Starter):
         while isinstance(inner, functools.partial):
             inner = inner.args[0] if inner.func is seeds.call_seeded else inner.func
         name = getattr(inner, "__name__", type(inner).__name__)
-        # Dask names a task after its key, up to the first word that has other characters than letters.
+        # Dask derives a task's name from its key, and stops at the first word that contains anything but letters.
         name = "-".join(re.findall("[A-Za-z_]+", self._options.name or name)) or "call"
         return _Function(name, style, Pickle(self._dump.function(function)[0]))
 
@@ -173,7 +181,7 @@ class RemoteCore(Starter):
         return job
 
     def enter(self, chunk: _Chunk) -> None:
-        """Let a chunk wait for its turn. It is pickled now, so that the caller may change its objects."""
+        """Queue a chunk for submission. It is pickled right away, so that the caller may change its objects."""
         if self._counts["ahead"] < _AHEAD:
             try:
                 self._pickle(chunk)
@@ -244,7 +252,7 @@ class RemoteCore(Starter):
             return not (self.waiting or self.running or self.unsealed)
 
     def _follow_cluster(self) -> None:
-        """Learn the size of the cluster, and tell it how many workers would have work."""
+        """Refresh the cluster's size, and tell the cluster how many workers this pool could keep busy."""
         with self.changed:
             oldest = max((time.monotonic() - chunk.began for chunk in self.running), default=0)
         seconds = max(oldest, self._counts["nanoseconds"] / 1e9 / max(1, self._counts["tasks"]))
@@ -288,7 +296,7 @@ class RemoteCore(Starter):
         try:
             self.engine = self._open()
         except UnavailableError as error:
-            # Otherwise each waiting chunk would try to connect, and wait as long again.
+            # Fail the waiting chunks too. Otherwise each would try to connect, and wait for the same timeout again.
             for chunk in list(self.waiting.values()):
                 self._fail_chunk(chunk, error)
             raise
@@ -322,7 +330,8 @@ class RemoteCore(Starter):
     def _pass_on(self) -> None:
         while (job := self._notices.get()) is not None:
             self._notify(job)
-        # This comes after the notices, because a listener of a stopped pool fails all calls that lack a result.
+        # Terminate only after all notices are delivered, because a listener of a stopped pool fails every call that has
+        # no result yet.
         self.terminate()
         for job in list(self.observed):
             self._notify(job)
@@ -510,7 +519,7 @@ class Job:
             return chunk is not None
 
     def interrupt(self, item: int | None) -> int:
-        """Without `item`, start no further items. Workers of a cluster get no signal."""
+        """If `item` is None, start no more items. Running items are not interrupted on a cluster."""
         with self._core.changed:
             for job, first in list(self._core.waiting) if item is None else ():
                 if job == self.id:

@@ -21,18 +21,20 @@ from coterie._pool import cpus
 from coterie._pool.progress import INTERVAL
 from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
-# In bytes. A smaller shared argument is part of each task.
+# A shared argument smaller than this many bytes is embedded in each task.
 _SMALL = 1 << 12
-# A process has only one connection to Ray. This is the id of the process that uses it, which a fork inherits.
+# A process has only one connection to Ray. This is the id of the process that uses that connection. A forked child
+# inherits this value.
 _owner: int | None = None
-# Stands for the connection if it was opened here.
+# A token that identifies the connection, if this module opened it.
 _opened: object = None
 
 
 def connect(engine: str, processes: int | None) -> Cluster:
     """Return the cluster at an address.
 
-    For ``"ray"`` it is the one to which this program is connected, or that of ``RAY_ADDRESS``, or else one on this machine.
+    For ``"ray"``, use the cluster that this program is connected to, or else the one in ``RAY_ADDRESS``, or else one on
+    this machine.
     """
     global _owner, _opened  # noqa: PLW0603 - as Ray's own connection
     if _owner not in (None, os.getpid()) and ray.is_initialized():
@@ -40,7 +42,7 @@ def connect(engine: str, processes: int | None) -> Cluster:
     _owner = os.getpid()
     address = engine if "://" in engine else os.environ.get("RAY_ADDRESS") or "local"
     if getattr(kept.get("ray"), "address", address) != address:
-        del kept["ray"]  # which closes it, unless it is in use
+        del kept["ray"]  # this closes the cluster, unless it is in use
     cluster = named.get("ray")
     if cluster is not None and not cluster.is_open:
         cluster.close()
@@ -51,7 +53,8 @@ def connect(engine: str, processes: int | None) -> Cluster:
                 f"this program is already connected to a Ray cluster other than {engine}; engine='ray' uses that cluster"
             )
         if cluster is None:
-            # Either the program has connected itself, or an earlier engine has not closed its connection yet.
+            # Either the program has connected to Ray on its own, or an earlier engine has not closed its connection
+            # yet.
             cluster = named["ray"] = RayCluster(None, _opened := _opened and object())
         return cluster
     try:
@@ -80,7 +83,8 @@ def _close(connection: object) -> None:
 class _Graph:
     """The tasks of one graph.
 
-    Each task returns an extra None. Its reference shows the task's end or exception without keeping a result in memory.
+    Each task returns an extra None. The reference to that None reveals the task's completion or exception, without
+    keeping a result in memory.
     """
 
     def __init__(self) -> None:
@@ -122,7 +126,7 @@ class RayCluster(Cluster):
     def _remote(
         self, task: Task, pickled: Parcel, inputs: list[object], **options: object
     ) -> list[ray.ObjectRef]:
-        """Submit a task, and return the references of its results and of its end."""
+        """Submit a task, and return the references to its results and to its completion marker."""
         count = 1 + (1 if task.outputs is None else task.outputs)
         variant = (task.name, count, repr(options))
         if variant not in self._variants:
@@ -172,7 +176,8 @@ class RayCluster(Cluster):
         try:
             ray.get(ends, timeout=INTERVAL)
         except ray.exceptions.GetTimeoutError:
-            # Ray passes an exception on to a task only when all its other arguments exist, so look for it here.
+            # Ray passes an exception on to a dependent task only once all of that task's other arguments exist, so
+            # check all finished tasks for exceptions here.
             for graph in {handle.graph for handle in handles if handle.graph.pending}:
                 ended, graph.pending = ray.wait(graph.pending, num_returns=len(graph.pending), timeout=0)
                 ray.get(ended)
@@ -202,7 +207,7 @@ class RayCluster(Cluster):
         result: Future[object] = Future()
 
         def arrived(future: Future[object]) -> None:
-            with contextlib.suppress(InvalidStateError):  # it was canceled
+            with contextlib.suppress(InvalidStateError):  # `result` was canceled
                 error = future.exception()
                 result.set_result(future.result()) if error is None else result.set_exception(error)
 

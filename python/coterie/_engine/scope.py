@@ -1,4 +1,4 @@
-"""The settings that apply to all computations within a block, and tests of the objects that name engines."""
+"""The settings that apply to all computations within a block, and type checks for objects that name engines."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ def is_future(thing: object) -> bool:
 
 
 def is_instance(thing: object, name: str) -> bool:
-    """Whether an object has the class of this full name, whose module need not be imported."""
+    """Whether an object is an instance of the class with this full name. The class's module is not imported."""
     return any(f"{kind.__module__}.{kind.__name__}" == name for kind in type(thing).__mro__)
 
 

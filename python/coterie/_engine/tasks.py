@@ -23,7 +23,7 @@ Parcel = tuple[bytes, list[bytearray]]
 #: The name of the function with which each task starts. Its first parameter stays the same in all versions.
 ENTRY = "coterie._engine.graph:enter"
 VERSIONS = f"Python {sys.version_info[0]}.{sys.version_info[1]} and coterie {version()}"
-#: This process, if it has opened a cluster. Workers may be threads of it.
+#: The id of this process, if it has opened a cluster. Workers may be threads in this process.
 client_process = 0
 
 
@@ -56,7 +56,7 @@ def unfit(workers: dict[str, str]) -> ConfigError:
 def guarded(
     versions: str, sent: modules.Modules | str | None, function: Callable[..., object], *args: object
 ) -> object:
-    """Prepare this worker for a client, and call a function. `sent` are the client's modules, or their digest."""
+    """Prepare this worker for a client, and call a function. `sent` holds the client's modules or their digest."""
     try:
         if versions != VERSIONS:
             raise ConfigError(  # noqa: TRY301 - it is sent back like a task's error
@@ -70,21 +70,24 @@ def guarded(
                 sent.assign()
         return function(*args)
     except BaseException as error:  # noqa: BLE001 - Dask's worker would end with SystemExit
-        # Ray would change the exception's class, and a scheduler may lack that class.
+        # Wrap the exception, because Ray would change its class, and a scheduler may not have that class.
         carrier = RuntimeError(f"{type(error).__name__} in a task of coterie")
         vars(carrier)["coterie_failure"] = Codec().failure(error)
     raise carrier
 
 
 def failure_in(carrier: BaseException) -> BaseException | None:
-    """Return the exception of a task that `guarded` has wrapped in this one; None for any other exception."""
+    """Return the task's exception that `guarded` wrapped in `carrier`; None if `carrier` is not such a wrapper."""
     failure = vars(carrier).get("coterie_failure")
     return None if failure is None else rebuild_error(failure, "a task")
 
 
 @functools.cache
 def _limit_threads() -> None:
-    """Limit numeric libraries to one thread, unless the worker has its own setting: each CPU has a task."""
+    """Limit numeric libraries to one thread, unless the worker has its own setting.
+
+    Each CPU already runs a task.
+    """
     if client_process != os.getpid() and not limits.is_decided():
         limits.announce(1)
         limits.limit_openblas(1)

@@ -28,8 +28,7 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 _NOTHING: Mapping[str, object] = {}
-# A map's input is drawn in pieces of `_PIECE` items, and after every `_TURN` seconds the event loop runs
-# other tasks.
+# A map's input is read in pieces of `_PIECE` items, and the event loop gets to run other tasks every `_TURN` seconds.
 _PIECE = 256
 _TURN = 0.005
 
@@ -37,7 +36,7 @@ _TURN = 0.005
 def _with_parameters_of(
     other: Callable[Concatenate[Any, P], None],
 ) -> Callable[[Callable[..., None]], Callable[Concatenate[Any, P], None]]:
-    """Give a method that passes all its arguments on to `other` the signature of `other`.
+    """Return a decorator that gives a method the signature of `other`, to which it forwards its arguments.
 
     Type checkers, `help()` and notebooks then show the parameters of `other`.
     """
@@ -51,7 +50,7 @@ class _LoopQueue:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        # Weak, because the loop is the key under which the pool keeps this queue.
+        # The reference is weak, because the pool stores this queue with the loop as its key.
         self._loop = weakref.ref(loop)
         self._lock = threading.Lock()
         self._waiting: deque[tuple[asyncio.Future[object], bool, Any]] = deque()
@@ -78,7 +77,7 @@ class _LoopQueue:
             if not failed:
                 future.set_result(value)
             elif isinstance(value, StopIteration):
-                # asyncio's futures refuse it as an exception. Convert it, as Python does for coroutines.
+                # asyncio futures reject `StopIteration` as an exception. Convert it, as Python does for coroutines.
                 error = RuntimeError("the call raised StopIteration")
                 error.__cause__ = value
                 future.set_exception(error)
@@ -111,7 +110,7 @@ class _Waker:
 
 
 class _AwaitedMap(BaseMapResult[R]):
-    """A map whose items are handed out by the event loop's thread."""
+    """A map whose items are submitted from the event loop's thread."""
 
     def __init__(self, runtime: Runtime, awaited: _Awaited) -> None:
         succeed, fail = functools.partial(awaited.receive, False), functools.partial(awaited.receive, True)
@@ -125,7 +124,7 @@ class _AwaitedMap(BaseMapResult[R]):
         bar: bars.Bar | None = None
         try:
             opened = self._open(func, items, style, chunksize)
-            bar, self._bar = self._bar, None  # this thread draws it
+            bar, self._bar = self._bar, None  # this thread draws the progress bar
             await self._hand_out_in_pieces(*opened)
             while bar is not None and not self._future.done():
                 await asyncio.wait([self._future], timeout=bars.INTERVAL)
@@ -142,7 +141,7 @@ class _AwaitedMap(BaseMapResult[R]):
     async def _hand_out_in_pieces(
         self, function: PoolFunction, items: Iterable[object], chunks: Chunks | None
     ) -> None:
-        """Hand out the input. If that takes long, let the event loop run other tasks in between."""
+        """Submit the input in pieces. If that takes long, let the event loop run other tasks in between."""
         drawn = iter(items)
         size = least = 1 if chunks is None else chunks.size
         turn = time.monotonic()
@@ -153,7 +152,7 @@ class _AwaitedMap(BaseMapResult[R]):
             sealed = len(piece) < size
             self._hand_out(function, piece, chunks, sealed=sealed)
             now = time.monotonic()
-            # Pieces grow while they are quick to encode, and are always whole chunks.
+            # The piece size grows as long as pieces encode quickly, and is always a multiple of the chunk size.
             size = least if now - began > _TURN else min(2 * size, max(least, _PIECE - _PIECE % least))
             if now - turn > _TURN and not sealed:
                 await asyncio.sleep(0)
@@ -183,7 +182,7 @@ class AsyncResults(AsyncIterator[R], Generic[R]):
             runtime = feed.runtime
             if runtime is None:
                 raise StopAsyncIteration
-            # Set before the fetch, so that the waker misses no result that arrives after it.
+            # Arm the waker before fetching, so that it does not miss a result that arrives right after the fetch.
             self._waker.awaited = awaited = _Awaited(self._loop_queue)
             if feed.fetch_ready(runtime):
                 continue
@@ -281,7 +280,7 @@ class Pool:
     ) -> list[R]:
         """Apply `func` to each item, and return the results in input order.
 
-        If items fail, raise the exception that came first.
+        If several items fail, the exception that arrived first is raised.
         """
         return await self._map(func, iterable, ONE, chunksize)
 

@@ -1,13 +1,14 @@
 """Decides which state a function or class carries when it is sent by value, and which state it finds in the worker.
 
-Such a function carries copies of the globals that it uses, with the values that they have in the pool's process, so
-that a program can change a setting between two calls. A copy is wrong for some of them:
+Such a function carries copies of the globals that it uses, with their values in the pool's process, so that a program
+can change a setting between two calls. For some globals a copy would be wrong, so these exceptions apply:
 
 - Variables that the initializer has set keep the worker's value.
-- An array in shared memory or in a mapped file is the one that the worker has inherited, so that writes are not lost.
+- For an array in shared memory or in a mapped file, the worker uses the array that it inherited, so that writes are not
+  lost.
 - A random generator continues where the worker's last call left it.
-- Tasks may assign a global that the initializer has set, or that is used by a function sent by name. They then
-  all run in the worker's own namespace, and see each other's assignments.
+- If tasks assign to a global that the initializer has set, or that a function sent by name uses, those tasks all run in
+  the worker's own namespace. They then see each other's assignments.
 """
 
 # Each function that is sent by value keeps its own globals, because two concurrent calls may have been sent
@@ -54,7 +55,7 @@ class Reductions:
         shared: Mapping[int, tuple[str, object]],
     ) -> None:
         self._knows, self._initialized, self._shared = knows, initialized, shared
-        # The functions that this pickle may run, by value and by name.
+        # The functions that this pickle may run: `_sent` holds those sent by value, and `_known` those sent by name.
         self._sent: set[FunctionType] = set()
         self._known: set[FunctionType] = set()
 
@@ -89,7 +90,7 @@ class Reductions:
         copies.update({name: own[name] for name in _evaluated_names(code) if name in own})
         for name, value in list(copies.items()):
             if name in self._initialized and is_of_main(function):
-                # The worker uses its own value. The one here, such as a connection, may not be picklable.
+                # The worker uses its own value. The value in this process, such as a connection, may not be picklable.
                 del copies[name]
             elif id(value) in self._shared:
                 copies[name] = Call(inherited, self._shared[id(value)][0])
@@ -98,7 +99,7 @@ class Reductions:
             ):
                 copies[name] = Call(_generator, id(value), pickle.dumps(value))
             elif is_shared(value) and (names_in(code, "STORE_SUBSCR") or names_in(code, "STORE_SLICE")):
-                # Writes to a copy would be lost silently.
+                # Make the copy read-only, because writes to it would be silently lost.
                 copies[name] = Call(_read_only, value)
 
 
@@ -123,7 +124,7 @@ def _read_only(array: Array) -> Array:
 
 
 def _generator(address: int, pickled: bytes) -> object:
-    """Return a random generator; in a worker, the same one as long as the sender's has not changed."""
+    """Unpickle a random generator. A worker reuses the same object as long as the sender's generator is unchanged."""
     return record().generator(address, pickled)
 
 
@@ -135,7 +136,9 @@ def _make_function(
     copies: Namespace,
     *arguments: Any,
 ) -> FunctionType:
-    """Make a function without its state, with `copies` as its globals unless tasks assign some of the worker's.
+    """Create a function without its state.
+
+    Its globals are `copies`, unless tasks assign to some of the worker's own globals.
 
     `neighbour` is a function that was sent by name, and whose globals the new function must share.
     """
@@ -172,7 +175,7 @@ def _set_function_state(
 
 
 def _make_class(module: str, name: str, make: Callable[..., type], *arguments: object) -> object:
-    """Return the worker's own class of that name if the initializer has changed it, or else cloudpickle's."""
+    """Return the worker's own class of that name if the initializer changed it, or else create it with `make`."""
     namespace, names = record().namespaces.get(module, ({}, set()))
     is_own = name in names and issubclass(type(namespace.get(name)), type)
     return namespace[name] if is_own else make(*arguments)
@@ -180,7 +183,8 @@ def _make_class(module: str, name: str, make: Callable[..., type], *arguments: o
 
 def _set_class_state(set_state: Callable[..., None], kind: type, state: object) -> None:
     """Finish unpickling a class with cloudpickle's `set_state`, unless that would undo the initializer's changes."""
-    # The class has come back in a result. Setting its state would give its methods frozen copies of the globals.
+    # If this process defined the class, it has come back in a result. Setting its state would give its methods frozen
+    # copies of the globals.
     if _origins.setdefault(kind, None) == os.getpid():
         return
     if not any(

@@ -1,4 +1,4 @@
-"""The chunks of a map, whose items share objects as in multiprocessing, which pickles a chunk with its function.
+"""The chunks of a map. A chunk is pickled with its function, so its items share objects, as in multiprocessing.
 
 An item may change the function's state, or an object that several items refer to. Only later items of the same chunk
 see that change, so results do not depend on which worker runs an item.
@@ -19,18 +19,18 @@ from coterie._pool.functions import ONE, CallStyle, Dumper, Function, Main, is_i
 from coterie._pool.host import Host
 from coterie._pool.reach import held, walk
 
-# The modules whose types are compared by value and never change, like `Path` and `Decimal`.
+# The modules whose types are immutable and compared by value, such as `Path` and `Decimal`.
 _VALUES = frozenset(
     {"builtins", "datetime", "decimal", "fractions", "ipaddress", "numpy", "pathlib", "re", "uuid"}
 )
 # The objects that are constant if their parts are.
 _COMPOSITES = (FunctionType, BuiltinFunctionType, MethodType, functools.partial, tuple, frozenset)
-# An object of this length is sent once for a chunk, even if it cannot change.
+# An object of at least this length is sent only once per chunk, even if it is immutable.
 _LONG = 4096
 
 
 class Chunk:
-    """The items of a chunk with the function that is called for each. A task is the number of an item."""
+    """The items of a chunk, and the function to call on each. Each task consists of an item's index."""
 
     def __init__(self, function: Function, style: CallStyle, items: Sequence[Any]) -> None:
         self._function, self._style, self._items = function, style, items
@@ -38,7 +38,8 @@ class Chunk:
     def __call__(self, number: int) -> object:
         function, item = self._function, self._items[number]
         if number == len(self._items) - 1:
-            del self._function, self._items  # the worker keeps this object until its number is used again
+            # Free the contents, because the worker keeps this object until its function number is reused.
+            del self._function, self._items
         return function(item) if self._style == ONE else function(*item)
 
 
@@ -62,7 +63,7 @@ class Chunks:
         self._style, self._fails_once = style, fails_once
 
     def join(self, items: list[object]) -> PoolFunction | None:
-        """Return a function that takes the numbers of these items; None if they share nothing that may change."""
+        """Return a function that takes an index into `items`; None if the items share nothing mutable."""
         if not self.is_always and not _share_objects(items, self._host.dumps):
             return None
         try:
@@ -94,8 +95,7 @@ def is_constant(function: object, main: Main) -> bool:
 def _is_value(thing: object) -> bool:
     """Return whether an object never changes and refers to no other, as far as that can be known."""
     kind: Any = type(thing)
-    # A class that hashes by value promises not to change. Tuples and frozen sets may still hold objects that
-    # do.
+    # A class that hashes by value promises to be immutable. Tuples and frozensets may still contain mutable objects.
     is_compared_by_value = kind.__hash__ not in (None, object.__hash__) and kind not in (tuple, frozenset)
     return isinstance(thing, (type, ModuleType, enum.Enum)) or (
         kind.__module__ in _VALUES and is_compared_by_value
@@ -116,8 +116,8 @@ def _is_named(function: Function) -> bool:
 
 
 def _share_objects(items: list[Any], dumper: Dumper) -> bool:
-    """Return whether several items refer to an object that may change, or is long."""
-    # From the cheapest check to the most expensive: the last one pickles every item.
+    """Return whether several items refer to the same mutable or long object."""
+    # The checks run from the cheapest to the most expensive. The last check pickles every item.
     if len(items) < 2 or all(map(_is_value, items)):
         return False
     if len(set(map(id, items))) == len(items) and all(map(_has_values, items)):
@@ -146,7 +146,7 @@ def _has_values(item: object) -> bool:
 
 
 def _have_in_common(seen: dict[int, object], parts: dict[int, object]) -> bool:
-    """Return whether two items, given as their parts by `id`, have an object in common that must stay shared."""
+    """Return whether two items have a common object that must stay shared. Each is a dict of its parts by `id`."""
     return any(_must_be_shared(parts[address]) for address in seen.keys() & parts.keys())
 
 

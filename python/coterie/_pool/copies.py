@@ -1,10 +1,10 @@
-"""Keeps a single copy in a pool's shared memory of large data that several calls use.
+"""Keeps a single copy of large data in the pool's shared memory when several calls use that data.
 
-Each call sees it through a mapping of its own, whose pages are copied when the call writes to them. So calls do not see
-each other's changes, and a retry starts from unchanged arguments.
+Each call sees the data through its own copy-on-write mapping. So calls do not see each other's changes, and a retry
+starts from unchanged arguments.
 
-A copy is kept until the pool has no unfinished call. It serves a later call only if it still has the same bytes,
-because two different arrays may have had the same address.
+A copy is kept until the pool has no unfinished calls. It is reused for a later call only if its bytes still match the
+buffer, because two different arrays may have had the same address.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ if TYPE_CHECKING:
 # The result of `__reduce__`.
 Reduced = str | tuple[Any, ...]
 
-# Bytes from which a buffer is shared. Smaller ones are copied faster than they are mapped.
+# The minimum size of a shared buffer, in bytes. Smaller buffers are faster to copy than to map.
 _LARGE = 1 << 20
-# Bytes of the sample that tells apart successive buffers at the same address.
+# The size in bytes of the sample that distinguishes successive buffers at the same address.
 _SAMPLE = 1024
 # In a worker: the descriptor of the pool's shared memory.
 memory_file = -1
@@ -45,7 +45,8 @@ class SharedCopies:
     def __init__(self, core: Callable[[], PoolCore | None]) -> None:
         self._core = core
         self._is_kept = False
-        # The copy of each buffer; None if it was sent only once, so that the worker owns its memory.
+        # The shared copy of each buffer. It is None if the buffer was sent only once, in which case the worker owns the
+        # memory.
         self._arrays: dict[Key, memoryview | None] = {}
         # The last large pickle of a function, and its copy.
         self._function: tuple[bytes, memoryview] | None = None
@@ -56,10 +57,10 @@ class SharedCopies:
 
     @contextlib.contextmanager
     def unchanged(self, known: Collection[Key] = ()) -> Iterator[set[Key]]:
-        """Compare each buffer only once inside the ``with`` block, and those in `known` never.
+        """Inside the ``with`` block, compare each buffer with its copy only once, and skip those in `known`.
 
-        For arguments of calls that wait together: the program must not change them meanwhile. Yields the buffers that
-        are sent in the block.
+        This is meant for the arguments of calls that are queued together, which the program must not change in the
+        meantime. The context manager yields the set of buffers that are sent in the block.
         """
         thread = threading.get_ident()
         before = self._scopes.get(thread)
@@ -100,15 +101,17 @@ class SharedCopies:
     def reduce_array(self, array: Array, *, at_once: bool = False) -> Reduced | None:
         """Reduce a NumPy array to a reference to its shared copy; return None if it is not shared.
 
-        An array that is sent for the first time is shared only if `at_once`: most are sent once, and a worker can then
-        own the memory.
+        An array that is sent for the first time is shared only if `at_once` is true. Most arrays are sent only once,
+        and the worker can then own the memory.
         """
         if array.nbytes < _LARGE or array.dtype.hasobject:
             return None
         order = "F" if array.flags.fnc else "C"
         in_order = array.T if order == "F" else array
         sample = in_order.flat[:: max(1, array.nbytes // _SAMPLE)].tobytes()
-        if not array.flags.forc:  # other views of the same memory have other elements
+        # A non-contiguous array also needs its layout in the key, because other views of the same memory have different
+        # elements.
+        if not array.flags.forc:
             sample += repr((array.shape, array.strides)).encode()
         # `ravel` copies an array that is not contiguous.
         key = (_address(array), array.nbytes, sample)
@@ -136,7 +139,7 @@ class SharedCopies:
             return None
         copy, scope = self._arrays.get(key), self._scopes.get(threading.get_ident())
         is_known = scope is not None and (key in scope[0] or key in scope[1])
-        # The key has only a sample, so a copy is used again only after all bytes were compared.
+        # The key holds only a sample of the bytes, so a copy is reused only after a full comparison.
         if copy is None or not is_known:
             view = read()
             if copy is None or not _is_same(view, copy):
@@ -149,9 +152,9 @@ class SharedCopies:
         return copy
 
     def definition(self, body: bytes, views: list[memoryview]) -> tuple[bytes, list[memoryview]]:
-        """Return a function's pickle and its buffers, with a large pickle in shared memory as the first of them.
+        """Return a function's pickle and buffers. A large pickle is moved to shared memory as the first buffer.
 
-        Calls of the same method, whose object is pickled anew for each, then share one copy.
+        This lets calls of the same bound method share one copy, although its object is pickled again for each call.
         """
         if len(body) < _LARGE:
             return body, views
@@ -171,13 +174,13 @@ class SharedCopies:
 
 
 def is_shared(value: object) -> bool:
-    """Return whether this is a NumPy array whose memory a forked process shares."""
+    """Return whether `value` is a NumPy array whose memory stays shared with a forked child."""
     array: Any = getattr(sys.modules.get("numpy"), "ndarray", ())
     if not issubclass(type(value), array):
         return False
     while isinstance(value, array | memoryview):
         value = value.obj if isinstance(value, memoryview) else value.base
-    # The objects of `multiprocessing.sharedctypes` have a wrapper.
+    # Objects from `multiprocessing.sharedctypes` are recognized by their `_wrapper` attribute.
     return "ACCESS_COPY" not in repr(value) if type(value) is mmap.mmap else hasattr(value, "_wrapper")
 
 
@@ -185,7 +188,7 @@ def _is_same(view: memoryview, copy: memoryview) -> bool:
     """Return whether a copy has the same bytes as the buffer."""
     import ctypes  # noqa: PLC0415 - NumPy has loaded it already
 
-    compare = ctypes.CDLL(None).memcmp  # unlike a comparison by Python, it lets other threads run
+    compare = ctypes.CDLL(None).memcmp  # Unlike a comparison in Python, `memcmp` lets other threads run.
     compare.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
     return bool(compare(_address(_bytes(view)), _address(_bytes(copy)), view.nbytes) == 0)
 
@@ -238,7 +241,7 @@ def map_privately(shared: memoryview) -> mmap.mmap | bytearray:
     return mapping
 
 
-# Where the pool's shared memory is mapped: the addresses, and the offset of the first one in its file.
+# The address range at which the pool's shared memory is mapped, and the file offset at which that range starts.
 _mapped = (range(0), 0)
 
 

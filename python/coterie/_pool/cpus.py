@@ -12,8 +12,8 @@ from coterie.exceptions import ConfigError
 # pool.
 
 
-# How deeply pools may be nested, how deep this process is (0: it is no worker), and how many workers share
-# the CPUs with it.
+# `DEPTH_MAX` limits how deeply pools may be nested. `depth` is this process's nesting depth (0 if it is not a worker).
+# `sharers` is the number of workers that share the CPUs with this process.
 DEPTH_MAX = 3
 depth = 0
 sharers = 1
@@ -44,7 +44,7 @@ def _allowed() -> int:
     except (AttributeError, OSError):
         allowed = os.cpu_count() or 1
     quota = _quota("/sys/fs/cgroup", "/proc/self/cgroup")
-    # A quota is rounded up: one of 1.5 CPUs allows two workers.
+    # The quota is rounded up, so a quota of 1.5 CPUs allows two workers.
     return max(1, allowed if quota is None else min(allowed, int(quota + 0.999)))
 
 
@@ -80,7 +80,7 @@ def _quota(root: str, membership: str) -> float | None:
 
 
 def _read(path: str) -> str:
-    # UTF-8 is the encoding that every interpreter has loaded at start.
+    # Use UTF-8, because every interpreter has already loaded that codec at startup.
     with open(path, encoding="utf-8") as file:  # noqa: PTH123 - see above
         return file.read()
 

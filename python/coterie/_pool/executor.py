@@ -35,7 +35,8 @@ from coterie.exceptions import ConfigError, StoppedError, WorkerDiedError
 P = ParamSpec("P")
 R = TypeVar("R")
 
-# Seconds for which a thread waits directly for a call. After a longer call, two more wake-ups do not matter.
+# How many seconds a thread waits directly for a call, bypassing the pool's thread. For a longer call, the cost of two
+# extra wake-ups does not matter.
 _DIRECT_WAIT = 0.001
 
 
@@ -44,7 +45,10 @@ class BrokenWorkerError(WorkerDiedError, BrokenProcessPool):
 
 
 class _Condition(_thread.RLock):  # type: ignore[name-defined,misc,unused-ignore]
-    """A `threading.Condition` that is its own lock: two objects in place of eight, and ``with`` runs no Python code."""
+    """A `threading.Condition` that is its own lock.
+
+    It needs two objects instead of eight, and ``with`` runs no Python code.
+    """
 
     __slots__ = ("_waiters",)
     _waiters: list[object]
@@ -91,13 +95,14 @@ class Future(concurrent.futures.Future[R]):
             del calls
             return super().result(timeout)
         finally:
-            # The exception's traceback refers to this frame, and the future to the exception.
+            # Break a reference cycle: the exception's traceback refers to this frame, and the future refers to the
+            # exception.
             del self
 
     def _accept(self, value: R) -> bool:
         """Finish the future in the thread that waits for it, unless it has callbacks or other waiters.
 
-        The pool's thread notifies those, because Ctrl-C cannot interrupt that thread halfway.
+        Callbacks and other waiters are left to the pool's thread, because Ctrl-C cannot interrupt that thread halfway.
         """
         with self._condition:
             if (
@@ -131,16 +136,16 @@ class Future(concurrent.futures.Future[R]):
         if not super().cancel():
             return False
         with contextlib.suppress(concurrent.futures.InvalidStateError):
-            # `wait` and `as_completed` see a cancellation only after this call, which CPython's executors
-            # make when the call's turn comes.
+            # `wait` and `as_completed` notice a cancellation only after `set_running_or_notify_cancel`. CPython's
+            # executors call that method when the canceled call's turn comes.
             if self._state == _base.CANCELLED:
                 self.set_running_or_notify_cancel()
         return True
 
     def running(self) -> bool:
         """Return whether a worker runs the call now."""
-        # Workers do not report when they begin a call, so the future's own state is never RUNNING: the pool
-        # is asked.
+        # Workers do not report when they begin a call, so the future's own state is never RUNNING. Ask the pool
+        # instead.
         calls = self._calls
         return not self.done() and calls is not None and bool(calls.job.runners(self._index))
 
@@ -168,13 +173,13 @@ class Future(concurrent.futures.Future[R]):
             value = function(*args, **kwargs)
         except BaseException as error:  # noqa: BLE001 - `result` raises it
             self.set_exception(error)
-            del self  # as in `result`
+            del self  # break the reference cycle, as in `result`
         else:
             self.set_result(value)
 
     def _receive(self, failed: bool, value: Any) -> None:
         calls, self._calls = self._calls, None
-        # When an executor breaks, a thread still finishes the call that it runs.
+        # When an executor breaks, a worker thread still finishes the call that it is running.
         if self._state == _base.FINISHED or (
             calls and calls.runtime.threads and calls.job.runners(self._index)
         ):
@@ -204,9 +209,12 @@ class _ExecutorCalls(Calls[Future[Any]]):
         return self.broken() or super()._termination_error(runtime)
 
     def wait_directly(self, index: int, accept: Callable[[R], bool]) -> None:
-        """Wait briefly for a call, and pass its value to `accept` in this thread, which is faster than the pool's.
+        """Wait briefly for a call, and pass its value to `accept` in this thread.
 
-        Only small plain values come this way. The pool's thread passes on all others, and those that `accept` refuses.
+        That is faster than going through the pool's thread.
+
+        Only small plain values take this path. The pool's thread delivers all other values, and those that `accept`
+        rejects.
         """
         runtime = self.runtime
         if len(self._receivers) != 1 or runtime.threads or runtime.cluster is not None:
@@ -214,7 +222,7 @@ class _ExecutorCalls(Calls[Future[Any]]):
         try:
             if not self.job.wait_directly(index, _DIRECT_WAIT, accept):
                 return
-            # Without the lock, which a Ctrl-C could leave taken.
+            # Do not take the lock, because Ctrl-C could leave it locked.
             self._receivers.pop(index, None)
         except BaseException:
             # A future that stayed registered would disable this shortcut for all later calls.
@@ -255,13 +263,13 @@ class _ExecutorCalls(Calls[Future[Any]]):
 
     def _join_in_background(self) -> None:
         self.join()
-        # Before Python 3.13, `threading` would list this thread forever.
+        # Unregister this thread, because before Python 3.13 `threading` would list it forever.
         threading._active.pop(threading.get_ident(), None)  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
 
     def interrupt(self) -> None:
         """Cancel waiting calls and interrupt running ones, after Ctrl-C.
 
-        CPython's own worker processes receive the signal themselves; these do not.
+        The workers of CPython's executor receive the signal directly, but this executor's workers do not.
         """
         jobs = [self.job, *(feed.job for feed in self.runtime.open_feeds())]
         if not any(map(self.runtime.ignores_ctrl_c, jobs)):
@@ -275,7 +283,8 @@ class _ExecutorCalls(Calls[Future[Any]]):
             calls.cancel_waiting(interrupt=interrupt)
         with self._lock:
             futures = list(self._receivers.values())
-        for future in reversed(futures):  # the last ones first: they have not been handed to workers yet
+        # Cancel the newest calls first, because they have not been sent to workers yet.
+        for future in reversed(futures):
             future.cancel()
         for feed in self.runtime.open_feeds():
             try:
@@ -389,7 +398,8 @@ class Executor(concurrent.futures.Executor):
         thread_name_prefix: str = "",
         **options: Unpack[PoolOptions],
     ) -> None:
-        # For a forked process that is the first to use this executor: see `_check`.
+        # Save the arguments, so that a forked process that is the first to use this executor can recreate it. See
+        # `_check`.
         settings = dict(locals())
         del settings["self"], settings["options"]
         self._settings, self._is_used = {**settings, **options}, False
@@ -410,7 +420,7 @@ class Executor(concurrent.futures.Executor):
             )
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
-        # The pool cannot check this, because it gets the wrapper.
+        # The pool cannot check this, because it receives only the `_Initializer` wrapper.
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
         pool = _ExecutorPool(
@@ -484,9 +494,9 @@ class Executor(concurrent.futures.Executor):
             Seconds from now within which all results must have arrived; after that the iterator raises
             `TimeoutError`.
         chunksize : int
-            How many items one worker process runs in a row, as in `Pool.map`. It does not make the map faster.
+            How many consecutive items one worker process runs, as in `Pool.map`. It does not make the map faster.
         buffersize : int, optional
-            Maximum number of chunks that are drawn from the input before their results are taken.
+            Maximum number of chunks that are read from the input before their results are consumed.
 
         Returns
         -------
@@ -510,7 +520,7 @@ class Executor(concurrent.futures.Executor):
         items: Iterable[object] = iterables[0] if len(iterables) == 1 else zip(*iterables)  # noqa: B905 - as `map` does
         style = ONE if len(iterables) == 1 else STAR
         if style == STAR and not buffersize and all(type(each) in (list, tuple, range) for each in iterables):
-            items = list(items)  # a list is handed out in batches, an iterator item by item
+            items = list(items)  # A list is submitted in batches, but an iterator is submitted item by item.
         try:
             feed = Feed(calls.runtime, fn, items, chunksize, style=style, window=buffersize)
         except ValueError:
@@ -522,7 +532,7 @@ class Executor(concurrent.futures.Executor):
         if calls.runtime.threads:
             calls.runtime.core.grow()
         if feed.error is not None:
-            feed.exhaust()  # the items before the input's exception still run
+            feed.exhaust()  # The items that were read before the input raised its exception still run.
             raise feed.error
         return _results_until(deadline, results, feed)
 
@@ -589,13 +599,14 @@ class Executor(concurrent.futures.Executor):
             raise ConfigError(
                 "threads and workers of other engines cannot be ended, only processes on this machine"
             )
-        # Set first, so that running calls fail with `BrokenProcessPool` and not with the pool's own error.
+        # Set `ended` before shutting down, so that running calls fail with `BrokenProcessPool` and not with the pool's
+        # own error.
         for each in (calls, *calls.earlier):
             each.ended = "the executor's workers were ended"
         self.shutdown(wait=False, cancel_futures=True)
         for each in (calls, *calls.earlier) if kill else ():
             each.job.kill_runners(None)
-            for process in each.workers():  # the idle ones
+            for process in each.workers():  # also kill the idle workers
                 process.kill()
         calls.pool.terminate()
 
@@ -610,7 +621,7 @@ class Executor(concurrent.futures.Executor):
         return statistics.read(runtime.core.statistics(), runtime.name or type(self).__name__)
 
     def _check(self) -> _ExecutorCalls:
-        """Return the calls to which the next one is added, or raise an error if the executor accepts no more."""
+        """Return the `_ExecutorCalls` that takes the next call, or raise an error if no more calls are accepted."""
         if self._calls.runtime.owner != os.getpid():
             if self._is_used:
                 raise StoppedError("this executor belongs to the parent process; make a new one here")
@@ -655,7 +666,8 @@ class _Initializer:
     """The user's initializer. Logs the exceptions that it raises, as `concurrent.futures` does."""
 
     def __init__(self, initializer: Callable[..., object]) -> None:
-        self.__wrapped__ = initializer  # the pool looks there for the globals that it sets
+        # The pool follows `__wrapped__` to find the globals that the initializer sets.
+        self.__wrapped__ = initializer
 
     def __call__(self, *arguments: object) -> None:
         try:
@@ -673,7 +685,7 @@ def _results_until(deadline: float | None, results: IMapIterator[R], feed: Feed)
                 value = [results.next(left)]
             except StopIteration:
                 return
-            # Popped, so that this generator keeps no reference to the value.
+            # Pop the value, so that this generator keeps no reference to it.
             yield value.pop()
     # multiprocessing's TimeoutError is not the builtin one, which `concurrent.futures` raises.
     except PoolTimeoutError:
@@ -709,7 +721,7 @@ def _at_exit() -> None:
     global _exits  # noqa: PLW0603 - there is one interpreter
     _exits = True
     ours = [calls for calls in _unfinished if calls.runtime.owner == os.getpid()]
-    # All are closed before any is joined, so that their workers end at the same time.
+    # Close all executors before joining any, so that their workers shut down in parallel.
     for calls in ours:
         calls.close("the interpreter ends")
     if _is_interrupted():

@@ -1,8 +1,8 @@
 """Decides whether workers can be forked from this process.
 
-A forked child has only the thread that forked; the work of the other threads stays half done forever. Python's own
-threads are no obstacle, as multiprocessing has shown, except in the middle of an import. Native libraries may wait
-for threads that the child lacks. `native_threads` says which threads those are.
+A forked child has only the thread that forked it, so the work of the other threads stays half done forever. As
+multiprocessing has shown, Python's own threads are harmless unless they are in the middle of an import. But native
+libraries may wait for threads that do not exist in the child. `native_threads` identifies those threads.
 """
 
 from __future__ import annotations
@@ -15,8 +15,8 @@ from importlib import _bootstrap
 
 from coterie._pool import native_threads
 
-# Threads that used no CPU time in this many polls, with this many seconds between them, are stuck. Time alone
-# proves nothing on a busy machine.
+# A thread counts as stuck if it uses no CPU time for `_IDLE_POLLS` polls, which are `_INTERVAL` seconds apart. Elapsed
+# time alone proves nothing on a busy machine.
 _IDLE_POLLS, _INTERVAL = 20, 0.05
 # The obstacles that were logged: each is reported once.
 _logged: set[str] = set()
@@ -69,16 +69,16 @@ def has_python_threads() -> bool:
 
 
 def importers() -> list[int]:
-    """Return the identifiers of the other threads that are importing a module (in a forked child: at the fork)."""
+    """Return the ids of the other threads that are importing a module, or that were when this child was forked."""
     locks = (reference() for reference in list(_bootstrap._module_locks.values()))  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
     owners = {lock.owner for lock in locks if lock is not None}
     return list(owners - {None, threading.get_ident()})
 
 
 def wait_unless_stuck(is_done: Callable[[float], bool], tasks: Callable[[], Iterable[str]]) -> bool:
-    """Wait until `is_done`, which is given the seconds that it may wait.
+    """Wait until `is_done` returns True. It is called with the number of seconds that it may block.
 
-    Returns False if the threads behind `tasks`, directories in ``/proc``, are stuck.
+    `tasks` returns the ``/proc`` directories of the threads being waited for. Returns False if those threads are stuck.
     """
     before, idle_polls = None, 0
     while not is_done(_INTERVAL):
@@ -110,5 +110,5 @@ def _ticks_if_idle(task: str) -> int | None:
     """Return the CPU time that a sleeping thread has used, in the system's ticks; None if it runs."""
     status = native_threads.status(task)
     if status is None:
-        return 0  # it has ended
+        return 0  # the thread has exited
     return status.ticks if status.state in "SZ" else None

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from coterie._pool.copies import Array
 
 loads = pickle.loads
-# Bytes from which a buffer is placed in shared memory; smaller buffers are copied faster than that.
+# The minimum size in bytes of a buffer that is placed in shared memory. Smaller buffers are faster to copy.
 _THRESHOLD = PoolCore.threshold()
 
 # A `buffer_callback` of pickle: returns False to take a buffer out of band, True to leave it in the pickle.
@@ -59,11 +59,11 @@ def call_with(function: Function, style: CallStyle, item: Any) -> object:
 
 
 class Main:
-    """Says which definitions of this process's ``__main__`` the workers can find by name. This base class knows none."""
+    """Says which definitions in this process's ``__main__`` the workers can find by name. In this base class, none."""
 
     # Globals that workers have inherited and that cannot be pickled, like locks. Maps `id` to name and object.
     inherited: Mapping[int, tuple[str, object]] = {}
-    # The same for arrays whose memory they share with this process.
+    # Like `inherited`, but for arrays whose memory the workers share with this process.
     shared: Mapping[int, tuple[str, object]] = {}
     # The inherited globals that the initializer assigns.
     initialized: frozenset[str] = frozenset()
@@ -100,7 +100,8 @@ class ImportedMain(Main):
     def knows(self, thing: FunctionType | type) -> bool:
         main = sys.modules.get("__main__")
         file = getattr(main, "__file__", None)
-        # The `__main__.py` of a directory or a package runs as a whole, so multiprocessing never imports it in a child.
+        # multiprocessing never imports the `__main__.py` of a directory or package in a child, because the whole file
+        # would run.
         name = getattr(getattr(main, "__spec__", None), "name", "")
         if name == "__main__" or name.endswith(".__main__"):
             return False
@@ -143,7 +144,10 @@ def _cache(function: Function, parameters: dict[str, Any]) -> Function:
 
 
 def _global_generator(thing: Any) -> Reduced | None:
-    """Reduce a function such as `random.randint` or its generator to a name: each copy would draw the same numbers."""
+    """Reduce a global random generator, or one of its functions such as `random.randint`, to its name.
+
+    Otherwise every copy would produce the same numbers.
+    """
     if callable(thing) and type(thing).__name__ in ("method", "builtin_function_or_method"):
         name = thing.__name__
         for module in map(sys.modules.get, ("random", "numpy.random")):
@@ -197,7 +201,7 @@ def _pickler() -> Any:
         ) -> None:
             self._main, self._of_main = main, of_main
             self._with_state = by_value.Reductions(main.knows, main.initialized, main.shared)
-            # Set before `super().__init__`, because a pickler reads its dispatch table only there.
+            # Set the dispatch table before `super().__init__`, which is the only place where a pickler reads it.
             self.dispatch_table = {
                 **flat(cloudpickle.CloudPickler.dispatch_table),
                 **_extra_reducers(reducers or {}),
@@ -208,7 +212,8 @@ def _pickler() -> Any:
         def reducer_override(self, obj: Any) -> object:
             if isinstance(obj, (FunctionType, type)):
                 if obj.__module__ == "__main__":
-                    # NotImplemented leaves the object to pickle, which sends its name unless the name was rebound.
+                    # Returning NotImplemented lets pickle send the object by name, which works unless that name was
+                    # rebound.
                     if self._main.knows(obj):
                         by_name = _has_its_name(obj)
                         return NotImplemented if by_name else (by_value.inherited, (obj.__qualname__,))
@@ -231,7 +236,7 @@ def dump_by_value(
     take: Take | None = None,
     reducers: Reducers | None = None,
 ) -> bytes:
-    """Pickle an object with cloudpickle; with `of_main` only definitions of ``__main__`` go by value."""
+    """Pickle an object with cloudpickle. With `of_main`, only definitions in ``__main__`` are pickled by value."""
     file = io.BytesIO()
     _pickler()(file, main, of_main=of_main, take=take, reducers=reducers).dump(thing)
     return file.getvalue()
@@ -269,7 +274,8 @@ def _find_errors(_: int) -> Reducers:
 def _reduce_error(error: object) -> Reduced:
     """Reduce an exception with its traceback, as tblib does, but also keep the attributes that are stored in C.
 
-    `dask.multiprocessing` lets tblib pickle all exceptions of the process. It loses `SystemExit.code`, for instance.
+    `dask.multiprocessing` makes tblib pickle all exceptions in the process, and tblib loses attributes such as
+    `SystemExit.code`.
     """
     reduce: Callable[[object], Any] = copyreg.dispatch_table[type(error)]
     reduced: tuple[object, ...] = reduce(error)
@@ -325,8 +331,8 @@ class Dumper:
     that is sent repeatedly is copied once for all calls. Arrays arrive writable, even if they are read-only
     here. Only the results of `Pool.share` stay read-only, because all processes share their memory.
 
-    With `is_for_results`, only those classes of ``__main__`` that pickle cannot find go by value: the pool's process
-    has all others. As in multiprocessing, a lambda from a module cannot be returned.
+    With `is_for_results`, a class from ``__main__`` is pickled by value only if pickle cannot find it by name, because
+    the pool's process has all the other classes. As in multiprocessing, a lambda from a module cannot be returned.
     """
 
     def __init__(
@@ -342,7 +348,7 @@ class Dumper:
         self._reducers: Reducers = {memoryview: self._reduce_view}
 
     def __call__(self, thing: object) -> Any:
-        """Return the pickle of `thing`, in a pair with its large buffers if it has any.
+        """Return the pickle of `thing`, or a pair of the pickle and its large buffers if it has any.
 
         Objects that `pickle` cannot pickle are tried with cloudpickle.
         """
@@ -357,7 +363,9 @@ class Dumper:
                 pickled = self._by_value(thing, left_out)
             except Exception:
                 if isinstance(thing, FunctionType) and not self._is_for_results:
-                    raise  # this error names the object that the function holds; pickle's own does not
+                    # Cloudpickle's error names the unpicklable object that the function holds, but pickle's error does
+                    # not.
+                    raise
                 pickled = None
             if pickled is None:
                 raise
@@ -365,7 +373,8 @@ class Dumper:
             if not self._is_for_results and b"__main__" in bytes(by_name[:_SEARCHED_BYTES]):
                 # The pickle refers to ``__main__`` by name, perhaps to a class that workers do not have.
                 again = LeftOut(is_large, self._share)
-                # With a lock among a function's globals, for instance, the pickle by name may still work.
+                # If pickling by value fails, for example on a lock among a function's globals, keep the pickle by name,
+                # which may still work.
                 with contextlib.suppress(Exception):
                     pickled, left_out = self._by_value(thing, again), again
         return (pickled, left_out.views) if left_out.views else pickled
@@ -386,7 +395,7 @@ class Dumper:
         try:
             pickled = bytes(dump_by_name(function, left_out, reducers))
         except Exception:  # noqa: BLE001 - cloudpickle's error says what the function holds
-            # This leads to the attempt by value below.
+            # This placeholder triggers the attempt to pickle by value below.
             pickled = b"__main__"
         if b"__main__" in pickled[:_SEARCHED_BYTES]:
             left_out.views.clear()
@@ -416,7 +425,8 @@ class Dumper:
 
     def contents(self, thing: object) -> dict[int, object]:
         """Return the objects in the pickle of `thing` by their `id`, or an empty dict if it cannot be pickled."""
-        file, take = cast("io.BytesIO", SimpleNamespace(write=len)), lambda _: False  # keeps no bytes
+        # This file discards all bytes.
+        file, take = cast("io.BytesIO", SimpleNamespace(write=len)), lambda _: False
         for make in (
             lambda: _Pickler(file, take, {}),
             lambda: _pickler()(file, self.main, of_main=False, take=take),
@@ -457,14 +467,16 @@ class Dumper:
             return shared
         if not is_fixed:
             return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
-        # A read-only array. The receiver has a copy of its own, which may be writable: protocol 4, which has
-        # no out-of-band buffers, rebuilds a small array writable, and a large one is copied here first.
+        # The array is read-only, but the receiver gets its own copy, which can be writable. A small array is pickled
+        # with protocol 4, which has no out-of-band buffers and so rebuilds it as writable. A large array is copied here
+        # first.
         if array.nbytes < _THRESHOLD:
             return array.__reduce_ex__(4)
         return array.copy(order="A").__reduce_ex__(pickle.HIGHEST_PROTOCOL)
 
     def _reduce_view(self, view: memoryview) -> Reduced:
-        # A buffer that was shared by another pool, or for an earlier cell's workers, is accepted too. It is copied.
+        # Also accept a buffer that was shared by another pool, or with an earlier cell's workers. Such a buffer is
+        # copied.
         is_shared = type(view.obj).__name__ == "PoolBuffer" and view.readonly
         if not view.c_contiguous or not (is_shared or (self._is_shared and self._is_shared(view))):
             raise TypeError("cannot pickle 'memoryview' object")
@@ -480,7 +492,7 @@ def _reduce_whole(array: Array) -> Reduced:
 
 
 def _reduce_dates(array: Array) -> Reduced:
-    """Reduce an array of dates or time spans, which has no buffer, as one of integers."""
+    """Reduce an array of dates or time spans, which exposes no buffer, as an array of integers."""
     return type(array).view, (array.view("i8"), array.dtype)
 
 

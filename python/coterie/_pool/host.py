@@ -1,4 +1,4 @@
-"""The part of a pool that its core refers to: the core's callbacks, and the pool's end."""
+"""The part of a pool that its core refers to: the core's callbacks, and the pool's shutdown."""
 
 from __future__ import annotations
 
@@ -20,8 +20,8 @@ from coterie._pool.starters.templates import ForkedTemplate, FreshTemplate
 from coterie._pool.worker import rebuild_error
 from coterie.exceptions import TaskError, TaskTimeoutError, WorkerDiedError
 
-# The pools that have open descriptors. A forked child closes them, or the parent would wait for the child.
-# The references are strong, because the child's garbage collector might otherwise remove a pool first.
+# The pools that have open file descriptors. A forked child closes those descriptors, or the parent would wait for the
+# child. The references are strong, because the child's garbage collector might otherwise collect a pool first.
 _open: set[Host] = set()
 # Seconds for which the garbage collector waits for the workers of an unreferenced pool.
 _COLLECTOR_TIMEOUT = 1.0
@@ -41,8 +41,9 @@ class Host:
     loads = staticmethod(loads)
 
     def __init__(self, runtime: _Runtime) -> None:
-        # Weak, because the core's threads keep the host alive, and a pool that is dropped must still be collected.
-        # Since Python 3.15, the garbage collector clears a reference before finalizers run only if it has a callback.
+        # The reference is weak, because the core's threads keep the host alive, and a dropped pool must still be
+        # collected. `id` serves as a dummy callback: since Python 3.15, the garbage collector clears a weak reference
+        # before finalizers run only if the reference has a callback.
         self._runtime, self._owner = weakref.ref(runtime, id), os.getpid()
         self.dumps, self.copies = Dumper(Main()), SharedCopies(self._core)
         self.starter, self.has_begun = Starter(), False
@@ -57,7 +58,7 @@ class Host:
 
     @contextlib.contextmanager
     def forking(self) -> Iterator[None]:
-        """Let a template that is forked in the block keep this pool's descriptors, which all later children close."""
+        """Let a template that is forked inside the block keep this pool's descriptors. Later children close them."""
         _open.discard(self)
         yield
         _open.add(self)
@@ -77,7 +78,8 @@ class Host:
         """End the workers and wait until they have ended. Do nothing in a forked child: it has no workers."""
         if self._owner != os.getpid():
             return
-        # The program's exit waits for this: a thread of the pool would crash an interpreter that is shutting down.
+        # Make the program's exit wait until `finish` is done, because a pool thread would crash an interpreter that is
+        # shutting down.
         ending = _thread.allocate_lock()
         ending.acquire()
         exit_wait = util.Finalize(None, ending.acquire, args=(True, _EXIT_TIMEOUT), exitpriority=-1)
@@ -91,9 +93,9 @@ class Host:
 
         core.terminate()
         if not self.has_begun:
-            core.watch()  # only the core's watcher thread can stop it
-        # The garbage collector may run on the thread that reaps the workers, or on one that holds a lock which that thread
-        # needs. Then the pool stops only after this call has returned.
+            core.watch()  # only the core's watcher thread can stop the core
+        # The garbage collector may run on the thread that reaps the workers, or on a thread that holds a lock which the
+        # reaping thread needs. The pool then cannot stop until this call returns, so the wait has a deadline.
         deadline = time.monotonic() + _COLLECTOR_TIMEOUT
         while self._runtime() is None and not core.is_stopped():
             if time.monotonic() > deadline:

@@ -13,7 +13,8 @@ from typing import NoReturn
 
 from coterie._pool.reach import Namespace, contents, globals_of, held, module_name, reached
 
-# Only plain data of at most this size is compared. An initializer that uses any other object may have changed it.
+# Only plain data of at most this size is compared before and after the initializer runs. Any other object that the
+# initializer uses is assumed to have changed.
 _COMPARED_BYTES = 1 << 16
 _IMMUTABLE = (str, bytes, int, float, complex, type(None), type(...), ModuleType)
 
@@ -25,9 +26,9 @@ class Record:
         self.is_worker = is_worker
         # By the name of a module: the initializer's namespace, and the names that it has set there.
         self.namespaces: dict[str, tuple[Namespace, set[str]]] = {}
-        # The variables of closures that the initializer has set, by the address of their cells in the pool's process.
+        # The closure variables that the initializer has set, keyed by the address of their cells in the pool's process.
         self.cells: dict[int, CellType] = {}
-        # Unpickles a random generator; in a worker, the same one as long as the sender's has not changed.
+        # Unpickles a random generator. A worker reuses the same object as long as the sender's generator is unchanged.
         self.generator = functools.lru_cache(64 if is_worker else 0)(
             lambda _address, data: pickle.loads(data)
         )
@@ -41,7 +42,7 @@ addresses: weakref.WeakKeyDictionary[FunctionType, tuple[int, ...]] = weakref.We
 
 
 def record() -> Record:
-    """Return the record of the pool whose task runs."""
+    """Return the record of the pool whose task is currently running."""
     return of_task.get() or _of_process
 
 
@@ -99,12 +100,13 @@ def closure_of(function: FunctionType) -> Iterator[tuple[int, CellType]]:
 def _copy_to_imported_module(namespace: Namespace, names: set[str]) -> Namespace:
     """Copy globals from the namespace of an initializer that was sent by value into the imported module.
 
-    Functions that are sent by name then see them. Return the globals of those functions, or `namespace` if there are none.
+    This makes the globals visible to functions that are sent by name. Return the globals dict of those functions, or
+    `namespace` if there are no such functions.
     """
     module = sys.modules.get(module_name(namespace))
     if module is None or vars(module) is namespace:
         return namespace
-    # The functions of a script that a spawned worker has run do not have the module's own dict as their globals.
+    # In a spawned worker, the globals of the script's functions are a different dict from the module's own.
     functions = [value for value in vars(module).values() if type(value) is FunctionType]
     targets = [
         each.__globals__ for each in functions if module_name(each.__globals__) == module_name(namespace)
@@ -130,7 +132,8 @@ def plain_pickle(value: object) -> bytes | None:
     pickled = _BoundedBuffer()
     try:
         _PlainPickler(pickled).dump(value)
-    except (OverflowError, RuntimeError, TypeError):  # also if it is too deep, or another thread changes it
+    # This also catches a value that is nested too deeply, or that another thread is changing.
+    except (OverflowError, RuntimeError, TypeError):
         return None
     return bytes(pickled)
 

@@ -1,4 +1,4 @@
-"""Lazy maps: a `Feed` hands out the input and collects the results, and an `IMapIterator` reads them."""
+"""Lazy maps: a `Feed` submits the input and collects the results, and an `IMapIterator` reads them."""
 
 from __future__ import annotations
 
@@ -23,17 +23,19 @@ from coterie._pool.runtime import Runtime
 
 R = TypeVar("R")
 
-# Maximum number of items that are drawn from the input and have no result yet.
+# Maximum number of items that have been read from the input and have no result yet.
 _WINDOW_MAX = 1 << 15
 # Bytes of unread results at which a feed pauses, and the minimum size that is assumed for a result.
 _UNREAD_MAX, _RESULT_MIN = 64 << 20, 256
 # An input that is longer than this, such as `range(sys.maxsize)`, counts as endless.
 _LENGTH_MAX = 1 << 24
-# Seconds between two checks of a feed whose reader is away: while results arrive, and while none do.
+# The interval in seconds between checks of a feed whose results are not being read. `_PAUSE_MIN` applies while results
+# arrive, and `_PAUSE_MAX` while they do not.
 _PAUSE_MIN, _PAUSE_MAX = 0.005, 0.05
-# Seconds after which a paused feed with finite input goes on: the program may be waiting for the tasks' effects.
+# Seconds after which a paused feed with finite input resumes, because the program may be waiting for the tasks' side
+# effects.
 _STALL_TIMEOUT = 1.0
-# Iterators that never wait and run no code of the user, so that any thread may draw many items at once.
+# Containers whose iterators never block and run no user code, so that any thread may read many items at once.
 _CONTAINERS: tuple[Iterable[object], ...] = ([], (), range(0), set(), {}, {}.values(), {}.items(), "", b"")
 _PLAIN_ITERATORS = frozenset(type(iter(each)) for each in _CONTAINERS)
 _CONSTANTS = frozenset({int, float, bool, str, bytes, type(None)})
@@ -48,7 +50,8 @@ class _Raised:
 
     def __init__(self, error: BaseException) -> None:
         if isinstance(error, (StopIteration, StopAsyncIteration)):
-            # A loop over the results would mistake the exception for their end. Generators convert it too (PEP 479).
+            # A loop over the results would mistake this exception for the end of the iteration. Generators convert it
+            # too (PEP 479).
             converted = RuntimeError(f"an item raised {type(error).__name__}")
             converted.__cause__ = error
             error = converted
@@ -56,11 +59,12 @@ class _Raised:
 
 
 class Feed:
-    """Hands out the input of a lazy map, and collects its results in `ready`.
+    """Submits the input of a lazy map, and collects its results in `ready`.
 
-    While results are read, only a window of items is drawn ahead. It is small at first, and doubles each time that the
-    reader had to wait, up to the work of a few milliseconds. After `start`, a thread keeps the workers busy when the
-    reader is away. That thread also draws from iterators that may block, since they may be waiting for the reader.
+    While results are being read, only a window of items is taken from the input in advance. The window starts small and
+    doubles each time the reader has to wait, up to a few milliseconds' worth of work. After `start`, a background
+    thread keeps the workers busy while no results are being read. That thread also consumes iterators that may block,
+    since they may be waiting for the reader.
     """
 
     def __init__(
@@ -80,7 +84,8 @@ class Feed:
             raise ValueError(f"Chunksize must be 1+, not {chunksize!r}")
         chunksize = min(chunksize, CHUNK_MAX)
         if type(iterable) in _MUTABLE_CONTAINERS and window is None:
-            # multiprocessing has read it by the first result, so programs change it while they read the results.
+            # Copy the container. multiprocessing has consumed it by the time of the first result, so some programs
+            # modify it while they read the results.
             iterable = list(iterable)
         total = None
         # `__len__` may exist and still raise, as in tqdm's wrapper of a generator.
@@ -94,7 +99,8 @@ class Feed:
         self._function, self._chunks = runtime.define_map(func, style, iterable, chunksize, fails_once=False)
         self.job = runtime.core.open_map(chunksize, is_sorted, is_observed, True)
         self.bar = new_bar(runtime.progress, total, runtime.name)
-        # Both are None once the map has ended. As in multiprocessing, it keeps its pool from being collected.
+        # `runtime` and `_pool` are None once the map has ended. Until then, the map keeps its pool from being garbage
+        # collected, as in multiprocessing.
         self.runtime: Runtime | None = runtime
         self._pool = runtime.pool()
         self._chunksize, self._outcomes, self._has_threads = chunksize, outcomes, runtime.threads
@@ -102,23 +108,25 @@ class Feed:
         self._window_max = max(self._window_min, 0 if window else _WINDOW_MAX)
         self.ready: deque[Any] = deque()
         self.collected = self._offered = 0
-        # The results of unfinished chunks, by the chunks' numbers, and the number of items once it is known.
+        # `_begun` holds the results of unfinished chunks, by chunk index. `_count` is the total number of items, once
+        # that is known.
         self._begun: defaultdict[int, list[object]] = defaultdict(list)
         self._count = sys.maxsize
-        # Whether all input is handed out, and the exception that has ended it.
+        # Whether all input has been submitted, and the exception that ended the input, if any.
         self.is_sealed = False
         self.error: BaseException | None = None
-        # Held while the reader waits, while items are drawn or handed out, and while results move to `ready`.
+        # `reading` is held while the reader waits, `_drawing` while items are taken from the input, `_offering` while
+        # they are submitted, and `_collecting` while results move to `ready`.
         self.reading, self._drawing, self._offering, self._collecting = (threading.RLock() for _ in range(4))
-        # The items that are not handed out yet.
+        # The items that were taken from the input but not yet submitted.
         self._drawn: list[object] = []
-        # True asks the sender thread to hand out the drawn items, and False ends that thread.
+        # True asks the sender thread to submit the items in `_drawn`, and False stops that thread.
         self._sender_calls: queue.SimpleQueue[bool] = queue.SimpleQueue()
         self._has_sender = self._is_sender_called = False
         self.in_background = self.is_cancelled = self.is_abandoned = self.is_exhausted = False
         self._wanted, self._has_offered = threading.Event(), threading.Event()
-        # For `_count_ahead`: how many items keep the workers busy during a pause, and the bytes of a result (a guess
-        # until one is collected).
+        # Used by `_count_ahead`. `_depth` is how many items keep the workers busy during a pause. `_result_size` is the
+        # size of a result in bytes, which is a guess until a result has been collected.
         self._depth, self._result_size = self._window_min, 1 << 16
         # How many results were read, and when that number last changed.
         self._read, self._read_at = 0, time.monotonic()
@@ -140,8 +148,8 @@ class Feed:
             self._wanted.set()
 
     def wait(self, timeout: float | None) -> bool:
-        """Wait for a result, or briefly for the input if no item is under way. Return False when the time is up."""
-        # Cleared first, so that no item is missed that is handed out after the comparison.
+        """Wait for a result, or briefly for more input if no item is in flight. Return False on timeout."""
+        # Clear the event before the comparison below, so that an item submitted after the comparison is not missed.
         if self._has_offered.is_set():
             self._has_offered.clear()
         if self._offered <= self.collected and not self.is_sealed:
@@ -157,7 +165,7 @@ class Feed:
         self._window = min(2 * self._window, self._window_max)
 
     def exhaust(self) -> None:
-        """Hand out all remaining input, however many results are unread."""
+        """Submit all remaining input, no matter how many results are unread."""
         self.is_exhausted = True
         while not self.in_background and self._has_input():
             self._draw(_WINDOW_MAX)
@@ -165,7 +173,7 @@ class Feed:
     def fetch_ready(self, runtime: Runtime) -> bool:
         """Fetch the results that have arrived; return False if the caller has to wait for more."""
         self.top_up()
-        # Read before the results are collected, so that no late result is missed.
+        # Check whether the runtime is alive before collecting the results, so that no late result is missed.
         is_alive = runtime.is_alive()
         progress = self.job.progress() if self.is_sealed or not is_alive else (0, 0, False)
         has_new, is_over = bool(self.collect()), progress is not None and progress[2]
@@ -209,7 +217,7 @@ class Feed:
         return values
 
     def _fetch_chunks(self) -> list[object]:
-        """Return the results of the chunks that have finished: as in multiprocessing, they come together."""
+        """Return the results of finished chunks. As in multiprocessing, a chunk's results are delivered together."""
         values, size, begun = list[object](), self._chunksize, self._begun
         for index, failed, value in self.job.outcomes():
             chunk = begun[index // size]
@@ -259,7 +267,7 @@ class Feed:
                 self._draw(self.job.wanted_items(self._window))
 
     def _draw(self, count: int) -> None:
-        """Draw about `count` items in whole chunks, and hand them out."""
+        """Take about `count` items from the input, in whole chunks, and submit them."""
         size = self._chunksize
         count = -(-count // size) * size
         with self._drawing:
@@ -280,23 +288,24 @@ class Feed:
                 self._offer(is_last or (self._is_plain and not operator.length_hint(self._input)))
 
     def _draw_singly(self, items: Iterable[object]) -> None:
-        """Draw from an iterator that may wait at any item, or reuse its object for the next one."""
+        """Take items one at a time from an iterator that may block, or may reuse one object for successive items."""
         drawn, size, may_change, has_threads = self._drawn, self._chunksize, False, self._has_threads
         for item in items:
             if type(item) in _CONSTANTS or has_threads:
                 drawn.append(item)
-            # Items of one chunk are not copied, because they must stay the same object.
+            # Items in a larger chunk are not copied, because objects that they share must keep their identity.
             elif (snapshot := pool_snapshot(item, size == 1)) is not None:
                 drawn.append(snapshot)
             else:
                 drawn.append(item)
                 may_change = True
-            if may_change:  # the chunk is pickled before the iterator goes on
+            if may_change:  # Pickle the chunk before the iterator advances.
                 if not len(drawn) % size:
                     self._offer(False)
                     may_change = False
             elif not self._is_sender_called and not len(drawn) % size:
-                # Other items are sent in batches. The sender gets the GIL as soon as the iterator blocks.
+                # Items that cannot change are sent in batches by the sender thread, which gets the GIL as soon as the
+                # iterator blocks.
                 self._is_sender_called = True
                 self._call_sender()
 
@@ -312,7 +321,7 @@ class Feed:
             self._offer(False)
 
     def _offer(self, is_last: bool) -> None:
-        """Hand out the whole chunks that were drawn, and the rest if the input has ended."""
+        """Submit the complete chunks in `_drawn`, and also the remaining items if the input has ended."""
         with self._offering:
             # As in multiprocessing, the items of an incomplete chunk are lost if the input raises an exception.
             count = len(self._drawn)
@@ -322,7 +331,7 @@ class Feed:
                 return
             if is_last:
                 self._count = self._offered + count
-            # The core pickles the items of an iterator at once, and those of a list perhaps later.
+            # The core pickles an iterator's items immediately, but may pickle a list's items later.
             is_pickled_now = self.in_background and not self._is_plain
             self.job.offer(function, iter(batch) if is_pickled_now else batch, is_last, self._chunks)
             self.is_sealed, self._offered = is_last, self._offered + count
@@ -332,7 +341,7 @@ class Feed:
             self._has_offered.set()
 
     def _run(self) -> None:
-        """Draw the input until it ends, or the pool does."""
+        """Consume the input until it ends or the pool stops."""
         runtime, pause = self.runtime, _PAUSE_MIN
         while runtime is not None and self._has_input() and runtime.is_alive():
             if self._wanted.is_set():
@@ -351,8 +360,8 @@ class Feed:
             self._release()
 
     def _count_ahead(self) -> int:
-        """Return how many items to draw while the reader is away, or waits for a slow item."""
-        # A waiting reader must collect the results itself, or it would not wake up.
+        """Return how many items to read ahead while the reader is not reading, or is waiting for a slow item."""
+        # Do not collect while the reader is waiting. It must collect the results itself, or it would not wake up.
         if self.reading.acquire(blocking=False):
             try:
                 if values := self.collect():
@@ -445,7 +454,7 @@ class IMapIterator(multiprocessing.pool.IMapIterator, Generic[R]):  # type: igno
 
     def __del__(self) -> None:
         feed = self._feed
-        # Without a thread, input that was not drawn yet cannot be run.
+        # Without a background thread, the input that has not been read yet cannot be run.
         if feed.in_background or (feed.is_sealed and feed.is_exhausted):
             feed.abandon()
         else:

@@ -24,7 +24,7 @@ _LIBRARIES = ("openblas", "mkl_rt", "blis", "flexiblas", "vcomp", *OPENMP)
 _LOADERS = ("numpy", "scipy", "torch", "sklearn", "numexpr")
 
 
-# More threads than any machine has CPUs: a larger number in a library's memory cannot be a thread count.
+# An upper bound that exceeds any machine's CPU count. A larger number in a library's memory cannot be a thread count.
 _SANE = 1 << 16
 # Whether this process is a worker in which `announce` has set the variables.
 _is_worker = False
@@ -49,8 +49,8 @@ def announce(threads: int) -> None:
 def limit_openblas(threads: int) -> None:
     """Limit the threads of each OpenBLAS that is loaded; 0 sets no limit.
 
-    A template calls this once for all its workers. OpenBLAS may start all of its threads then, which spin for a tenth
-    of a second; but it ends them at the next fork, and the workers inherit only the limit.
+    A template calls this once for all its workers. OpenBLAS may then start all of its threads, which spin for a tenth
+    of a second. But OpenBLAS stops them at the next fork, so the workers inherit only the limit.
     """
     if threads:
         for path in filter(_is_openblas, loaded()):
@@ -60,8 +60,8 @@ def limit_openblas(threads: int) -> None:
 def limit_others(threads: int) -> None:
     """Limit the threads of the loaded libraries other than OpenBLAS; 0 sets no limit.
 
-    Workers call this after the fork, not the process that forks them: these libraries may start threads that no
-    fork survives.
+    This is called in each worker after the fork, and not in the process that forks the workers, because these libraries
+    may start threads that do not survive a fork.
     """
     if threads == 0:
         return
@@ -97,7 +97,7 @@ def loaded() -> tuple[str, ...]:
 
 
 def mapped_code() -> list[tuple[str, str]]:
-    """Return the paths of the files whose code is mapped into this process, with their addresses as Linux lists them."""
+    """Return the path and address range of each file whose code is mapped into this process, as Linux lists them."""
     with open("/proc/self/maps", "rb", buffering=0) as maps:  # noqa: PTH123 - pathlib loads slowly
         lines = maps.read().decode(errors="replace").split("\n")
     return [
@@ -129,7 +129,7 @@ def _limit_openmp(path: str, threads: int) -> None:
 
 
 def _limit_openblas(path: str, threads: int) -> None:
-    """Limit OpenBLAS directly: importing threadpoolctl takes ten times as long as starting a worker."""
+    """Limit OpenBLAS directly, because importing threadpoolctl takes ten times as long as starting a worker."""
     import ctypes  # noqa: PLC0415 - numeric packages have loaded it already
 
     try:
@@ -137,10 +137,10 @@ def _limit_openblas(path: str, threads: int) -> None:
     except OSError:
         return
     with contextlib.suppress(ValueError):  # the library does not export the variable
-        # Write the variable instead of calling OpenBLAS's function, which would first start all threads: a
-        # forked process has none yet.
+        # Write the variable directly. A forked process has no OpenBLAS threads yet, and calling OpenBLAS's function
+        # would first start all of them.
         count = ctypes.c_int.in_dll(library, "blas_cpu_number")
-        # The variable is only lowered; a higher number is left to OpenBLAS's function.
+        # Only lower the variable directly. Raising it is left to OpenBLAS's function.
         if threads <= count.value <= _SANE:
             count.value = threads
             return

@@ -1,8 +1,8 @@
 """Finds the threads of native libraries for which a forked process might wait forever. Linux only.
 
-A thread with a name of its own counts, unless that name is known to be harmless. A thread without one counts only
-if it belongs to OpenMP. The other libraries that leave their threads unnamed (OpenBLAS, numexpr, Arrow, TBB) start
-them again in a child, or do without them.
+A thread that has its own name prevents a fork, unless that name is known to be harmless. An unnamed thread prevents a
+fork only if it belongs to OpenMP. The other libraries that leave their threads unnamed (OpenBLAS, numexpr, Arrow, TBB)
+either restart those threads in a child or work without them.
 """
 
 # Counting the unnamed threads of other libraries would need their private symbols, which change.
@@ -18,8 +18,9 @@ from coterie._pool.limits import OPENMP, mapped_code
 # The name prefixes of harmless threads: this package's, jemalloc's (in pyarrow), ZeroMQ's (in Jupyter), and the one
 # that `import polars` starts to delete spill files.
 _HARMLESS = ("coterie", "jemalloc_bg_thd", "ZMQbg/", "polars-ooc-clea")
-# A running thread may be about to take its name, to end, or to sleep. One that has used this many ticks of CPU time
-# meanwhile does none of these. After their work, OpenBLAS's threads spin for about 10 ticks before they sleep.
+# A running thread may be about to set its name, to exit, or to sleep. Once it has used this many ticks of CPU time
+# while being watched, it is assumed to do none of these. For comparison, OpenBLAS's threads spin for about 10 ticks
+# after their work before they sleep.
 _BUSY_TICKS = 25
 # Seconds to wait for running threads, on a machine that gives them no CPU time.
 _TIMEOUT = 10.0
@@ -36,7 +37,7 @@ class Status:
         self.name, self.ignores_sigint = name, ignores_sigint
         #: "S" while it sleeps, "Z" when it has ended.
         self.state = state
-        #: The CPU time that it has used.
+        #: The CPU time that the thread or process has used.
         self.ticks = ticks
 
 
@@ -60,7 +61,8 @@ def blocking_fork() -> list[str]:
     first_ticks: dict[int, int] = {}
     asleep: set[int] = set()
     while suspects := _suspects():
-        # A thread counts once it was asleep twice in a row, or has been busy for a while.
+        # A thread is confirmed as an obstacle once it was asleep in two consecutive checks, or has been busy for a
+        # while.
         is_settled = all(
             task in asleep
             if each.state == "S"
@@ -106,7 +108,9 @@ def _suspects() -> dict[int, Status]:
         in_use = openmp if libraries is None else openmp & libraries
         if in_use and (is_unnamed or libraries):
             suspects[task] = Status(min(in_use), thread.state, thread.ticks)
-        elif not is_unnamed and not libraries:  # OpenBLAS may have the name of a Python thread that has ended
+        # A named thread that sleeps in OpenBLAS is harmless: it may have inherited its name from a Python thread that
+        # has exited.
+        elif not is_unnamed and not libraries:
             suspects[task] = thread
     return suspects
 
@@ -123,7 +127,7 @@ def _library_code() -> list[tuple[str, range]]:
 
 
 def _libraries_on_stack(task: int, code: list[tuple[str, range]]) -> set[str] | None:
-    """Return the libraries in whose `code` a thread sleeps; None if it runs, or if the system does not say.
+    """Return the libraries from `code` on a sleeping thread's stack; None if it is running or that is unknown.
 
     This distinguishes OpenMP that is in use from OpenMP that is only loaded, as by ``import sklearn``, and needs no
     private symbol of any library.

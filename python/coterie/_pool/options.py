@@ -30,8 +30,8 @@ def _is_amounts(value: object) -> bool:
     )
 
 
-# The rules for settings that are not None: name, check, error class, and text. The settings that multiprocessing
-# also has raise its errors.
+# The rules for settings that are not None, as tuples of name, check, error class and message. Settings that also exist
+# in multiprocessing raise the same errors as they do there.
 _RULES: tuple[tuple[str, Callable[[Any], bool], type[Exception], str], ...] = (
     *((name, _has("__index__"), ConfigError, "an int") for name in ("processes", "seed", *_SIZES)),
     ("task_timeout", _has("__float__"), ConfigError, "a number of seconds"),
@@ -67,7 +67,7 @@ def checked(given: Mapping[str, Any]) -> SimpleNamespace:
         raise ConfigError("resources are those of a cluster's workers; they need engine=")
     _check_gevent()
     cpus.check_depth()
-    # Without the pool itself, which its options must not keep alive.
+    # Leave out `self`, because the options must not keep the pool alive.
     return SimpleNamespace(**{name: value for name, value in given.items() if name != "self"})
 
 

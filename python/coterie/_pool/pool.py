@@ -58,24 +58,25 @@ class Pool(multiprocessing.pool.Pool):
         Seconds that an item may run. After that its worker is killed and replaced, and the item fails with
         `TaskTimeoutError`. Not available for threads.
     seed : int, optional
-        Seed of the workers' random numbers. Before each item, Python's `random` and NumPy's global generator
-        are seeded with this value, the number of the pool's call, and the item's index, so the same program
-        draws the same numbers whichever worker runs an item. Not available for threads.
+        Seed of the workers' random numbers. Before each item, Python's `random` and NumPy's global generator are seeded
+        from this value, the sequence number of the call on the pool, and the item's index. So the same program gets the
+        same random numbers, whichever worker runs an item. Not available for threads.
     blas_threads : int, optional
         Number of threads that NumPy's BLAS and other numeric libraries use in each worker. By default the
         CPUs of this process divided by the number of workers, unless a variable like
         ``OMP_NUM_THREADS`` is set. Libraries that a forked worker has already loaded are limited through
         `threadpoolctl` if it is installed. 0 leaves the libraries' own settings.
     memory_limit : int or str, optional
-        Shared memory that large arguments and results may take, like ``"2 GiB"``; by default a quarter of the
-        memory of the machine, or of the control group. Once the limit is reached, they are copied instead.
-        With 0, they are always copied. The pool stops pickling the arguments of waiting calls and maps in advance
-        once it has enough to keep the workers busy and they take 64 MiB (or `memory_limit`, if that is less).
+        The maximum shared memory for large arguments and results, such as ``"2 GiB"``. The default is a quarter of the
+        memory of the machine, or of the control group. Once the limit is reached, arguments and results are copied
+        instead. With 0, they are always copied. The pool also pickles the arguments of waiting calls and maps in
+        advance. It stops doing so once it has enough to keep the workers busy and those pickles take up 64 MiB (or
+        `memory_limit`, if that is less).
     engine : str or distributed.Client, optional
-        A cluster that runs the tasks instead of workers of this pool: an address that begins with ``dask://``,
-        ``tcp://``, ``tls://`` or ``ray://``, or a client or a cluster object of Dask's. ``"dask"`` or ``"ray"``
-        alone uses the cluster that this program is connected to, or that ``DASK_SCHEDULER_ADDRESS`` or
-        ``RAY_ADDRESS`` names, or else starts a cluster on this machine that ends with the pool.
+        A cluster that runs the tasks instead of this pool's own workers: an address that begins with ``dask://``,
+        ``tcp://``, ``tls://`` or ``ray://``, or a Dask client or cluster object. ``"dask"`` or ``"ray"`` alone uses the
+        cluster that this program is connected to, or the one named by ``DASK_SCHEDULER_ADDRESS`` or ``RAY_ADDRESS``. If
+        there is none, it starts a cluster on this machine that ends with the pool.
     resources : mapping of str to float, optional
         The cluster resources that each task needs, such as ``{"GPU": 1}``. Tasks wait for a worker that has them.
     progress : bool or callable, optional
@@ -85,11 +86,11 @@ class Pool(multiprocessing.pool.Pool):
     name : str, optional
         Prefix of the workers' names; a number follows.
     logs : bool, default True
-        Whether workers forward the text that a notebook would not show, and the log records for which a worker
-        that was not forked has no handler.
+        Whether workers forward output to this process: printed text that a notebook would otherwise not show, and log
+        records that a non-forked worker has no handler for.
     keep_workers : bool, default False
-        Whether a pool in a notebook keeps its workers. By default, the first call after another cell has run gets
-        fresh ones, which see your edits and run the initializer again.
+        Whether a pool in a notebook keeps its workers from cell to cell. By default, the first call after another cell
+        has run gets fresh workers, which see your edits and run the initializer again.
 
     Raises
     ------
@@ -100,8 +101,8 @@ class Pool(multiprocessing.pool.Pool):
 
     Notes
     -----
-    Workers are copies of your program and use by name whatever they inherited; only lambdas and newer definitions
-    travel by value. In a notebook, the first call after another cell has run gets fresh workers.
+    Workers are copies of your program, so the definitions that they inherited are sent by name. Only lambdas and newer
+    definitions are sent by value. In a notebook, the first call after another cell has run gets fresh workers.
 
     When a worker dies, only the item that it ran is affected: the item is retried (`retries`) or fails with
     `WorkerDiedError`, and a new worker replaces the dead one. The pool fails after more than ten deaths
@@ -123,7 +124,7 @@ class Pool(multiprocessing.pool.Pool):
     _is_executor = False
     # Whether forked workers continue from the program's `numpy.random.seed`, as those of multiprocessing do.
     _inherits_seed = True
-    # A class attribute, so that `__del__` and `__repr__` work when `__init__` has refused its arguments.
+    # This is a class attribute, so that `__del__` and `__repr__` work even if `__init__` has rejected its arguments.
     _state = INIT
 
     def __init__(
@@ -191,7 +192,8 @@ class Pool(multiprocessing.pool.Pool):
         WorkerDiedError, TaskTimeoutError
             The worker died while it ran the call, or the call ran longer than `task_timeout`.
         """
-        if type(self).apply_async is not Pool.apply_async:  # as in multiprocessing, a subclass sees all calls
+        # As in multiprocessing, a subclass that overrides `apply_async` sees all calls.
+        if type(self).apply_async is not Pool.apply_async:
             return self.apply_async(func, args, kwds).get()
         return wait_for(CallResult(self._runtime_for_call(), func, args, kwds, waits=True))
 
@@ -393,8 +395,8 @@ class Pool(multiprocessing.pool.Pool):
 
     def close(self) -> None:
         """Stop accepting work. Workers exit when all accepted work is done."""
-        # Before the first call there is no work to finish, and no thread of the core that would stop the
-        # pool.
+        # Before the first call, terminate instead: there is no work to finish, and no core thread exists yet to stop
+        # the pool.
         if not self._runtime.host.has_begun:
             self.terminate()
         elif self._state == RUN:
@@ -429,7 +431,7 @@ class Pool(multiprocessing.pool.Pool):
         if runtime.cell is None or not runtime.is_outdated():
             return runtime
         with runtime.lock:
-            # Checked again, because another thread may have replaced it meanwhile.
+            # Check again, because another thread may have replaced the runtime in the meantime.
             if self._runtime is runtime:
                 self._runtime = Runtime(self, runtime.options, previous=runtime)
                 runtime.retire(self._runtime)
@@ -454,6 +456,6 @@ runtime_for_call = Pool._runtime_for_call  # noqa: SLF001 - the same
 
 
 class UnseededPool(Pool):
-    """A pool whose workers each draw different random numbers, like the new interpreters of joblib and dask.bag."""
+    """A pool in which each worker gets different random numbers, as in the new interpreters of joblib and dask.bag."""
 
     _inherits_seed = False

@@ -38,7 +38,7 @@ def bar(setting: bool | Watcher, total: int | None, name: str | None) -> Bar | N
         return None
     try:
         with warnings.catch_warnings():
-            # Silences tqdm's warning that a notebook without widgets gets a bar of characters.
+            # Silence tqdm's warning that a notebook without widgets gets a text-only bar.
             warnings.simplefilter("ignore")
             from tqdm.auto import tqdm  # type: ignore[import-untyped,unused-ignore]  # noqa: PLC0415 - optional
 

@@ -24,7 +24,10 @@ def walk(roots: Iterable[object], parts_of: Callable[[Any], Iterable[object]]) -
 
 
 def reached(thing: object, arguments: tuple[object, ...] = ()) -> tuple[list[FunctionType], list[object]]:
-    """Return the functions that a callable may run in its own modules and ``__main__``, and the objects that they get."""
+    """Return the functions that a callable may run, and the objects that those functions can reach.
+
+    Only functions in the callable's own modules and in ``__main__`` are followed.
+    """
     modules = {"__main__", *(module_name(function.__globals__) for function in _parts(thing))}
     functions: list[FunctionType] = []
 
@@ -127,4 +130,5 @@ def is_of_main(function: FunctionType) -> bool:
 def module_name(namespace: Namespace) -> str:
     """Return the name of the module that has these globals."""
     name = str(namespace.get("__name__"))
-    return "__main__" if name == "__mp_main__" else name  # a spawned worker runs the script under that name
+    # A spawned worker runs the script under the name `__mp_main__`.
+    return "__main__" if name == "__mp_main__" else name

@@ -1,10 +1,10 @@
 """Messages between a pool's process and its workers, other than tasks and results.
 
-Workers forward the text that a notebook would not show. Those that were not forked, and so lack the program's log
-handlers, also forward the records that no handler of their own takes.
+Workers forward the text that a notebook would not show. Workers that were not forked lack the program's log handlers,
+so they also forward the log records that none of their own handlers takes.
 
-A record is sent as one or several datagrams, which the pool's process puts together. So a worker that dies
-while it sends a record leaves no partial record behind, and no lock taken.
+A record is sent as one or more datagrams, which the pool's process reassembles. So a worker that dies while sending a
+record leaves behind neither a partial record nor a held lock.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from coterie._pool import notebooks
 # Printed text is forwarded in pieces of at most this many characters.
 _TEXT_MAX = 1 << 14
 _DATAGRAM_MAX = 1 << 16
-# Header of each part of a record: the worker's process id, the record's number in that process, whether this
-# is the last part.
+# The header of each part of a record: the worker's process id, the record's sequence number in that process, and
+# whether this is the last part.
 _PART = struct.Struct("=II?")
 _COUNT = struct.Struct("=q")
 _numbers = itertools.count()
@@ -61,7 +61,7 @@ class Relay:
         self.forwards, self.is_used = forwards, False
         # Whether a worker has reported that the program has changed how it handles SIGINT.
         self._ignores_ctrl_c = False
-        # Held by the thread that handles records: the listener, or one that catches up.
+        # Held by the thread that is handling records: either the listener, or a thread in `catch_up`.
         self._lock = threading.RLock()
         self._listener: PoolListener | None = None
         self._datagram_count = 0
@@ -75,7 +75,10 @@ class Relay:
             self._listener = PoolListener(self._ours.fileno(), self._receive_locked)
 
     def admit(self, count: int | None) -> None:
-        """Let only the first `count` workers begin, or all. They peek at the oldest message; see `Begin.prepare`."""
+        """Let only the first `count` workers begin, or all workers if `count` is None.
+
+        Workers learn the limit by peeking at the oldest message on the socket. See `Begin.prepare`.
+        """
         with contextlib.suppress(OSError):  # the pool has ended
             self._ours.send(_COUNT.pack(sys.maxsize if count is None else count))
             if self.has_limit:
@@ -92,8 +95,8 @@ class Relay:
         handled, is_marked = -1, False
         while self._listener is not None:
             is_marked = is_marked or self._send_end_marker()
-            # Wait as long as records are still being handled. Without any progress the handler may be
-            # deadlocked, for instance on a lock that is taken, so give up.
+            # Wait as long as records are still being handled. Give up if there is no progress, because the log handler
+            # may be deadlocked, for instance on a lock that is already held.
             if self._listener.join(_TIMEOUT) or handled == self._datagram_count:
                 break
             handled = self._datagram_count
@@ -102,8 +105,8 @@ class Relay:
     def _send_end_marker(self) -> bool:
         """Send the end marker; return whether there was room for it.
 
-        The marker is the end of file, and for datagram sockets, which have none, an empty datagram. Workers
-        never send an empty datagram.
+        The marker is the end of file. Datagram sockets have no end of file, so their marker is an empty datagram, which
+        workers never send.
         """
         if _KIND == socket.SOCK_DGRAM and not _send(self.theirs, b"", socket.MSG_DONTWAIT):
             return False
@@ -117,9 +120,10 @@ class Relay:
         self.theirs.close()
 
     def catch_up(self, *, always: bool = False) -> None:
-        """Pass on the text that tasks have printed before the results that arrive now.
+        """Deliver the text that tasks have printed, so that it appears before the results that are arriving.
 
-        A notebook shows it in the cell that runs, and loses it after the last one.
+        A notebook shows text in the cell that is currently running, and loses any text that arrives after the last cell
+        has ended.
         """
         if (self.is_used or always) and self._lock.acquire(timeout=_TIMEOUT):
             try:
@@ -175,14 +179,15 @@ def _print(name: str, text: str) -> None:
 
 
 class Begin:
-    """A worker's setup before its first task: the forwarding, and then `function`, which is the user's initializer."""
+    """A worker's setup before its first task: it sets up forwarding, then calls the user's initializer, `function`."""
 
-    # A pipe through which the worker reports that it can work, before it runs any code of the user; -1 if the pool
-    # does not wait for that.
+    # A pipe through which the worker reports that it is ready, before it runs any user code; -1 if the pool does not
+    # wait for that report.
     report = -1
     # Whether the worker is a new interpreter in place of a fork, and so should log as this process does.
     replaces_fork = False
-    # Set in a worker that forwards records: the levels of loggers by name, and whether to stand in for root's handlers.
+    # Set in a worker that forwards log records: the level of each logger by name, and whether the forwarder should
+    # replace the root logger's handlers.
     _logging: tuple[dict[str, int], bool] | None = None
 
     def __init__(
@@ -212,18 +217,19 @@ class Begin:
 
     def prepare(self, worker: int) -> None:
         """Set up the forwarding, then wait until the pool admits this worker."""
-        # If the pool's process reads nothing, records are lost rather than tasks blocked.
+        # Use a timeout, so that if the pool's process stops reading, records are lost instead of tasks being blocked.
         self._socket.settimeout(_TIMEOUT)
         for name in self._streams:
             _replace_stream(name, _ForwardedStream(self._socket, name))
         for stream in (sys.stdout, sys.stderr):
-            # A stream that is not a terminal is block-buffered: its text would be lost if the worker is killed.
+            # Switch to line buffering. A stream that is not a terminal is block-buffered, so its text would be lost if
+            # the worker is killed.
             if isinstance(stream, io.TextIOWrapper) and not stream.closed and not stream.line_buffering:
                 stream.reconfigure(line_buffering=True)
         if self._logging is not None:
             _forward_records(self._socket, *self._logging)
         if self.report >= 0:
-            with contextlib.suppress(OSError):  # another worker was first, and the pipe is closed
+            with contextlib.suppress(OSError):  # Another worker reported first, and the pipe has been closed.
                 os.write(self.report, READY)
             os.close(self.report)
         while self._has_limit and worker >= _COUNT.unpack(self._socket.recv(_COUNT.size, socket.MSG_PEEK))[0]:
@@ -231,7 +237,7 @@ class Begin:
 
     def report_ctrl_c_ignored(self) -> None:
         """Tell the pool not to interrupt tasks."""
-        # Without a wait: if the socket is full, earlier workers have filled it with the same report.
+        # Do not wait for room. If the socket is full, earlier workers have filled it with the same report.
         with contextlib.suppress(OSError):
             os.write(self._socket.fileno(), next(_parts(pickle.dumps(("sigint",)))))
 
@@ -282,7 +288,7 @@ def _forward_records(out_socket: socket.socket, levels: dict[str, int], has_root
             except Exception:  # noqa: BLE001 - as all handlers do
                 self.handleError(record)
 
-    # Unlike a handler of the root logger, this one does not keep `basicConfig` from working.
+    # Use `lastResort`, because a handler on the root logger would keep `basicConfig` from working.
     logging.lastResort = Forwarder()
     if has_root_handlers:
         logging.root.addHandler(logging.lastResort)
@@ -348,8 +354,8 @@ def _send_record(out_socket: socket.socket, record: tuple[object, ...]) -> None:
 
 def _parts(data: bytes) -> Iterator[bytes]:
     """Split a pickled record into datagrams."""
-    # All workers share one socket, and forked ones count from the same number: the process id tells them
-    # apart.
+    # Include the process id to tell workers apart, because they all share one socket, and forked workers start from the
+    # same sequence number.
     process, number = os.getpid(), next(_numbers) & 0xFFFFFFFF
     size = _DATAGRAM_MAX - _PART.size
     for start in range(0, len(data), size):

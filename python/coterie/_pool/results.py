@@ -20,7 +20,7 @@ from coterie._pool.runtime import Calls, Runtime, TerminatedError
 R = TypeVar("R")
 F = TypeVar("F", bound=Function)
 ErrorCallback = Callable[[BaseException], object]
-# A larger `chunksize`, such as `sys.maxsize`, counts as this one.
+# A larger `chunksize`, such as `sys.maxsize`, is capped at this value.
 CHUNK_MAX = 1 << 32
 
 
@@ -40,10 +40,10 @@ class AsyncResult(multiprocessing.pool.AsyncResult, abc.ABC, Generic[R]):  # typ
     (True, 1024)
     """
 
-    # Whether the pool was terminated first.
+    # Whether the pool was terminated before the result arrived.
     _is_lost = False
     _job: PoolJob | None = None
-    # The number of a single call in its job.
+    # The index of a single call within its job.
     _index: int | None = None
 
     def __init__(
@@ -97,7 +97,7 @@ class AsyncResult(multiprocessing.pool.AsyncResult, abc.ABC, Generic[R]):  # typ
         multiprocessing.TimeoutError
             The result has not arrived after `timeout` seconds.
         StoppedError
-            The pool was terminated first. This error is a ``multiprocessing.TimeoutError``, too.
+            The pool was terminated before the result arrived. This error is also a ``multiprocessing.TimeoutError``.
         """
         self.wait(timeout)
         if not self._has_ended():
@@ -113,7 +113,8 @@ class AsyncResult(multiprocessing.pool.AsyncResult, abc.ABC, Generic[R]):  # typ
         except BaseException as error:
             runtime, job = self._runtime, self._job
             if runtime is None or job is None:
-                raise  # the result itself: a task can raise KeyboardInterrupt too
+                # The exception is the call's own result, because a task can raise `KeyboardInterrupt` too.
+                raise
             if isinstance(error, KeyboardInterrupt) and not runtime.ignores_ctrl_c(job):
                 try:
                     runtime.interrupt(job, self._index)
@@ -121,7 +122,8 @@ class AsyncResult(multiprocessing.pool.AsyncResult, abc.ABC, Generic[R]):  # typ
                     self._drop()
                     self._receive(True, KeyboardInterrupt())
             elif isinstance(self, MapResult):
-                # As in multiprocessing, the map goes on. Its items are handed out only while a thread waits for it.
+                # As in multiprocessing, the map continues. Its items are submitted only while a thread waits for it, so
+                # start such a thread.
                 threading.Thread(target=self.wait, name="coterie-map", daemon=True).start()
             raise
 
@@ -134,7 +136,7 @@ class AsyncResult(multiprocessing.pool.AsyncResult, abc.ABC, Generic[R]):  # typ
         if not self._lock.acquire(timeout=limit):
             return False
         try:
-            # Otherwise another thread has received the result while this one waited for the lock.
+            # If `_runtime` is None, another thread received the result while this thread waited for the lock.
             if self._runtime is not None:
                 outcome = self._take(self._runtime, end)
                 if outcome is None:
@@ -146,9 +148,9 @@ class AsyncResult(multiprocessing.pool.AsyncResult, abc.ABC, Generic[R]):  # typ
 
     @abc.abstractmethod
     def _take(self, runtime: Runtime, end: float | None) -> tuple[bool, object] | None:
-        """Wait for the result, and take it from the pool: whether the call has failed, and its value or exception.
+        """Wait for the result and take it from the pool. Return whether the call failed, and its value or exception.
 
-        Return None at the time `end`.
+        Return None if the deadline `end` passes first.
         """
 
     @abc.abstractmethod
@@ -161,7 +163,7 @@ class AsyncResult(multiprocessing.pool.AsyncResult, abc.ABC, Generic[R]):  # typ
         runtime = self._runtime
         if failed and type(value) is TerminatedError and runtime is not None and not runtime.is_alive():
             self._is_lost = True
-        self._runtime = self._job = self._pool = None  # the job would keep the pool's memory
+        self._runtime = self._job = self._pool = None  # The job would otherwise keep the pool's memory alive.
         if runtime is not None:
             runtime.catch_up()
             runtime.copies.release()
@@ -182,7 +184,7 @@ wait_for = AsyncResult._get_or_interrupt  # noqa: SLF001 - the pool's one way in
 
 
 class CallResult(AsyncResult[R]):
-    """Hands out a single call, and holds its result. If the caller `waits`, no other thread needs to watch for it."""
+    """Submits a single call, and holds its result. If the caller `waits`, no other thread needs to watch for it."""
 
     def __init__(
         self,
@@ -229,19 +231,19 @@ class CallResult(AsyncResult[R]):
 
 
 class BaseMapResult(AsyncResult[list[R]]):
-    """The results of a map. A subclass hands out its items."""
+    """The results of a map. A subclass submits the map's items."""
 
     _map: PoolMap
     _bar: Bar | None = None
     _count, _chunksize = 0, 1
-    # Whether the thread that waits for the map also hands out its items.
+    # Whether the thread that waits for the map also submits its items.
     _is_fed = False
     # Whether the items are in a list, tuple or range. Other sequences may reuse the same memory for each item.
     _is_list = False
 
     @property
     def _number_left(self) -> int:
-        """The number of unfinished chunks. Programs read this attribute of multiprocessing to show their progress."""
+        """The number of unfinished chunks. Programs read this private multiprocessing attribute to show progress."""
         job = self._job
         progress = None if job is None else job.progress()
         return 0 if progress is None else -(-(self._count - progress[0]) // self._chunksize)
@@ -249,7 +251,7 @@ class BaseMapResult(AsyncResult[list[R]]):
     def _open(
         self, func: Function, items: Any, style: CallStyle, chunksize: int | None, *, waits: bool = False
     ) -> tuple[PoolFunction, Iterable[object], Chunks | None]:
-        """Open the job, and return the arguments of `_hand_out`. If the caller `waits`, `_take` hands out the items."""
+        """Open the job, and return the arguments for `_hand_out`. If the caller `waits`, `_take` submits the items."""
         runtime = cast("Runtime", self._runtime)
         self._count, self._is_fed = len(items), waits
         func, style, items = runtime.with_seeds(func, style, items)
@@ -267,7 +269,7 @@ class BaseMapResult(AsyncResult[list[R]]):
         self._bar = new_bar(runtime.progress, self._count, runtime.name)
         self._map = runtime.new_map(job, function, len(items), items if waits else None, chunks)
         if is_observed:
-            # Before any item is handed out, so that no notice is missed.
+            # Register the listener before any item is submitted, so that no notification is missed.
             runtime.listeners[job.id] = self._notify
         return function, items, chunks
 
@@ -298,7 +300,7 @@ class BaseMapResult(AsyncResult[list[R]]):
     def _hand_out(
         self, function: PoolFunction, items: Iterable[object], chunks: Chunks | None, *, sealed: bool = True
     ) -> None:
-        """Hand out items, which are the last ones if `sealed`. Large ones wait until workers need them."""
+        """Submit items; `sealed` marks them as the last ones. Large items are held back until workers need them."""
         runtime, job = cast("Runtime", self._runtime), cast("PoolJob", self._job)
         with self._unchanged(runtime):
             job.offer(function, items, sealed, chunks)
@@ -312,7 +314,8 @@ class BaseMapResult(AsyncResult[list[R]]):
         except KeyboardInterrupt:
             raise  # the waiting caller interrupts the running tasks: see `_get_or_interrupt`
         except BaseException as error:
-            # A map cannot go on after its iterator has raised. With a list, the error came from a signal handler.
+            # A map cannot continue after its iterator has raised an exception. If the items are a list, the error came
+            # from a signal handler instead, so the map can continue.
             if self._is_fed and not self._is_list:
                 self._drop()
                 self._receive(True, error)
@@ -338,13 +341,13 @@ class BaseMapResult(AsyncResult[list[R]]):
         if getattr(self, "_runtime", None) is None or self._job is None or self._callback_done is not None:
             return
         if self._is_fed:
-            self._drop()  # no thread is left to hand out the remaining items
+            self._drop()  # no thread is left to submit the remaining items
         else:
             self._job.abandon()  # as in multiprocessing, the map is completed even if its result was dropped
 
 
 class MapResult(BaseMapResult[R]):
-    """Starts a map, and holds its results. If the caller `waits`, the items are handed out during that wait."""
+    """Starts a map, and holds its results. If the caller `waits`, the items are submitted during that wait."""
 
     def __init__(
         self,
@@ -368,15 +371,16 @@ class MapResult(BaseMapResult[R]):
         except BaseException as error:
             self._drop()
             self._receive(True, error)
-            if not isinstance(error, Exception):  # `get` raises the others, as in multiprocessing
+            # Ordinary exceptions are raised later by `get`, as in multiprocessing.
+            if not isinstance(error, Exception):
                 raise
 
 
 def typed_as(_other: F) -> Callable[[Function], F]:
-    """Give a method the type of another one that is overloaded."""
+    """Return a decorator that gives a method the type signature of another, overloaded method."""
     return lambda method: cast("F", method)
 
 
 def seconds_until(end: float | None) -> float | None:
-    """Return the seconds until a time, if there is one."""
+    """Return the seconds until the deadline `end`, or None if there is no deadline."""
     return None if end is None else max(0.0, end - time.monotonic())

@@ -33,16 +33,17 @@ T = TypeVar("T")
 # How many recently used functions stay defined in the workers, so that repeated single calls need not resend
 # them.
 _FUNCTIONS_MAX = 256
-# Seconds that an interrupted task has to end before its worker is killed, and that new workers wait for idle old ones.
+# How many seconds an interrupted task gets to end before its worker is killed. New workers also wait this long for idle
+# old workers to exit.
 _GRACE = 1.0
 
 
 class TerminatedError(StoppedError, multiprocessing.TimeoutError):
-    """The pool was terminated before a call had finished. In multiprocessing, the wait for it times out."""
+    """The pool was terminated before a call finished. In multiprocessing, waiting for such a call times out."""
 
 
 class ClusterCore(Protocol):
-    """The extra interface of a core that runs tasks on Dask or Ray, besides those of `PoolCore` and `Starter`."""
+    """What a core that runs tasks on Dask or Ray provides in addition to the `PoolCore` and `Starter` interfaces."""
 
     size: int
     expected_size: int
@@ -66,8 +67,8 @@ class OpenFeed(Protocol):
 class Runtime:
     """The core and the workers of a pool. `Pool`, its results, `Executor` and `aio.Pool` work through it.
 
-    An executor's first workers start when `begin` is called. In a notebook, a pool gets a new runtime for each cell that
-    uses it: `previous` is the one that this replaces.
+    An executor's first workers start when `begin` is called. In a notebook, a pool gets a new runtime for each cell
+    that uses it, and `previous` is the runtime being replaced.
     """
 
     def __init__(self, pool: object, options: SimpleNamespace, *, previous: Runtime | None = None) -> None:
@@ -78,10 +79,11 @@ class Runtime:
         # The runtimes of earlier cells, which finish their calls.
         replaced = () if previous is None else (*previous.earlier, previous)
         self.earlier: list[Runtime] = [each for each in replaced if not each.core.is_stopped()]
-        # Weak, because the pool has the runtime. Unfinished results refer to both.
+        # The reference is weak, because the pool owns the runtime. Unfinished results refer to both the pool and the
+        # runtime.
         self.pool = weakref.ref(pool)
         self.host = host = Host(self)
-        # The engines build on the pool, so their core is a plugin that is loaded by name.
+        # The engine modules depend on the pool, so their core is loaded by name, like a plugin.
         remote: Any = None
         if engine is not None:
             remote = import_module("coterie._engine.pool_core").RemoteCore(host.notify, options)
@@ -114,14 +116,15 @@ class Runtime:
             threads=self.threads,
             memory_limit=options.memory_limit,
         )
-        # The single calls whose results are fetched one by one, and the calls with callbacks (opened on first use).
+        # `calls` is the job for single calls whose results are fetched one by one. `observed_calls` holds the calls
+        # with callbacks, and is opened on first use.
         self.calls = self.core.open_calls(False)
         self.observed_calls: Calls[Any] | None = None
         is_late = options.is_executor and previous is None
         host.starter = remote or self._new_starter(is_late=is_late)
         self._is_terminated = False
-        # As in multiprocessing, with the same priority: it runs once, on `terminate`, when the pool is
-        # collected, or at exit. Its arguments must not refer to the pool or its runtime.
+        # This finalizer works as in multiprocessing, and has the same priority. It runs once: on `terminate`, when the
+        # pool is garbage collected, or at exit. Its arguments must not refer to the pool or its runtime.
         self.finalizer = util.Finalize(self, host.end, args=(self.core,), exitpriority=15)
         with host.forking():
             if not is_late or self.cluster is not None:
@@ -155,14 +158,14 @@ class Runtime:
         if self.host.has_begun:
             return
         with self.lock:
-            # Checked again, because another thread may have made the first call meanwhile.
+            # Check again, because another thread may have made the first call in the meantime.
             if (host := self.host).has_begun:
                 return
             with host.forking():
                 if not self.threads and (type(host.starter) is Starter or forks.obstacle() is None):
-                    # Stop the reserve first: the next forked process would hold its channel open.
+                    # Stop the reserve template first, or the next forked process would hold its channel open.
                     host.starter.stop()
-                    host.starter = Starter()  # in case the choice fails
+                    host.starter = Starter()  # a placeholder, in case `_choose` fails
                     host.starter = self._choose()
                 self._start_workers()
 
@@ -177,7 +180,8 @@ class Runtime:
             else:  # an executor starts its other threads when calls need them
                 self.core.populate(1 if self.threads and self.options.is_executor else self.processes)
         except BaseException:
-            # Some workers may have started. Only the core's threads end them, so those must run too.
+            # Some workers may have started. Only the core's threads can stop them, so those threads must be started
+            # too.
             self.core.terminate()
             self.core.watch()
             self.finalizer()
@@ -191,7 +195,8 @@ class Runtime:
         cell = notebooks.cell()
         if cell is None or cell is self.cell:
             return False
-        # A callback continues earlier work. Its thread blocks all signals, and so would workers that it starts.
+        # A call from a callback continues earlier work, so it keeps the current workers. The callback thread blocks all
+        # signals, and any workers that it started would inherit that mask.
         return signal.SIGINT not in signal.pthread_sigmask(signal.SIG_BLOCK, [])
 
     def retire(self, successor: Runtime) -> None:
@@ -200,13 +205,14 @@ class Runtime:
         threading.Thread(target=self._retire, args=arguments, name="coterie-retire", daemon=True).start()
 
     def _retire(self, earlier: list[Runtime], relay: Relay) -> None:
-        """Finish all calls, and admit one worker of the successor for each worker that `earlier` no longer needs."""
+        """Finish all calls. For each worker that `earlier` no longer needs, admit one worker of the successor."""
         self.core.close()
         admitted, deadline = 0, time.monotonic() + _GRACE
-        # A lazy map that still has input may never end.
+        # Do not wait for a lazy map that still has input, because it may never end.
         while all(feed.is_sealed for each in earlier for feed in each.open_feeds()):
             busy = sum(each.core.statistics()["waiting"] for each in earlier if each.is_alive())
-            # Idle workers get a moment to end: the initializer may need their resources, such as a port or a GPU.
+            # Give idle workers a moment to exit, because the new workers' initializer may need their resources, such as
+            # a port or a GPU.
             if not busy and (self.core.is_stopped() or time.monotonic() > deadline):
                 break
             if busy and self.processes - busy > admitted:
@@ -245,7 +251,11 @@ class Runtime:
         return [feed for reference in self.feeds.valuerefs() if (feed := reference()) is not None]
 
     def ignores_ctrl_c(self, job: PoolJob) -> bool:
-        """Return whether workers are threads, which get no SIGINT, or the initializer or a task has changed its handler."""
+        """Return whether the workers ignore Ctrl-C.
+
+        They do if they are threads, which get no SIGINT, or if the initializer or a task has changed the SIGINT
+        handler.
+        """
         if self.relay is None:
             return bool(self.threads)
         workers = self.starter.workers()
@@ -285,7 +295,7 @@ class Runtime:
     def define_map(
         self, func: Function, style: CallStyle, items: object, size: int, *, fails_once: bool
     ) -> tuple[PoolFunction, Chunks | None]:
-        """Return the function of a map with chunks of `size`, and its `Chunks` if items may share objects."""
+        """Return the function for a map with chunk size `size`, and the map's `Chunks` if items may share objects."""
         if self.cluster is not None:
             return self._function(func, style), None
         # If each item is its own chunk, it must not see the changes that other items make to the function's state.
@@ -294,7 +304,7 @@ class Runtime:
         if self.threads or size <= 1:
             return function, None
         chunks = Chunks(self.host, self.core.define, func, style, size, fails_once=fails_once)
-        # The numbers of a range share nothing, so only the function could keep a chunk together.
+        # The integers in a range share no objects, so only the function's state could require keeping a chunk together.
         return function, chunks if chunks.is_always or type(items) is not range else None
 
     def _function(
@@ -302,8 +312,8 @@ class Runtime:
     ) -> PoolFunction:
         """Define a function that tasks call.
 
-        With `is_fresh` the function is loaded for each call, unless it is found by name. With `fails_once` it belongs
-        to a map, which raises only one failure.
+        With `is_fresh`, the function is unpickled again for each call, unless it is found by name. With `fails_once`,
+        the function belongs to a map that raises only its first failure.
         """
         core = self.core
         if self.cluster is not None:
@@ -315,7 +325,8 @@ class Runtime:
                 style, *self.host.dumps.function(func), is_fresh=is_fresh, fails_once=fails_once
             )
         if fails_once:
-            # Workers repeat the first failure of such a definition, so no other map may use it.
+            # With `fails_once`, workers keep repeating the definition's first failure, so no other map may use this
+            # definition.
             return core.define(style, bytes(dump_by_name(func)), fails_once=True)
         return self._cached_function(func, style)
 
@@ -327,7 +338,7 @@ class Runtime:
                 definition = func if self.threads else bytes(dump_by_name(func))
                 function = self._functions[func, style] = self.core.define(style, definition)
                 if len(self._functions) > _FUNCTIONS_MAX:
-                    # Unfinished calls keep their function defined, so this is safe at any time.
+                    # Evicting a function is safe at any time, because unfinished calls keep their own function defined.
                     self._functions.popitem(last=False)
             return function
 
@@ -362,7 +373,7 @@ class Runtime:
         return self._function(func, style, is_fresh=True), item
 
     def observe_calls(self, deliver: Callable[[T, bool, Any], None]) -> Calls[T]:
-        """Return the single calls with callbacks. The first of them opens their job."""
+        """Return the `Calls` for single calls that have callbacks. It is created, with its job, on first use."""
         with self.lock:
             self.observed_calls = self.observed_calls or Calls(self, deliver)
             return self.observed_calls
@@ -454,7 +465,7 @@ class Calls(Generic[T]):
 
     def withdraw(self, index: int, *, force: bool = False) -> bool:
         """Cancel a call, by killing its worker if `force`; return whether the call was cancelled in time."""
-        # Under the lock, `notify` cannot pass on the result at the same time.
+        # Hold the lock, so that `notify` cannot deliver the result at the same time.
         with self._lock:
             if index not in self._receivers:
                 return False
@@ -469,7 +480,8 @@ class Calls(Generic[T]):
         """Pass on the results that have arrived; if the pool has ended, fail all other calls."""
         self._pass_on(runtime)
         if not runtime.is_alive():
-            # While a callback ran, a closing pool may have finished its other calls and stopped.
+            # Check for results again. While a callback was running, a closing pool may have finished its other calls
+            # and stopped.
             self._pass_on(runtime)
             with self._lock:
                 unfinished, self._receivers = self._receivers, {}

@@ -25,19 +25,19 @@ from coterie._pool.worker import WorkerEnvironment, work
 REQUEST = struct.Struct("=cii")
 REPLY = struct.Struct("=i")
 START, REAP, LEAVE = b"S", b"R", b"L"
-# In place of an exit status: the process is not a child of the template, so its status is unknown.
+# Sent in place of an exit status when the process is not a child of the template, so that its status is unknown.
 UNKNOWN = -(1 << 31)
-# Whether multiprocessing's forked children run `atexit` functions, as from Python 3.13. Its finalizers, which flush
-# queues, are then one of these, and no longer part of `_bootstrap`.
+# Whether multiprocessing's forked children run `atexit` functions, as they do since Python 3.13. In that case,
+# multiprocessing's finalizers, which flush queues, run from an `atexit` function instead of from `_bootstrap`.
 _RUNS_ATEXIT = hasattr(popen_fork, "atexit")
 
 
-# No named tuples here: each takes as long to define as a module takes to load.
+# Named tuples are avoided here, because defining one takes as long as loading a module.
 class Plan:
     """The input of a template: the pool's settings, and the identity of the pool's process."""
 
-    # Set for each template: the process numbers (for names and identities) of the first workers, which it starts at
-    # once, and the pipe that workers watch.
+    # These two are set for each template. `numbers` holds the process numbers (used in names and identities) of the
+    # first workers, which the template starts immediately. `sentinel` is the pipe that workers watch.
     numbers: tuple[int, ...]
     sentinel: int
 
@@ -68,14 +68,15 @@ def serve(channel: socket.socket, plan: Plan) -> None:
     # reaches them as well, but it is the pool's process that interrupts tasks.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # see `FreshTemplate`
-    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # it ends with the pool's process
-    # The program's handlers are for workers only: here they would mistake this process for the program.
+    signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The template exits together with the pool's process.
+    # Block the signals that the program handles. Its handlers are meant only for workers, and here they would mistake
+    # the template for the program.
     handled = [each for each in signal.valid_signals() if callable(signal.getsignal(each))]
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, handled)
     environment = plan.environment
     environment.apply()  # once for all workers
     workers: set[int] = set()
-    # This runs once, and just before a fork, because the fork ends the threads that it starts.
+    # `limit_openblas` runs only once, just before a fork, because the fork stops the threads that OpenBLAS starts.
     limit_openblas = functools.cache(limits.limit_openblas)
 
     def start(worker: int, number: int) -> None:
@@ -91,7 +92,7 @@ def serve(channel: socket.socket, plan: Plan) -> None:
         request = channel.recv(REQUEST.size)
         # The end of file: the pool's process has closed the channel, or has died.
         if len(request) != REQUEST.size:
-            for child in workers:  # they end by themselves, unless they were stopped
+            for child in workers:  # Workers exit on their own, unless they were suspended.
                 os.kill(child, signal.SIGKILL)
             break
         command, worker, number = REQUEST.unpack(request)
@@ -112,13 +113,14 @@ def serve(channel: socket.socket, plan: Plan) -> None:
 
 def fork() -> int:
     """Fork as multiprocessing does."""
-    # Recent Pythons let a child share the resource tracker only on request. A child's own tracker would remove the shared
-    # memory that tasks have opened when the worker ends.
+    # Recent Python versions let a child share the resource tracker only on request. If a worker had its own tracker,
+    # that tracker would remove the shared memory opened by tasks when the worker exits.
     intent = getattr(sys.modules.get("multiprocessing.resource_tracker"), "_fork_intent", SimpleNamespace())
     intent.preserve_fd = True
     try:
         with warnings.catch_warnings():
-            # Python 3.12 and later warn of forks with threads, also of those that survive it, like jemalloc's.
+            # Python 3.12 and later warn about forking with threads, even threads that survive a fork, such as
+            # jemalloc's.
             warnings.simplefilter("ignore", DeprecationWarning)
             return os.fork()
     finally:
@@ -176,11 +178,15 @@ def _reap(process: int) -> int:
 
 @contextlib.contextmanager
 def until_exit() -> Iterator[None]:
-    """End this process after the block: a template must never return into the user's program, or run its exit handlers."""
+    """Exit the process after the block.
+
+    A template must never return into the user's program, or run its exit handlers.
+    """
     try:
         yield
     except Exception as error:  # noqa: BLE001 - the pool only sees that the template has ended
-        if not isinstance(error, ConnectionError):  # it only says that the pool's process has gone
+        # A `ConnectionError` only means that the pool's process is gone.
+        if not isinstance(error, ConnectionError):
             os.write(2, "".join(traceback.format_exception(error)).encode())
     finally:
         os._exit(1)

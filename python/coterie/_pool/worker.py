@@ -52,7 +52,10 @@ class Codec:
 
 
 class _WorkerCodec(Codec):
-    """Also ends a child that a task has forked, when an exception leaves the task. The child has no channel."""
+    """A `Codec` that also handles a child process forked by a task.
+
+    Such a child has no channel to the pool, so it exits when an exception escapes from the task.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -73,7 +76,8 @@ class _WorkerCodec(Codec):
 
 def rebuild_error(failure: bytes, source: str, index: int | None = None) -> BaseException:
     """Return the exception that `Codec.failure` has pickled, with the worker's traceback as its cause."""
-    # The exception has a pickle of its own inside, so the text survives even if it cannot be rebuilt.
+    # The exception is pickled separately inside `failure`, so the traceback text survives even if the exception cannot
+    # be rebuilt.
     text, summary, body = loads(failure)
     error: BaseException
     try:
@@ -84,7 +88,7 @@ def rebuild_error(failure: bytes, source: str, index: int | None = None) -> Base
         error = TaskError(
             f"{source} raised an exception that cannot be rebuilt here ({why!r}): {summary}", index=index
         )
-    object.__setattr__(error, "__cause__", RemoteTraceback(text))  # its class may be frozen
+    object.__setattr__(error, "__cause__", RemoteTraceback(text))  # the exception's class may be frozen
     return error
 
 
@@ -92,7 +96,8 @@ def _dump_error(error: BaseException) -> bytes:
     try:
         return bytes(dump_by_name(error))
     except Exception:
-        with contextlib.suppress(Exception):  # the first error says more
+        # If this fails too, the first error is the more informative one.
+        with contextlib.suppress(Exception):
             return dump_by_value(error, Main(), of_main=True)
         if error.__traceback__ is not None:
             # With tblib installed the traceback is pickled too, and may be too deep for that. Drop it: its
@@ -112,7 +117,8 @@ def _unencodable(why: BaseException, thing: object) -> BaseException:
         )
     error.__cause__ = why
     try:
-        # A reason that cannot be rebuilt would make the whole error unreadable for the pool.
+        # Check that `why` can be unpickled. If it cannot, attaching it would make the whole error unreadable for the
+        # pool.
         loads(_dump_error(why))
     except Exception:  # noqa: BLE001 - whatever a user's __reduce__ raises
         return error
@@ -139,12 +145,13 @@ class WorkerEnvironment:
         self.threads = threads
         if threads:
             limits.loaded()  # forked workers inherit the result of this search
-        # The program's handlers, which forked workers keep. Those of marimo belong to its kernel.
+        # The program's signal handlers, which forked workers keep. marimo's SIGINT handler is left out, because it
+        # belongs to marimo's kernel.
         self.sigterm = signal.getsignal(signal.SIGTERM)
         self.sigint = None if notebooks.is_marimo() else signal.getsignal(signal.SIGINT)
 
     def __getstate__(self) -> dict[str, object]:
-        """Return the state for a worker that is not forked, in which None stands for a handler of the program."""
+        """Return the state for a worker that is not forked. The program's signal handlers are replaced with None."""
         return {name: None if callable(value) else value for name, value in vars(self).items()}
 
     def apply(self) -> None:
@@ -168,7 +175,7 @@ def work(
     pool's process ends. `is_forked` says whether a template has forked the worker.
     """
     if not is_forked:
-        environment.apply()  # a template has done both for its workers
+        environment.apply()  # For forked workers, the template has already made these two calls.
         limits.limit_openblas(environment.threads)
     channel = PoolWorkerChannel(list(files), workers, worker)
     copies.memory_file = files[0]
@@ -198,7 +205,7 @@ def work(
 
 
 def _handle_signals(channel: PoolWorkerChannel, environment: WorkerEnvironment) -> object:
-    """Install a worker's handlers, and return the one for SIGINT through which the pool interrupts tasks."""
+    """Install a worker's signal handlers. Return the SIGINT handler, through which the pool interrupts tasks."""
 
     def interrupted(number: int, frame: FrameType | None) -> None:
         if channel.is_interrupted():
@@ -207,15 +214,17 @@ def _handle_signals(channel: PoolWorkerChannel, environment: WorkerEnvironment) 
             environment.sigint(number, frame)
 
     def terminated(*_: object) -> None:
-        # A SIGTERM to all processes, as when systemd stops a service, is for the program: it may want to finish its tasks.
+        # Exit only if the pool no longer needs this worker. A SIGTERM that is sent to all processes, as when systemd
+        # stops a service, is meant for the program, which may want to finish its tasks.
         if channel.is_superfluous():
-            # Raised again with the default action, so that the exit status shows the signal.
+            # Raise the signal again with the default action, so that the exit status shows it.
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
 
     if environment.sigterm is not signal.SIG_DFL:
         signal.signal(signal.SIGTERM, environment.sigterm if callable(environment.sigterm) else terminated)
-    # Programs ignore SIGINT while they make a pool, so that its workers inherit that.
+    # Keep ignoring SIGINT if the program does. Some programs ignore it while they create a pool, so that the workers
+    # inherit that setting.
     signal.signal(signal.SIGINT, signal.SIG_IGN if environment.sigint is signal.SIG_IGN else interrupted)
     # A terminal's Ctrl-C reaches workers, too; until now it was ignored or blocked.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
@@ -225,7 +234,7 @@ def _handle_signals(channel: PoolWorkerChannel, environment: WorkerEnvironment) 
 def _end_executors() -> None:
     """End the executors that tasks have left open, like joblib's.
 
-    Python does so when it ends, but multiprocessing would wait for their processes before that, and forever.
+    Python shuts them down at exit, but before that multiprocessing would wait forever for their processes.
     """
     registered: list[Callable[[], None]] = threading._threading_atexits  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
     while registered:
@@ -242,14 +251,17 @@ def _forget_executors() -> None:
 
 
 def _empty_queues() -> None:
-    """Flush multiprocessing's queues that the initializer has used: a failing pool kills workers at once."""
+    """Flush the multiprocessing queues that the initializer used, because a failing pool kills workers at once."""
     flushing = threading.Thread(target=util._run_finalizers, daemon=True)  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
     flushing.start()
     flushing.join(_TIMEOUT)  # a time limit, because a full queue that is never read would block forever
 
 
 def _reseed(environment: WorkerEnvironment) -> None:
-    """Give NumPy's global generator new entropy, as Python's gets after a fork, unless the program has seeded it."""
+    """Reseed NumPy's global generator, unless the program has seeded it.
+
+    Python reseeds its own generator in the same way after a fork.
+    """
     random = sys.modules.get("numpy.random")
     if random is None:
         return

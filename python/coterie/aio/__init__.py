@@ -52,7 +52,7 @@ __all__ = [
     "transaction",
 ]
 
-# A program that needs the pool may not need the client, and vice versa.
+# Import lazily, because a program that needs the pool may not need the client, and vice versa.
 __getattr__ = _import_on_use(
     __name__,
     dict.fromkeys(__all__, "coterie._cluster.connect.asynchronous")

@@ -1,4 +1,4 @@
-"""The class of chunked arrays. It calls functions of all four subpackages, which import it only for type checking."""
+"""The chunked array class. It calls functions from all four subpackages, which import it only for type checking."""
 
 from __future__ import annotations
 
@@ -43,10 +43,11 @@ _Operator = Callable[["Array", object], Any]
 
 
 def _operator(name: str, ufunc: np.ufunc, is_reflected: bool = False) -> _Operator:
-    """Return the method of a binary operator that applies a ufunc; if reflected, the array is its right operand."""
+    """Return the method for a binary operator that applies a ufunc. If reflected, the array is the right operand."""
 
     def method(self: Array, other: object) -> Any:
-        # Python then tries the other operand's method, so objects of xarray and pandas keep their labels.
+        # Returning NotImplemented makes Python try the other operand's method, so xarray and pandas objects keep their
+        # labels.
         if not elementwise.is_operand(other):
             return NotImplemented
         operands = (other, self) if is_reflected else (self, other)
@@ -57,12 +58,12 @@ def _operator(name: str, ufunc: np.ufunc, is_reflected: bool = False) -> _Operat
 
 
 def _operators(name: str, ufunc: np.ufunc) -> tuple[_Operator, _Operator]:
-    """Return the method of a binary operator and its reflected one: for "add", `__add__` and `__radd__`."""
+    """Return a binary operator's method and its reflected method: for "add", `__add__` and `__radd__`."""
     return _operator(f"__{name}__", ufunc), _operator(f"__r{name}__", ufunc, is_reflected=True)
 
 
 class _UnlessHidden:
-    """The method `__array_function__`. NumPy finds it in the class, and xarray tests for it in an instance."""
+    """The descriptor for `__array_function__`. NumPy looks it up on the class, and xarray on an instance."""
 
     def __init__(self, method: Callable[..., object]) -> None:
         self._method = method
@@ -70,17 +71,17 @@ class _UnlessHidden:
     def __get__(self, array: Array | None, owner: type | None = None) -> Callable[..., Any]:
         if array is None:
             return self._method
-        xarray_hooks.install()  # xarray makes this test for each array that it takes
+        xarray_hooks.install()  # xarray looks this attribute up on every array that it receives.
         return MethodType(self._method, array)
 
 
 class Array(base.BaseArray):
     """A lazy array, divided into chunks.
 
-    Operations return a new array at once and compute nothing. :meth:`compute` evaluates the whole expression
-    on all CPUs, and keeps intermediate results out of memory where it can. The functions of
-    :mod:`coterie.array`, and many of NumPy's, return lazy arrays, too. Calling the class is only for graphs of tasks
-    that were written for ``dask.array.Array``; Dask runs these.
+    Operations return a new array at once and compute nothing. :meth:`compute` evaluates the whole expression on all
+    CPUs, and keeps intermediate results out of memory where it can. The functions of :mod:`coterie.array`, and many of
+    NumPy's, return lazy arrays, too. The constructor is meant only for task graphs that were written for
+    ``dask.array.Array``, and Dask runs those graphs.
 
     Attributes
     ----------
@@ -100,7 +101,7 @@ class Array(base.BaseArray):
 
     # As with NumPy's arrays, == compares element by element, so no hash could agree with it.
     __hash__ = None  # type: ignore[assignment]
-    _baseclass = np.ndarray  # the class that numpy.ma expects below a mask
+    _baseclass = np.ndarray  # The class that numpy.ma expects for the data under a mask.
 
     @also_accepts(earlier.constructor)
     def __init__(
@@ -112,7 +113,7 @@ class Array(base.BaseArray):
         meta: object = None,
         shape: object = None,
     ) -> None:
-        if isinstance(dask, tuple):  # the engine's expression, from a call as in release 0.2
+        if isinstance(dask, tuple):  # Release 0.2 passed the engine's expression as the first argument.
             node, unresolved = dask
             built = base.new_array(node, chunks, dtype, unresolved)
         else:
@@ -167,13 +168,15 @@ class Array(base.BaseArray):
             raise TypeError("len() of a zero-dimensional array")
         # Only the first length has to be known, so len() works if a mask selects along another axis.
         length = self.shape[0]
-        return base.known_shape(self)[0] if math.isnan(length) else int(length)  # the former raises an error
+        # `known_shape` raises an error if the length is unknown.
+        return base.known_shape(self)[0] if math.isnan(length) else int(length)
 
     def __repr__(self) -> str:
         return f"coterie.array<shape={self.shape}, dtype={self.dtype}, chunksize={self.chunksize}>"
 
     def _repr_inline_(self, _width: int) -> str:
-        return f"coterie.array<chunksize={self.chunksize}>"  # for xarray, which would call it Dask's
+        # Used by xarray, which would otherwise label this as a Dask array.
+        return f"coterie.array<chunksize={self.chunksize}>"
 
     def _repr_html_(self) -> str:
         return picture.html(self.chunks, self.dtype)
@@ -194,16 +197,17 @@ class Array(base.BaseArray):
         Parameters
         ----------
         filename : str, optional
-            The file to write; with None none is written.
+            The file to write. With None, no file is written.
         format : str, optional
             The format of the file, which must be ``"svg"``.
         **layout
-            Dask's options for its picture of tasks, such as `rankdir` and `engine`. There is no such picture here.
+            Dask's options for drawing its task graph, such as `rankdir` and `engine`. They do not apply, because no
+            task graph is drawn here.
 
         Returns
         -------
         IPython.display.SVG or str
-            The image, in notebooks as an object that they show.
+            The image. In a notebook, it is an object that the notebook displays.
         """
         if unknown := layout.keys() - picture.DASK_OPTIONS:
             raise TypeError(f"visualize() got an unexpected keyword argument {min(unknown)!r}")
@@ -211,7 +215,7 @@ class Array(base.BaseArray):
 
     @property
     def _meta(self) -> NDArray:
-        """An empty array with the type of the elements, which programs for Dask ask for."""
+        """An empty array with this array's dtype. Programs written for Dask read this attribute."""
         return np.empty((0,) * self.ndim, self.dtype)
 
     @_meta.setter
@@ -252,21 +256,21 @@ class Array(base.BaseArray):
             )
         elements = self.compute()
         if self.dtype == object and not self.ndim and isinstance(elements, (str, bytes)):
-            elements = boxed(elements)  # NumPy would give it a text dtype
+            elements = boxed(elements)  # NumPy would otherwise give the value a string dtype.
         elements = np.asanyarray(elements)
         return elements if dtype is None else elements.astype(dtype, copy=False)
 
     @property
     def mask(self) -> Array:
         """Whether each element is masked. Only masked arrays have this attribute; see :mod:`coterie.array.ma`."""
-        # With an AttributeError, hasattr() tells masked arrays from others, as it does for NumPy's.
+        # Raising AttributeError lets `hasattr()` distinguish masked arrays from others, as it does for NumPy arrays.
         if not is_masked(self):
             raise AttributeError("this array has no mask")
         return masking.mask_of(self)
 
     @property
     def _mask(self) -> object:
-        """The computed mask, for which functions of :mod:`numpy.ma` ask."""
+        """The computed mask. The functions of :mod:`numpy.ma` read this attribute."""
         return self.mask.compute() if is_masked(self) else np.ma.nomask
 
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: object, **settings: object) -> Any:
@@ -328,7 +332,7 @@ class Array(base.BaseArray):
         return format(self.compute(), spec) if spec and not self.ndim else super().__format__(spec)
 
     def __index__(self) -> int:
-        # NumPy would take a mask of one element for a position.
+        # Reject booleans, because NumPy would treat a one-element mask as an integer index.
         if self.dtype == bool:
             raise TypeError("an array of booleans is no position: compute a mask before NumPy selects by it")
         return self._scalar(operator.index)
@@ -399,7 +403,7 @@ class Array(base.BaseArray):
 
     @property
     def blocks(self) -> indexing.Blocks:
-        """Whole chunks, selected by their numbers: ``x.blocks[0, -1]``."""
+        """Whole chunks, selected by their indices: ``x.blocks[0, -1]``."""
         return indexing.Blocks(self)
 
     partitions = blocks
@@ -434,14 +438,15 @@ class Array(base.BaseArray):
         return other // self, other % self
 
     def __pow__(self, other: Any) -> Any:
-        # A general power takes about twenty times as long as a product. NumPy, too, replaces -1, 0.5, 1 and 2.
+        # Use cheaper operations for common exponents, because a general power takes about twenty times as long as a
+        # product. NumPy also special-cases -1, 0.5, 1 and 2.
         if type(other) in (int, float) and self.dtype.kind in "biufc":
             is_float = self.dtype.kind in "fc"
             if other == -1 and is_float:
                 return elementwise.apply(np.reciprocal, self)
             if other == 0.5 and is_float:
                 return elementwise.apply(np.sqrt, self)
-            # With a float as exponent, integers have to become floats, which a square would not do.
+            # With a float exponent, an integer array must give a float result, which `np.square` would not.
             if other == 2 and (is_float or type(other) is int):
                 return elementwise.apply(np.square, self)
             if other in (1, 3, 4) and (is_float or (type(other) is int and self.dtype.kind != "b")):
@@ -506,7 +511,8 @@ class Array(base.BaseArray):
     def view(self, dtype: DTypeLike | None = None, order: str = "C") -> Array:
         """Reinterpret the bytes of the elements as another type.
 
-        If its size differs, the length of the last axis changes or, with the order "F", that of the first one.
+        If the new type has a different item size, the length of the last axis changes. With the order "F", the length
+        of the first axis changes instead.
         """
         # The first axis is the last one of the transpose.
         if order == "F":
@@ -580,7 +586,7 @@ class Array(base.BaseArray):
 
     def transpose(self, *axes: Any) -> Array:
         """Permute the axes; without arguments, reverse them."""
-        # NumPy's arrays have `__index__`, too, whatever their shape.
+        # Check `np.ndim` as well, because NumPy arrays of any shape have `__index__`.
         is_packed = len(axes) == 1 and (np.ndim(axes[0]) or not isinstance(axes[0], SupportsIndex))
         order = axes[0] if is_packed else axes
         return shapes.transpose(self, order if np.size(order) else None)
@@ -612,14 +618,14 @@ class Array(base.BaseArray):
         balance: bool = False,
         method: object = None,  # noqa: ARG002 - dask's own
     ) -> Array:
-        """Divide the array into other chunks.
+        """Divide the array into different chunks.
 
         This costs nothing: elements move only when a function asks for chunks.
 
         Parameters
         ----------
         chunks : int, str, tuple or dict, default "auto"
-            The new chunks, in any notation of dask.array. None keeps those of an axis.
+            The new chunks, in any notation of dask.array. None keeps the existing chunks of an axis.
         block_size_limit : int, optional
             The size in bytes of chunks that are "auto"; 128 MiB by default.
         balance : bool, default False
@@ -686,14 +692,16 @@ class Array(base.BaseArray):
     __dask_postpersist__ = dask.postpersist
     __dask_scheduler__ = property(layers.threaded_scheduler)
     __dask_optimize__ = property(layers.optimizer)
-    dask = property(dask.tasks)  # the last line that needs the module
+    # This shadows the `dask` module, so it must be the last line that uses the module.
+    dask = property(dask.tasks)
 
 
 base.register_array_class(Array)
 
 
 def _unpickled(expression: bytes) -> Array:
-    xarray_hooks.install()  # an object of xarray that is unpickled does not test its arrays
+    # Install the hooks here, because an xarray object does not inspect its arrays when it is unpickled.
+    xarray_hooks.install()
     return pickle.loads(expression)  # noqa: S301 - a part of the caller's own pickle
 
 

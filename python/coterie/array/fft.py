@@ -43,7 +43,7 @@ _LONG_LINE = 64
 
 
 def _length(kind: str, points: int) -> int:
-    """Return the length of a line after a transform of so many points."""
+    """Return the length of a line after a transform of size `points`."""
     return points // 2 + 1 if kind in _TO_HALF else points
 
 
@@ -56,14 +56,14 @@ def _lines(
     norm: str | None,
     dtype: DTypeLike | None = None,
 ) -> Array:
-    """Transform lines along one axis, cut off or filled with zeros to `length`."""
+    """Transform lines along one axis, after truncating or zero-padding them to `length`."""
     if length is None:
         length = known_shape(a)[axis]
         # Half a spectrum does not show whether the line had an odd length. Like NumPy, assume an even one.
         length = 2 * (length - 1) if kind in _FROM_HALF else length
     if length < 1:
         raise ValueError(f"Invalid number of FFT data points ({length}) specified.")
-    # The functions of scipy.fftpack have no such argument.
+    # The functions of `scipy.fftpack` have no `norm` argument.
     settings = {} if norm is None else {"norm": norm}
 
     def transform(block: NDArray, n: int = length) -> NDArray:
@@ -77,9 +77,10 @@ def _lines(
 
 
 def _of_reals(block: NDArray, n: int, axis: int, norm: Any) -> NDArray:
-    """Return the transform of real numbers in half of NumPy's time: its second half mirrors the first one."""
+    """Return the FFT of real input in half of NumPy's time, by mirroring the first half of the spectrum."""
     half = np.moveaxis(np.fft.rfft(block, n, axis, norm), axis, -1)
-    # The first element is the sum of a line. The two algorithms spread nan and infinity in different ways.
+    # The first element is the sum of the line. If it is not finite, use the complex transform, because the two
+    # algorithms spread nan and infinity differently.
     if not np.isfinite(half[..., 0]).all():
         return np.fft.fft(block, n, axis, norm)
     spectrum = np.empty((*block.shape[:axis], n, *block.shape[axis + 1 :]), half.dtype)
@@ -115,14 +116,15 @@ def fft_wrap(
     dtype: DTypeLike | None = None,
     allow_fftpack: bool = False,
 ) -> Callable[..., Array]:
-    """Return the version for chunked arrays of a function with the arguments of one in :mod:`numpy.fft`.
+    """Wrap a function with the signature of a :mod:`numpy.fft` function, so that it works on chunked arrays.
 
     Parameters
     ----------
     fft_func : callable
-        Such as `scipy.fft.fft`. A function for several axes must come from a module that has the one for a single axis.
+        The function to wrap, such as `scipy.fft.fft`. A multi-axis function must come from a module that also has the
+        single-axis version.
     kind : str, optional
-        Which function of `numpy.fft` it resembles; by default that of its name.
+        The name of the `numpy.fft` function that `fft_func` resembles; by default the name of `fft_func`.
     dtype : dtype, optional
         The type of the results; by default, a small trial transform determines it.
     allow_fftpack : bool, default False
@@ -169,7 +171,8 @@ def fft_wrap(
         ]
         if module is not np.fft:  # another module may have no functions for single axes
             return _boxes(fft_func, one, a, lengths, all_axes, norm, dtype)
-        # As in NumPy, a real transform is along the last axis: the first step, or the last one on the way back.
+        # As in NumPy, the real transform runs along the last axis. It is the first step of a forward transform, and the
+        # last step of an inverse one.
         kinds = [one.replace("rfft", "fft")] * (len(all_axes) - 1) + [one]
         steps = list(zip(kinds, all_axes, lengths, strict=True))
         for name, along, length in steps if one == "irfft" else reversed(steps):

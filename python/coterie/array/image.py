@@ -40,7 +40,7 @@ def imread(
     imread : callable, optional
         Reads a file and returns an array; by default that of scikit-image.
     preprocess : callable, optional
-        A function for each image.
+        A function to apply to each image.
 
     Examples
     --------

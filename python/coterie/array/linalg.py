@@ -94,8 +94,8 @@ def _results(
 
     A single input may be a stack of matrices, which is computed piece by piece. `shapes` are those for one matrix.
     """
-    # A call of the engine has a single result. So all results are packed into one row and cut out again, and
-    # the factorization runs once. They share a dtype, which is why callers take `.real` of some.
+    # A call of the engine has a single result. So that the factorization runs only once, all results are packed into
+    # one row and split again afterwards. They then share a dtype, which is why callers take `.real` of some results.
     sizes = [math.prod(shape) for shape in shapes]
     dtype = np.result_type(*(array.dtype for array in arrays))
     batch = arrays[0].shape[:-2]
@@ -122,7 +122,10 @@ def _result(
 
 
 def _without_threads(function: Callable[..., _T], a: Array) -> Callable[..., _T]:
-    """Keep a factorization from waking OpenBLAS's threads if the matrix is small: they would spin during the next pass."""
+    """Make a factorization single-threaded if the matrix is small.
+
+    Once woken, OpenBLAS's threads would busy-wait during the next pass.
+    """
     return functools.partial(alone, function) if a.size <= _PIECE else function
 
 
@@ -166,9 +169,9 @@ def _solved(routine: str, a: Array, b: Array, **settings: object) -> Array:
 
 
 def qr(a: ArrayLike, *, mode: str = "reduced") -> _QRResult:
-    """Return an orthogonal and an upper triangular matrix with the product `a`, as :func:`numpy.linalg.qr` does.
+    """Factorize `a` into an orthogonal Q and an upper triangular R, as :func:`numpy.linalg.qr` does.
 
-    With ``mode="complete"`` the former is square, and has to fit into memory.
+    With ``mode="complete"``, Q is square, and has to fit into memory.
 
     >>> q, r = da.linalg.qr(da.eye(3) * 2)
     >>> abs(r).compute()
@@ -185,14 +188,14 @@ def qr(a: ArrayLike, *, mode: str = "reduced") -> _QRResult:
         shapes = [(a.shape[-2],) * 2, a.shape[-2:]]
         return _QRResult(*_results(functools.partial(np.linalg.qr, mode="complete"), "qr", [a], shapes))
     if a.ndim == 2 and known_shape(a)[1] > len(a) and a.size > calls.PIECE:
-        q = qr(a[:, : len(a)]).Q  # the first columns determine it
+        q = qr(a[:, : len(a)]).Q  # Q depends only on the first columns
         return _QRResult(q, triu(matmul(q.conj().T, a)))
     times, r = _factors(a)
     return _QRResult(times(None), r)
 
 
 def _factors(a: Array) -> tuple[Callable[[Array | None], Array], Array]:
-    """Factorize a matrix. Return a function that returns Q, or its product with a matrix, and R."""
+    """Factorize a matrix, and return `(times, R)`: `times(None)` returns Q, and `times(m)` returns `Q @ m`."""
     rows, columns = known_shape(a)[-2:]
     least = min(rows, columns)
     # With at least four times as many rows as columns, a piece's triangle has at most a quarter of its rows,
@@ -282,7 +285,7 @@ def svd(a: ArrayLike, coerce_signs: bool = True, full_matrices: bool = False) ->
     if coerce_signs:
         # A pair of singular vectors is determined only up to a common sign.
         signs = elementwise.where(v.sum(axis=-1).real >= 0, 1, -1).astype(s.real.dtype)
-        # Further columns of a square `u` have no row in `v`.
+        # The extra columns of a square `u` have no matching row in `v`, so they keep their signs.
         more = zeros((*signs.shape[:-1], u.shape[-1] - least), signs.dtype) + 1
         u, v = u * concatenate([signs[..., :least], more], -1)[..., None, :], v * signs[..., None]
     return _SVDResult(u, s.real, v)
@@ -329,7 +332,7 @@ def svd_compressed(
         raise ValueError(f"iterator must be 'power' or 'QR', not {iterator!r}")
     a = _matrix(a)
     rows, columns = known_shape(a)
-    # The least size of 20 is dask's.
+    # The minimum size of 20 is the same as in Dask.
     size = min(max(20, k + n_oversamples), rows, columns)
 
     def kept(vectors: Array) -> Array:
@@ -339,7 +342,8 @@ def svd_compressed(
     state = seed if hasattr(seed, "standard_normal") else random.default_rng(seed)
     space = matmul(a, state.standard_normal(size=(columns, size)).astype(a.real.dtype))
     for number in range(n_power_iter):
-        # Without orthogonalization, rounding errors would soon hide all vectors but that of the greatest value.
+        # Without orthogonalization, rounding errors would soon hide all vectors except that of the largest singular
+        # value.
         if iterator == "QR" or (number and number % 4 == 0):
             space = qr(kept(space))[0]
             space = qr(kept(matmul(a.conj().T, space)))[0]
@@ -352,7 +356,7 @@ def svd_compressed(
 
 
 def lu(a: ArrayLike) -> tuple[Array, Array, Array]:
-    """Return a permutation, a lower and an upper triangular matrix with the product `a`, as :func:`scipy.linalg.lu` does.
+    """Return the permutation, lower and upper triangular factors of `a`, as :func:`scipy.linalg.lu` does.
 
     >>> p, l, u = da.linalg.lu(da.asarray([[1.0, 2.0], [2.0, 2.0]]))
     >>> u.compute()
@@ -364,7 +368,7 @@ def lu(a: ArrayLike) -> tuple[Array, Array, Array]:
 
     def factorize(block: NDArray) -> NDArray:
         block[:, :size], swaps = _lapack("getrf", block[:, :size], overwrite_a=True)
-        # LAPACK returns the rows that it has exchanged, one after the other, and not the permutation.
+        # LAPACK returns a sequence of row swaps, not the permutation.
         order = list(range(size))
         for row, other in enumerate(swaps):
             order[row], order[other] = order[other], order[row]
@@ -411,7 +415,7 @@ def solve(a: ArrayLike, b: ArrayLike, sym_pos: object = None, assume_a: str = "g
 
 
 def _system(a: ArrayLike, b: ArrayLike) -> tuple[Array, Array]:
-    """Return the matrices and the right-hand sides of systems of equations; the latter may be a single vector."""
+    """Return the matrices and the right-hand sides of systems of equations; `b` may be a single vector."""
     a, b = _matrix(a, is_square=True, several=True), elementwise.asarray(b)
     if not b.ndim or known_shape(b)[max(b.ndim - 2, 0)] != a.shape[-1]:
         raise ValueError(f"a right-hand side of shape {b.shape} does not fit a matrix of shape {a.shape}")
@@ -429,7 +433,7 @@ def _each_system(function: Callable[..., NDArray], name: str, a: Array, b: Array
 
 
 def solve_triangular(a: ArrayLike, b: ArrayLike, lower: bool = False) -> Array:
-    """Solve ``a @ x = b`` with an upper, or with `lower` a lower, triangular matrix.
+    """Solve ``a @ x = b``, where `a` is upper triangular, or lower triangular if `lower` is true.
 
     >>> da.linalg.solve_triangular(da.asarray([[1.0, 1.0], [0.0, 2.0]]), da.asarray([3.0, 4.0])).compute()
     array([1., 2.])
@@ -460,8 +464,8 @@ def inv(a: ArrayLike) -> Array:
 def pinv(a: ArrayLike, *, rtol: ArrayLike | None = 1e-15) -> Array:
     """Return the pseudo-inverse of a matrix, as :func:`numpy.linalg.pinv` does.
 
-    Singular values count as zero unless they are greater than the greatest times `rtol`; None is as in
-    :func:`matrix_rank`.
+    Singular values count as zero unless they exceed `rtol` times the largest singular value. ``rtol=None`` has the same
+    meaning as in :func:`matrix_rank`.
 
     >>> da.linalg.pinv(da.asarray([[2.0, 0.0]])).compute()
     array([[0.5],
@@ -502,7 +506,7 @@ def slogdet(a: ArrayLike) -> _SlogdetResult:
 
 
 def _of_triangle(function: Callable[..., _T], triangle: str) -> Callable[..., _T]:
-    """Return a function of NumPy's that reads the lower or the upper triangle of symmetric matrices."""
+    """Bind `UPLO`, which tells a NumPy function to read the lower or the upper triangle of symmetric matrices."""
     if triangle not in ("L", "U", "l", "u"):
         raise ValueError(f"UPLO must be 'L' or 'U', not {triangle!r}")
     return functools.partial(function, UPLO=triangle)
@@ -521,9 +525,11 @@ def eigh(a: ArrayLike, UPLO: str = "L") -> _EighResult:  # noqa: N803 - NumPy's 
 
 
 def lstsq(a: ArrayLike, b: ArrayLike) -> tuple[Array, Array, Array, Array]:
-    """Return `x` with the least ``norm(b - a @ x)``, the squares of these norms, the rank and the singular values of `a`.
+    """Solve ``a @ x = b`` by least squares.
 
-    The norms are returned for each matrix, as in dask, not only for those of full rank.
+    Return `x`, the squared norms of the residuals ``b - a @ x``, the rank of `a`, and the singular values of `a`.
+
+    As in Dask, the residual norms are returned even if `a` does not have full rank.
 
     >>> x, squares, rank, s = da.linalg.lstsq(da.ones((4, 1)), da.asarray([1.0, 2.0, 3.0, 4.0]))
     >>> x.round(6).compute(), squares.round(6).compute(), rank.compute()
@@ -541,7 +547,7 @@ def lstsq(a: ArrayLike, b: ArrayLike) -> tuple[Array, Array, Array, Array]:
     real = np.finfo(dtype).dtype
     a = elementwise.astype(a, np.result_type(a.dtype, np.float64))
     q, r = qr(a)
-    # This is NumPy's default for `a`. For R, which has fewer rows, NumPy would choose a smaller one.
+    # This is NumPy's default `rcond` for `a`. For R, which has fewer rows, NumPy would choose a smaller value.
     limit = np.finfo(a.dtype).eps * max(rows, columns)
 
     def solve_small(r: NDArray, b: NDArray) -> list[ArrayLike]:
@@ -616,7 +622,7 @@ def svdvals(a: ArrayLike) -> Array:
 
 
 def matrix_rank(a: ArrayLike, *, rtol: ArrayLike | None = None) -> Array:
-    """Return the number of singular values that are greater than the greatest times `rtol`.
+    """Return the number of singular values that exceed `rtol` times the largest one.
 
     >>> da.linalg.matrix_rank(da.ones((3, 2))).compute()
     np.int64(1)

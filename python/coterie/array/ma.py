@@ -97,7 +97,7 @@ def masked_array(
 
 
 def _with_mask(condition: ArrayLike, x: Array, fill_value: object = None) -> Array:
-    """Add to the mask of `x` the elements where a condition is true or masked."""
+    """Return `x` with additional elements masked: those where `condition` is true or masked."""
     mask = masking.mask_of(x) | masking.filled(elementwise.asarray(condition), True)
     value = _fill_value(fill_value, x.dtype)
     return masking.make(masking.data_of(x), mask, masking.fill_of(x, x.dtype) if value is None else value)

@@ -112,7 +112,7 @@ def _seed(given: Any) -> int:
     if isinstance(given, np.random.RandomState):
         given = given._bit_generator  # noqa: SLF001 - NumPy has no public accessor
     if isinstance(given, (np.random.BitGenerator, np.random.Generator)):
-        # Each use of the same generator gives other numbers.
+        # Draw the seed from the generator, so that each use of the same generator gives different numbers.
         return int(np.random.default_rng(given).integers(2**64, dtype=np.uint64, endpoint=False))
     sequence = given if isinstance(given, np.random.SeedSequence) else np.random.SeedSequence(given)
     return int(sequence.generate_state(1, np.uint64)[0])
@@ -146,7 +146,7 @@ class Generator:
         return from_node(drawn, chunking.normalize(chunks, shape, kind), kind)
 
     def random(self, size: _Size = None, dtype: DTypeLike = float, chunks: ChunksLike = "auto") -> Array:
-        """Draw floats from 0 to below 1."""
+        """Draw floats from the interval ``[0, 1)``."""
         if np.dtype(dtype) not in (np.float32, np.float64):
             raise TypeError(f"Unsupported dtype {np.dtype(dtype)!r} for random")
         if np.dtype(dtype) == np.float32:
@@ -157,7 +157,7 @@ class Generator:
     def uniform(
         self, low: Any = 0.0, high: Any = 1.0, size: _Size = None, chunks: ChunksLike = "auto"
     ) -> Array:
-        """Draw floats from `low` to below `high`."""
+        """Draw floats from the interval ``[low, high)``."""
         low, high = (one if np.ndim(one) == 0 else asarray(one) for one in (low, high))
         return self._draw("uniform", _shape(size, low, high), chunks) * (high - low) + low
 
@@ -187,7 +187,7 @@ class Generator:
         endpoint: bool = False,
         chunks: ChunksLike = "auto",
     ) -> Array:
-        """Draw integers from `low` to below `high`, or from 0 to below `low`."""
+        """Draw integers from ``[low, high)``, or from ``[0, low)`` if `high` is None."""
         low, high = (0, low) if high is None else (low, high)
         kind: DType = np.dtype(dtype)
         if np.ndim(low) or np.ndim(high):
@@ -241,8 +241,8 @@ class Generator:
         shuffle: bool,
         chunks: ChunksLike,
     ) -> Array:
-        """Draw the indices for :meth:`choice` in one NumPy call, as they are weighted or must differ."""
-        # The number is taken now and not in `pick`, so that each computation of the array draws the same.
+        """Draw the indices for :meth:`choice` in one NumPy call, because they are weighted or must be distinct."""
+        # Take the stream number now and not in `pick`, so that every computation of the array draws the same indices.
         draw, count = next(self._draws), math.prod(shape)
         if not replace and count > length:
             raise ValueError("Cannot take a larger sample than population when replace is False")
@@ -361,7 +361,7 @@ class RandomState(Generator):
     """
 
     def random_sample(self, size: _Size = None, chunks: ChunksLike = "auto") -> Array:
-        """Draw floats from 0 to below 1."""
+        """Draw floats from the interval ``[0, 1)``."""
         return self.random(size, chunks=chunks)
 
     def randint(
@@ -372,13 +372,13 @@ class RandomState(Generator):
         chunks: ChunksLike = "auto",
         dtype: DTypeLike = int,
     ) -> Array:
-        """Draw integers from `low` to below `high`, or from 0 to below `low`."""
+        """Draw integers from ``[low, high)``, or from ``[0, low)`` if `high` is None."""
         return self.integers(low, high, size, dtype, chunks=chunks)
 
     def random_integers(
         self, low: ArrayLike, high: ArrayLike | None = None, size: _Size = None, chunks: ChunksLike = "auto"
     ) -> Array:
-        """Draw integers from `low` to `high`, or from 1 to `low`."""
+        """Draw integers from ``[low, high]``, or from ``[1, low]`` if `high` is None."""
         low, high = (1, low) if high is None else (low, high)
         return self.integers(low, high, size, endpoint=True, chunks=chunks)
 
@@ -412,7 +412,7 @@ def seed(seed: Any = None) -> None:
 
 
 def random(size: _Size = None, chunks: ChunksLike = "auto") -> Array:
-    """Draw floats from 0 to below 1.
+    """Draw floats from the interval ``[0, 1)``.
 
     >>> da.random.random((2, 3)).shape
     (2, 3)
@@ -426,7 +426,7 @@ random_sample = random
 def uniform(
     low: ArrayLike = 0.0, high: ArrayLike = 1.0, size: _Size = None, chunks: ChunksLike = "auto"
 ) -> Array:
-    """Draw floats from `low` to below `high`.
+    """Draw floats from the interval ``[low, high)``.
 
     >>> bool((da.random.uniform(5, 6, size=10) >= 5).all())
     True
@@ -461,7 +461,7 @@ def randint(
     chunks: ChunksLike = "auto",
     dtype: DTypeLike = int,
 ) -> Array:
-    """Draw integers from `low` to below `high`, or from 0 to below `low`.
+    """Draw integers from ``[low, high)``, or from ``[0, low)`` if `high` is None.
 
     >>> bool((da.random.randint(3, size=10) < 3).all())
     True

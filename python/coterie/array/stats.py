@@ -1,7 +1,7 @@
 """Statistical tests and moments, with the meaning that :mod:`scipy.stats` gives them. They need SciPy.
 
-All statistics are computed from sums, so the arrays are read piece by piece. With ``nan_policy="omit"`` elements that are nan are left
-out, and with ``"raise"`` they are an error. `alternative` is ``"two-sided"``, ``"less"`` or ``"greater"``.
+All statistics are computed from sums, so the arrays are read piece by piece. With ``nan_policy="omit"``, nan elements
+are left out; with ``"raise"``, they cause an error. `alternative` is ``"two-sided"``, ``"less"`` or ``"greater"``.
 
 Examples
 --------
@@ -81,7 +81,7 @@ class _Sample:
         return self.sum((self.x - (self.mean if center is None else center)) ** order) / self.count
 
     def standardized(self, order: int) -> Array:
-        """Return a moment in units of the standard deviation; nan if that is no more than a rounding error."""
+        """Return a moment in units of the standard deviation, or nan if the deviation is within rounding error."""
         spread = self.moment(2)
         is_constant = spread <= (np.finfo(self.dtype).eps * self.mean) ** 2
         return where(is_constant, np.nan, self.moment(order) / spread ** (order / 2))
@@ -107,7 +107,7 @@ def _samples(samples: Sequence[ArrayLike], axis: Axes, nan_policy: str, keepdims
 
 
 def _pvalue(statistic: Array, cdf: Callable[[Array], Array], alternative: str) -> Array:
-    """Return the probability of a statistic whose distribution is symmetric and has the function `cdf`."""
+    """Return the p-value of a statistic whose distribution is symmetric and has the CDF `cdf`."""
     if alternative not in ("two-sided", "less", "greater"):
         raise ValueError(f"alternative must be 'two-sided', 'less' or 'greater', not {alternative!r}")
     if alternative == "two-sided":
@@ -302,7 +302,7 @@ def ttest_rel(
     >>> da.stats.ttest_rel(da.arange(5.0), da.arange(5.0)[::-1]).pvalue.compute()
     np.float64(1.0)
     """
-    # The differences of integers could wrap around.
+    # Convert integers to floats first, because their differences could wrap around.
     a, b = (
         one if one.dtype.kind == "f" else one.astype(float, casting="same_kind")
         for one in map(asarray, (a, b))
@@ -336,7 +336,8 @@ def ttest_ind(
         variance = sum(parts)
         # The Welch–Satterthwaite equation gives the degrees of freedom.
         degrees = variance**2 / (parts[0] ** 2 / (one.count - 1) + parts[1] ** 2 / (other.count - 1))
-        degrees = where(variance == 0, 1, degrees)  # then any number gives the same probability
+        # With zero variance, any degrees of freedom give the same p-value.
+        degrees = where(variance == 0, 1, degrees)
     t = (one.mean - other.mean) / variance**0.5
     return one.test(t, _pvalue(t, functools.partial(special.stdtr, degrees), alternative), other)
 
@@ -379,7 +380,7 @@ def power_divergence(
 ) -> TestResult:
     """Test whether frequencies are the expected ones, as :func:`scipy.stats.power_divergence` does.
 
-    As in dask, their sums are not compared.
+    As in Dask, the sums of the observed and the expected frequencies are not compared.
 
     >>> da.stats.power_divergence(da.full(4, 5.0), lambda_="log-likelihood").pvalue.compute()
     np.float64(1.0)
@@ -393,7 +394,7 @@ def power_divergence(
     seen, expected = sample.x, sample.mean if f_exp is None else f_exp
     if power == 1:
         terms = (seen - expected) ** 2 / expected
-    elif power in (0, -1):  # the limits of the general formula
+    elif power in (0, -1):  # the general formula divides by zero here, so use its limit
         first, second = (seen, expected) if power == 0 else (expected, seen)
         terms = 2 * special.xlogy(first, first / second)
     else:

@@ -97,7 +97,8 @@ class Bag(Lazy):
     """
 
     def __init__(self, expressions: Iterable[Expression]) -> None:
-        # Only calls that are marked as partitions give elements that can be stored, and may become shared tasks.
+        # Mark each call as a partition. Only marked calls give elements that can be stored, and only they may become
+        # shared tasks.
         self._expressions = tuple(
             part._replace(is_partition=True) if type(part) is Call and not part.is_partition else part
             for part in expressions
@@ -278,8 +279,8 @@ class Bag(Lazy):
         elements: tuple[object, ...] = ()
         tasks: dict[Task, Task] = {}
         with running(parts) as run:
-            # One partition at a time, and lazily within it, so that a few elements of a large bag cost
-            # little.
+            # Compute one partition at a time, and read each lazily, so that taking a few elements of a large bag is
+            # cheap.
             for part in parts:
                 if len(elements) < k:
                     first = call(concrete, call(itertools.islice, part, k - len(elements)))
@@ -324,8 +325,8 @@ class Bag(Lazy):
         """Like `reduction`, but pass the partition to `function` as an iterator."""
         if not (isinstance(out_type, type) and issubclass(out_type, Lazy)):
             raise TypeError(f"out_type must be Bag or Item, not {out_type!r}")
-        # An empty partition yields no result, so functions such as min() never see one. Only if all are empty
-        # is `function` called without elements, for its result or its error.
+        # An empty partition yields no result, so functions such as `min()` never see an empty input. Only if all
+        # partitions are empty is `function` called with no elements, to get its result or its error.
         parts = [once(call(each.reduced, function, part)) for part in self._expressions]
         parts = tree(parts, split_every, functools.partial(call, each.merged_results, aggregate))
         result = call(each.only, call(each.merged_results, aggregate, *parts, empty=function))
@@ -421,8 +422,8 @@ class Bag(Lazy):
     def accumulate(self, binop: Function, initial: object = MISSING) -> Self:
         """Return the running totals of a binary function, as `itertools.accumulate` does."""
         start = () if initial is MISSING else (initial,)
-        # Each total needs the one before it, so a single task goes through all partitions, which are computed
-        # in parallel.
+        # Each total depends on the previous total, so a single task goes through all partitions. The input partitions
+        # are still computed in parallel.
         task = Task(call(each.accumulated, binop, start, *map(once, self._expressions)), self.npartitions)
         return type(self)(Piece(task, index) for index in range(self.npartitions))
 
@@ -445,8 +446,7 @@ class Bag(Lazy):
 
     def distinct(self, key: object = None, npartitions: int = 1) -> Bag:
         """Remove duplicate elements. With `key`, keep the first element for each key."""
-        # Values are merged in the order of their partitions, so the first one is the first element of its
-        # key.
+        # Values are merged in partition order, so the first value for a key is the first element with that key.
         add = functools.partial(keys.add_first, key if key is None else each.key_function(key))
         return by_key(chained(self, keys.combined, add), operator.itemgetter(0), None, npartitions).pluck(1)
 
@@ -561,8 +561,8 @@ class Bag(Lazy):
         others = mine if on_other is None else each.key_function(on_other)
         if not isinstance(other, Bag):
             other = Bag([as_expression(other if hasattr(other, "dask") else list(other))])
-        # A broadcast join: each partition looks its elements up in the whole of `other`. It cannot serve
-        # right and outer joins, since no partition knows which of those elements found no partner anywhere.
+        # A broadcast join: each partition looks up its elements in the whole of `other`. This does not work for right
+        # and outer joins, because no partition knows which elements of `other` are unmatched in all partitions.
         if other.npartitions == 1 and how in ("inner", "left"):
             table = once(expressions_of(other)[0])
             return chained(self, keys.looked_up, table, others, mine, keeps=how == "left")
@@ -654,10 +654,10 @@ class Bag(Lazy):
         This needs pyarrow. Paths and failures are handled as in `to_textfiles`. `compression` is any codec
         that pyarrow supports, such as ``"zstd"``.
 
-        All files have the same schema. By default, it is inferred from all fields of all elements, which
-        takes an extra pass. You can pass a `pyarrow.Schema` as `schema` instead, and must do so for
-        nanoseconds and maps. A value that would be truncated raises `ValueError`. Examples are 1.7 in an
-        integer column and a time in a date column.
+        All files have the same schema. By default, it is inferred from all fields of all elements, which takes an extra
+        pass. You can pass a `pyarrow.Schema` as `schema` instead, and must do so for nanosecond precision and for map
+        columns. A value that would be truncated raises `ValueError`. Examples are 1.7 in an integer column and a time
+        in a date column.
         """
         _parquet.arrow()
         output = _writing.Output(path, self.npartitions, name_function, storage_options, ".parquet")
@@ -685,12 +685,12 @@ class Bag(Lazy):
 
 
 def chained(bag: B, function: Function, *args: Expression, **kwds: Expression) -> B:
-    """Apply a function to each partition of a bag, as its last positional argument."""
+    """Apply a function to each partition of a bag, passing the partition as the last positional argument."""
     return type(bag)(call(function, *args, part, **kwds) for part in expressions_of(bag))
 
 
 def by_key(pairs: Bag, merge: keys.Merge, split_every: SplitEvery, npartitions: int) -> Bag:
-    """Merge the values that the partitions of a bag of pairs have for the same keys."""
+    """Merge the values of each key across all partitions of a bag of pairs."""
     if positive(npartitions, "npartitions") > 1:
         return shuffled(pairs, merge, npartitions)
     # A single partition needs no shuffle: the partitions' results are merged in a tree.
@@ -701,12 +701,12 @@ def by_key(pairs: Bag, merge: keys.Merge, split_every: SplitEvery, npartitions: 
 
 
 def shuffled(pairs: Bag, merge: keys.Merge, count: int) -> Bag:
-    """Bring the pairs of each key to one of `count` partitions, and merge their values."""
+    """Shuffle pairs into `count` partitions by key, and merge the values of each key."""
     return Bag(plans.shuffle(expressions_of(pairs), merge, count))
 
 
 def _initial_factory(initial: Any) -> Function | None:
-    """Return the function that gives each key its own initial value, which a fold may change."""
+    """Return a factory that gives each key its own initial value, because a fold may mutate that value."""
     if initial is MISSING:
         return None
     if type(initial) in (int, float):
@@ -716,7 +716,7 @@ def _initial_factory(initial: Any) -> Function | None:
 
 
 def _partial(func: Function, kwargs: Mapping[str, object]) -> Expression:
-    """Return a function with some arguments, as a part of an expression."""
+    """Return an expression for `func` with `kwargs` bound to it."""
     named = {name: as_expression(value) for name, value in kwargs.items()}
     return call(functools.partial, func, **named) if named else func
 

@@ -24,7 +24,7 @@ FAN_OUT = 32
 
 
 class ChangedError(WorkerDiedError):
-    """A lost input of a shuffle was computed again, and does not fit the parts that were already sent."""
+    """A lost input of a shuffle was recomputed, and does not match the parts that were already sent."""
 
     def __init__(self, *_: object) -> None:
         super().__init__(
@@ -34,28 +34,28 @@ class ChangedError(WorkerDiedError):
 
 
 class Bundle(NamedTuple):
-    """Pickles in the order of their streams."""
+    """Pickles in a single buffer, sorted by stream index."""
 
     data: bytes | memoryview
-    #: The stream of each pickle.
+    #: The stream index of each pickle.
     streams: array[int]
     #: Where each pickle starts, and where the last one ends.
     offsets: array[int]
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
-        # Dask and Ray send and spill such a buffer without a copy.
+        # Dask and Ray send and spill a `PickleBuffer` without copying it.
         data = pickle.PickleBuffer(self.data) if int(protocol) >= 5 else bytes(self.data)
         return Bundle, (data, self.streams, self.offsets)
 
     def pickles(self, start: int, end: int) -> Iterator[tuple[int, memoryview]]:
-        """Yield the pickles of the streams from `start` up to `end`, each with its stream."""
+        """Yield `(stream index, pickle)` pairs for the streams in `range(start, end)`."""
         data = memoryview(self.data)
         for index in range(bisect_left(self.streams, start), bisect_left(self.streams, end)):
             yield self.streams[index], data[self.offsets[index] : self.offsets[index + 1]]
 
 
 def bundle_of(pickles: Iterable[tuple[int, bytes | memoryview]]) -> Bundle:
-    """Join pickles, each of which comes with its stream. Those of a stream keep their order."""
+    """Join `(stream index, pickle)` pairs into a bundle. The pickles of each stream keep their order."""
     ordered = sorted(pickles, key=operator.itemgetter(0))
     blobs = [blob for _, blob in ordered]
     offsets = array("q", itertools.accumulate(map(len, blobs), initial=0))
@@ -74,7 +74,7 @@ def checksum(value: object) -> int:
 def regrouped(
     cuts: Sequence[int], bundles: list[Bundle], checksums: Sequence[int] = ()
 ) -> list[Bundle | list[int]]:
-    """Return a bundle for the streams between each two cuts, and then the sizes of these bundles."""
+    """Return one bundle for the streams between each pair of adjacent cuts, then a list of the bundle sizes."""
     if checksums and list(map(checksum, bundles)) != list(checksums):
         raise ChangedError
     parts = [collected(bundles, start, end) for start, end in itertools.pairwise(cuts)]
@@ -82,23 +82,23 @@ def regrouped(
 
 
 def collected(bundles: list[Bundle], start: int, end: int) -> Bundle:
-    """Join some streams of bundles."""
+    """Collect the streams in `range(start, end)` from several bundles into one bundle."""
     return bundle_of(pair for bundle in bundles for pair in bundle.pickles(start, end))
 
 
 def stream(index: int, *bundles: Bundle) -> Stored:
-    """Return one stream of bundles."""
+    """Return the stream with this index, gathered from several bundles."""
     return Stored(None, [blob for bundle in bundles for _, blob in bundle.pickles(index, index + 1)])
 
 
 def fan_out(ranges: int) -> int:
-    """Return the fan-out for each round that divides the streams into `ranges` ranges in the fewest rounds."""
+    """Return the fan-out per round that splits the streams into `ranges` ranges in the fewest rounds."""
     rounds = next(count for count in itertools.count(1) if FAN_OUT**count >= ranges)
     return min(math.ceil(ranges ** (1 / rounds)), FAN_OUT)
 
 
 def batched(sizes: Sequence[int], limit: float) -> Iterator[slice]:
-    """Divide bundles into runs of neighbors that have at most `limit` bytes together, or are a single one."""
+    """Split bundles into consecutive batches of at most `limit` bytes. A larger bundle is a batch of its own."""
     start = total = 0
     for index, size in enumerate(sizes):
         if total and total + size > limit:

@@ -1,7 +1,7 @@
 """Bags on a cluster. Their tasks become a graph, and the stored results stay on the workers as pickles.
 
-The graph is interrupted after the senders of each shuffle. Their sizes decide how their bundles are regrouped, and
-their checksums reveal a sender that gives different elements when it is computed again.
+The graph is interrupted after the senders of each shuffle. The sizes of the senders' bundles decide how the bundles are
+regrouped. Their checksums reveal a sender that gives different elements when it is recomputed.
 """
 
 from __future__ import annotations
@@ -25,11 +25,13 @@ from coterie.bag._tasks import Call, Expression, Held, Piece, Stored, Task, call
 
 T = TypeVar("T")
 
-# The bytes that a task regroups, unless that is more than this share of its memory.
+# The maximum size of the data that one task regroups: in bytes, and as a fraction of the task's memory. The smaller
+# limit applies.
 _BUNDLED, _BUNDLED_SHARE = 1 << 25, 1 / 32
-# How often a computation starts over because the input of a shuffle has changed.
+# The maximum number of times that a computation restarts because the input of a shuffle has changed.
 _RESTARTS = 2
-#: The default minimum of memory for each task, if its worker has room. An equal share is too little with many workers.
+#: The default minimum memory for each task, if its worker has room. With many workers, an equal share of the total
+#: would be too small.
 TASK_MEMORY = 1 << 28
 # The functions of the tasks that are not shuffles.
 _UNSHUFFLED = tasks.alone, each.accumulated
@@ -39,18 +41,19 @@ Report = tuple[tasks.Skipped, list[str]]
 
 
 class _Column(NamedTuple):
-    """The bundles that have a range of streams, in the order of their senders."""
+    """The bundles that hold one range of streams, in the order of their senders."""
 
     start: int
     end: int
     sources: Sequence[graph.Source]
     sizes: Sequence[int]
-    #: Only for the senders' own bundles. Regrouping is deterministic.
+    #: Set only for bundles that come directly from the senders. Regrouped bundles need no checksums, because regrouping
+    #: is deterministic.
     checksums: Sequence[int] = ()
 
 
 class _Unmeasured(NamedTuple):
-    """A column of a shuffle whose sizes are not known yet: item `position` of each of the `size_lists`."""
+    """A shuffle column whose sizes are not known yet. They will be item `position` of each of the `size_lists`."""
 
     task: Task
     column: _Column
@@ -75,7 +78,7 @@ class ClusterRun(Run):
         self._streams: dict[Task, list[Expression]] = {}
         self._names: dict[Task, str] = {}
         self._reports: list[graph.Output] = []
-        # By the ids of the arguments, which are kept so that no id is reused.
+        # Shared arguments, keyed by their ids. Each entry keeps its arguments alive, so that no id is reused.
         self._arguments: dict[tuple[int, ...], tuple[list[object], graph.Shared]] = {}
         self._keeps_all = False
 
@@ -95,7 +98,7 @@ class ClusterRun(Run):
             yield next(values) if tasks.needs_workers(expression) else expression
 
     def _fetched(self, handles: list[graph.Handle], count: int) -> Iterator[object]:
-        """Yield results, which come `count` at a time, and are then freed on the workers."""
+        """Yield results, fetching `count` at a time and then freeing them on the workers."""
         while handles:
             with tasks.located():
                 self._engine.wait(handles[:count])
@@ -131,7 +134,8 @@ class ClusterRun(Run):
 
     def _attempted(self, expressions: Sequence[Expression], last_step: Callable[[], T]) -> T:
         """Run the tasks that expressions need, and then a last step. Start over if the input of a shuffle changes."""
-        # After an earlier call, the caller may have elements that would not fit those of a new shuffle.
+        # Do not restart after an earlier call, because the caller may already have elements that would not match those
+        # of a new shuffle.
         restarts = 0 if self._names else _RESTARTS
         while True:
             try:
@@ -152,7 +156,8 @@ class ClusterRun(Run):
             needed = {leaf.task for leaf in leaves(later) if type(leaf) is Piece}
             self._streams = {task: streams for task, streams in self._streams.items() if task in needed}
         reports, self._reports = self._reports, []
-        # Another graph would compute these streams again, with other elements if functions draw random numbers.
+        # Keep these streams on the workers. A later graph would otherwise recompute them, with different elements if
+        # functions draw random numbers.
         kept = {leaf: None for leaf in leaves(itertools.chain(*self._streams.values())) if type(leaf) is Held}
         with tasks.located():
             handles = self._engine.start([*reports, *(held.source for held in kept), *sources])
@@ -211,8 +216,8 @@ class ClusterRun(Run):
     def _shuffle(self, columns: list[tuple[Task, _Column]], later: list[Expression]) -> None:
         """Regroup bundles in rounds, until each column is a single stream or is small enough for one task.
 
-        Each round but the last runs at once. The next one is planned with its sizes, because they may be very uneven:
-        with sorted input, each sender has elements for only one stream.
+        Each round but the last runs immediately, and the sizes of its bundles are used to plan the next round. The
+        sizes may be very uneven: with sorted input, each sender has elements for only one stream.
         """
         limit, spread = min(_BUNDLED, self._engine.memory * _BUNDLED_SHARE), self._engine.size
         while columns:
@@ -252,7 +257,7 @@ class ClusterRun(Run):
     def _outputs(self, name: str, expression: Call, count: int) -> list[graph.Source]:
         """Add a task to the graph, and return its streams."""
         if expression.function is each.accumulated:
-            # A chain of tasks, since a single one would need all partitions at once.
+            # Use a chain of tasks, because a single task would need all partitions at once.
             function, carry, *parts = expression.args
             totals: list[graph.Source] = []
             for part in parts:
@@ -294,8 +299,9 @@ class ClusterRun(Run):
         return self._streams[piece.task][piece.stream]
 
     def _sharing(self, expressions: Sequence[Expression]) -> Sequence[Expression]:
-        """Take arguments out of the expressions that have them in common, so that they are pickled once."""
-        # Arguments of the same tasks are pickled together, so that an object that they share stays one object.
+        """Extract the arguments that several expressions share, so that they are pickled only once."""
+        # Arguments that are used by the same tasks are pickled together, so that an object that they share stays one
+        # object.
         groups = defaultdict[frozenset[int], list[object]](list)
         for leaf, users in tasks.common_leaves(expressions):
             if type(leaf) not in (Piece, Held, Stored, int, bool, type(None)):
@@ -321,7 +327,10 @@ def fixed_graph(parts: Sequence[Expression]) -> list[graph.Task] | None:
 
 
 def _streams_of(name: str, column: _Column) -> list[Call]:
-    """Return an expression for each stream of a column. Several streams are collected first, so that they travel once."""
+    """Return an expression for each stream of a column.
+
+    If the column has several streams, they are collected first, so that they are transferred only once.
+    """
     start, end, sources, *_ = column
     if end - start > 1 and len(sources) > 1:
         sources = [graph.Task(name, bundles.collected, list(sources), start, end)]
@@ -358,7 +367,7 @@ def _single(work: _Work, inputs: list[object]) -> object:
 
 
 def _sent(work: _Work, inputs: list[object]) -> list[object]:
-    """Return the bundle of a sender; and its size, its checksum, the checksums of the inputs, and a report."""
+    """Return a sender's bundle, followed by `(size, checksum, checksums of the inputs, report)`."""
     *streams, report = _reported(work, inputs)
     bundle = bundles.bundle_of((index, blob) for index, one in enumerate(streams) for blob in one.extents)
     return [bundle, (len(bundle.data), bundles.checksum(bundle), list(map(bundles.checksum, inputs)), report)]
@@ -367,7 +376,7 @@ def _sent(work: _Work, inputs: list[object]) -> list[object]:
 def _result(work: _Work, inputs: list[object]) -> tuple[bytes, Report]:
     warnings: list[str] = []
     value, skipped = tasks.work(inputs, None, work.budget, work.expression, warnings)
-    # Pickled here, because Dask and Ray would return arrays that are read-only.
+    # Pickle the result here, because Dask and Ray would otherwise return read-only arrays.
     return bytes(tasks.dump(value)), (skipped, warnings)
 
 
@@ -379,7 +388,7 @@ def _elements(work: _Work, inputs: list[object]) -> object:
 def _continued(
     function: each.Function, carry: Iterable[object], part: Iterable[object], is_later: bool
 ) -> tuple[list[object], list[object]]:
-    """Return the running totals of a partition, and the last one for the next partition."""
+    """Return the running totals of a partition, and the last total, which is carried to the next partition."""
     start = tuple(carry)
     (totals,) = each.accumulated(function, start, part)
     return totals[len(start) * is_later :], totals[-1:]

@@ -41,7 +41,7 @@ def _named(path: str) -> str | None:
 
 
 def without_ending(path: str) -> str:
-    """Return a path without the ending of its compression."""
+    """Return a path without its compression suffix."""
     return path.rpartition(".")[0] if _named(path) else path
 
 
@@ -59,10 +59,10 @@ def _library(kind: str) -> ModuleType:
 
 
 def compressing(file: IO[bytes], kind: str | None, path: str) -> Any:
-    """Return a file that writes to another one; ``"infer"`` takes the compression from the ending of `path`."""
+    """Return a file object that compresses into `file`; ``"infer"`` takes the format from the suffix of `path`."""
     kind = _named(path) if kind == "infer" else kind
     if kind == "gzip":
-        # The empty name keeps the draft's name out of the header.
+        # An empty name keeps the temporary file's name out of the gzip header.
         return gzip.GzipFile("", "wb", fileobj=file)
     return file if kind is None else _library(kind).open(file, "wb")
 
@@ -84,8 +84,8 @@ def _content(file: IO[bytes], kind: str, path: str) -> Iterator[bytes]:
             with gzip.open(file) as members:
                 yield from chunks_of(members.read)
         else:
-            # The file classes of these libraries stop silently at padding or at a damaged later frame, and
-            # zstandard's also where a frame is truncated.
+            # Decode the frames here, because the file classes of these libraries stop silently at padding or at a
+            # damaged later frame. zstandard's class also stops silently at a truncated frame.
             name = {"bz2": "BZ2Decompressor", "xz": "LZMADecompressor", "zstd": "ZstdDecompressor"}[kind]
             yield from _frames(chunks_of(file.read), getattr(library, name))
     except Exception as error:
@@ -125,7 +125,7 @@ def chunks_of(read: Callable[[int], bytes]) -> Iterator[bytes]:
 
 
 def stream_of(chunks: Iterable[bytes]) -> IO[bytes]:
-    """Return pieces as a file that is not seekable."""
+    """Wrap chunks of bytes in a file object that is not seekable."""
     return io.BufferedReader(_Chunks(chunks), _CHUNK)
 
 

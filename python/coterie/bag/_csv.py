@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 Dialect = dict[str, Any]
 
 _DELIMITERS = ",;\t|"
-# How many lines show the layout of a file.
+# The number of lines that are sampled to detect the layout of a file.
 _SAMPLE = 100
 # The maximum length of a cell. Without a limit, an unclosed quote would load a file of any size.
 _CELL = 1 << 27
@@ -51,7 +51,7 @@ def blocks(
     if len(parts) == 1:
         return [(parts[0], given, None)]
     layout = _layout(list(itertools.islice(lines(text), given.skiprows + _SAMPLE)), given, text)
-    # The first block has to have the whole header, and a byte-order mark.
+    # The first block must contain the whole header, plus up to 3 bytes for a byte-order mark.
     end = len("".join(layout.header).encode(text.encoding or "utf-8", "replace")) + 3
     later = [part for part in parts if part.start > end]
     first = text._replace(end=later[0].start if later else length, is_last=not later)
@@ -81,7 +81,7 @@ def rows(text: Text, given: Format, layout: _Layout | None = None) -> Iterator[d
 
 
 def _recounted(head: list[str], text: Text) -> Iterator[str]:
-    """Yield lines that were read ahead, so that an error still names the right one."""
+    """Yield lines that were read ahead, tracking the position so that an error still names the right line."""
     unread, location = iter(head), here.location
     here.location = counted_back(text, len(head), unread)
     yield from unread
@@ -96,9 +96,11 @@ def _reader(source: Iterable[str], dialect: Dialect) -> Reader:
 def _records(source: Iterable[str], dialect: Dialect, text: Text) -> Iterator[list[str]]:
     """Yield the cells of each row. Raise an error if an unclosed quote swallows the following rows."""
     taken: list[str] = []
-    # The added line makes an unclosed quote in the last line span several lines, like any other.
+    # With the appended blank line, an unclosed quote in the last line spans several lines, like any other unclosed
+    # quote.
     for cells in _reader(itertools.filterfalse(taken.append, itertools.chain(source, ["\n"])), dialect):
-        # Only such rows are read strictly: within a line, `"12" pizza` loses no data.
+        # Only rows that span several lines are parsed strictly. Within one line, a stray quote as in `"12" pizza` loses
+        # no data.
         if len(taken) > 1:
             try:
                 next(_reader(taken, {"strict": True} | dialect))
@@ -142,9 +144,9 @@ def _layout(head: list[str], given: Format, text: Text) -> _Layout:
 
 
 def _check_doubts(table: _Table, tables: list[_Table], given: Format, start: int, path: str) -> None:
-    """Raise an error if a file may have a title or another delimiter.
+    """Raise an error if the file may start with a title, or may use a different delimiter.
 
-    Only warn if the file also makes sense the way `csv.DictReader` reads it.
+    Warn instead of raising if the file also makes sense the way `csv.DictReader` reads it.
     """
     is_default = table is tables[0] and start == given.skiprows
     is_regular = table.count(table.width) == len(table.rows)
@@ -197,7 +199,10 @@ class _Table:
         return self.count(self.width) if divides else 0
 
     def header_behind_title(self, chosen: _Table) -> int | None:
-        """Return the line from which most rows are wider than the first row, or None."""
+        """Return the line of the likely header after a title, or None.
+
+        From that line on, most rows are wider than the first row.
+        """
         widths = list(map(_filled, self.rows))
         usual, count = max(Counter(widths[1:]).items(), key=lambda pair: pair[::-1], default=(0, 0))
         if usual <= 1:
@@ -208,7 +213,7 @@ class _Table:
         if self is chosen:
             # A spreadsheet fills a title's row with empty cells.
             return line if usual > self.width or widths[0] == 1 else None
-        # The first row chose its delimiter, but the real header has another one.
+        # The chosen delimiter came from the first row, but the real header uses a different delimiter.
         is_one_cell = line in chosen.starts and _filled(chosen.rows[chosen.starts.index(line)]) == 1
         return line if is_one_cell and usual > widths[0] and count > max(1, len(widths) / 3) else None
 

@@ -33,7 +33,7 @@ T = TypeVar("T")
 
 
 class Skips(NamedTuple):
-    """The errors whose elements are left out, and the number under which they are counted."""
+    """The errors that cause an element to be skipped, and the ID under which skipped elements are counted."""
 
     errors: tuple[type[Exception], ...] = ()
     number: int = 0
@@ -46,7 +46,8 @@ class Pairing(Enum):
 
     #: No partition skips independently of the others.
     PLAIN = auto()
-    #: One partition skips, so the lengths differ. They are compared at the first gap, because `take` may stop early.
+    #: One partition skips, so the lengths differ. The lengths are compared at the first skipped element, because `take`
+    #: may stop early.
     LENGTHS_AT_GAP = auto()
     #: One partition skips at unknown positions, so the lengths are compared before the first pair.
     LENGTHS_FIRST = auto()
@@ -86,8 +87,8 @@ def _applied(
 
     These built-ins mistake a StopIteration from the function for the end of the input. Here it is an error.
     """
-    # end() runs only if the input was really exhausted. If check() finds that it has not run, it was the
-    # function that ended the iteration.
+    # `end()` runs only if the input was really exhausted. If `check()` finds that `end()` has not run, `function` must
+    # have ended the iteration.
     ends: list[bool] = []
 
     def end() -> Iterator[object]:
@@ -160,7 +161,7 @@ def _passed(
 
 
 def flattened(elements: Iterable[Iterable[object]], skips: Skips = NONE) -> Iterable[object]:
-    """Yield the elements of the elements."""
+    """Flatten one level of nesting."""
     if not skips.errors:
         known = elements.then(FLAT) if isinstance(elements, Lines) else None
         return known or FLAT(elements)
@@ -168,7 +169,7 @@ def flattened(elements: Iterable[Iterable[object]], skips: Skips = NONE) -> Iter
     return itertools.chain.from_iterable(_loop(list, elements, skips))
 
 
-# Stands for bytes that cannot be decoded. It is half of a surrogate pair, which no valid text has.
+# Replaces bytes that cannot be decoded. It is a lone surrogate, which never occurs in valid text.
 _UNDECODED = "\udcff"
 codecs.register_error("coterie.mark", lambda error: (_UNDECODED, error.end))
 
@@ -315,7 +316,7 @@ def _with_gaps(part: Iterable[T]) -> Iterator[tuple[T, int]]:
 
 
 def sampled(part: Iterable[T], probability: float, seed: int) -> Iterator[T]:
-    """Yield each element with a probability."""
+    """Yield each element with the given probability."""
     draw = random.Random(seed).random  # noqa: S311 - not for secrets
     return (element for element in part if draw() < probability)
 
@@ -330,9 +331,9 @@ def halved(part: Iterable[T], count: int) -> Iterator[list[T]]:
 def accumulated(
     function: Function, initial: tuple[object, ...], *parts: Iterable[object]
 ) -> Iterator[list[object]]:
-    """Yield the running totals in each partition; the first one starts with the initial value, if there is one."""
+    """Yield the running totals of each partition. The first list starts with the initial value, if there is one."""
     totals = list(initial)
-    # The total is a tuple of one value or of none, since None may be a value.
+    # The total is kept in a tuple, which is empty while there is no total, because None may be a valid value.
     total = initial
     for part in parts:
         for element in part:
@@ -347,12 +348,12 @@ def accumulated(
 
 def folded(function: Function, initial: tuple[object, ...], part: Iterable[object]) -> object:
     """Reduce elements with a function of two arguments."""
-    # A copy, because the function may change its first argument.
+    # Copy the initial value, because the function may mutate its first argument.
     return functools.reduce(function, part, *copy.deepcopy(initial))
 
 
 def reduced(function: Function, part: Iterable[object]) -> Iterator[object]:
-    """Yield the result for a partition; nothing if that is empty."""
+    """Yield the result for a partition, or nothing if the partition is empty."""
     iterator = iter(part := unstored(part))
     for first in itertools.islice(iterator, 1):
         # Some collections can be read only once, although they are not iterators.
@@ -368,7 +369,7 @@ def on_list(function: Function, part: Iterable[object]) -> object:
 def merged_results(
     function: Function, *parts: Iterable[object], empty: Function | None = None
 ) -> Iterator[object]:
-    """Yield the merged result of several partitions. If there are no results, yield that of `empty`."""
+    """Yield the merged result of several partitions. If there are no results, use ``empty([])`` as the only one."""
     results = list(itertools.chain.from_iterable(parts))
     if results or empty is not None:
         yield function(results or [empty([])])  # type: ignore[misc]

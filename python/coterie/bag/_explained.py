@@ -42,7 +42,10 @@ _OPERATIONS = {
 
 
 def operation(expression: Expression, names: Mapping[Task, str]) -> str:
-    """Return the name of the last operation in an expression, for a cluster's dashboard; `names` has those of tasks."""
+    """Return the name of the last operation in an expression, for a cluster's dashboard.
+
+    `names` maps tasks to their names.
+    """
     if type(expression) is Piece:
         return names[expression.task]
     if type(expression) is not Call:

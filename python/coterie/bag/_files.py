@@ -76,15 +76,18 @@ class Text(NamedTuple):
 
 
 def cut(text: Text, length: int | None, size: int) -> list[Text]:
-    """Cut a file of `length` bytes into parts of about `size`, at the ends of lines; one that cannot be cut stays whole."""
+    """Cut a file of `length` bytes into parts of about `size` bytes, at line ends.
+
+    A file that cannot be cut stays whole.
+    """
     if length is None or length <= size or not _is_cuttable(text._replace(end=length)):
         return [text]
     delimiter = text.delimiter or "\n"
     if any(delimiter.startswith(delimiter[at:]) for at in range(1, len(delimiter))):
         return [text._replace(end=length, is_last=True)]  # a cut could split "$$$$" at the wrong "$$"
     starts = range(0, length, size)
-    # The cuts are plain offsets. Each worker moves both of its own on to the next start of a line, so
-    # neighbors agree without anyone reading the file now.
+    # The cuts are plain byte offsets. Each worker advances its start and end offsets to the next line start, so
+    # neighboring parts agree, and the file need not be read now.
     return [
         text._replace(start=start, end=min(start + size, length), is_last=start == starts[-1])
         for start in starts
@@ -101,8 +104,7 @@ def _is_cuttable(text: Text) -> bool:
             return False
         encoding = _encoding(text, file.read(_HEAD))
     return (
-        # A line end has to be the single byte 10. The difference of both lengths leaves out a byte-order
-        # mark.
+        # A newline must be encoded as the single byte 10. Subtracting the two lengths cancels out any byte-order mark.
         "\n".encode(encoding).endswith(b"\n")
         and len("\n\n".encode(encoding)) - len("\n".encode(encoding)) == 1
     )
@@ -112,7 +114,7 @@ def _encoding(text: Text, start: bytes) -> str:
     """Return the encoding of a file that starts with these bytes."""
     mark = next((name for mark, name in _MARKS.items() if start.startswith(mark)), None)
     if text.encoding is None and mark is None and text.errors == "strict":
-        # Such files may pass for UTF-8.
+        # UTF-16 files without a byte-order mark may also decode as valid UTF-8.
         if b"\0" not in text.line_end and re.match(rb"([^\0]\0){4}|(\0[^\0]){4}", start):
             order = "le" if start[0] else "be"
             raise UnicodeError(
@@ -124,7 +126,7 @@ def _encoding(text: Text, start: bytes) -> str:
     if text.encoding is None:
         return mark or "utf-8"
     if codecs.lookup(text.encoding).name in ("utf-8", "utf-8-sig"):
-        # Only a mark at the start of the file is dropped, not a character U+FEFF at that of a later part.
+        # Drop a byte-order mark only at the start of the file. A U+FEFF character at the start of a later part is kept.
         return "utf-8-sig" if mark == "utf-8-sig" else "utf-8"
     return text.encoding
 
@@ -138,7 +140,7 @@ def _lines(text: Text) -> Iterator[str | tuple[str, str]]:
     with text.open() as whole:
         file, encoding = _part(text, whole)
         delimiter = text.delimiter
-        # TextIOWrapper splits only at these.
+        # `TextIOWrapper` can split lines only at these delimiters.
         is_usual = delimiter in (None, "", "\r", "\n", "\r\n")
         numbers = itertools.count(1)
         here.location = counted(text, numbers)
@@ -156,7 +158,7 @@ def _lines(text: Text) -> Iterator[str | tuple[str, str]]:
 
 
 def counted(text: Text, numbers: Iterator[int]) -> Callable[[], str]:
-    """Return the function that says which line was read last; `numbers` are counted as lines are read."""
+    """Return a function that reports which line was read last; `numbers` advances by one for each line read."""
     # The `repr` of a `count` shows its next number without advancing it.
     return lambda: _location(text, int(repr(numbers)[6:-1]) - 1)
 
@@ -167,7 +169,7 @@ def counted_back(text: Text, count: int, unread: Iterator[object]) -> Callable[[
 
 
 def blocks(text: Text, size: int) -> Iterator[bytes | None]:
-    """Yield the bytes of a file in blocks of whole lines; None if it is not to be read as plain UTF-8."""
+    """Yield the bytes of a file in blocks of whole lines, or yield None if it cannot be read as plain UTF-8."""
     with text.open() as whole:
         file, encoding = _part(text, whole)
         is_plain = text.errors == "strict" and text.delimiter is None and not text.with_path
@@ -188,7 +190,7 @@ def blocks(text: Text, size: int) -> Iterator[bytes | None]:
 
 
 def _part(text: Text, file: IO[bytes]) -> tuple[IO[bytes], str]:
-    """Return the lines that start between the start and the end of a part, as a file of bytes, and their encoding."""
+    """Return the lines that start within a part's byte range, as a binary file, and their encoding."""
     if text.end is not None:
         if (length := file.seek(0, os.SEEK_END)) < text.end:
             raise OSError(f"{text.shown} has become shorter since the bag was created: create the bag again")

@@ -41,16 +41,17 @@ Merge = Callable[[list[Any]], object]
 _KEYS = 1 << 18
 # How many values are reduced at a time.
 _VALUES = 1 << 20
-# How many times, and into how many parts, pairs are divided further. The values of one key cannot be divided.
+# How many times pairs are subdivided at most, and into how many parts. The values of one key cannot be divided.
 _LEVELS = 3
 _PARTS = 256
 
 
 def check(key: object, *, is_last_read: bool = False) -> None:
     """Raise an error for a key that is not equal to itself, because its values could never be grouped."""
-    # Tuples compare their items by identity first, so one with NaN in it equals itself until it is pickled.
+    # Tuples compare their items by identity first, so a tuple that contains NaN equals itself until it is pickled.
     if key != key or (isinstance(key, tuple) and any(part != part for part in key)):  # noqa: PLR0124 - the test for NaN
-        if not is_last_read:  # keys are checked after grouping, when other lines have been read
+        # The location would be wrong: keys are checked after grouping, when later lines have been read.
+        if not is_last_read:
             here.location = None
         raise ValueError(
             f"the key {key!r} is not equal to itself: use another key for missing values, such as None"
@@ -76,7 +77,8 @@ def _combined(add: Add, elements: Iterable[object], *, are_pairs: bool) -> Itera
         if are_pairs:
             check_pair(first)
         if add in (bag_sums, add_up) and type(first) is tuple and list(map(type, first)) == [str, int]:
-            # The fast path of `bag_sums` needs an empty dict, so it gets all pairs at once. Such pairs are small.
+            # The fast path of `bag_sums` needs an empty dict, so pass it all pairs at once. `(str, int)` pairs are
+            # small.
             bag_sums(groups, itertools.chain((first,), iterator), from_zero=add is bag_sums, most=_KEYS)
         else:
             add(groups, itertools.chain((first,), itertools.islice(iterator, min(_KEYS, here.budget >> 12))))
@@ -87,7 +89,8 @@ def _combined(add: Add, elements: Iterable[object], *, are_pairs: bool) -> Itera
 
 
 def _is_too_large(groups: Groups) -> bool:
-    # A few keys have to fit anyway, and their values may be too large to pickle for each batch.
+    # Skip the measurement if there are few keys: they have to fit anyway, and their values may be too large to pickle
+    # for each batch.
     if len(groups) < _PARTS:
         return False
     newest = list(itertools.islice(reversed(groups.items()), 64))
@@ -95,7 +98,7 @@ def _is_too_large(groups: Groups) -> bool:
 
 
 def merged(merge: Merge, *parts: Stored) -> Iterable[Pair]:
-    """Merge the values that partitions have for the same keys, in the order in which the keys come."""
+    """Merge the values of each key across partitions, keeping the keys in order of first occurrence."""
     pairs = itertools.chain.from_iterable(parts)
     # Counted words are merged in compiled code, without a Python object for each. If the parts hold other pairs,
     # they are simply read again.
@@ -162,8 +165,9 @@ def gather(merge: Merge, *parts: Stored, level: int = 0) -> Iterator[Pair]:
     if size <= here.budget or level == _LEVELS:
         return _merged(lambda packed: merge(bag_unpacked(packed)), _grouped(pairs))
     count = min(size // here.budget + 2, _PARTS)
-    # With the level in the hash, keys that came to the same part are spread. One process has them all, so
-    # Python's hash serves for any type. They get a separate file, which is freed as soon as they are merged.
+    # Including the level in the hash spreads out keys that landed in the same part. All these keys are in one process,
+    # so Python's own hash works for any type. The smaller parts go to a separate file, which is freed as soon as they
+    # are merged.
     smaller = divided(
         pairs, lambda pair: hash((stable_hash(pair[0], hash), level + 1)) % count, count, Spill()
     )
@@ -176,7 +180,7 @@ def _regrouped(pairs: Iterable[Pair]) -> Iterator[Pair]:
 
 
 def _in_order(numbered: Iterable[tuple[int, T]]) -> Iterator[T]:
-    """Sort elements by their numbers, which restores the order that an in-memory grouping would give."""
+    """Sort elements by their sequence numbers, which restores the order of an in-memory grouping."""
     return map(operator.itemgetter(1), ordered(operator.itemgetter(0), False, numbered))
 
 
@@ -207,13 +211,14 @@ def _number(key: object) -> int:
 
 
 def _moment(key: datetime) -> int:
-    """Return the same number for a time in all time zones."""
+    """Return a hash of a datetime that is the same for the same instant in any time zone."""
     if key.tzinfo is not None:
         key = key.astimezone(UTC).replace(tzinfo=None)
     return stable_hash(key.replace(fold=0).isoformat(timespec="microseconds"))
 
 
-# A subclass that compares its values in its own way also has its own method `__hash__`.
+# Stable hash functions, keyed by a type's `__hash__` method. A subclass that defines its own equality also has its own
+# `__hash__`, so it does not match.
 _BY_HASH: dict[object, Callable[[Any], int]] = {
     int.__hash__: hash,
     str.__hash__: lambda key: zlib.crc32(key.encode("utf-8", "surrogatepass")),
@@ -313,7 +318,7 @@ def whole(values: list[T]) -> list[T]:
 def looked_up(
     table: Stored, others: Function, key: Function, part: Iterable[object], *, keeps: bool
 ) -> Iterator[Pair]:
-    """Pair each element with the table's rows that have its key. With `keeps`, pair an unmatched element with None."""
+    """Pair each element with the table rows that share its key. With `keeps`, pair an unmatched element with None."""
     if table.size * GROWTH > here.budget:
         # Both sides are grouped on disk.
         sides = itertools.chain(sided(0, others, table), sided(1, lambda row: key(row[1]), enumerate(part)))
@@ -334,7 +339,7 @@ def looked_up(
 
 
 def sided(side: int, key: Function, part: Iterable[object]) -> Iterator[Pair]:
-    """Yield the key of each element, and the element with the side of the join that it is on."""
+    """Yield `(key, (side, element))` for each element, where `side` marks its side of the join."""
     return ((key(element), (side, element)) for element in part)
 
 
@@ -342,7 +347,8 @@ def paired(part: Iterable[Pair], *, keeps_mine: bool, keeps_others: bool) -> Ite
     """Yield the pairs of the elements on both sides that have the same key."""
     for _, elements in part:
         others, mine = ([element for side, element in elements if side == wanted] for wanted in (0, 1))
-        # A side without elements has a single None if the other side is kept, and otherwise gives no pairs.
+        # An empty side is replaced by a single None if unmatched elements of the other side are kept. Otherwise it
+        # gives no pairs.
         for element in mine or [None] * keeps_others:
             for other in others or [None] * keeps_mine:
                 yield other, element

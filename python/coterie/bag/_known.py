@@ -47,7 +47,8 @@ class Stage(Enum):
     JSON_ITEMS = auto()
 
 
-# These give the same result before and after words are counted, so they are applied to each distinct word only once.
+# These methods give the same result whether they run before or after words are counted, so they are applied only once
+# to each distinct word.
 _RECASING = (str.lower, str.upper, str.casefold, str.strip)
 # The functions that may follow each stage, and the stage that they lead to.
 _NEXT: dict[Stage, list[tuple[tuple[Step, ...], Stage]]] = {
@@ -66,7 +67,8 @@ _NEXT: dict[Stage, list[tuple[tuple[Step, ...], Stage]]] = {
 _BLOCK = 1 << 20
 # The block size for JSON. It is small, so that the parsed objects are still in the CPU cache when they are used.
 _VALUES_BLOCK = 1 << 15
-# How many different words are counted in memory before they are passed on, and how many words in the Python fallback.
+# How many distinct words are counted in memory before the counts are passed on, and how many words the Python fallback
+# counts at a time.
 _WORDS_MAX, _PLAIN_WORDS_MAX = 1 << 18, 1 << 20
 
 
@@ -84,7 +86,7 @@ class CountedWords:
 
 
 def merged_words(batches: Iterable[Iterable[object]]) -> CountedWords | None:
-    """Merge the words that partitions have counted; None if there are other pairs among them."""
+    """Merge the word counts of partitions; return None if any batch is not a `CountedWords`."""
     counted = []
     for batch in batches:
         if type(batch) is not CountedWords:
@@ -94,14 +96,15 @@ def merged_words(batches: Iterable[Iterable[object]]) -> CountedWords | None:
 
 
 def _next_stage(stage: Stage, step: Step) -> Stage | None:
-    # These objects show their arguments only to pickle.
+    # `itemgetter` and `methodcaller` objects expose their arguments only through `__reduce__`.
     if type(step) in (itemgetter, methodcaller):
-        reduced: Any = step.__reduce__()  # the function that makes it, and its arguments
+        reduced: Any = step.__reduce__()  # the step's constructor and its arguments
         made, args = reduced
         if made is itemgetter:
             takes_items = stage is Stage.JSON_VALUES and all(type(key) is str for key in args)
             return Stage.JSON_ITEMS if takes_items else None
-        # Bag.str makes methodcallers. One without arguments is the method of `str` itself.
+        # `Bag.str` creates `methodcaller` objects. Without arguments, such an object is equivalent to the `str` method
+        # itself.
         step = getattr(str, args[0], step) if made is methodcaller and len(args) == 1 else step
     return next((after for functions, after in _NEXT.get(stage, ()) if step in functions), None)
 
@@ -147,10 +150,11 @@ class Lines:
                 yield list(counts.items())
             return
         blocks = itertools.chain((first,), blocks)
-        # Each call goes on where the last one has stopped reading `blocks`, until no words are left.
+        # Each call continues reading `blocks` where the previous call stopped, until no words are left.
         while (counted := _read(bag_words(blocks, _WORDS_MAX), text))[0]:
             if cases:
-                # All words are changed at once, as one text. Some become equal, so their counts are merged.
+                # Apply the string methods to all words at once, as one text. Some words become equal, so their counts
+                # are merged.
                 words = functools.reduce(lambda words, change: change(words), cases, counted[0])
                 counted = bag_merged_words([(words, counted[1])])
             yield CountedWords(*counted)
@@ -187,7 +191,8 @@ class Lines:
 
     def _completed(self, rows: Iterable[object]) -> Iterator[object]:
         for row in rows:
-            # No JSON value is bytes, so bytes stand for a line that only Python can read, or has to refuse.
+            # No JSON value has the type `bytes`, so a `bytes` row marks a line that Python's parser has to read or
+            # reject.
             if type(row) is not bytes:
                 yield row
             elif not_blank(line := row.decode()) or not_blank not in self._steps:
@@ -210,7 +215,7 @@ def _unified(data: bytes | None) -> bytes | None:
 
 
 def _read(result: T | None, text: _files.Text) -> T:
-    """Return a result of the compiled module, or raise an error for None, which means that the file is not UTF-8."""
+    """Return a result of the compiled module. Raise an error if it is None, which means the file is not UTF-8."""
     if result is not None:
         return result
     # Reading the file in Python raises an error that names the line.

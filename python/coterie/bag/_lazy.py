@@ -21,7 +21,8 @@ from coterie.exceptions import ConfigError
 if TYPE_CHECKING:
     from coterie._engine.graph import Task as GraphTask
 
-# The item behind each object of `delayed_parts`, by the object's key. Their graphs keep the items alive.
+# Maps the key of each delayed object from `delayed_parts` to its item. The graphs of the delayed objects keep the items
+# alive.
 _DELAYED: weakref.WeakValueDictionary[str, Item] = weakref.WeakValueDictionary()
 
 
@@ -134,9 +135,9 @@ def compute(*args: object, **settings: Unpack[Settings]) -> tuple[Any, ...]:
     processes, num_workers : int, optional
         The number of worker processes. The default is one per CPU.
     memory_limit : int or str, default "1 GiB"
-        The memory that all workers together may use for grouping, joining and sorting. Data beyond the limit
-        goes to an unlinked temporary file in ``$TMPDIR`` or ``/var/tmp``. On a cluster, the default is at
-        least 256 MiB for each running task, but at most a quarter of the memory that a worker has for it.
+        The memory that all workers together may use for grouping, joining and sorting. Data beyond the limit goes to an
+        unlinked temporary file in ``$TMPDIR`` or ``/var/tmp``. On a cluster, the default is at least 256 MiB for each
+        running task, but at most a quarter of the worker memory that is available to the task.
     progress : bool or callable, default False
         Whether to draw a progress bar for each step. See `coterie.Pool`.
     engine : str, Pool or distributed.Client, optional
@@ -146,7 +147,7 @@ def compute(*args: object, **settings: Unpack[Settings]) -> tuple[Any, ...]:
     scheduler : {"processes", "threads", "sync"} or distributed.Client, optional
         Where to compute, as in Dask. ``"sync"`` uses only the calling thread, which helps with debugging.
     retries : int, default 0
-        How often a cluster runs a task again that has raised an exception.
+        How many times a cluster retries a task that has raised an exception.
     resources : dict, optional
         What each task on a cluster needs, such as ``{"GPU": 1}``.
 
@@ -166,7 +167,8 @@ def compute(*args: object, **settings: Unpack[Settings]) -> tuple[Any, ...]:
         return tuple(_mapped(lambda _: next(values), args))
     args = tuple(Item.from_delayed(arg) if _is_dasks(arg) else arg for arg in args)
     wanted = [
-        # Results have to be pickled, and iterators cannot be. A list is data of this process already.
+        # Convert partitions to lists, because results have to be pickled and iterators cannot be. A partition that is
+        # already a list is local data.
         part if type(part) is list or isinstance(arg, Item) else call(concrete, part)
         for arg in args
         if isinstance(arg, Lazy)
@@ -207,9 +209,9 @@ def _value(arg: object, results: Iterator[Any]) -> object:
 def as_expression(value: Any) -> Expression:
     """Return an argument as a part of an expression."""
     if isinstance(value, Item):
-        # A task of its own, so that it is computed once for all partitions.
+        # Give the item its own task, so that it is computed once for all partitions.
         return call(each.only, once(call(as_tuple, *expressions_of(value))))
-    # Unwrap the results of `to_delayed`. Computed through Dask, each would repeat the shuffle that they share.
+    # Unwrap the results of `to_delayed`. If Dask computed them, each would repeat the shuffle that they share.
     if _is_dasks(value) and type(key := getattr(value, "key", None)) is str and key in _DELAYED:
         return expressions_of(_DELAYED[key])[0]
     if is_instance(value := layers.started(value), "distributed.client.Future"):
@@ -254,7 +256,8 @@ class _Prepared:
         return Item(self._parts[index]).compute(**settings)
 
     def __reduce__(self) -> tuple[object, ...]:
-        # The temporary file ends with this process, and another machine cannot open it.
+        # Inline the stored data, because the temporary file disappears with this process, and another machine cannot
+        # open it.
         inline = functools.cache(lambda stored: Stored(None, list(stored.pickles())))
 
         def portable(leaf: Expression) -> Expression:
@@ -281,7 +284,7 @@ class _Partitions(layers.Layer):
         parts = delayed_parts(self._parts, {})
         tasks = {key: task for part in parts for key, task in part.dask.items()}
         tasks |= {key: (concrete, part.key) for key, part in zip(self._keys, parts, strict=True)}
-        # They let `distributed.wait` wait for a bag that Dask's client has persisted.
+        # Include the futures, so that `distributed.wait` can wait for a bag that Dask's client has persisted.
         references = (leaf.source.reference for leaf in leaves(self._parts) if type(leaf) is Held)
         return tasks | {one.key: one for one in references if is_instance(one, "distributed.client.Future")}
 
@@ -304,7 +307,7 @@ def _joined(parts: list[list[object]], is_item: bool) -> object:
 def _rebuilt(
     results: Mapping[tuple[str, int], object], lazy: Lazy, rename: Mapping[str, str] | None = None
 ) -> Lazy:
-    """Return a bag or an item for the results of its tasks: lists, futures, or Dask's new graph of them."""
+    """Rebuild a bag or an item from the results of its tasks, which are lists, futures, or a new Dask graph."""
     (name,) = lazy.__dask_layers__()
     name = (rename or {}).get(name, name)
     values = [results[name, index] for index in range(len(expressions_of(lazy)))]

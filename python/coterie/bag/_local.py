@@ -25,7 +25,7 @@ class Run:
         self._pool, self._budget = pool, budget
         self._file = Spill() if shares_files else None
         self._done: dict[Task, list[Stored]] = {}
-        # By the number of a partition's `Skips`, because a partition may be computed several times.
+        # Keyed by each partition's `Skips.number`, so that a partition that is computed several times counts once.
         self._skipped: tasks.Skipped = {}
         self._warnings: dict[str, None] = {}
 
@@ -41,7 +41,7 @@ class Run:
         yield from self._values(expressions)
 
     def prepared(self, expressions: Sequence[Expression]) -> list[Expression]:
-        """Run the tasks that expressions need, and return expressions that have their results instead."""
+        """Run the tasks that expressions need, and return the expressions with those tasks replaced by results."""
         self._finish(expressions)
         return list(map(self._bound, expressions))
 
@@ -76,8 +76,8 @@ class Run:
             warnings.warn(text, stacklevel=4)
 
     def _finish(self, expressions: Iterable[Expression]) -> None:
-        """Run the tasks whose results these expressions need, after those that they need themselves."""
-        # A task may be on several levels. It runs on the deepest one, before everything that needs it.
+        """Run the tasks whose results these expressions need, each after its own dependencies."""
+        # A task may appear on several dependency levels. It runs on the deepest level, before everything that needs it.
         for step in reversed(list(tasks.steps(expressions, self._done))):
             for task in step:
                 if task.expression.function is tasks.exchanged and task not in self._done:

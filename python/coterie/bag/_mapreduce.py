@@ -23,9 +23,9 @@ Key = TypeVar("Key")
 Value = TypeVar("Value")
 Result = TypeVar("Result")
 
-# Functions that may reduce the values of a key step by step, and how to merge their results.
+# Functions that can reduce the values of a key incrementally, each with the function that merges its partial results.
 _STEPWISE: dict[object, keys.Merge] = {min: min, max: max, any: any, all: all, len: sum}
-# How many sums of partitions are merged at a time: more than usual, because compiled code does it.
+# How many partitions' sums are merged at a time. This is more than usual, because compiled code merges them.
 _MERGED = 32
 # The minimum and maximum bytes of a file that one task reads.
 _PART = (1 << 18, 1 << 24)
@@ -89,7 +89,7 @@ def _bag(inputs: Any, options: Options) -> Bag:
     if isinstance(inputs, Bag):
         return inputs
     if not isinstance(inputs, (str, os.PathLike)):
-        # An iterator would be used up by the search for paths.
+        # Make a list, because the search for paths would exhaust an iterator.
         inputs = list(inputs)
         if not any(isinstance(one, (str, os.PathLike)) for one in inputs):
             return from_sequence(inputs)
@@ -98,7 +98,8 @@ def _bag(inputs: Any, options: Options) -> Bag:
     size = min(max(sum(file.size or 0 for file in files) // (4 * cpus.available()), _PART[0]), _PART[1])
     parts = []
     for path, name, length in files:
-        # The parts are equal: a sliver at the end of each file would cost as much to merge as a whole part.
+        # Cut each file into equal parts, because a tiny remainder at its end would cost as much to merge as a whole
+        # part.
         count = round((length or 0) / size) or 1
         parts += _files.cut(_files.Text(path, options=options, name=name), length, -(-(length or 0) // count))
     return Bag(call(Lines, part) for part in parts)

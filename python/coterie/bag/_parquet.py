@@ -40,7 +40,8 @@ def arrow() -> Any:
 def partition_columns(paths: Sequence[str]) -> list[Row]:
     """Return the columns that each file has in the names of its directories, such as ``day=mon``.
 
-    A column has integers if all of its values are written as Python writes these: 01234 is a string.
+    A column holds integers if all its values are written the way Python prints integers. For example, 01234 is a
+    string.
     """
     files = []
     for path in paths:
@@ -65,14 +66,14 @@ def partition_columns(paths: Sequence[str]) -> list[Row]:
 def _parquet_file(file: IO[bytes], path: str) -> ParquetFile:
     file = decompressed(file, "infer", path)
     try:
-        # The metadata are at the end.
+        # Parquet metadata is at the end of the file, so a file that is not seekable is read into memory.
         return arrow().parquet.ParquetFile(file if file.seekable() else io.BytesIO(file.read()))
     except ValueError as error:
         raise type(error)(f"{path} is truncated, or is not a Parquet file: {error}") from None
 
 
 def blocks(path: str, options: Options, size: int) -> list[slice]:
-    """Divide the row groups of a file into blocks of about `size` bytes without compression."""
+    """Divide the row groups of a file into blocks of about `size` uncompressed bytes."""
     with opened(path, options, 1 << 16) as file:
         metadata = _parquet_file(file, path).metadata
     starts, room = [0], size
@@ -182,7 +183,8 @@ def _check_exact(values: Iterable[Any], kind: DataType) -> None:
     elif types.is_integer(kind) or types.is_temporal(kind):
         for value, stored in zip(values, arrow().array(values, kind).to_pylist(), strict=True):
             if isinstance(value, dt.datetime) and isinstance(stored, dt.datetime):
-                # In the hour that a change of clocks repeats, times of different zones are never equal.
+                # Subtract instead of comparing. During the hour that repeats when clocks change, times in different
+                # zones never compare equal.
                 is_exact = (value.tzinfo is None) == (stored.tzinfo is None) and not value - stored
             elif isinstance(value, dt.datetime):
                 is_exact = value.time() == dt.time()
@@ -198,7 +200,7 @@ def unified(*parts: Iterable[Schema]) -> Schema:
 
 
 def draft(rows: Iterable[Row], path: str, schema: Schema, compression: str | None, options: Options) -> str:
-    """Write rows to a draft, and return its path."""
+    """Write rows to a draft (a temporary file), and return the draft's path."""
     with (
         draft_of(path, options) as (file, name),
         arrow().parquet.ParquetWriter(file, schema, compression=compression) as out,

@@ -73,7 +73,7 @@ def sized(parts: Sequence[Expression], sizes: Sequence[int], size: int) -> list[
 
 
 def shuffle(parts: Sequence[Expression], merge: keys.Merge, count: int) -> list[Call]:
-    """Bring the pairs of each key to one of `count` partitions, and merge their values."""
+    """Shuffle pairs into `count` partitions by key, and merge the values of each key."""
     task = Task(
         call(exchanged, *(call(keys.scatter, part, count=count) for part in parts), is_packed=True), count
     )
@@ -84,8 +84,9 @@ def sort(parts: Sequence[Expression], key: each.Function | None, reverse: bool, 
     """Sort the elements of all partitions into `count` new ones."""
     if count == len(parts) == 1:
         return [call(sorting.ordered, key, reverse, *parts)]
-    # A sample sort: samples of the partitions give the bounds of the new ones. Equal keys go to the same new
-    # partition, in the order of the old ones, and each is sorted stably, so the whole sort is stable.
+    # A sample sort: samples of the old partitions determine the bounds of the new partitions. Equal keys go to the same
+    # new partition, in the order of the old partitions. Each new partition is sorted stably, so the whole sort is
+    # stable.
     parts = list(map(once, parts))
     cuts = once(call(sorting.cuts, count, *(once(call(sorting.sample, key, part)) for part in parts)))
     task = Task(
@@ -97,8 +98,9 @@ def sort(parts: Sequence[Expression], key: each.Function | None, reverse: bool, 
 def rounds(shuffle: Task) -> Iterator[list[Piece]]:
     """Plan a shuffle for one machine, and yield the pieces of each new partition.
 
-    A stream from each of n partitions to each of n others would take time and memory of n². So neighbors are joined,
-    and many new partitions are reached in two rounds, of about √n streams for each task.
+    A stream from each of n partitions to each of n others would take O(n²) time and memory. So neighboring input
+    partitions are joined, and if there are many new partitions, the shuffle runs in two rounds with about √n streams
+    per task.
     """
     # The senders differ only in their last argument, the partition.
     count, (first, *_) = shuffle.count, senders(shuffle)

@@ -146,7 +146,7 @@ def read_json(urlpath: Paths, *, lines: bool = True, **settings: Any) -> Bag:
 
 
 def _documents(*texts: _files.Text) -> Iterator[object]:
-    """Yield the JSON values that follow each other in files; of an array, its elements."""
+    """Yield the consecutive JSON values in files. For a top-level array, yield its elements instead."""
     decode, start_of_value = json.JSONDecoder().raw_decode, re.compile(r"\S").search
     for text in texts:
         content, end = "".join(_files.lines(text)), 0
@@ -197,7 +197,7 @@ def read_csv(
         skiprows, None if fieldnames is None else list(fieldnames), restkey, restval, settings
     )
     files = find(urlpath, storage_options)
-    # The empty delimiter is newline="", which the csv module needs for line ends within quoted fields.
+    # An empty delimiter means `newline=""`, which the `csv` module needs for line breaks within quoted fields.
     texts = [
         _files.Text(path, 0, None, encoding, errors, "", compression, storage_options, name=name)
         for path, name, _ in files

@@ -17,9 +17,9 @@ _DEPTH = 100
 def shared(expressions: Iterable[Expression], tasks: dict[Task, Task] | None = None) -> list[Expression]:
     """Turn partitions that occur several times in the expressions into tasks.
 
-    Otherwise their functions would run once per occurrence, and could give different elements if they draw
-    random numbers. `tasks` maps each task to its replacement across calls in one computation, so that no task
-    runs twice.
+    Otherwise their functions would run once per occurrence, and could give different elements if they draw random
+    numbers. `tasks` maps each task to its replacement. Pass the same mapping to all calls in one computation, so that
+    no task runs twice.
     """
     expressions = list(expressions)
     tasks = {} if tasks is None else tasks
@@ -41,7 +41,7 @@ def shared(expressions: Iterable[Expression], tasks: dict[Task, Task] | None = N
         rebuilt: Call | Piece = node.changed(new)
         depth = 1 + max((depths[id(arg)] for arg in inputs(node) if type(arg) is Call), default=0)
         if node.is_partition and (depth > _DEPTH or (uses[id(node)] > 1 and not _is_known(rebuilt))):
-            # A stored partition is a leaf, so the chain of calls starts again.
+            # A stored partition is a leaf, so the depth of the call chain resets to 0.
             rebuilt, depth = once(rebuilt), 0
         made[id(node)], depths[id(node)] = rebuilt, depth
     return list(map(new, expressions))

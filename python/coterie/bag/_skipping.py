@@ -1,4 +1,4 @@
-"""How `skip_errors` changes the expressions of a bag, and how bags that skip are put together."""
+"""How `skip_errors` changes the expressions of a bag, and how bags that skip errors are combined."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from coterie.bag._tasks import Call, Expression, Held, Piece, Stored, joined
 from coterie.exceptions import ConfigError
 
 _numbers = itertools.count(1)
-# The number of the last call of `skip_errors`. Before the first call, no expression has to be searched.
+# The ID of the most recent `skip_errors` call. While it is 0, no expression has to be searched for skips.
 _last_call = [0]
 _PAIRING = (each.zipped, each.mapped_together)
 # These read their input lazily, so `each.zipped` sees the positions at which that input skips elements.
@@ -20,7 +20,7 @@ _LAZY = (*each.SKIPPING, each.zipped, each.sampled, joined)
 
 
 def skip_errors(parts: Sequence[Expression], errors: tuple[type[Exception], ...]) -> list[Expression]:
-    """Return partitions that leave out the elements for which their functions raise some errors."""
+    """Return partitions that leave out the elements for which their functions raise one of `errors`."""
     for error in errors:
         if not (isinstance(error, type) and issubclass(error, Exception)):
             raise TypeError(f"skip_errors takes exception classes as separate arguments, not {error!r}")
@@ -29,7 +29,7 @@ def skip_errors(parts: Sequence[Expression], errors: tuple[type[Exception], ...]
             "call skip_errors after map, filter, pluck or flatten, and before steps such as groupby and sort"
         )
     _last_call[0] = call = next(_numbers)
-    # Each partition counts under a number of its own, so that computing it twice does not count twice.
+    # Each partition counts its skipped elements under its own ID, so that computing it twice does not count them twice.
     return [_skipping(part, each.Skips(errors or (Exception,), next(_numbers), call)) for part in parts]
 
 
@@ -71,7 +71,7 @@ def _sources(expression: Expression) -> Iterator[Expression]:
 
 
 def _pairing(skipping: int, hidden: list[set[int]]) -> each.Pairing:
-    """Return the check for `skipping` sides that skip independently.
+    """Return the `Pairing` check to use when `skipping` of the zipped sides skip elements independently.
 
     `hidden` identifies, for each side, the skipping steps whose positions `each.zipped` cannot see.
     """
@@ -94,7 +94,7 @@ class SkipCalls:
             self._calls[id(node)] = self.of(inputs(node)) | ({own.call} if type(own) is each.Skips else set())
 
     def of(self, expressions: Sequence[Expression]) -> frozenset[int]:
-        """Return the calls of `skip_errors` for some of the expressions, or for their parts."""
+        """Return the IDs of the `skip_errors` calls that these expressions or subexpressions have gone through."""
         nodes = (part.task if type(part) is Piece else part for part in expressions)
         return frozenset().union(
             *(
@@ -113,7 +113,8 @@ def in_step(bags: Sequence[Sequence[Expression]]) -> tuple[Sequence[Sequence[Exp
         return bags, each.Pairing.PLAIN
 
     def unshared(expression: Expression) -> Expression:
-        # A partition that another result also needs would be stored, which hides the positions of its skips.
+        # Do not share this partition with other results. A shared partition would be stored, which hides the positions
+        # of its skipped elements.
         if type(expression) is Call and expression.function in _LAZY and calls.of([expression]) - common:
             return expression.changed(unshared)._replace(is_partition=False)
         return expression

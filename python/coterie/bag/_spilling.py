@@ -15,8 +15,11 @@ GROWTH = 8
 
 
 def pickled_size(elements: Sequence[object]) -> int:
-    """Estimate the pickled size of elements from a sample. Return 0 if they cannot be pickled, so that they stay in memory."""
-    # A prime, so that the sample does not follow a pattern in the elements.
+    """Estimate the pickled size of elements from a sample.
+
+    Return 0 if the elements cannot be pickled, so that they stay in memory.
+    """
+    # The step is a prime, so that the sample does not line up with a pattern in the elements.
     sample = elements[::13]
     try:
         return len(dump(sample)) * len(elements) // len(sample)
@@ -25,7 +28,10 @@ def pickled_size(elements: Sequence[object]) -> int:
 
 
 def fill(elements: Iterator[T]) -> tuple[list[T], bool]:
-    """Take as many elements as fit into memory; also return whether memory is full, in which case more may follow."""
+    """Take as many elements as fit into memory.
+
+    Also return whether memory is full, in which case the iterator may have more elements.
+    """
     taken: list[T] = []
     room = here.budget // GROWTH
     for batch, learn in batches(elements, room // 8):
@@ -54,7 +60,7 @@ def divided(
             parts[stream_of(element)].append(element)
         blobs = list(map(dump, parts.values()))
         learn(sum(map(len, blobs)))
-        # All parts of a batch are stored together: one by one, they might each be too small for the file, and
+        # Store all parts of a batch together. Stored one by one, they might each be too small for the file, and would
         # pile up in memory.
         for part, extent in zip(parts, keep(path, blobs), strict=True):
             extents[part].append(extent)

@@ -28,9 +28,11 @@ Info = dict[str, Any]
 Paths = str | os.PathLike[str] | Iterable[str | os.PathLike[str]]
 Options = Mapping[str, Any] | None
 
-#: The directory with the drafts of a file, or a draft of release 924b318. One of the groups is the file's name.
+#: Matches the directory that holds a file's drafts (temporary files), or a draft written by release 924b318. One of the
+#: regex groups captures the file's name.
 DRAFTS = re.compile(r"\.(.+)\.unfinished|(.+)\.\d+\.unfinished")
-#: A URL of an object store. It needs no directories to be made, and `::` in it is a part of the key.
+#: Matches the URL of an object store. Such a store needs no directories to be created, and `::` in its URLs is part of
+#: the key.
 OBJECT_STORE = re.compile(r"(s3a?|gcs|gs|abfss?|az)://")
 # The files with which Hadoop and Spark describe a directory.
 _MARKER = re.compile(r"_(SUCCESS|(common_)?metadata|(started|committed)_\d+)")
@@ -89,7 +91,10 @@ class Location(NamedTuple):
 
 
 def absolute(path: str) -> str:
-    """Return a path that does not depend on the working directory; in ``zip://a.txt::logs.zip`` that is the last part."""
+    """Return a path that does not depend on the working directory.
+
+    In a chained URL such as ``zip://a.txt::logs.zip``, only the last part is made absolute.
+    """
     if "://" not in path:
         # Not abspath(), which resolves `..` without regard to symbolic links.
         path = os.path.expanduser(path)
@@ -99,7 +104,7 @@ def absolute(path: str) -> str:
     chain, mark, last = path.rpartition("::")
     if last.startswith(("file://", "local://")):
         local = absolute(last.partition("://")[2])
-        # Path.as_uri() writes a space as %20, but a name may also have these very characters.
+        # `Path.as_uri()` writes a space as `%20`, but a file name may also contain a literal `%20`.
         quoted = re.match(r".*%[^/]*", local)
         if quoted and not os.path.exists(quoted[0]) and os.path.exists(unquote(quoted[0])):
             local = unquote(quoted[0]) + local[quoted.end() :]
@@ -119,13 +124,15 @@ def locate(path: str, options: Options) -> Location:
         raise ModuleNotFoundError("paths like s3://… need: pip install fsspec", name="fsspec") from None
     options = dict(options or {})
     if path.startswith(("http://", "https://")):
-        # Otherwise ranges may be those of the compressed bytes.
+        # Ask for an uncompressed response. Otherwise byte ranges may refer to the compressed bytes.
         options["headers"] = {"Accept-Encoding": "identity", **dict(options.get("headers") or {})}
     first, mark, rest = path.partition("::") if OBJECT_STORE.match(path) else (path, "", "")
-    system, inner = url_to_fs(first + "_" * bool(mark), **options)  # `_` keeps a slash before `::`
+    # The appended `_` keeps a slash before `::` from being stripped.
+    system, inner = url_to_fs(first + "_" * bool(mark), **options)
     inner = inner[:-1] + mark + rest if mark else inner
     system.invalidate_cache()
-    # The URL may have a host, a cache in front or an archive behind, which the file system's paths lack.
+    # The URL may include a host, a cache prefix or a trailing archive path. The file system's own paths lack these
+    # parts.
     scheme, _, rest = path.partition("://")
     own, mark, archive = (rest, "", "") if mark or rest.startswith("[") else rest.partition("::")
     url, tail = f"{scheme}://{own}".rstrip("/"), inner.rstrip("/")
@@ -196,16 +203,19 @@ def find(paths: Paths, options: Options = None, hidden: tuple[str, ...] = (".", 
 def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[File]:
     path = absolute(name)
     system, inner, before, after = locate(path, options)
-    # A cache would look for a file in the listing of its directory, which a web server may forbid.
+    # Bypass caching file systems. They would look for a file in the listing of its directory, which a web server may
+    # forbid.
     while any(kind.__name__ == "CachingFileSystem" for kind in type(system).__mro__):
         system = system.fs
-    # The working directory, if the name is relative: it is not part of a pattern or of the files' names.
+    # `base` is the working directory if the name is relative. It is not treated as part of a pattern or of the files'
+    # names.
     base = "" if "://" in path else path.removesuffix(os.path.expanduser(name))
     own = inner.removeprefix(base)
-    # Some web servers answer to any URL, and `?` starts a query.
+    # Some web servers respond to any URL, so a successful request does not rule out a pattern. In a web URL, `?` starts
+    # a query and is not a wildcard.
     is_web = "http" in system.protocol
     is_pattern = "*" in own.partition("?")[0] if is_web else glob.has_magic(own)
-    # A file may be called [1].txt.
+    # A name that looks like a pattern, such as `[1].txt`, may be a real file.
     if is_pattern and (is_web or not system.exists(inner)):
         fixed = base + os.path.dirname(re.split(r"[*?[]", own)[0])
         hidden = tuple(start for start in hidden if f"/{start}" not in f"/{own}"[len(fixed) - len(base) :])
@@ -252,7 +262,8 @@ def _below(system: AbstractFileSystem, directory: str) -> dict[str, Info]:
     entries = _visible(system.find(directory, detail=True), directory, (".", "_"))
     parents = set(map(os.path.dirname, entries))
     entries = {path: info for path, info in entries.items() if info["size"] or path not in parents}
-    # A second run with another compression leaves the parts of the first, whose numbers may have another width.
+    # A second run with a different compression leaves the first run's part files behind, so look for duplicates. The
+    # part numbers may have different numbers of leading zeros.
     copies: dict[tuple[str, str], tuple[str, str]] = {}
     for path in sorted(entries):
         parent, name = os.path.split(stem := without_ending(path))
@@ -277,7 +288,7 @@ def _visible(entries: dict[str, Info], directory: str, hidden: tuple[str, ...]) 
 
 
 def _is_hidden(name: str, hidden: tuple[str, ...]) -> bool:
-    """Return whether listings leave out a name; that of a directory ends with a slash."""
+    """Return whether listings leave out a name. A directory's name ends with a slash."""
     is_column = re.fullmatch(r"_.*=.*/", name)
     is_internal = name.endswith("_$folder$") or DRAFTS.fullmatch(name.rstrip("/"))
     return bool(is_internal or (name.startswith(hidden) and not is_column))

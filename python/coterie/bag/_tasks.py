@@ -1,9 +1,10 @@
 """How bags are computed: expressions that workers evaluate, and tasks whose results are stored for others.
 
-A partition is an expression: a `Call` whose arguments may be calls, too. A worker evaluates the whole expression at once, so
-the elements of a partition go through all of its functions one by one. Where several partitions need the same result, or a
-result of several partitions, there is a `Task`: its results are stored, small ones in the program's memory and large ones in an
-unlinked temporary file that the system keeps in memory as long as there is room.
+A partition is an expression: a `Call` whose arguments may be calls, too. A worker evaluates the whole expression at
+once, so the elements of a partition go through all of its functions one by one. A `Task` is used where several
+partitions need the same result, or where a result depends on several partitions. A task's results are stored. Small
+results stay in the program's memory. Large results go to an unlinked temporary file, which the system keeps in memory
+as long as there is room.
 """
 
 from __future__ import annotations
@@ -30,7 +31,7 @@ Expression: TypeAlias = object
 
 # A part of a stored stream: its pickle, or its offset in the file and its length.
 Extent = bytes | memoryview | tuple[int, int]
-# Pickles that are together shorter than this are not worth a file.
+# Pickles whose total size is below this are not worth writing to a file.
 _SMALL = 1 << 12
 # Linux writes at most about 2 GiB in one call, so pickles of half that size or more stay in memory.
 _HUGE = 1 << 30
@@ -44,7 +45,7 @@ Skipped = dict[int, tuple[int, list[str]]]
 
 
 class Call(NamedTuple):
-    """A function call that a worker makes, after those among its arguments."""
+    """A function call that a worker makes after it has evaluated the calls among the arguments."""
 
     function: Callable[..., object]
     args: tuple[Any, ...]
@@ -64,7 +65,7 @@ def call(function: Callable[..., object], /, *args: Expression, **kwds: Expressi
 
 
 class Task:
-    """An expression that is evaluated once, and its results stored. It gives `count` iterables: see `Piece`."""
+    """An expression that is evaluated once, and whose results are stored. It gives `count` iterables: see `Piece`."""
 
     __slots__ = ("count", "expression")
 
@@ -181,7 +182,7 @@ def work(
             with contextlib.suppress(Exception):  # the task's error matters more
                 file.close()
         if isinstance(error, StopIteration):
-            # The caller would mistake it for the end of the results.
+            # The caller would mistake a `StopIteration` for the end of the results.
             raised = RuntimeError("a function raised StopIteration, as next() does where nothing is left")
             if here.location is not None:
                 raised.add_note(here.location())
@@ -196,7 +197,7 @@ def work(
 
 @contextlib.contextmanager
 def closed_on_error(opening: contextlib.AbstractContextManager[T]) -> Iterator[T]:
-    """Enter the context of a file, and also leave it if the running task fails while a generator holds it."""
+    """Enter a file's context manager, and exit it if the running task fails while a generator still holds the file."""
     with contextlib.ExitStack() as stack:
         if here.files is not None:
             here.files.append(stack)
@@ -250,9 +251,9 @@ def dump(thing: object) -> bytes | memoryview:
 
 
 def keep(path: str | None, blobs: Sequence[bytes | memoryview]) -> list[Extent]:
-    """Store pickles, together and with one write to a file if they are large, and return where they are."""
+    """Store pickles and return their extents. If they are large, they go to the file together in one write."""
     lengths = list(map(len, blobs))
-    # A huge write would be cut short, and in two writes another worker could come between them.
+    # A huge write would be truncated, and if it were split in two, another worker could write in between.
     if path is None or not _SMALL <= sum(lengths) < _HUGE:
         return list(map(bytes, blobs))
     starts = itertools.accumulate(lengths, initial=_append(path, b"".join(blobs)))
@@ -311,7 +312,7 @@ def concrete(part: Iterable[Any]) -> list[Any]:
 
 
 def alone(stream: Iterable[T]) -> tuple[Iterable[T]]:
-    """Return the only stream that a task gives."""
+    """Wrap a stream as the only output of a task."""
     return (stream,)
 
 
@@ -328,7 +329,7 @@ class Batched:
 
 
 class Whole:
-    """An array or a data frame that a function of `map_partitions` has returned. The next such function gets it unchanged."""
+    """An array or a data frame returned by a `map_partitions` function. The next such function gets it unchanged."""
 
     __slots__ = ("value",)
 
@@ -346,7 +347,7 @@ def unstored(part: Iterable[object]) -> Iterable[object]:
 
 
 def as_returned(part: Iterable[object]) -> object:
-    """Return a partition for a function of `map_partitions`: as the previous one has returned it, or as a list."""
+    """Return the input for a `map_partitions` function: what the previous such function returned, or a list."""
     part = unstored(part)
     return part.value if type(part) is Whole else concrete(part)
 
@@ -438,10 +439,10 @@ class Spill:
     """An unlinked temporary file. Workers open it through the process that created it."""
 
     def __init__(self) -> None:
-        # Not /tmp, which may be in memory.
+        # Avoid `/tmp`, which may be backed by memory.
         directory = os.environ.get("TMPDIR") or ("/var/tmp" if os.path.isdir("/var/tmp") else None)  # noqa: PTH112, S108 - a str; the file is private
         self._file: IO[bytes] = tempfile.TemporaryFile(dir=directory)  # noqa: SIM115 - open as long as this object exists
-        # A file without a name is gone with the process, even if that is killed.
+        # An unlinked file disappears when the process ends, even if the process is killed.
         self.path = f"/proc/{os.getpid()}/fd/{self._file.fileno()}"
         if not os.path.exists(self.path):  # noqa: PTH110 - without /proc, the file needs a name
             self._file = tempfile.NamedTemporaryFile(dir=directory)  # noqa: SIM115 - the same
@@ -458,7 +459,7 @@ class Spill:
 
 
 def needs_workers(expression: Expression) -> bool:
-    """Return whether an expression is more than data of this process."""
+    """Return whether an expression needs workers, as opposed to being plain data in this process."""
     return type(expression) in (Call, Piece, Stored, Held)
 
 

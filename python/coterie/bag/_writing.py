@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 NameFunction = Callable[[int], str] | None
 # How many drafts are renamed at a time: an object store takes two requests for each.
 _RENAMES = 16
-# The names that Dask, Spark, pandas or another pattern give to the parts of a table.
+# Matches the names of part files written by Dask, Spark or pandas, or with a different pattern.
 _PARTS_OF_OTHERS = re.compile(r"(?![._])(\d+\..*|part[.-].*|.*\.parquet|.+=.*)")
 
 
@@ -57,7 +57,8 @@ class Output:
             self._directories[directory].add(name)
         for directory in self._directories:
             system, inner, *_ = locate(directory, options)
-            # In an object store this only creates the bucket, which many users are not allowed to do.
+            # In an object store, `makedirs` only creates the bucket. Many users are not allowed to do that, so a
+            # `PermissionError` is ignored unless the path is local.
             with contextlib.suppress(*[PermissionError] * (type(system) is not Disk)):
                 system.makedirs(inner, exist_ok=True)
 
@@ -136,7 +137,7 @@ def _target(name: str) -> str:
 
 
 def _listed(system: AbstractFileSystem, directory: str) -> set[str]:
-    """Return the names in a directory; none if it is missing or write-only."""
+    """Return the names in a directory, or an empty set if the directory is missing or write-only."""
     try:
         return {posixpath.basename(path.rstrip("/")) for path in system.ls(directory, detail=False)}
     except (FileNotFoundError, PermissionError):
@@ -155,7 +156,8 @@ def _remove(system: AbstractFileSystem, path: str) -> None:
 
 def _rename(draft: str, path: str, options: Options) -> None:
     system, inner, *_ = locate(path, options)
-    # The mv() that object stores inherit does the same, but treats names as patterns, and lists directories.
+    # Object stores inherit an `mv()` that also copies and removes, but it treats names as patterns and lists
+    # directories.
     if system.mv.__qualname__ == "AbstractFileSystem.mv":
         system.cp_file(draft, inner)
         system.rm_file(draft)
@@ -169,16 +171,17 @@ def _rename(draft: str, path: str, options: Options) -> None:
 
 
 def _draft_directory(path: str) -> str:
-    # It is hidden, so no pattern for the output matches the drafts. It is beside the file, so renaming is atomic.
+    # The directory is hidden, so that no pattern for the output files matches the drafts. It is next to the output
+    # file, so that renaming a draft is atomic.
     return "{}/.{}.unfinished".format(*posixpath.split(path))
 
 
 @contextlib.contextmanager
 def draft_of(path: str, options: Options) -> Iterator[tuple[IO[bytes], str]]:
-    """Open a draft for writing; also give its path within its file system."""
+    """Open a draft for writing, and yield the file and its path within its file system."""
     system, inner, *_ = locate(path, options)
     directory = _draft_directory(inner)
-    # A cluster may compute a partition on two workers at once.
+    # The name is random, because a cluster may compute a partition on two workers at once.
     draft = f"{directory}/{os.urandom(8).hex()}"
     try:
         file = system.open(draft, "wb")
@@ -219,7 +222,10 @@ def draft_text(
 
 
 def write(elements: Iterable[str | bytes], path: str, *settings: Any, name: str | None = None) -> list[str]:
-    """Write a single text file, without waiting for others; `settings` are the remaining arguments of `draft_text`."""
+    """Write a single text file, without waiting for other partitions.
+
+    `settings` are the remaining arguments of `draft_text`.
+    """
     options, path = settings[-1], absolute(path)
     try:
         _rename(draft_text(elements, path, *settings), path, options)

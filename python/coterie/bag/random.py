@@ -31,7 +31,7 @@ def sample(
     if k < 0:
         raise ValueError(f"a sample cannot have {k} elements")
     state = random.Random(random_state)  # noqa: S311 - not for secrets
-    # Each element draws a number, and the largest numbers win.
+    # Each element gets a random number, and the `k` elements with the largest numbers form the sample.
     drawn = Bag(call(_drawn, part, state.getrandbits(64)) for part in expressions_of(population))
     return chained(drawn.topk(k, key=0, split_every=split_every), _exactly, k)
 

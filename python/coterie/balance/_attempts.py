@@ -43,7 +43,7 @@ class Settings(Generic[_Request]):
         self.balancer: Balancer[str] = backends
         self.attempts, self.key = attempts, key
         self._pid = os.getpid()
-        # Other processes fill a service, so one wrong address in it must not stop this one.
+        # Other processes register the addresses of a service, so one invalid address must not stop this process.
         self._follows_service = service_of(self.balancer) is not None
         self._unusable: set[str] = set()
         for backend in () if self._follows_service else self.balancer.backends:
@@ -57,14 +57,15 @@ class Settings(Generic[_Request]):
             )
 
     def lease(self, key: Key | None, tried: Iterable[str] = ()) -> Lease[str]:
-        """Choose a backend that has not been tried, and skip the addresses of a service that HTTP cannot use."""
+        """Choose a backend that has not been tried, skipping any service address that is invalid for HTTP."""
         while True:
             try:
                 lease = self.balancer.lease(key, exclude=[*tried, *self._unusable])
             except NoBackendError:
                 if self._last_resort is None:
                     raise
-                # As in the proxy: an ejected backend may be back, which is better than a certain failure.
+                # Fall back to an ejected backend, as the proxy does. It may have recovered, so trying it is better than
+                # failing for certain.
                 lease = self._last_resort.lease(key, exclude=[*tried, *self._unusable])
             try:
                 if self._follows_service:
@@ -84,7 +85,9 @@ class Settings(Generic[_Request]):
 
 
 class Attempts:
-    """The attempts of one request, each with another backend. Raises `NoBackendError` if there is none at all.
+    """The attempts of one request, each with a different backend.
+
+    Raises `NoBackendError` if there is no backend for the first attempt.
 
     An attempt that is still open at the end of the ``with`` block counts neither for nor against its backend.
     """
@@ -106,7 +109,7 @@ class Attempts:
         self._lease.close(ok=None)
 
     def origin(self, scheme: str) -> str:
-        """Return the URL of the current backend, without a path. `scheme` is for a backend that names none."""
+        """Return the URL of the current backend, without a path. `scheme` is used if the backend has no scheme."""
         own_scheme, authority = _parse(self._lease.backend)
         return f"{own_scheme or scheme}://{authority}"
 

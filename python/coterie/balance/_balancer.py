@@ -90,8 +90,8 @@ class Stats(Generic[Backend]):
     panicking : bool
         Whether a :class:`Healthy` layer ignores health, because too few backends are healthy.
     not_ejected : int
-        How often a failing backend was kept in service because of a :class:`Healthy` layer's `ejected_max`. A
-        backend counts once, and again only after it has answered a request successfully.
+        How often a failing backend was kept in service because of a :class:`Healthy` layer's `ejected_max`. The same
+        backend is counted again only after it has answered a request successfully.
 
     Examples
     --------
@@ -199,7 +199,7 @@ class Lease(_coterie.Lease, Generic[Backend]):
     def __del__(self) -> None:
         # `_closed` is missing if `__new__` has raised because no backend was available.
         if not getattr(self, "_closed", True):
-            # The text is taken first, because afterwards it would say "closed".
+            # Call `repr` before closing the lease, because afterwards it would say "closed".
             forgotten = repr(self)
             self.close(ok=None)
             warnings.warn(f"{forgotten} was never closed", ResourceWarning, stacklevel=2, source=self)
@@ -238,7 +238,7 @@ class Balancer(_coterie.Balancer, Generic[Backend]):
     _source: BackendSource | None = None
 
     if TYPE_CHECKING:
-        # Both are implemented and documented in the compiled base class.
+        # `pick` and `done` are implemented and documented in the compiled base class.
         def pick(self, key: Key | None = None, *, exclude: Iterable[Backend] | None = None) -> Backend: ...
         def done(self, backend: Backend, latency: float, ok: bool = True) -> None: ...
 
@@ -438,7 +438,10 @@ def service_of(balancer: Balancer[Backend]) -> BackendSource | None:
 
 
 def follow(balancer: Balancer[Backend], source: object, taken: Iterable[Backend] | None = None) -> None:
-    """If `source` is a service, apply its changes to the balancer, and keep it alive. `taken` is as in `Service.feed`."""
+    """If `source` is a service, make the balancer follow its changes, and keep the service alive.
+
+    `taken` is as in `Service.feed`.
+    """
     if _is_service(source):
         source.feed(balancer, taken)
         balancer._source = source  # noqa: SLF001 - the setter of this public class
@@ -461,7 +464,10 @@ def resume(balancer: Balancer[Backend]) -> None:
 
 
 def _leave_parent() -> None:
-    """Let balancers follow their services again at their first use, since most forked children never use them."""
+    """In a forked child, make each balancer resume following its service at its first use.
+
+    Resuming is deferred because most forked children never use the balancers.
+    """
     for balancer in _following:
         for name in _FIRST_USES:
             vars(balancer).setdefault(name, functools.partial(_first_use, balancer, name))
@@ -487,7 +493,7 @@ def _state_of(
 
 def checked_seed(seed: int | None) -> int | None:
     if seed is None:
-        return None  # the compiled class draws one, and another one in each forked child
+        return None  # The compiled class draws a random seed, and draws a new seed in each forked child.
     # Any integer is a seed, as for `random.seed`; the generator takes its low 64 bits.
     return checked_whole("seed", seed) & (2**64 - 1)
 

@@ -59,8 +59,7 @@ class Healthy(_Layer[Backend]):
     consecutive_failures : int, default 5
         Number of failures in a row that eject a backend; 0 turns this rule off.
     success_rate_min : float, default 0.5
-        A backend is ejected if a smaller share than this of its requests in the window succeeded; 0 turns
-        this rule off.
+        A backend is ejected if its success rate within the window is below this value; 0 turns this rule off.
     window : float, default 30.0
         Length in seconds of the sliding window over which the success rate is measured.
     window_requests_min : int, default 20
@@ -71,14 +70,14 @@ class Healthy(_Layer[Backend]):
     ejection_time_max : float, default 300.0
         Maximum length of an ejection in seconds.
     ejected_max : float, default 1.0
-        Maximum share of backends that may be ejected at once; one backend always may. Backends that this
-        limit keeps in service are counted (``stats().not_ejected``) and logged. With a limit above
-        ``1 - panic_threshold`` the layer panics before the limit is reached.
+        Maximum share of backends that may be ejected at once. Ejecting a single backend is always allowed. Backends
+        that this limit keeps in service are counted (``stats().not_ejected``) and logged. With a limit above ``1 -
+        panic_threshold`` the layer panics before the limit is reached.
     panic_threshold : float, default 0.5
-        If a smaller share than this of the backends is healthy, the layer panics: it ignores health and uses
-        all backends. Ejected backends are better than none, and when most backends fail, the cause is seldom
-        in them. A panic is shown as ``stats().panicking`` and logged. With 0 the layer never panics, and a
-        pick without healthy backends raises :class:`~coterie.NoBackendError`.
+        If the share of healthy backends is below this value, the layer panics: it ignores health and uses all backends.
+        Ejected backends are better than none, and when most backends fail, the cause is usually elsewhere. A panic is
+        shown as ``stats().panicking`` and logged. With 0 the layer never panics, and a pick without healthy backends
+        raises :class:`~coterie.NoBackendError`.
     slow_start : float, default 0.0
         Seconds over which a backend that returned, or was added later, warms up to its full share of
         requests. Works with every policy.
@@ -93,8 +92,8 @@ class Healthy(_Layer[Backend]):
     A request with an unknown outcome (a cancelled task, a lease that was never closed) does not count as a
     failure.
 
-    The rules are those of Envoy's outlier detection, with two differences. A limit below one backend does not
-    disable ejection, and the statistics show when the limit or the panic threshold was reached.
+    The rules are those of Envoy's outlier detection, with two differences. An `ejected_max` that amounts to less than
+    one backend does not disable ejection, and the statistics show when that limit or the panic threshold was reached.
 
     Examples
     --------
@@ -199,8 +198,8 @@ class Trusted(_Layer[Backend]):
             )
         labels = {} if labels is None else labels
         find = labels.get if isinstance(labels, Mapping) else labels
-        # All labels are checked before the layer is built: a rule may raise, and a layer cannot be taken off
-        # the shared balancer again.
+        # Check all labels before building the layer, because a rule may raise, and a layer cannot be removed from the
+        # shared balancer.
         refusals = [(backend, _refusal(require, find(backend))) for backend in below.backends]
         self = cls._build(below=below)
         self._below, self._require, self._labels = below, dict(require), find

@@ -182,8 +182,8 @@ class PowerOfTwoChoices(Balancer[Backend]):
 
     Notes
     -----
-    The load is nearly as even as with :class:`LeastConnections`, but a pick takes constant time, and requests
-    of several clients do not all rush to the same idle backend. As there, failed requests count as open for a
+    The load is nearly as even as with :class:`LeastConnections`, but a pick takes constant time, and requests of
+    several clients do not all rush to the same idle backend. As with that policy, failed requests count as open for a
     while.
 
     References
@@ -211,7 +211,7 @@ class PowerOfTwoChoices(Balancer[Backend]):
 
 
 class PeakEwma(Balancer[Backend]):
-    """Chooses the one of two random backends that is expected to answer first: balancing by performance.
+    """Picks two random backends, and chooses the one that is expected to answer first: balancing by performance.
 
     The expected time is a moving average of the latency, multiplied by the number of open requests. The
     average rises to each peak at once, and decays exponentially.
@@ -289,7 +289,7 @@ class Hashed(Balancer[Backend]):
     _ring: Ring[Backend]
 
     def __new__(cls, ring: Ring[Backend], *, clock: Clock | None = None) -> Self:
-        # A copy, so that the ring cannot gain backends for which the balancer has no counters.
+        # Copy the ring, so that the caller cannot add backends for which the balancer has no counters.
         ring = ring.copy()
         source, ring._source = ring._source, None  # noqa: SLF001 - the one way to a ring's service
         if source is not None and ring.laws.removes != "any":
@@ -320,8 +320,8 @@ class Hashed(Balancer[Backend]):
             raise ConfigError("labels have no effect here: only a Trusted balancer uses them")
         weight = self._checked_weight(backend, weight)
         with self._changes:
-            # The ring refuses a duplicate or a weight before the table changes. Picks see the node only after
-            # `_place`, when it has a slot.
+            # Change the ring first, so that it rejects a duplicate node or an unsupported weight before the backend
+            # table changes. Picks see the node only after `_place`, and by then it has a slot in the table.
             self._ring.add_node(backend, weight)
             try:
                 self._insert(backend, weight, False)
@@ -348,7 +348,7 @@ class Hashed(Balancer[Backend]):
 
     def remove(self, backend: Backend, *, drain: bool = True) -> None:
         with self._changes:
-            # The ring comes first, because it may refuse: `Jump` removes only its last node.
+            # Change the ring first, because it may refuse the removal: `Jump` can remove only its last node.
             self._ring.remove_node(backend)
             self._place(self._ring)
             self._discard(backend, drain)

@@ -59,8 +59,9 @@ class ProxyStats:
     refused : int
         Number of requests that the proxy answered itself, because they were malformed or no backend answered.
     backends : dict
-        The :class:`BackendStats` of each backend, including the backends of routes. If several balancers share a backend,
-        this has the statistics of the first balancer, and ``proxy.routes[route].stats()`` has the others.
+        The :class:`BackendStats` of each backend, including the backends of routes. If several balancers share a
+        backend, its entry has the statistics of the first balancer. Use ``proxy.routes[route].stats()`` for the other
+        balancers.
 
     Examples
     --------
@@ -177,9 +178,10 @@ class Proxy(_coterie.Proxy):
         forwarded. These headers are removed from the requests of all other clients. By default the client's address is
         appended to ``X-Forwarded-For``, ``X-Forwarded-Proto`` is replaced, and the other headers pass unchecked.
     sticky : str, optional
-        ``cookie:NAME``, ``header:NAME`` or ``set-cookie:NAME``, to keep each session on one backend. With the first two, the
-        value is hashed, which only :class:`Hashed` balancers use. With ``set-cookie``, any balancer chooses for a new session,
-        and the proxy's own cookie names that backend.
+        ``cookie:NAME``, ``header:NAME`` or ``set-cookie:NAME``, to keep each session on one backend. With ``cookie``
+        and ``header``, the value is the key to hash, which only :class:`Hashed` balancers use. With ``set-cookie``, any
+        kind of balancer chooses the backend for a new session, and the proxy sets its own cookie that names this
+        backend.
     certificate : str, optional
         PEM file with the TLS certificate that clients see. It is read again when it changes. By default connections are not
         encrypted.
@@ -189,7 +191,8 @@ class Proxy(_coterie.Proxy):
         PEM file, or directory in OpenSSL's layout, with the certificate authorities of ``https://`` backends. By default,
         those that Python's :mod:`ssl` trusts. Certificates are always verified.
     server_name : str, optional
-        The name that is sent to ``https://`` backends with an IP address, and that their certificates must have.
+        The server name for ``https://`` backends that are given by IP address. It is sent to these backends, and their
+        certificates must match it.
     backend_alpn : str, optional
         With `tcp`, the protocol to offer ``https://`` backends if the client offers none, such as ``h2`` for gRPC. A client
         without TLS never offers one.
@@ -197,8 +200,9 @@ class Proxy(_coterie.Proxy):
         Expect the PROXY protocol from clients, version 1 or 2. Use it only if all clients are proxies, because a client can
         claim any address.
     send_proxy_protocol : {1, 2}, optional
-        With `tcp`, send backends the client's address in this version of the PROXY protocol. Both addresses are sent ahead
-        of TLS, without further fields (TLVs). HTTP backends get ``X-Forwarded-For`` instead.
+        With `tcp`, send backends the client's address in this version of the PROXY protocol. The source and destination
+        addresses are sent before the TLS handshake, without extra fields (TLVs). HTTP backends get ``X-Forwarded-For``
+        instead.
     access_log : str, optional
         File that gets a line for each request, or with `tcp` for each connection; ``-`` is standard output. Requests never wait for it.
 
@@ -332,9 +336,9 @@ class Proxy(_coterie.Proxy):
     ) -> None:
         """Replace all backends and routes, and read the certificate and the authorities again. No connection is closed.
 
-        The arguments are those of the class; without `certificate`, the present files stay in use. A list of addresses
-        updates the route's present balancer, unless that is shared, so the backends that stay keep their health and their connections. After an
-        error, the backends and routes are unchanged.
+        The arguments are the same as the constructor's. Without `certificate`, the current files stay in use. A list of
+        addresses updates the route's existing balancer, unless that balancer is shared. Backends that stay in the list
+        then keep their health and their connections. After an error, the backends and routes are unchanged.
 
         Examples
         --------
@@ -348,7 +352,7 @@ class Proxy(_coterie.Proxy):
         if files and not self._settings.certificate:
             raise ConfigError("certificate: a proxy that has started without TLS needs a restart for it")
         updates = list[tuple[Balancer[str], list[str]]]()
-        # A balancer that another route has, or gets, must not change.
+        # A balancer must not be updated in place if another route uses it, before or after the reload.
         given = [as_route(each).backends for each in (balancer, *(routes or {}).values())]
         uses = Counter(map(id, (self.balancer, *self.routes.values(), *given)))
 
@@ -388,7 +392,7 @@ class Proxy(_coterie.Proxy):
 
     def stats(self) -> ProxyStats:
         """Return the proxy's counters."""
-        # A closed proxy has no counters any more, and shows the last ones that were read.
+        # A closed proxy has no counters, so it reports the last values that were read.
         self._last = self._counters() or self._last
         backends: dict[str, BackendStats] = {}
         for balancer in (self.balancer, *self.routes.values()):
@@ -414,7 +418,7 @@ class Proxy(_coterie.Proxy):
 
     def _is_busy(self, closing_since: float) -> bool:
         """Return whether a closing proxy has a request to wait for."""
-        # Before the counters are read, because a new connection turns into an open request.
+        # Check for new connections before reading the counters, because a new connection turns into an open request.
         expects_request = time.monotonic() < closing_since + _FIRST_REQUEST_WAIT and self._has_newcomers()
         # Without counters the proxy is closed already, or belongs to the parent process.
         return bool(self.stats().requests_open and self._counters()) or expects_request
@@ -458,7 +462,7 @@ def _certificate(
 
 
 def _system_authorities() -> list[str]:
-    """Return the file and the directories from which OpenSSL takes authorities."""
+    """Return the file and the directories from which OpenSSL loads certificate authorities."""
     paths = ssl.get_default_verify_paths()
     directories = os.environ.get(paths.openssl_capath_env, paths.openssl_capath).split(os.pathsep)
     return [*filter(None, [paths.cafile]), *filter(os.path.isdir, directories)]

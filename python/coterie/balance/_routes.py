@@ -33,9 +33,10 @@ class Route:
     Parameters
     ----------
     backends : Balancer, or iterable of str
-        As the proxy's `balancer`.
+        The same as the proxy's `balancer` argument.
     check, check_host, check_status, check_failures, check_successes : optional
-        As for the proxy, whose values are the defaults. ``check=False`` turns the check off.
+        The same as the proxy's arguments of these names, whose values are the defaults. ``check=False`` turns the check
+        off.
 
     Examples
     --------
@@ -82,7 +83,10 @@ class Upstream(NamedTuple):
 def upstreams(
     default: Backends, routes: Mapping[str, Backends], checks: Route, *, is_keyed: bool
 ) -> dict[str | None, Upstream]:
-    """Return each route, and last under None the one for all other requests. `checks` has the proxy's defaults."""
+    """Return the routes by name, followed by the default route under the key None.
+
+    `checks` has the proxy's default settings for health checks.
+    """
     names: dict[tuple[str, str], str] = {}
     for route in routes:
         parts = _ROUTE.fullmatch(route) if isinstance(route, str) and route else None
@@ -158,7 +162,8 @@ def _balancer(backends: Balancer[str] | Iterable[str], *, is_keyed: bool) -> Bal
         try:
             checked_backend(backend)
         except ConfigError as error:
-            # Any server can register in a service, and its mistake must not keep the others from being served.
+            # Any server can register in a service, so one invalid address must not keep the proxy from using the other
+            # servers.
             if service_of(balancer) is None:
                 raise
             _log.warning("skips an address of the service: %s", error)
@@ -173,7 +178,7 @@ def hashed(backends: Iterable[str]) -> Balancer[str]:
 
 
 def layers(balancer: Balancer[str] | None) -> Iterator[Balancer[str]]:
-    """Yield a balancer and those below it."""
+    """Yield a balancer and all the balancers that it wraps."""
     while balancer is not None:
         yield balancer
         balancer = getattr(balancer, "below", None)

@@ -15,7 +15,7 @@ from coterie.exceptions import NoBackendError
 __all__ = ["AsyncTransport", "Transport"]
 
 _UNSENT = (httpx.ConnectError, httpx.ConnectTimeout)
-# Other errors, such as a full pool or a malformed header, are the client's own.
+# Other errors, such as a full pool or a malformed header, are caused by the client and not by the backend.
 _FAILURES = (*_UNSENT, httpx.NetworkError, httpx.ReadTimeout, httpx.WriteTimeout, httpx.RemoteProtocolError)
 # httpx keeps only 20 connections by default, so with more backends each request would open a new one.
 _LIMITS = httpx.Limits(max_connections=100, max_keepalive_connections=100)
@@ -42,10 +42,10 @@ class Transport(httpx.BaseTransport):
     key : callable, optional
         Returns the key of a request, for a :class:`~coterie.balance.Hashed` balancer.
     transport : httpx.BaseTransport, optional
-        The transport that connects to the backends, with the settings of TLS and of the pool. It is closed with
-        this one. httpx does not pass a client's ``verify`` and ``limits`` to mounted transports, so set them here.
-        By default, up to 100 connections are kept. A forked child drops the inherited connections of an
-        ``httpx.HTTPTransport``. Do not use any other transport of your own both before and after a fork.
+        The transport that connects to the backends. It holds the TLS and pool settings, and is closed when the
+        balancing transport is closed. httpx does not pass a client's ``verify`` and ``limits`` to mounted transports,
+        so set them here. By default, up to 100 connections are kept. A forked child drops the inherited connections of
+        an ``httpx.HTTPTransport``. If you pass any other kind of transport, do not use it both before and after a fork.
 
     Attributes
     ----------
@@ -172,14 +172,19 @@ def _attempts(settings: Settings[httpx.Request], request: httpx.Request) -> Atte
 
 
 def _retry_after(error: httpx.TransportError, request: httpx.Request, attempts: Attempts) -> bool:
-    with contextlib.suppress(RuntimeError):  # most errors do not know their request yet
-        if error.request is not request:  # the body comes from a download, which has failed
+    # Most errors have no request attached yet, so reading `request` raises.
+    with contextlib.suppress(RuntimeError):
+        # The error belongs to another request: a download that supplies this request's body.
+        if error.request is not request:
             return False
     return attempts.retry_after_error(is_unsent=isinstance(error, _UNSENT))
 
 
 def _addressed(request: httpx.Request, attempts: Attempts) -> httpx.Request:
-    """Return a copy for the current backend. The client needs the original for redirects and cookies."""
+    """Return a copy of the request that is addressed to the current backend.
+
+    The client needs the original request for redirects and cookies.
+    """
     url = httpx.URL(attempts.origin(request.url.scheme), raw_path=request.url.raw_path)
     return httpx.Request(
         request.method, url, headers=request.headers, stream=request.stream, extensions=request.extensions

@@ -19,14 +19,16 @@ from coterie.exceptions import NoBackendError
 
 __all__ = ["Adapter"]
 
-# Each backend has a pool. With the default of 10, a larger service would lose its connections at every turn.
+# Each backend has its own connection pool. With the default limit of 10 pools, a service with more backends would keep
+# losing its connections.
 _POOLS_MAX = 1024
-# `is_connecting` stays set in a thread whose connection or handshake has failed. The exceptions of requests do not show this.
+# `is_connecting` stays set in a thread whose connection or handshake has failed. The exceptions of the requests library
+# do not show whether the failure happened while connecting.
 _attempt = threading.local()
 
 
 def _instrumented(pool: type[HTTPConnectionPool]) -> type:
-    """Return a subclass of one of urllib3's pools, whose connections set `_attempt`."""
+    """Return a subclass of a urllib3 pool class whose connections set `_attempt.is_connecting`."""
 
     def connect(connection: Any) -> None:
         _attempt.is_connecting = True
@@ -101,7 +103,7 @@ class Adapter(HTTPAdapter):
                 try:
                     response = super().send(copy, *args, **_with_no_proxy(copy, options))
                 except requests.exceptions.ProxyError:
-                    raise  # which says nothing about the backend
+                    raise  # a proxy error says nothing about the backend
                 except (requests.ConnectionError, requests.Timeout) as error:
                     is_unsent = _attempt.is_connecting or isinstance(error, requests.ConnectTimeout)
                     if not (is_unsent or has_whole_body) and _is_from_body(error):
@@ -110,14 +112,15 @@ class Adapter(HTTPAdapter):
                         raise
                 else:
                     if not attempts.retry_after_status(response.status_code):
-                        # The session resolves redirects against these, which must pass the balancer again.
+                        # Restore the original URL and request, because the session resolves redirects against them, and
+                        # a redirect must go through the balancer again.
                         response.url, response.request = str(request.url), request
                         return response
                     response.close()
 
 
 def _addressed(request: requests.PreparedRequest, attempts: Attempts) -> requests.PreparedRequest:
-    """Return a copy for the current backend."""
+    """Return a copy of the request that is addressed to the current backend."""
     url, copy = urlsplit(str(request.url)), request.copy()
     copy.url = attempts.origin(url.scheme) + request.path_url
     copy.headers.setdefault("Host", url.netloc.rpartition("@")[2])
@@ -133,7 +136,10 @@ def _with_no_proxy(request: requests.PreparedRequest, options: dict[str, Any]) -
 
 
 def _is_from_body(error: requests.RequestException) -> bool:
-    """Return whether the file or iterator of the body has failed, which urllib3 reports as a broken connection."""
+    """Return whether the error came from the file or iterator that supplies the request body.
+
+    urllib3 reports such an error as a broken connection.
+    """
     cause = error.args[0].args[-1] if error.args and isinstance(error.args[0], ProtocolError) else None
     return isinstance(cause, OSError) and not isinstance(cause, (ConnectionError, TimeoutError))
 

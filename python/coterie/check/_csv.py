@@ -15,17 +15,17 @@ from coterie.exceptions import ConfigError
 OUTCOMES = ("ok", "fail", "unknown")
 NUMBER = re.compile(r"[+-]?\d+(?:([.,])\d+)?(?:[eE][+-]?\d+)?")
 DATE = re.compile(r"(\d{1,2})\.(\d{1,2})\.(\d{4})(?:\s+(\d{1,2}:\d{2}(?::\d{2}(?:[.,]\d+)?)?))?")
-# Pandas saves a column of whole numbers that has gaps as 7.0, and other programs as 7,0.
+# Pandas writes 7 as 7.0 in an integer column that has missing values, and other programs write it as 7,0.
 WHOLE = re.compile(r"(-?(?:0|[1-9]\d*))(?:[.,]0+)?")
 # The words that databases and scripts write for a missing value.
 MISSING = {"null", "none", "nan"}
-# Spreadsheets save the words of their user's language.
+# Spreadsheets write true and false in their user's language.
 TRUE = {"true", "wahr", "vrai", "verdadero", "vero"}
 FALSE = {"false", "falsch", "faux", "falso"}
 
 
 def read(text: str) -> Iterator[tuple[int, Record]]:
-    """Yield the records of a table with their lines. Other columns, and rows above the header, are left out."""
+    """Yield each record of a table with its line number. Unknown columns and rows above the header are ignored."""
     rows, columns = _table(text)
     times = _Times()
     reads: dict[str, Callable[[str], object]] = {
@@ -40,7 +40,7 @@ def read(text: str) -> Iterator[tuple[int, Record]]:
         record: dict[str, object] = {}
         for name, column in columns.items():
             cell = cells[column].strip() if column < len(cells) else ""
-            # In a required column, such a word is a name: a process may be called None.
+            # In a required column, a word from `MISSING` is an ordinary name: a process may be called None.
             if cell.casefold() in MISSING and name not in REQUIRED:
                 cell = ""
             if not cell and name in REQUIRED:
@@ -52,13 +52,13 @@ def read(text: str) -> Iterator[tuple[int, Record]]:
             except ValueError as error:
                 raise ConfigError(f"line {line}, column {name!r}: {error}") from None
         yield line, record
-    # Only all times together show whether a mark separates decimals or thousands.
+    # Whether "," or "." separates decimals or thousands can be decided only after all times have been read.
     times.check()
 
 
 def _table(text: str) -> tuple[Iterator[tuple[int, list[str]]], dict[str, int]]:
     """Return the rows below the header with their line numbers, and the index of each column."""
-    # The separator is the one with which some line splits into the required titles.
+    # Try each separator until one splits some line into the required column titles.
     for separator in ",;\t|":
         reader = csv.reader(text.splitlines(keepends=True), delimiter=separator)
         rows = ((reader.line_num, cells) for cells in reader)
@@ -81,7 +81,8 @@ def _outcome(cell: str) -> str:
 
 
 def _value(cell: str) -> object:
-    # Other numbers stay text, because values such as 1e3 and 1000 may be different strings.
+    # Only whole numbers are converted. Other numbers stay text, because values such as 1e3 and 1000 may be meant as
+    # different strings.
     if whole := WHOLE.fullmatch(cell):
         return int(whole[1])
     if cell.casefold() in TRUE | FALSE:
@@ -103,7 +104,7 @@ def _check_seconds(cell: str, record: Record) -> None:
 
 
 class _Times:
-    """Reads the times of one table, whose numbers must be written alike."""
+    """Parses the times of one table, which must all use the same number format."""
 
     def __init__(self) -> None:
         # The first example of each form of number: "," or "." for that decimal mark, "whole" for none, "thousands"
@@ -113,7 +114,7 @@ class _Times:
     def read(self, cell: str) -> Decimal | datetime:
         if not (number := NUMBER.fullmatch(cell)):
             return _date(cell)
-        # Not a float, which would round nanoseconds since 1970, and could make operations overlap.
+        # Use a `Decimal`, because a float would round nanoseconds since 1970, which could make operations overlap.
         value = Decimal(cell.replace(",", "."))
         # Spreadsheets save a long number as 1.7E+18, without its last digits.
         if value and int(value.as_tuple().exponent) > 0:
@@ -127,7 +128,7 @@ class _Times:
         return value
 
     def check(self) -> None:
-        """Raise an error if the numbers make sense with a decimal mark and with a separator of thousands."""
+        """Raise an error if it is ambiguous whether "," or "." is a decimal mark or a thousands separator."""
         if {"whole", "thousands"} <= set(self.seen) and "decimal" not in self.seen:
             cell = self.seen["thousands"]
             raise ConfigError(

@@ -27,8 +27,8 @@ Record = Mapping[str, object]
 def text_of(source: str | os.PathLike[str], *, otherwise: str | None = None) -> str:
     """Return `source` if it is the text of a history, or else the content of the file with this path.
 
-    A text contains a line break or begins like one of the formats; a path does not. A file that is not UTF-8 is
-    decoded as `otherwise`, if that is given.
+    A string is taken as text if it contains a line break or begins like one of the formats, and otherwise as a path. A
+    file that is not UTF-8 is decoded with the encoding `otherwise`, if that is given.
     """
     begins = ("{", "[{", "[ {", "({", "#jepsen", "INFO")
     if isinstance(source, str):
@@ -59,13 +59,16 @@ _BREAK = re.compile(r"\r\n|\r|\n")
 
 
 def columns_of_rows(rows: Iterable[object], operation: type) -> Columns:
-    """Return the columns of a list of objects of the class `operation`, tuples (in the order of the columns) or mappings."""
+    """Convert rows to columns.
+
+    Each row is an instance of the class `operation`, a tuple in column order, or a mapping.
+    """
     fields: Callable[[object], Sequence[object]] = attrgetter(*COLUMNS)
     columns: Columns = {name: [] for name in COLUMNS}
     appends = [columns[name].append for name in COLUMNS]
     for number, row in enumerate(rows):
-        # The usual case first: tests against abstract classes are slow, and a history may have millions of
-        # rows.
+        # Test for the usual case first, because checks against abstract classes are slow, and a history may have
+        # millions of rows.
         if type(row) is operation:
             values = fields(row)
         else:
@@ -111,7 +114,7 @@ def columns_of_table(table: Any) -> Columns:
         column = columns.setdefault(name, [DEFAULTS.get(name)] * length)
         if len(column) != length:
             raise ConfigError(f"the column {name!r} has {len(column)} rows, and 'process' has {length}")
-    # In this order, because rows are built from the columns by position.
+    # Keep the order of `COLUMNS`, because rows are built from the columns by position.
     return {name: columns[name] for name in COLUMNS}
 
 
@@ -124,7 +127,7 @@ def _column(column: Iterable[object]) -> list[object]:
 
 
 def _is_missing(value: object) -> bool:
-    """Return whether a value is NaN, NaT or pandas' NA. The truth value of ``NA != NA`` is a TypeError."""
+    """Return whether a value is NaN, NaT or pandas' NA. Converting ``NA != NA`` to a bool raises `TypeError`."""
     try:
         return bool(value != value)  # noqa: PLR0124 - true only for NaN and NaT
     except TypeError:
@@ -193,7 +196,7 @@ def to_json(columns: Columns) -> str:
 
 def _encoded(value: object) -> dict[str, object]:
     if isinstance(value, set | frozenset):
-        # Sorted, so that equal histories give equal text; by `repr`, because the types may be mixed.
+        # Sort the members, so that equal histories give equal text. Sort by `repr`, because the types may be mixed.
         return {"$set": sorted(value, key=repr)}
     if isinstance(value, bytes):
         return {"$bytes": value.hex()}

@@ -68,7 +68,7 @@ class Records(NamedTuple):
 
 @contextmanager
 def located(locations: Sequence[str]) -> Iterator[None]:
-    """In errors about a record, replace its number with its location in the text that it came from."""
+    """In an error about a record, replace the record's index with its location in the source text."""
     try:
         yield
     except ConfigError as error:
@@ -127,7 +127,7 @@ class History(Sequence[Operation]):
             self._records = records_of(operations)
             return
         is_table = isinstance(operations, Mapping) or hasattr(operations, "columns")
-        # A string is iterable, and would be reported as a malformed first record.
+        # Reject a string explicitly: it is iterable, so it would be reported as a malformed first record.
         if isinstance(operations, str) or not (is_table or isinstance(operations, Iterable)):
             raise ConfigError(
                 f"expected operations or columns, not {type(operations).__name__}; a text or a file is read with "
@@ -143,7 +143,7 @@ class History(Sequence[Operation]):
         ranks, count = _formats.ranked(times), len(columns["start"])
         starts, ends = list(ranks[:count]), list(ranks[count:])
         if ranks is not times:
-            # The core checks this, too, but would show the ranks.
+            # The Rust core checks this too, but its error message would show the ranks instead of the times.
             for number, (start, end) in enumerate(zip(starts, ends, strict=True)):
                 if start is not None and end is not None and end < start:
                     raise ConfigError(
@@ -209,13 +209,13 @@ class History(Sequence[Operation]):
         >>> print(check.linearizable(check.History.from_csv(table)))
         Linearizable: an order explains all 2 operations (register).
         """
-        # Spreadsheets under Windows save one byte for each character. This decodes any byte, and keeps different
+        # Spreadsheets on Windows save files in a single-byte encoding. Latin-1 decodes any byte, and keeps different
         # texts different.
         return cls._of_lines(_csv.read(_formats.text_of(source, otherwise="latin-1")), "line")
 
     @classmethod
     def _of_lines(cls, records: Iterable[tuple[int, _formats.Record]], unit: str) -> Self:
-        """Create a history whose errors name the line of a record, or another `unit` of a text."""
+        """Create a history whose errors name a record's position in the text, counted in lines or another `unit`."""
         numbered = list(records)
         locations = [f"{unit} {number}" for number, _ in numbered]
         with located(locations):
@@ -227,17 +227,17 @@ class History(Sequence[Operation]):
     def from_jepsen(cls, source: str | os.PathLike[str], *, independent: bool | None = None) -> Self:
         """Read a Jepsen log: ``jepsen.log``, ``history.txt`` or ``history.edn``.
 
-        Line numbers serve as times. An operation that ends with ``:fail`` did not take effect. An exception
-        is a swap (``:cas``) that fails without an ``:error``: it counts as answered, with the result False.
-        After ``:info`` the outcome is unknown.
+        Line numbers serve as times. An operation that ends with ``:fail`` did not take effect. However, a swap
+        (``:cas``) that fails without an ``:error`` counts as answered, with the result False. After ``:info`` the
+        outcome is unknown.
 
         Parameters
         ----------
         source : str or path
             The text, or the path of a file that contains it.
         independent : bool, optional
-            Whether values are ``[key value]``, as ``jepsen.independent`` writes them, and each key is a
-            separate object. By default this is detected: all values must be pairs, and those of reads ``[key
+            Whether values are ``[key value]``, as ``jepsen.independent`` writes them, and each key is a separate
+            object. By default this is detected: all values must be pairs, and the values of reads must be ``[key
             nil]``.
 
         Returns

@@ -49,7 +49,7 @@ def _operations(events: Sequence[Event]) -> Sequence[Record]:
         if event.kind == "invoke":
             if process in pending:
                 raise ConfigError(f"line {event.line}: process {process} has not finished its last operation")
-            # The outcome stays unknown unless the log says otherwise, as when it ends early.
+            # The outcome stays unknown unless the log has a completion, which is missing if the log ends early.
             record = {
                 "process": process,
                 "operation": event.operation,
@@ -100,7 +100,8 @@ def _is_independent(events: Sequence[Event]) -> bool:
         return False
     reads = [event for event in calls if event.operation in _READS]
     swaps = [event for event in calls if event.operation == "cas"]
-    # Pairs alone prove nothing, because a swap's value is one anyway. Only a read of [key nil] does.
+    # Pairs alone prove nothing, because the value of a swap is always a pair. Only a read of [key nil] shows that the
+    # values have keys.
     return (
         bool(reads)
         and all(event.value[1] is None for event in reads)
@@ -117,7 +118,8 @@ def _of_key(event: Event) -> Event:
         return replace(event, key=event.value[0], value=event.value[1])
     if event.kind == "invoke":
         raise ConfigError(f"line {event.line}: {event.value!r} is not a pair [key value]")
-    # A completion with an error may have another value. Its operation has the key already.
+    # A completion with an error may have a value that is not a pair. The operation already has the key from its
+    # invocation.
     return event
 
 
@@ -138,8 +140,8 @@ def _events(text: str) -> Iterator[Event]:
             for event in value if isinstance(value, tuple) else (value,):
                 yield _of_map(first, event)
         return
-    # The log of a logger also contains other messages and stack traces, so lines that do not match are
-    # skipped there.
+    # A logger's output also contains other messages and stack traces, so in such a log, lines that do not match are
+    # skipped.
     is_log = _LOGGED.search(text) is not None
     has_events = False
     for number, line in lines_of(text):
@@ -215,7 +217,7 @@ class _Open:
 
 
 class _EdnReader:
-    """Iterates over the values in an EDN text, with their line numbers; the last value ended at `end`."""
+    """Iterates over the values in an EDN text, with their line numbers. `end` is where the last value ended."""
 
     def __init__(self, text: str, line: int = 1) -> None:
         self._text, self._line = text, line
@@ -225,7 +227,7 @@ class _EdnReader:
         return self
 
     def __next__(self) -> tuple[int, object]:
-        # A stack and no recursion, so that deep nesting cannot exceed Python's limit.
+        # Use a stack instead of recursion, so that deep nesting cannot exceed Python's recursion limit.
         opened: list[_Open] = []
         whole = _Open("", self._line, [])
         while not whole.items:
@@ -279,7 +281,7 @@ def _closed(collection: _Open) -> object:
     if collection.token == "#{":  # noqa: S105 - a bracket
         try:
             return frozenset(items)
-        except TypeError:  # a map in it
+        except TypeError:  # the set contains a map, which is unhashable
             return tuple(items)
     return tuple(items)
 

@@ -34,7 +34,7 @@ class _Constant:
         return f"check.{self._name}"
 
     def __reduce__(self) -> str:
-        # For pickle, a string is the name of a global in this module.
+        # If `__reduce__` returns a string, pickle takes it as the name of a global in this module.
         return self._name
 
 
@@ -176,7 +176,7 @@ class Lock(BuiltInModel):
 class Counter(BuiltInModel):
     """A counter: ``add``, ``increment`` and ``decrement``, by 1 if no value is given, and ``read``.
 
-    The result of an ``add`` may be the new value; None is not checked.
+    The result of an ``add`` may be the new value. A result of None is not checked.
 
     Parameters
     ----------
@@ -202,7 +202,7 @@ class Counter(BuiltInModel):
 class Set(BuiltInModel):
     """A set: ``add``, ``remove``, ``contains``, and ``read``, which returns all elements.
 
-    The results of ``add`` and ``remove`` may be whether the set has changed; None is not checked.
+    The result of ``add`` or ``remove`` may say whether the set has changed. A result of None is not checked.
 
     Examples
     --------
@@ -220,7 +220,7 @@ class Set(BuiltInModel):
 class SharedList(BuiltInModel):
     """A list: ``append``, which adds an item, and ``read``, which returns all items.
 
-    The result of an ``append`` may be the new length; None is not checked.
+    The result of an ``append`` may be the new length. A result of None is not checked.
 
     Examples
     --------
@@ -375,7 +375,7 @@ _BY_NAME: Final[dict[str, type]] = {
 
 
 def choose(model: object) -> Chosen:
-    """Return a model, or the one with a name, in the form that the Rust core takes."""
+    """Convert a model, or the name of a model, to the form that the Rust core takes."""
     if isinstance(model, str):
         if model not in _BY_NAME:
             raise ConfigError(f"there is no model {model!r}; the models are {', '.join(_BY_NAME)}")
@@ -386,7 +386,7 @@ def choose(model: object) -> Chosen:
         name = next(name for name, kind in _BY_NAME.items() if isinstance(model, kind))
         settings = (bool(model.expires),) if isinstance(model, Lock) else tuple(vars(model).values())
         return Chosen(name, settings, name)
-    # A class has the two methods, too, and would pass for a model.
+    # Reject a class explicitly: it has the methods `initial` and `step` too, so it would pass for a model.
     if isinstance(model, type) or not isinstance(model, Model):
         hint = "; pass an instance instead of the class" if isinstance(model, type) else ""
         raise ConfigError(f"{model!r} is not a model: a model needs initial() and step(){hint}")

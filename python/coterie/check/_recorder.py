@@ -22,7 +22,7 @@ def _copied(value: Any) -> object:
 
 
 class _RecorderState:
-    """The operations of a recorder. A row has the fields of `Operation` in their order."""
+    """The operations of a recorder. Each row has the fields of `Operation`, in the same order."""
 
     def __init__(self, clock: Callable[[], object]) -> None:
         self.clock = clock
@@ -40,7 +40,7 @@ class _RecorderState:
         # Copy first, because changes to the result after the end of the operation must not be recorded.
         result = _copied(result)
         now = self.clock()
-        # Under the lock, so that `history` never sees an outcome without its result and its end.
+        # Update the row under the lock, so that `history` never sees an outcome without its result and its end.
         with self.lock:
             row.update(result=result, outcome=outcome, end=None if outcome == "unknown" else now)
 
@@ -151,9 +151,8 @@ class Recorder:
     ) -> Recording:
         """Return a context manager that records one operation, from when the block is entered.
 
-        If an exception leaves the block, the operation has failed if it is one of `failures`, else its
-        outcome is unknown; the exception is raised as usual. If the block ends without a recorded outcome,
-        the result is None.
+        An exception that leaves the block is raised as usual. If the exception is one of `failures`, the operation has
+        failed; otherwise its outcome is unknown. If the block ends without a recorded outcome, the result is None.
 
         Parameters
         ----------

@@ -53,14 +53,14 @@ def bars(
     marks = sorted({(start, 0) for start, _ in times} | {(end, 1) for _, end in times if end is not None})
     column = {mark: index for index, mark in enumerate(marks)}
     laid_out = []
-    # By process: the column up to which each of its lanes is taken.
+    # For each process, the last occupied column in each of its lanes.
     taken: dict[object, list[int]] = {operation.process: [] for operation in operations}
     for operation, role, (start, end) in zip(operations, roles, times, strict=True):
         first = column[start, 0]
         last = None if end is None or role == "perhaps" else column[end, 1]
         own = taken[operation.process]
         until = len(marks) if last is None else last
-        # A process needs another lane if it goes on after an operation without an end.
+        # A process needs another lane if it starts a new operation after an operation that has no end.
         row = next((row for row, busy in enumerate(own) if busy < first), len(own))
         if row == len(own):
             own.append(until)
@@ -76,8 +76,8 @@ def bars(
 # Okabe and Ito's colors, which color-blind readers can tell apart, for light and for dark pages.
 LIGHT = "--answered:#0072b2;--last:#d55e00;--perhaps:#009e73"
 DARK = "--answered:#56b4e9;--last:#e69f00;--perhaps:#2fc39a"
-# In a page, text has the page's color, and a notebook says which theme it has. It may differ from the system's.
-# Only a picture that is a file of its own follows the system.
+# In a web page, the text takes the page's color. In a notebook, the colors follow the notebook's theme, which may
+# differ from the system theme. Only a standalone picture file follows the system theme.
 STYLE = f"""\
 .coterie-timeline{{{LIGHT};max-width:100%;height:auto;font:12px system-ui,sans-serif}}
 :root.coterie-timeline{{color:#222;background:#fff}}
@@ -119,7 +119,7 @@ def svg(laid_out: Sequence[Bar], *, title: str, origin: object = None) -> str:
         x, y = left + step * bar.first, TOP + LANE * bar.lane
         is_open = bar.last is None
         end = width - 10.0 if bar.last is None else left + step * bar.last
-        # An operation without an end that matters extends to the right edge, with square corners.
+        # If an operation's end is unknown or does not matter, its bar extends to the right edge and has square corners.
         parts.append(
             f"<g><title>{escape(hover(bar.operation, bar.role))}</title>"
             f'<rect class="{bar.role}" x="{x:.1f}" y="{y + 18}" width="{max(end - x, 4):.1f}" height="{BAR}" '
@@ -132,7 +132,7 @@ def svg(laid_out: Sequence[Bar], *, title: str, origin: object = None) -> str:
     y = TOP + LANE * lanes + 14
     free = 0.0
     for x, text in sorted(ticks.items()):
-        # A time that would cover the one before it is left out.
+        # Skip a time label that would overlap the previous label.
         if x >= free:
             parts.append(f'<text class="time" x="{x:.1f}" y="{y}">{escape(text)}</text>')
             free = x + CHARACTER * len(text) + 8

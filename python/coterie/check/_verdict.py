@@ -33,8 +33,8 @@ class _Conflict(NamedTuple):
 class Verdict:
     """The result of a check: linearizable, a violation, or unknown.
 
-    Because of the three values, a verdict cannot be used as a bool: use ``is_linearizable`` and the like.
-    :func:`linearizable` returns verdicts.
+    Because it has three possible values, a verdict cannot be used as a bool. Use ``is_linearizable``, ``is_violation``
+    or ``is_unknown`` instead. :func:`linearizable` returns verdicts.
 
     Attributes
     ----------
@@ -106,10 +106,10 @@ class Verdict:
     def conflict(self) -> tuple[Operation, ...]:
         """The few operations that no order explains, sorted by start; empty without a violation.
 
-        The conflict is computed on first use, within the same limits of time and memory as the check. It is
-        minimal: without any of its results, an order would exist. If a limit was reached first, it may not be
-        minimal, and the text of the verdict says so. Operations whose result does not matter are included
-        only if they are needed to explain the other results.
+        The conflict is computed on first use, within the same limits of time and memory as the check. It is minimal: if
+        any one of its results were ignored, a valid order would exist. If a limit was reached first, the conflict may
+        not be minimal, and the text of the verdict says so. Operations whose result does not matter are included only
+        if they are needed to explain the other results.
 
         To find the conflict, the checker takes all operations up to the first impossible result. It then ignores each
         result that the contradiction does not need. So the conflict holds whatever the other operations did.
@@ -128,7 +128,7 @@ class Verdict:
     def _conflict(self) -> _Conflict:
         if self._part is None:
             return _Conflict([], [], is_minimal=True)
-        # On first use, because reducing the conflict takes further searches.
+        # Compute the conflict only on first use, because minimizing it takes further searches.
         if self._cached_conflict is None:
             kind, settings, _ = self._chosen
             table = records_of(self._history).table
@@ -253,13 +253,13 @@ def _explanation(verdict: Verdict, name: str, count: int, *, is_minimal: bool) -
 
 
 def _order(operations: Sequence[Operation], roles: Sequence[Role]) -> str:
-    """Describe which operations ended before others began, without the pairs that follow from other pairs."""
+    """Describe which operations ended before others began, omitting pairs that follow by transitivity."""
     times = _formats.ranked([time for it in operations for time in (it.start, it.end)])
     starts, ends = times[::2], times[1::2]
     indexes = range(len(operations))
 
     def precedes(one: int, two: int) -> bool:
-        # Such an operation may take effect at any later time, so its end orders nothing.
+        # An operation with the role "perhaps" may take effect at any later time, so its end imposes no order.
         return roles[one] != "perhaps" and ends[one] is not None and ends[one] < starts[two]
 
     pairs = [

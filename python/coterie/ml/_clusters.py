@@ -71,7 +71,7 @@ class KMeans(
         with self._rows(X, sample_weight, chance, keeps=True) as rows:
             (sample, *weights), moments = rows.total(_sample, share, merge=_joined_samples)
             super().fit(sample, None, *weights)
-            # Otherwise the sample was all rows, and scikit-learn's result is final.
+            # If `share` is 1 or more, the sample contained all rows, and scikit-learn's result is final.
             if share < 1:
                 self._improve(rows, moments)
             # The labels are computed now, so that the model can be used and saved after the training file is closed.
@@ -99,7 +99,8 @@ class KMeans(
         mean, variance = moments.mean, moments.squares / moments.weight
         # As in scikit-learn, the tolerance is relative to the mean variance of the columns.
         least = self.tol * variance.mean()
-        # Differences from the mean lose fewer digits, but cost a copy of the rows. Near 0 it makes no difference.
+        # Subtracting the mean from the rows preserves precision, but costs a copy of the rows. It is skipped if the
+        # mean is near 0, where it gains nothing.
         middle = mean if (mean**2).sum() > 100 * variance.sum() else None
         offset = 0 if middle is None else middle
         centers = np.array(self.init if is_given else self.cluster_centers_, np.float64) - offset
@@ -118,7 +119,7 @@ class KMeans(
             centers = new_centers
             if weights.all() and moved <= least:
                 break
-        # The centers have moved since the last pass, so their inertia takes one more.
+        # The centers have moved since the last pass, so computing the inertia takes one more pass.
         self.inertia_ = rows.total(_distance, middle, centers, merge=_Distances.merge).inertia
         self.cluster_centers_ = (centers + offset).astype(self.cluster_centers_.dtype)
 
@@ -144,9 +145,9 @@ def _compared(x: NDArray, middle: NDArray | None, centers: NDArray) -> tuple[NDA
 def _members(
     x: NDArray, weight: NDArray | None, _chance: object, middle: NDArray | None, centers: NDArray
 ) -> tuple[NDArray, NDArray]:
-    """Return the weight and the sum of the rows that are nearest to each center."""
+    """Return, for each center, the total weight and the sum of the rows that are nearest to it."""
     x, distances = _compared(x, middle, centers)
-    # With the members as a matrix of zeros and ones, the sums of all clusters are one product.
+    # Cluster membership is a matrix of zeros and ones, so one matrix product gives the sums of all clusters.
     members = (distances == distances.min(axis=0)).astype(float)
     weights = members.sum(axis=1)
     if weights.sum() != len(x):  # a row that is equally near to two centers belongs to the first
@@ -157,7 +158,7 @@ def _members(
 
 
 class _Distances(NamedTuple):
-    """The sum of the squared distances to the nearest centers, and the row with the greatest one."""
+    """The sum of the squared distances to the nearest centers, and the row with the greatest distance."""
 
     inertia: float
     greatest: float

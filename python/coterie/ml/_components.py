@@ -67,7 +67,7 @@ class PCA(
         if wanted is not None and not 0 <= wanted <= most:
             raise ValueError(f"n_components={wanted} must be between 0 and min(n_samples, n_features)={most}")
         mean, values, components = self._of_wide(X) if count < width else self._of_tall(X)
-        # As in scikit-learn, the entry of each component with the greatest magnitude is positive.
+        # As in scikit-learn, choose each component's sign so that its entry of greatest magnitude is positive.
         greatest = np.take_along_axis(components, np.abs(components).argmax(axis=1)[:, None], axis=1)
         components = components * np.sign(greatest)
         variance = values**2 / (count - 1)
@@ -87,14 +87,15 @@ class PCA(
             _, mean, factor = triangle(rows, X.shape[1])
             if not np.all(np.isfinite(factor)):
                 self._check_finite(rows, "X")
-        # The triangular factor has the singular values and right vectors of the centered rows, but only as
-        # many rows as there are columns.
+        # The triangular factor has the same singular values and right singular vectors as the centered data, but it is
+        # only a square matrix with one row per column.
         _, values, components = np.linalg.svd(factor)
         return mean, values, components[: self._kept(values)]
 
     def _of_wide(self, X: Array | NDArray) -> tuple[NDArray, NDArray, NDArray]:
         """Like `_of_tall`, but in two passes over the columns, which avoids a matrix of width × width."""
-        # A chunk of a file often has all columns, so its length says nothing about a good block.
+        # Rechunk by size, because a chunk of a file often has all columns, so its number of columns is no guide to a
+        # good block size.
         columns = X.T.rechunk({0: max(PIECE // len(X), 1)}) if isinstance(X, Array) else X.T
         with self._rows(columns, keeps=True) as rows:
             factor = rows.total(_centred_factor, merge=joined_factors, least=4 * len(X))

@@ -35,8 +35,9 @@ def is_chunked(*data: object) -> bool:
 class OnChunks:
     """Gives a class of scikit-learn the arguments `engine` and `memory_limit`, and methods that accept chunked arrays.
 
-    It comes before scikit-learn's class among the bases. Methods named in `blockwise` are called for each block.
-    The parameters in `kept` stay when scikit-learn removes them, so that programs which pass them keep working.
+    This mixin must come before scikit-learn's class among the bases. Methods named in `blockwise` are called for each
+    block. The parameters in `kept` are still accepted after scikit-learn removes them, so that programs which pass them
+    keep working.
     """
 
     engine: str | Pool | None
@@ -49,7 +50,7 @@ class OnChunks:
     def __init_subclass__(
         cls, blockwise: tuple[str, ...] = (), kept: tuple[inspect.Parameter, ...] = (), **settings: object
     ) -> None:
-        # A user's subclass of an estimator inherits all this, and must not be wrapped a second time.
+        # A user's subclass of an estimator inherits the wrapped methods, so it must not be wrapped a second time.
         if OnChunks in cls.__bases__:
             _, *parameters = inspect.signature(super().__init__).parameters.values()
             removed = [one for one in kept if one.name not in {parameter.name for parameter in parameters}]
@@ -62,7 +63,7 @@ class OnChunks:
         super().__init_subclass__(**settings)
 
     def __getstate__(self) -> dict[str, object]:
-        # A pool belongs to this process, so a saved model computes on the machine that loads it.
+        # A pool belongs to this process, so it is not saved. The model then computes on the machine that loads it.
         state: dict[str, object] = super().__getstate__()  # type: ignore[assignment]
         return state if isinstance(self.engine, str) else {**state, "engine": None}
 
@@ -71,7 +72,7 @@ class OnChunks:
         super().__setstate__({**self._defaults, **state})  # type: ignore[misc]
 
     def __sklearn_clone__(self) -> Self:
-        # Clones share a pool, which cannot be copied.
+        # A pool cannot be copied, so the clone shares the original's pool.
         plain = copy.copy(self)
         plain.engine = None
         cloned: Self = BaseEstimator.__sklearn_clone__(plain)
@@ -85,10 +86,10 @@ class OnChunks:
     def _does_not_support(self, *data: object, **settings: tuple[object, ...]) -> bool:
         """Whether scikit-learn has to do the work, because the data are sparse or a parameter value is unsupported.
 
-        `settings` are the values that are supported beside the default, which scikit-learn may change. A parameter
-        that is neither there nor in `_supported`, such as one that a later scikit-learn adds, must have its default.
-        Raises an error if scikit-learn cannot do the work either, because the data are chunked, or `engine` or
-        `memory_limit` is set.
+        `settings` lists, for each parameter, the supported values other than the default (which scikit-learn may
+        change). A parameter that is in neither `settings` nor `_supported`, such as one that a later scikit-learn adds,
+        must have its default value. Raises an error if scikit-learn cannot do the work either, because the data are
+        chunked, or `engine` or `memory_limit` is set.
         """
         unsupported = [
             name
@@ -116,7 +117,7 @@ class OnChunks:
     def _checked(
         self, X: Any, y: Any = None, sample_weight: Any = None, reset: bool = True, **settings: Any
     ) -> tuple[Any, Any, Any]:
-        """Check data as scikit-learn does, and return them as arrays of floats, of labels and of weights.
+        """Validate data as scikit-learn does, and return the samples (as floats), the labels and the weights.
 
         `settings` are those of :func:`sklearn.utils.validation.validate_data`.
         """
@@ -167,7 +168,8 @@ class OnChunks:
         """Return a copy that a later `fit` does not change. It has no pool, so it can be pickled for a worker."""
         frozen = copy.copy(self)
         frozen.engine = None
-        # Predictions do not need a lazy attribute, such as the labels of all rows, and pickling would compute it.
+        # Drop lazy attributes, such as the labels of all rows. Predictions do not need them, and pickling would compute
+        # them.
         for name in [name for name, value in vars(frozen).items() if isinstance(value, Array)]:
             delattr(frozen, name)
         return frozen
@@ -217,7 +219,7 @@ def _constructor(parent: Callable[..., None], removed: list[inspect.Parameter]) 
 
 
 def _without_labels(method: _Method) -> _Method:
-    """Return a method that takes the chunked arrays out of xarray's objects, which scikit-learn would load."""
+    """Wrap a method so that it unwraps chunked arrays from xarray objects, which scikit-learn would load."""
 
     @functools.wraps(method)
     def call(self: OnChunks, *args: object, **settings: object) -> object:
@@ -236,7 +238,8 @@ def _blockwise(method: _Method) -> _Method:
         if not isinstance(X, Array):
             return method(self, X, *args, **settings)
         if (order := stored_order(X)) is not None:
-            # The result is shuffled in turn, which the next step of a pipeline can undo again.
+            # Compute in the stored order, and shuffle the result to match `X`. The next step of a pipeline can undo
+            # that shuffle in the same way.
             return call(self, X[order], *args, **settings)[np.argsort(order)].rechunk({0: X.chunks[0]})
         frozen = self._frozen()
 
@@ -249,7 +252,8 @@ def _blockwise(method: _Method) -> _Method:
         whole = X.rechunk({1: -1})
         shape = {"drop_axis": 1} if example.ndim == 1 else {"chunks": (X.chunks[0], (example.shape[1],))}
         result = whole.map_blocks(block, dtype=example.dtype, **shape)
-        # A pool may be closed by the time the result is computed.
+        # The result remembers a cluster but not a pool, because a pool may be closed by the time the result is
+        # computed.
         is_cluster = self.engine is not None and not isinstance(self.engine, Pool)
         if is_cluster and not is_unresolved(result):
             function_of(result).home = Home(self.engine)

@@ -76,7 +76,7 @@ class LinearRegression(
             errors, (_, _, squares) = rows.total(_errors, self._frozen(), merge=_joined_errors)
         if len(X) < 2:
             return float("nan")
-        # As in scikit-learn, a constant target scores 1 if it is met exactly, and otherwise 0.
+        # As in scikit-learn, a constant target scores 1 if it is predicted exactly, and otherwise 0.
         unexplained = np.divide(errors, squares, out=(errors != 0).astype(float), where=squares != 0)
         return float(np.mean(1 - unexplained))
 

@@ -102,7 +102,8 @@ class LogisticRegression(
         X, y, sample_weight = self._checked(X, y, sample_weight)
         has_lazy_labels = isinstance(y, Array)
         if has_lazy_labels:
-            # The rows come first: if they stay in memory, labels in the same file are read once, with them.
+            # Create `rows` before counting the labels. If the rows stay in memory, labels from the same file are then
+            # read only once, together with the rows.
             rows = self._rows(X, y, sample_weight, keeps=True)
             classes, counts, _ = self._labels(*rows.arrays[1:])
         else:
@@ -132,7 +133,7 @@ class LogisticRegression(
         if not is_chunked(X, y, sample_weight):
             return float(super().score(X, y, sample_weight))
         X, y, sample_weight = self._checked(X, y, sample_weight, reset=False)
-        if y.dtype.hasobject:  # the engine takes text, but no objects
+        if y.dtype.hasobject:  # the engine supports string arrays, but not object arrays
             y = np.array(y.tolist())
         if (y.dtype.kind in "SU") != isinstance(self.classes_[0], (str, bytes)):
             raise ValueError(
@@ -143,7 +144,7 @@ class LogisticRegression(
         return float(right / total)
 
     def _strength(self) -> float:
-        """Return the factor of the penalty, which scikit-learn takes as `alpha` since 1.10, and before as `C`."""
+        """Return the strength of the penalty. scikit-learn takes it as `alpha` since 1.10, and as `C` before that."""
         if self.penalty is None:
             return 0.0
         inverse, alpha = getattr(self, "C", "deprecated"), getattr(self, "alpha", 1.0)
@@ -156,7 +157,7 @@ class LogisticRegression(
     def _labels(
         self, y: Array | NDArray, sample_weight: Array | NDArray | None
     ) -> tuple[NDArray, NDArray, Array | NDArray]:
-        """Return the classes, their weights, and each row's class number. Chunked labels are returned unchanged."""
+        """Return the classes, their weights, and each row's class index. Chunked labels are returned unchanged."""
         if isinstance(y, Array):
             with self._rows(y, sample_weight) as rows:
                 classes, counts = rows.total(_counted, merge=_joined)
@@ -170,13 +171,13 @@ class LogisticRegression(
     def _minimize(
         self, rows: Rows, width: int, classes: NDArray | None, scale: NDArray | None, total: float
     ) -> NDArray:
-        """Return the best coefficients: for each output a row that ends with the intercept."""
+        """Return the best coefficients, as one row per output with the intercept last."""
         outputs = 1 if len(self.classes_) == 2 else len(self.classes_)
         is_newton = self.solver_ == "newton-cholesky"
         is_free = np.ones((outputs, width + 1), bool)
         is_free[:, -1] = self.fit_intercept
         penalty = np.zeros((outputs, width + 1))
-        # The loss is a mean here, so the penalty is divided by the total weight, too. The intercept has none.
+        # The loss is a mean here, so the penalty is divided by the total weight, too. The intercept is not penalized.
         penalty[:, :-1] = self._strength() / total
         penalty, kept = penalty[is_free], np.flatnonzero(is_free)
         coef = np.zeros((outputs, width + 1))
@@ -241,10 +242,10 @@ def _right(x: NDArray, y: NDArray, weight: NDArray | None, model: LogisticRegres
 
 
 def _definite(hessian: NDArray, outputs: int) -> NDArray:
-    """Make the Hessian definite: add curvature along the steps that shift all classes equally.
+    """Make the Hessian definite by adding curvature along the directions that shift all classes equally.
 
-    These steps change no probability, so Newton's step stays the same. For a singular Hessian, the search for that
-    step may never end in older SciPy.
+    Moving in these directions changes no probability, so the Newton step stays the same. With a singular Hessian, older
+    SciPy may search for that step forever.
     """
     if outputs > 1:
         scales = np.diag(hessian).reshape(outputs, -1).mean(axis=0)
@@ -253,7 +254,7 @@ def _definite(hessian: NDArray, outputs: int) -> NDArray:
 
 
 def _counted(labels: NDArray, weight: NDArray | None) -> tuple[NDArray, NDArray]:
-    if weight is None:  # sorts without indices, which takes a fraction of the time
+    if weight is None:  # Without weights, `np.unique` need not compute indices, which is much faster.
         return np.unique(labels, return_counts=True)
     classes, codes = np.unique(labels, return_inverse=True)
     return classes, np.bincount(codes, weight)
@@ -273,11 +274,12 @@ def _loss(
     scale: NDArray | None,
     is_newton: bool,
 ) -> tuple[Any, ...]:
-    """Return the loss of a block, its gradient by the coefficients and, for Newton's method, its Hessian."""
+    """Return a block's loss, its gradient with respect to `coef` and, for Newton's method, its Hessian."""
     if classes is not None:
-        # Chunked labels become numbers block by block, so those of all rows are never in memory.
+        # Chunked labels are converted to class indices block by block, so the labels of all rows are never in memory at
+        # once.
         codes = codes == classes[1] if len(classes) == 2 else np.searchsorted(classes, codes)
-    if is_newton:  # its steps need more digits than float32 has
+    if is_newton:  # Newton steps need more precision than float32 has
         x = x.astype(float, copy=False)
     coef = coef.astype(x.dtype, copy=False)
     if scale is not None:
@@ -290,10 +292,11 @@ def _loss(
         raw += coef[0, -1]
         size = np.abs(raw)
         factors = np.exp(-size)
-        factors += 1  # from 1 to 2, so nothing overflows
+        factors += 1  # each factor is between 1 and 2, so nothing overflows
         sides = (0.5 - codes).astype(x.dtype, copy=False)
         if weight is None:
-            # Logarithms dominate the time here, so take only one for each product of 64 factors.
+            # Logarithms dominate the running time here, so multiply 64 factors at a time and take one logarithm per
+            # product.
             logarithms = np.log(np.multiply.reduceat(factors, np.arange(0, len(x), 64)))
             loss = sides @ raw + size.sum(dtype=float) / 2 + logarithms.sum(dtype=float)
         else:

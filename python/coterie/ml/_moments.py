@@ -12,8 +12,8 @@ from coterie.ml._rows import Rows
 
 # Below this reciprocal condition number, products of columns have lost half of the digits.
 _LEAST_CONDITION = float(np.sqrt(np.finfo(float).eps))
-# The squared deviations are a difference of two sums, which keeps 13 digits if it is at least this share of
-# the sum of squares.
+# The sum of squared deviations is computed as the difference of two sums. That difference keeps 13 significant digits
+# if it is at least this fraction of the sum of squares.
 _LEAST_SHARE = 1e-3
 
 
@@ -39,7 +39,7 @@ def spread(x: NDArray, weight: NDArray | None) -> Moments:
     weight = np.ones(len(x)) if weight is None else weight
     total, sums = np.full(x.shape[1], weight.sum()), weight @ x
     is_missing = None
-    # A nan shows in the sums, so data without any need no test of each element.
+    # Any nan makes its column's sum nan, so the elements need to be tested only if a sum is nan.
     if np.isnan(sums).any():
         is_missing = np.isnan(x)
         x = np.where(is_missing, 0, x)
@@ -47,8 +47,8 @@ def spread(x: NDArray, weight: NDArray | None) -> Moments:
     mean = sums / np.maximum(total, np.finfo(float).tiny)
     squares = weight @ np.square(x)
     deviations = squares - sums * mean
-    # The difference loses its digits if a column varies little around a large mean. Only then are the
-    # deviations computed directly.
+    # The subtraction loses precision if a column varies little around a large mean. Only then are the deviations
+    # computed directly.
     if not np.all(deviations >= _LEAST_SHARE * squares):
         apart = x - mean
         if is_missing is not None:
@@ -58,19 +58,22 @@ def spread(x: NDArray, weight: NDArray | None) -> Moments:
 
 
 def _rooted(x: NDArray, y: NDArray | None, weight: NDArray | None) -> list[NDArray]:
-    """Return the roots of a block's weights, and its samples and targets multiplied by them."""
+    """Return the square roots of a block's weights, and the samples and targets multiplied by these roots."""
     columns = [np.asarray(x, float), *([] if y is None else [np.asarray(y, float).reshape(len(x), -1)])]
     if weight is None:
         return [np.ones(len(x)), *columns]
-    # Each product of two columns then has the weight once.
+    # With square roots, the product of two columns contains each weight exactly once.
     root = np.sqrt(weight)
     return [root, *(rows * root[:, None] for rows in columns)]
 
 
 def _products(x: NDArray, y: NDArray | None, weight: NDArray | None) -> tuple[Any, ...]:
-    """Return a block's weight, and for the samples and the targets their column sums and products with the samples."""
+    """Return a block's total weight, followed by a pair for the samples and a pair for the targets.
+
+    Each pair has the column sums, and the matrix product with the samples.
+    """
     root, rows, *targets = _rooted(x, y, weight)
-    # The products come first: they load the rows into the cache.
+    # Compute the matrix products before the sums, because the products load the rows into the CPU cache.
     pairs = [(rows.T @ columns, root @ columns) for columns in (rows, *targets)]
     return float(root @ root), *((sums, products) for products, sums in pairs)
 
@@ -81,7 +84,7 @@ def _factor(x: NDArray, y: NDArray | None, weight: NDArray | None, mean: NDArray
 
 
 def joined_factors(one: NDArray, other: NDArray) -> NDArray:
-    """Combine the triangular factors of two blocks by factorizing them stacked, as in TSQR."""
+    """Combine the triangular factors of two blocks by stacking them and factorizing the result, as in TSQR."""
     return np.linalg.qr(np.concatenate([one, other]), mode="r")
 
 
@@ -92,7 +95,7 @@ def triangle(rows: Rows, width: int, is_centred: bool = True) -> tuple[float, ND
     from the Gram matrix unless that is too inexact: if some columns are almost linearly dependent, or vary little
     around a large mean. Then a second pass computes it by QR factorization.
 
-    `rows` has the samples, the targets or None, and the weights or None.
+    `rows` has three arrays: the samples, the targets and the weights. The last two may be None.
     """
     total, *pairs = rows.total(_products, least=4 * width)
     sums, products = (np.hstack(parts) for parts in zip(*pairs, strict=True))
@@ -106,7 +109,7 @@ def triangle(rows: Rows, width: int, is_centred: bool = True) -> tuple[float, ND
     inner, cross = products[:, :width], products[:, width:]
     kept = np.diag(inner) / np.where(raw > 0, raw, 1)  # the share of the squares that centering leaves
     if kept.min() > _LEAST_CONDITION:
-        # The columns are scaled to length 1 first, so that different units do not pass for dependence.
+        # Scale the columns to length 1 first, so that different units are not mistaken for linear dependence.
         scale = np.sqrt(np.diag(inner))
         if kept.min() * np.linalg.eigvalsh(inner / np.outer(scale, scale))[0] > _LEAST_CONDITION:
             root = linalg.cholesky(inner)

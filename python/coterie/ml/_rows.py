@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 _Merge = Callable[[_T, _T], _T]
-# The bytes of rows that a function gets at a time. They stay in the CPU cache while it reads them several times.
+# The size in bytes of the rows that a function gets at a time. They stay in the CPU cache while the function reads them
+# several times.
 _IN_CACHE = 1 << 21
 # The bytes of rows that a thread takes at a time, unless the chunks of the array are a better unit.
 _BLOCK = 1 << 23
@@ -47,7 +48,8 @@ def with_known_rows(*arrays: object) -> list[Any]:
             return array
         if array.dtype.hasobject:
             return np.asarray(array)
-        selection = selection_of(array)  # so that the rows that a mask selects need not be in memory
+        # A selection by a mask is converted to indices, so that the selected rows need not be in memory.
+        selection = selection_of(array)
         if selection is None or is_unresolved([selection.values, selection.mask]):
             return array.copy().compute_chunk_sizes() if math.isnan(array.size) else array
         indices = next((rows for mask, rows in masks if is_same(mask, selection.mask)), None)
@@ -55,7 +57,7 @@ def with_known_rows(*arrays: object) -> list[Any]:
             indices = np.flatnonzero(selection.mask.compute())
             masks.append((selection.mask, indices))
         counts = np.diff(np.searchsorted(indices, chunking.cuts(selection.mask.chunks[0])))
-        # The rows keep the chunks that they come from, without the empty ones.
+        # The selected rows keep the chunk boundaries of their source. Chunks that become empty are dropped.
         return selection.values[indices].rechunk({0: tuple(counts[counts > 0].tolist()) or (0,)})
 
     return [resolved(array) for array in arrays]
@@ -78,10 +80,10 @@ def stored_order(array: object) -> NDArray | None:
         return None
     operations = operations_of(node(array))
     last = operations[-1]
-    while isinstance(last, Map):  # such as a conversion to floats
+    while isinstance(last, Map):  # skip elementwise operations, such as a conversion to floats
         last = operations[last.inputs[0]]
     for axis in last.axes if isinstance(last, View) else ():
-        # A pair is an axis of the result and the index of each of its elements.
+        # A pair holds an axis of the result, and the source index of each element along that axis.
         if isinstance(axis, tuple) and len(axis) == 2 and axis[0] == 0:
             table = np.asarray(axis[1])
             if len(table) == len(array) and (table[1:] < table[:-1]).any():
@@ -103,19 +105,19 @@ class Rows:
     Parameters
     ----------
     *arrays : Array, numpy.ndarray or None
-        For each None, functions get None instead of a block.
+        The arrays. Where an array is None, functions get None instead of a block.
     engine : str, distributed.Client or Pool, optional
         Where the functions run, as for :func:`coterie.array.compute`.
     memory_limit : int or str, optional
         As for :func:`coterie.array.compute`.
     keeps : bool, default False
-        Whether there may be several passes. Rows from files or functions then stay in memory, if they fit;
-        on a cluster all rows stay on its workers.
+        Whether there may be several passes. Rows from files or functions then stay in memory, if they fit. On a
+        cluster, all rows stay on the workers.
 
     Attributes
     ----------
     order : numpy.ndarray or None
-        The row numbers in the order of reading, or None if the rows are read in their own order.
+        The row indices in the order in which the rows are read, or None if the rows are not reordered.
     """
 
     def __init__(
@@ -129,7 +131,8 @@ class Rows:
         if engine is not None and memory_limit is not None:
             raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
         self._engine, self._limit, self._keeps = engine, memory_limit, keeps
-        # On an engine: the tasks or handles of the pieces, and for each its first block and its blocks' bounds.
+        # Used only with an engine. `_pieces` has the task or handle of each piece. `_cuts` has the index of each
+        # piece's first block, and the bounds of its blocks.
         self._pieces: list[Any] | None = None
         self._cuts: list[tuple[int, list[int]]] = []
         self._is_given = [array is not None for array in arrays]
@@ -148,7 +151,8 @@ class Rows:
         block = min(_BLOCK, limit // 8)
         self._ranges = list(pairwise(_cuts(self._arrays, max(int(block // self._bytes), 1))))
         size = sum(array.nbytes for array in self._arrays)
-        # A pass over few rows takes less time than starting threads, so they are computed once and held.
+        # A pass over few rows takes less time than starting threads, so small arrays are computed once and kept in
+        # memory.
         is_small = engine is None and size < block
         self._held = [np.asarray(array) for array in compute(*self._arrays)] if is_small else None
         room = _free_memory() if memory_limit is None else limit
@@ -159,7 +163,7 @@ class Rows:
             self._limit = None if memory_limit is None else limit - size
 
     def __enter__(self) -> Self:
-        # Blocks run on all CPUs, so the products in them need one thread each.
+        # Blocks already run on all CPUs, so each matrix product must use only one thread.
         one_thread.__enter__()
         return self
 
@@ -189,11 +193,11 @@ class Rows:
         Parameters
         ----------
         function : callable
-            It must neither change nor keep the blocks.
+            The function to call. It must not modify the blocks or keep references to them.
         *state : object
             The function's other arguments.
         merge : callable, default addition
-            Joins the results of two neighboring blocks, and may change them.
+            Joins the results of two neighboring blocks, and may modify these results in place.
         least : int, default 1
             The number of rows below which a block is not divided further.
         """
@@ -273,9 +277,10 @@ def _free_memory() -> float:
 
 
 def _cuts(arrays: Sequence[Array], size: int) -> list[int]:
-    """Return where blocks of about `size` rows start, and the end of the last one.
+    """Return the boundaries of blocks of about `size` rows: the start of each block, and the end of the last.
 
-    Chunks that a file or a function gives stay whole, so that none is computed twice; short ones are joined.
+    Chunks that come from a file or a function are never split, so that no chunk is computed twice. Short chunks are
+    joined.
     """
     for array in arrays:
         if _has_calls(array):
@@ -291,7 +296,7 @@ def _in_steps(
     step: int,
     blocks: list[NDArray],
 ) -> _T:
-    """Call a function for parts of a block that stay in the cache."""
+    """Call a function on a block in parts that are small enough to stay in the CPU cache."""
 
     def one(start: int) -> _T:
         parts = (block[start : start + step] for block in blocks)
@@ -309,7 +314,7 @@ def _on_worker(
     cuts: list[int],
     arrays: list[NDArray],
 ) -> _MergeTree[_T]:
-    """Process the blocks of a piece; `first` is the number of its first block."""
+    """Process the blocks of a piece; `first` is the index of its first block."""
     tree = _MergeTree(merge)
     typed = [
         np.require(array, requirements="A").view(dtype) for array, dtype in zip(arrays, dtypes, strict=True)
@@ -321,7 +326,8 @@ def _on_worker(
 
 
 def _merged_trees(parts: list[_MergeTree[_T]]) -> _MergeTree[_T]:
-    tree, *others = copy.deepcopy(parts)  # merging changes them, and a task may run again
+    # Copy the trees, because merging modifies them and a task may run again.
+    tree, *others = copy.deepcopy(parts)
     for other in others:
         tree.update(other)
     return tree
@@ -330,14 +336,14 @@ def _merged_trees(parts: list[_MergeTree[_T]]) -> _MergeTree[_T]:
 class _MergeTree(Generic[_T]):
     """Joins the results of blocks as a binary tree.
 
-    The order is the same whichever block is finished first, so sums have the same bits in each run. Few results are
-    kept at a time.
+    The merge order does not depend on which block finishes first, so sums are bit-identical in every run. Only a few
+    results are kept at a time.
     """
 
     def __init__(self, merge: _Merge[_T]) -> None:
         self._merge = merge
         self._lock = threading.Lock()
-        self._partial: dict[tuple[int, int], _T] = {}  # by level in the tree and number in the level
+        self._partial: dict[tuple[int, int], _T] = {}  # keyed by (level, index within the level)
 
     def __getstate__(self) -> dict[str, object]:
         return {"_merge": self._merge, "_partial": self._partial}

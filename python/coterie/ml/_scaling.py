@@ -60,7 +60,7 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
         )
         with self._rows(X, sample_weight) as rows:
             moments = rows.total(spread, merge=Moments.merge)
-            # spread() leaves out nan, so squares that are not finite point to an infinite element.
+            # `spread()` ignores nan, so a sum of squares that is not finite suggests an infinite element.
             if not np.isfinite(moments.squares).all():
                 self._check_finite(rows, "X", "sample_weight", allow_nan=True)
         if not is_first:

@@ -59,7 +59,7 @@ def train_test_split(
     lengths = {array.shape[0] if hasattr(array, "shape") else len(array) for array in inputs}
     if len(lengths) > 1:
         raise ValueError(f"Found input variables with inconsistent numbers of samples: {sorted(lengths)}")
-    # scikit-learn splits the row numbers, so a seed selects the same rows as for data in memory.
+    # scikit-learn splits the row indices, so a seed selects the same rows as for data in memory.
     indices = model_selection.train_test_split(np.arange(*lengths), **settings)
     return [_taken(array, rows) for array in inputs for rows in indices]
 

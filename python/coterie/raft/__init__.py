@@ -104,7 +104,7 @@ class Status:
     role : {"Follower", "PreCandidate", "Candidate", "Leader"}
         Its role.
     term : int
-        The latest term that it knows.
+        The position of the entry just before the start of its log, and the position of the last entry.
     vote : int or None
         The member for which it has voted in that term.
     leader : int or None
@@ -114,7 +114,7 @@ class Status:
     base, last : Position
         The positions of the entry before its log, and of the last entry.
     membership : Membership
-        The members of the cluster, from the last such entry in its log.
+        The members of the cluster, according to the last membership entry in its log.
 
     Examples
     --------
@@ -137,8 +137,9 @@ class Status:
 class Node(_coterie.RaftNode):
     """A member of a Raft cluster, as a state machine: its methods take the time and an input, and return effects.
 
-    It does nothing by itself. The caller must carry out the effects in their order, and write records to disk before the
-    messages that depend on them are sent; see :mod:`coterie.protocol`. All members of a cluster need the same settings.
+    A node does nothing by itself. The caller must carry out the effects in order, and write records to disk before
+    sending the messages that depend on them; see :mod:`coterie.protocol`. All members of a cluster need the same
+    settings.
 
     Parameters
     ----------
@@ -162,9 +163,9 @@ class Node(_coterie.RaftNode):
     message_bytes_max : int, default 1 MiB
         The greatest size of the entries in one message. A single entry may be larger.
     in_flight_messages_max : int, default 256
-        The greatest number of unanswered messages with entries to one follower.
+        The maximum number of messages with entries that may be in flight to one follower.
     in_flight_bytes_max : int, default 16 MiB
-        The greatest size of the unanswered entries to one follower.
+        The maximum total size of the entries that may be in flight to one follower.
     uncommitted_bytes_max : int, default 64 MiB
         The greatest size of the entries that a leader has accepted, but not yet committed.
     log_bytes_max : int, default 128 MiB
@@ -172,9 +173,10 @@ class Node(_coterie.RaftNode):
     snapshot_log_bytes : int, default 32 MiB
         The size of the committed log after which the machine asks for a snapshot.
     snapshot_log_entries : int, default 100000
-        The number of committed entries after which it asks for a snapshot, if that comes first.
+        The number of committed entries after which the machine asks for a snapshot, if this limit is reached before the
+        size limit.
     retained_entries : int, default 1024
-        The number of entries before a snapshot that are kept for followers that are slightly behind.
+        The number of entries to keep from before a snapshot, for followers that are slightly behind.
     chunk_bytes : int, default 256 KiB
         The greatest size of a piece of a snapshot in one message.
     pending_max : int, default 65536
@@ -230,7 +232,7 @@ class Node(_coterie.RaftNode):
     ) -> Self:
         if isinstance(id, bool) or not isinstance(id, int) or not 0 <= id < 1 << 64:
             raise _ConfigError(f"id is {id!r}; it must be an int from 0 to 2**64 - 1")
-        # The signature is the only list of the settings here.
+        # Take the names of the settings from the signature, so that they are listed only once.
         defaults = Node.__new__.__kwdefaults__ or {}
         settings = {name: value for name, value in locals().items() if name in defaults}
         for name, value in settings.items():
@@ -243,7 +245,8 @@ class Node(_coterie.RaftNode):
         return super().__new__(cls, id, settings)
 
     if TYPE_CHECKING:
-        # Inherited from the compiled class, which documents them; here with their types.
+        # These methods are inherited from the compiled class, which documents them. They are declared here only for
+        # their types.
         def start(
             self, now: float, seed: int, records: Sequence[records.Record] | None = None
         ) -> list[Effect]: ...

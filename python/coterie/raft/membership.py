@@ -1,6 +1,7 @@
 """The members of a Raft cluster, and changes of the membership (thesis chapter 4).
 
-Any change goes through joint consensus (§4.3): both sets of voters must agree until it is committed.
+Every change goes through joint consensus (§4.3): the old and the new voters must both agree until the change is
+committed.
 
 Examples
 --------
@@ -29,7 +30,8 @@ class Membership:
     Attributes
     ----------
     voters : tuple of (int, int)
-        The id and the weight of each voter. A heavier voter starts an election sooner, and one of weight 0 never does.
+        The id and the weight of each voter. A voter with a greater weight starts an election sooner, and a voter of
+        weight 0 never starts one.
     learners : tuple of int
         The members that receive the log but never vote: the observers.
     outgoing : tuple of int
@@ -72,7 +74,7 @@ class Membership:
 
     @property
     def is_joint(self) -> bool:
-        """Whether a change is under way."""
+        """Whether a membership change is in progress."""
         return bool(self.outgoing)
 
     def begin(self, *changes: Change) -> Membership:
@@ -102,7 +104,7 @@ class Membership:
         return joint
 
     def leave(self) -> Membership:
-        """Return the membership that ends the change under way."""
+        """Return the membership that ends the change in progress."""
         return Membership(self.voters, self.learners)
 
     def __str__(self) -> str:

@@ -9,7 +9,7 @@
           ·              ·              over, ever move.
             a₀ ·──·──· c₁
 
-All rings share the interface of `Ring`. Each declares as `laws` what it guarantees about weights, the
+All rings share the interface of `Ring`. The `laws` attribute of each ring states what it guarantees about weights, the
 movement of keys, and balance. If in doubt, use `ConsistentHash`.
 """
 
@@ -39,4 +39,4 @@ def __dir__() -> list[str]:
 
 
 _publish_classes(__name__)
-_restore.__module__ = __name__  # the name that pickles of all releases have
+_restore.__module__ = __name__  # pickles of all releases refer to this module name

@@ -34,11 +34,10 @@ class ConsistentHash(Ring[Node]):
 
     Notes
     -----
-    Point ``i`` of a node is the hash of ``name(node) + str(i)``: 128 bits of MD5 in big-endian order, or 64
-    bits of XXH3. Of two equal points, the one of the smaller name counts. Names that differ only in a number
-    at their end share many points (``n1`` + ``10`` equals ``n11`` + ``0``): among ``n1`` to ``n20``, ``n11``
-    gets a fifth less than its share. Names of equal length, such as ``n01``, or with text after the number,
-    such as a port, share no points.
+    Point ``i`` of a node is the hash of ``name(node) + str(i)``: 128 bits of MD5 in big-endian order, or 64 bits of
+    XXH3. If two points are equal, the node with the smaller name wins. Names that differ only in a number at their end
+    share many points (``n1`` + ``10`` equals ``n11`` + ``0``): among ``n1`` to ``n20``, ``n11`` gets a fifth less than
+    its share. Names of equal length, such as ``n01``, or with text after the number, such as a port, share no points.
 
     A lookup takes O(1) expected time. A change takes O(points) time, and hashes only the points of a new
     node.
@@ -91,9 +90,9 @@ class Ketama(Ring[Node]):
 
     Notes
     -----
-    The number of a server's points depends on its weight relative to the sum of all weights, in single
-    precision as in libmemcached. So a change of one server may change the number of points of other servers,
-    and move a few keys between them. Each change places all points again.
+    The number of a server's points depends on its weight relative to the sum of all weights, computed in single
+    precision as in libmemcached. So changing one server may change the number of points of other servers, and move a
+    few keys between them. Each change recomputes all points.
 
     The other variants hash keys and points by MD5. libmemcached does that under ``MEMCACHED_BEHAVIOR_KETAMA_WEIGHTED``, and otherwise
     only when ``MEMCACHED_BEHAVIOR_HASH`` and ``MEMCACHED_BEHAVIOR_KETAMA_HASH`` are set to ``MEMCACHED_HASH_MD5``.
@@ -291,8 +290,8 @@ class BoundedLoad(Ring[Node]):
     nodes, weights, name, replicas, hash
         As in `ConsistentHash`.
     epsilon : float, default 0.25
-        How far a node's load may exceed its fair share. A smaller value evens out the load, but places more
-        keys on other nodes than their first one.
+        How far a node's load may exceed its fair share. A smaller value evens out the load, but places more keys on a
+        node other than their first choice.
 
     Notes
     -----

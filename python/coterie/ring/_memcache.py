@@ -13,13 +13,13 @@ class MemcacheHasher:
     Parameters
     ----------
     ring : Ring, optional
-        Gives the algorithm, its settings, and the weights of those servers that are on it. The client says which
-        servers exist. By default a `Ketama`. Pass it as ``hasher=functools.partial(MemcacheHasher, ring)``.
+        A template for the algorithm, its settings, and the weights of the servers that it contains. The client decides
+        which servers exist. By default a `Ketama`. Pass the ring as ``hasher=functools.partial(MemcacheHasher, ring)``.
 
     Raises
     ------
     ConfigError
-        The ring cannot remove every node, as the client does with a dead server.
+        The ring cannot remove arbitrary nodes, which the client needs in order to remove a dead server.
 
     Notes
     -----

@@ -34,7 +34,8 @@ Node = TypeVar("Node", bound=Hashable)
 Keys: TypeAlias = "Iterable[Key] | npt.NDArray[np.integer[Any] | np.str_ | np.bytes_]"
 Names: TypeAlias = Callable[[Node], str] | Mapping[Node, str]
 
-# As in `<Retry object at 0x7fbd4efb8910>`. Shorter numbers are more likely part of a real name.
+# Matches a memory address as in `<Retry object at 0x7fbd4efb8910>`. Shorter numbers are more likely part of a real
+# name.
 _MEMORY_ADDRESS = re.compile(r" at 0x[0-9a-fA-F]{7,}(?=[>;,])")
 
 
@@ -53,8 +54,8 @@ class Laws(NamedTuple):
     ordered : bool
         Whether the placement depends on the order in which nodes were added and removed.
     balance : float
-        Upper bound of the largest node's share of the keys relative to the average, for 100 nodes of equal
-        weight and default settings.
+        An upper bound on the largest node's share of the keys, divided by the average share. It holds for 100 nodes of
+        equal weight and default settings.
     load : bool
         Whether a lookup depends on the keys that were acquired before.
 
@@ -87,8 +88,8 @@ class Ring(_coterie.Ring, Generic[Node]):
         The nodes' shares of the keys relative to each other; 1 for nodes that a mapping lacks. A ring whose
         `laws` exclude weights accepts only 1.
     name : callable, or mapping from node to str, default str
-        Gives a node's name, which identifies the node and is hashed to place it. So it must be the same in
-        every process: a name with a memory address in it causes a `RuntimeWarning`.
+        Gives a node's name. The name identifies the node and is hashed to place it, so it must be the same in every
+        process. A name that contains a memory address causes a `RuntimeWarning`.
 
     Attributes
     ----------
@@ -117,7 +118,7 @@ class Ring(_coterie.Ring, Generic[Node]):
     _source: tuple[object, list[Node]] | None
 
     if TYPE_CHECKING:
-        # Inherited from the compiled class, so that a lookup passes through no Python code.
+        # These methods are inherited from the compiled class, so that a lookup runs no Python code.
         def get(self, key: Key) -> Node: ...
         def get_n(self, key: Key, n: SupportsIndex) -> list[Node]: ...
         def get_many(self, keys: Keys) -> list[Node]: ...
@@ -154,7 +155,7 @@ class Ring(_coterie.Ring, Generic[Node]):
         if names != texts:
             _warn_of_addresses(next(pairs[i][0] for i, text in enumerate(texts) if text != names[i]), 4)
             counts = Counter(names)
-            # Nodes that differ only in their addresses keep them.
+            # If names differ only in their memory addresses, keep the addresses in the names.
             names = [short if counts[short] == 1 else text for short, text in zip(names, texts, strict=True)]
         if isinstance(nodes, (set, frozenset)):
             # The iteration order of a set differs between processes, so sort its nodes by name.
@@ -188,7 +189,7 @@ class Ring(_coterie.Ring, Generic[Node]):
 
     @classmethod
     def _kind(cls) -> str:
-        """Return the name of the algorithm: that of the nearest public base class."""
+        """Return the name of the algorithm, which is the name of the nearest public base class."""
         return next(base.__name__ for base in cls.__mro__ if base.__module__ == "coterie.ring")
 
     @property
@@ -223,7 +224,7 @@ class Ring(_coterie.Ring, Generic[Node]):
         if (short := _without_addresses(node, name)) != name:
             _warn_of_addresses(node, 3)
             if node in self:
-                name = self._name_of_present(node)  # which `_add` refuses
+                name = self._name_of_present(node)  # `_add` rejects this name as a duplicate
             elif self._find(short) is None:
                 name = short
         self._add(node, name, checked_weight(node, weight))
@@ -287,7 +288,7 @@ class Ring(_coterie.Ring, Generic[Node]):
     __copy__ = copy
 
     def __reduce__(self) -> tuple[object, ...]:
-        # Nodes and weights alone do not define an `Anchor` or a `BoundedLoad`: their history comes along as
+        # Nodes and weights alone do not define an `Anchor` or a `BoundedLoad`, so the ring's history is pickled too, as
         # `memory`.
         nodes, names, weights, memory = self._state()
         arguments = (type(self), nodes, names, weights, self._settings, self._name, memory)
@@ -360,7 +361,7 @@ def _without_addresses(node: object, name: str) -> str:
 
 
 def _warn_of_addresses(node: object, stacklevel: int) -> None:
-    # Without the name itself, which may contain a password.
+    # The warning omits the node's name, because the name may contain a password.
     warnings.warn(
         f"the name of a {type(node).__name__} node contains a memory address, so other processes may place keys "
         "differently; name the nodes with name=, a function or a mapping such as {node: 'cache-1'}",

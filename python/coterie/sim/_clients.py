@@ -73,5 +73,5 @@ def core_arguments(clients: Clients) -> tuple[int, float, list[str], int, float,
     """Return the settings of clients as the compiled simulation takes them."""
     kinds = set(clients.operations)
     orders = ("transfer" in kinds, "change" in kinds)
-    # Sorted, because the order of a set of strings differs between processes, and would change the run.
+    # Sort the operations, because the order of a set of strings differs between processes, which would change the run.
     return clients.count, clients.rate, sorted(kinds & _OPERATIONS), clients.keys, clients.timeout, orders

@@ -96,7 +96,7 @@ class Fault:
     key: int = 0
 
 
-# The fields of each kind are those of `FaultKind` in Rust, in the same order.
+# Each fault class has the same fields as its variant of `FaultKind` in Rust, in the same order.
 
 
 @dataclass(frozen=True, slots=True)
@@ -234,8 +234,8 @@ class FalseEvidence(Fault):
     about : int
         The process whose connections are reported as lost.
     refused : bool, default False
-        Whether the others are told that the process does not listen, instead of that the connection has
-        ended.
+        If True, the other processes are told that the process is not listening. If False, they are told that the
+        connection has ended.
     """
 
     about: int
@@ -370,7 +370,9 @@ class Rot(Fault):
 
 @dataclass(frozen=True, slots=True)
 class Heal(Fault):
-    """All faults at these processes and on the links among them end permanently. The others keep their faults.
+    """All faults at the `core` processes and on the links among them end permanently.
+
+    The other processes keep their faults.
 
     At these processes, `Heal` also cancels the faults that come before it in the plan and have not started yet. It does
     not affect faults that come after it in the plan, or that you add to the simulation later.
@@ -411,7 +413,7 @@ class Faults(Sequence[Fault]):
                 raise ConfigError(
                     f"{fault!r} is not a fault; it must be an instance of a subclass of coterie.sim.Fault"
                 )
-        # Set the keys now, so that the other faults draw the same numbers after one fault was removed.
+        # Assign each fault's `key` now, so that removing one fault does not change the random draws of the others.
         self._faults = tuple(
             fault if fault.key else replace(fault, key=position) for position, fault in enumerate(planned, 1)
         )
@@ -461,15 +463,15 @@ class Swarm:
     Attributes
     ----------
     horizon : float or None, default None
-        Seconds after which no new fault begins. None: five sixths of the time of a run; 50 seconds for a plan
-        that is given to :class:`World`.
+        Seconds after which no new fault begins. With None, this is five sixths of the run's duration, or 50 seconds for
+        a plan that is given to :class:`World`.
     heals : bool, default True
-        Whether all faults at a random quorum end permanently at the horizon. The other processes may stay
-        broken.
+        Whether all faults at a random quorum of the processes end permanently at the `horizon`. The other processes may
+        stay broken.
     share : float, default 0.4
         The probability that a kind of fault is on.
     interval : float, default 6.0
-        The mean time between two faults of a kind that is on, in seconds.
+        The mean time in seconds between two faults of the same kind, for each kind that is on.
     length : float, default 1.5
         The mean length of a fault, in seconds.
     drift_ppm_max : int, default 10000
@@ -477,9 +479,9 @@ class Swarm:
     jump_max : float, default 0.0
         The greatest jump of a clock, in seconds. 0: no jumps.
     early : float or None, default None
-        The share of the plans in which some messages are lost, duplicated or delayed from the start, and
-        a process may crash at once. Such plans test protocols that have finished before the other faults begin.
-        None: half of the plans in tests of :func:`coterie.testing.worlds`, and none elsewhere.
+        The share of the plans in which some messages are lost, duplicated or delayed from the start, and a process may
+        crash at once. Such plans test protocols that finish before the other faults begin. With None, the share is one
+        half in tests of :func:`coterie.testing.worlds`, and 0 elsewhere.
 
     References
     ----------
@@ -537,20 +539,22 @@ class Swarm:
 
     def _early(self, seed: int, members: int, horizon: float, start: float) -> Iterator[Fault]:
         """Draw the faults that begin at the first moment."""
-        # Multiples of the golden ratio spread evenly, so that the share is right for a few seeds in a row, too.
+        # Multiples of the golden ratio are spread evenly, so even a few consecutive seeds get the right share of early
+        # faults.
         if seed_of(seed * 0x9E37_79B9_7F4A_7C15) >= (self.early or 0.0) * 2**64:
             return
-        # A separate generator, so that these draws differ from those of the simulation and of its other faults.
+        # Use a separate generator, so that these draws differ from those of the simulation and of its other faults.
         random = _coterie.SimRandom(seed_of(~seed))
 
         def process() -> int | None:
             return 1 + random.below(members) if random.below(4) == 0 else None
 
         def fault(kind: Callable[..., Fault], **settings: float) -> Fault:
-            # One lost message finds most bugs. If many were lost, nothing of the protocol would be left to test.
+            # Keep the rate low. One lost message finds most bugs, and if many were lost, the protocol would not get far
+            # enough to be tested.
             rate = 0.1 + 0.3 * random.unit() * random.unit()
             on = Links(process(), process())
-            # The lowest bit is set, because the key 0 stands for the position in the plan.
+            # Set the lowest bit so that the key is never 0, which would mean "use the fault's position in the plan".
             return kind(rate=rate, on=on, start=start, length=horizon, key=random.word() | 1, **settings)
 
         if random.below(8) > 0:
@@ -585,23 +589,25 @@ def horizon_of(swarm: Swarm, seconds: float) -> float:
 
 
 def aimed(trace: Iterable[Row], seed: int) -> Fault | None:
-    """Choose one fault that hits one input of a run: its message is lost, late or repeated, or its process crashes.
+    """Choose a fault that targets one input of a run.
+
+    The fault drops, delays or duplicates the input's message, or crashes its process.
 
     Different seeds choose different inputs, so the seeds of a test together try nearly all faults of a short run.
     """
     inputs = [row for row in trace if row.verb in {"receive", "request", "expire"}]
     if not inputs:
         return None
-    # Six choices for each input: three crash its process, and the others delay, lose or repeat its message.
-    # Only a crash can affect an input that is not a message.
-    # Multiples of the square root of 2 spread evenly, and independently of the choice in `Swarm._early`.
+    # Each input has six choices: three crash its process, and the others delay, drop or duplicate its message. An input
+    # that is not a message always gets a crash. The seed is multiplied by the square root of 2, because these multiples
+    # are spread evenly and are independent of the choice in `Swarm._early`.
     number = seed_of(seed * 0x6A09_E667_F3BC_C908) * 6 * len(inputs) >> 64
     row, kind = inputs[number // 6], number % 6
     random = _coterie.SimRandom(seed_of(~seed))
     if kind < 3 or row.sent is None:
         length = 1.5 * random.unit()
         return Crash(node=cast("int", row.node), start=row.at, length=length, key=random.word() | 1)
-    # A nanosecond, the simulation's smallest time.
+    # The fault lasts one nanosecond, the simulation's smallest unit of time.
     on, start, length = Links(row.peer, row.node), row.sent, 1e-9
     if kind == 3:
         return Reorder(rate=1.0, by=5 * random.unit(), on=on, start=start, length=length)
@@ -649,8 +655,8 @@ def plan_of(
 
 
 def healed_at(plan: Faults, members: int) -> float:
-    """Return the time after which a quorum has no faults; inf if the plan does not end with its healing."""
-    # Only the last one counts, because faults after a `Heal` in the plan still begin.
+    """Return the time after which a quorum has no faults; inf unless the plan ends by healing a quorum."""
+    # Only the last entry of the plan counts, because a `Heal` does not cancel the faults that follow it in the plan.
     last = plan[-1] if plan else None
     if isinstance(last, Heal) and (not last.core or 2 * len(last.core) > members):
         return last.start
@@ -660,5 +666,5 @@ def healed_at(plan: Faults, members: int) -> float:
 def seed_of(seed: int) -> int:
     if isinstance(seed, bool) or not isinstance(seed, int):
         raise ConfigError(f"seed is {seed!r}; it must be an int")
-    # Any int is a seed, also a negative one, but the core takes 64 bits.
+    # Any int is a valid seed, even a negative one, but the Rust core takes only 64 bits.
     return seed % (1 << 64)

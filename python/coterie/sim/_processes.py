@@ -48,7 +48,7 @@ else:
 
 
 class Process:
-    """The base class of your own protocols: six methods take inputs, and ``out`` takes the effects.
+    """The base class for your own protocols. Six methods handle inputs, and pass their effects to ``out``.
 
     Write a subclass with the methods that you need. By default, `request` answers with an error, and the
     other methods do nothing. After each crash, the simulation creates a new object and passes it the records from the
@@ -106,7 +106,7 @@ class Process:
     """
 
     def start(self, now: float, random: Random, records: list[Any], out: Outbox) -> None:
-        """Start the process, after a crash from the records in its write-ahead log. Called once, before other calls.
+        """Start the process, recovering from `records` after a crash. This is called once, before any other method.
 
         Parameters
         ----------

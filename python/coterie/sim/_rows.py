@@ -50,7 +50,8 @@ class Row:
     fingerprint : str
         A hash of the event's content.
     text : str
-        A description of the event. Only faults have one unless the simulation was created with ``record=True``.
+        A description of the event. Unless the simulation was created with ``record=True``, only faults have a
+        description.
     sent : float or None
         The time at which the message was sent, if it has arrived ("receive") or was lost at the receiver ("lost").
         None if the message was lost at the sender.

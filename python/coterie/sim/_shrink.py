@@ -18,7 +18,7 @@ from coterie.sim._clients import Clients
 from coterie.sim._faults import Fault, Faults, Links
 from coterie.sim._trace import Trace
 
-# The reason why a simulation differs when it runs again.
+# The explanation that is given when a simulation behaves differently in a second run.
 OUTSIDE = "the program uses a clock, random numbers or other state from outside of the simulation"
 
 
@@ -32,12 +32,12 @@ class Simulation(Protocol):
     def check(self) -> None: ...
 
 
-#: Runs a plan for at most so many seconds, and returns the simulation and the exception that it raised.
+#: Runs a plan for at most the given number of seconds. Returns the simulation and the exception that it raised.
 Attempt: TypeAlias = Callable[[Faults, float], tuple[Simulation, BaseException | None]]
 
 
 class TimeIsUp(BaseException):
-    """Stops a test that waits after the end of its simulation's time. Such a run neither passes nor fails."""
+    """Stops a test that keeps waiting after its simulation's time limit. Such a run neither passes nor fails."""
 
 
 def failure_of(world: Simulation) -> InvariantViolated | None:
@@ -55,8 +55,8 @@ def kind_of(error: BaseException) -> tuple[str, ...]:
         return (type(error).__qualname__, *_location(error))
     cause = error.__cause__
     if cause is None:
-        # Only messages of the simulation itself (which begin with the seed) are compared. The text of a history
-        # check differs in each run.
+        # Compare the message only if it comes from the simulation itself, in which case it begins with the seed. The
+        # message of a history check differs in each run.
         detail = str(error).partition(f"{error.invariant}: ")[2]
         return (error.invariant, _pattern(detail) if str(error).startswith("seed ") else "")
     return (error.invariant, type(cause).__qualname__, *_location(cause))
@@ -88,7 +88,7 @@ def smallest(
 ) -> Smallest | None:
     """Shrink a failing run, within `timeout` seconds; return None if it does not fail again.
 
-    The first Ctrl-C ends the search, too, because the failure would be lost otherwise.
+    The first Ctrl-C also ends the search and returns the smallest run so far, so that the failure is not lost.
     """
     end = monotonic() + timeout
     begun = False
@@ -113,8 +113,9 @@ def smallest(
 
     def time_of(plan: Sequence[Fault], within: float) -> float | None:
         world = fails(plan, within)
-        # If the test itself found the failure, the cause may be that the time ended too soon for any protocol. So the
-        # same faults must also fail in the full time, and the same time must not fail without faults.
+        # If the test itself found the failure, the run may just have been too short for any protocol to succeed. So the
+        # failure counts only if the same faults also fail in a full-length run, and a run of the same length does not
+        # fail without faults.
         if world and within < seconds and failure_of(world) is None:
             is_early = fails(plan, math.inf) is None or (len(plan) > 0 and fails((), within) is not None)
             return None if is_early else world.now
@@ -122,13 +123,13 @@ def smallest(
 
     result = _coterie.sim_shrink(tuple(faults), seconds, trial)
     if result is None:
-        # After Ctrl-C in the first run, nothing shows that the failure cannot be repeated.
+        # If Ctrl-C interrupted the first run, the failure may still be reproducible, so return the original run.
         return Smallest(faults, seconds, 0, exhausted=False) if end < 0 else None
     plan, at, trials, exhausted = result
     world = fails(plan, at)
     if world and failure_of(world) is None:
-        # The test itself found the failure, perhaps long after its cause. End with the event that decides, because the
-        # report shows the last events.
+        # The test itself found the failure, perhaps long after its cause. End the run at the event that makes it fail,
+        # because the report shows only the last events.
         times = sorted({row.at for row in world.trace if row.at < at})
         with suppress(StopIteration):
             at = [*times, at][bisect_left(times, True, key=lambda time: trial(plan, time) is not None)]
@@ -136,7 +137,7 @@ def smallest(
 
 
 def source(value: object) -> str:
-    """Return Python code for a fault, a plan or a setting, to follow ``from coterie import raft, sim``."""
+    """Return Python code for a fault, a plan or a setting. The code needs ``from coterie import raft, sim``."""
     if isinstance(value, Faults):
         # A key is omitted if it is the fault's position in the plan, which is its default.
         plan = (_call(fault, {"key": position}) for position, fault in enumerate(value, 1))

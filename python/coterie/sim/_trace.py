@@ -27,7 +27,7 @@ class Trace(Sequence[Row]):
     columns : mapping of str to list
         The fields of :class:`Row`, each as a list.
     before : mapping of str to list, optional
-        The same for earlier rows that describe the state at the beginning of the trace.
+        Columns like `columns`, for the earlier rows that describe the state at the beginning of the trace.
     violation : (int, float, int, str), optional
         The violation at the end of the trace: the step, the time, the process, and the text.
 
@@ -49,7 +49,7 @@ class Trace(Sequence[Row]):
         before: Mapping[str, Sequence[Any]] | None = None,
         violation: MarkedStep | None = None,
     ) -> None:
-        # In the order of the fields of `Row`, because rows are built by position.
+        # Keep the columns in the order of the fields of `Row`, because rows are built by position.
         self._columns = {name: list(columns[name]) for name in COLUMNS}
         self._before = {name: list(before[name]) if before else [] for name in COLUMNS}
         self._violation = violation
@@ -173,10 +173,10 @@ class Trace(Sequence[Row]):
         if isinstance(index, slice):
             first, _, step = index.indices(len(self))
             table = {name: values[index] for name, values in self._columns.items()}
-            # A violation belongs to the last row.
+            # A violation belongs to the last row, so the slice keeps it only if the slice includes that row.
             is_end = len(self) - 1 in range(len(self))[index]
             part = Trace(table, before=self._before, violation=self._violation if is_end else None)
-            # Earlier rows that describe a lasting state still apply at the beginning of the part.
+            # Earlier rows that describe a lasting state still apply at the beginning of the slice.
             verbs = self._columns["verb"][:first] if step > 0 else []
             lasting = [number for number, verb in enumerate(verbs) if verb in _LASTING]
             for name, values in self._columns.items():

@@ -27,8 +27,8 @@ from coterie.sim._trace import Diagram, Trace, violation_of
 # The number of events in the diagram that a notebook shows for a simulation.
 _COMPACT = 60
 
-# How many times a test may let time pass after the end of its simulation, while a failure is shrunk. A loop with a
-# fixed number of rounds stays below this limit; a loop that waits for a condition may never end.
+# The maximum number of times that a test may advance time past the end of its simulation while a failure is being
+# shrunk. A loop with a fixed number of rounds stays below this limit; a loop that waits for a condition may never end.
 _WAITS_MAX = 10_000
 
 
@@ -44,12 +44,13 @@ class _Invariant:
 
     @property
     def due(self) -> float:
-        # Rounded to nanoseconds, like the simulation's own times, so that a repeated run checks at equal times.
+        # Round to nanoseconds, like the simulation's own times, so that a repeated run checks at exactly the same
+        # times.
         return round(self.begins + (self.checks + 1) * self.every, 9)
 
 
 class _Call(NamedTuple):
-    """A call of the user that is not recorded as a fault."""
+    """A method call by the user that is not recorded as a fault."""
 
     at: float
     method: str
@@ -58,7 +59,7 @@ class _Call(NamedTuple):
 
 @dataclass(slots=True)
 class Script:
-    """The arguments of a simulation and the user's calls, with which it can be repeated."""
+    """Everything needed to repeat a simulation: its arguments and the user's calls."""
 
     factory: Callable[[int], Node | Process] | type[Process]
     settings: dict[str, Any]
@@ -68,11 +69,11 @@ class Script:
     invariants: list[_Invariant] = field(default_factory=list)
     #: The simulated time at which a test should stop.
     end: float = inf
-    #: The simulated time at which time does stop, while a failure is shrunk.
+    #: The simulated time beyond which the simulation does not advance while a failure is being shrunk.
     until: float = inf
 
     def line(self, faults: Faults, seconds: float) -> str:
-        """Return one line of Python that repeats this simulation, to follow ``from coterie import raft, sim``."""
+        """Return one line of Python that repeats this simulation. It needs ``from coterie import raft, sim``."""
         defaults = {"fidelity": "values", "trace_rows": 256, "seed": 0}
         settings = {
             name: value
@@ -129,7 +130,7 @@ class World(_coterie.SimWorld):
     latency : (float, float), default (50e-6, 50e-6)
         The shortest delay of a message, and the mean of the random delay that is added, in seconds.
     sync : (float, float), default (100e-6, 100e-6)
-        The same for the duration of a disk sync.
+        The shortest duration of a disk sync, and the mean of the random time that is added, in seconds.
     skew : float, default 3600.0
         The latest time that a clock may show when the simulation begins, in seconds. Each clock draws its own
         time.
@@ -198,7 +199,7 @@ class World(_coterie.SimWorld):
                 "membership cannot be combined with clients: with clients, all members begin as voters"
             )
         given = {"latency": latency, "sync": sync, "skew": skew}
-        # If the voters change, a quorum that was drawn beforehand may not stay one, so all members must heal.
+        # If the voters change, a quorum that was drawn in advance may no longer be a quorum, so all members must heal.
         changes = clients is not None and "change" in clients.operations
         plan = plan_of(faults, seed_of(seed), members, 60.0, 0.0, everybody=changes)
         world = super().__new__(
@@ -295,7 +296,7 @@ class World(_coterie.SimWorld):
         return True
 
     def _advance(self, end: float) -> None:
-        __tracebackhide__ = True  # pytest shows the line of the test
+        __tracebackhide__ = True  # hide this frame, so that pytest shows the test's line
         if end > self.now >= self._script.until:
             # The simulation's time has ended. Most tests finish anyway, but a test that waits for a later time
             # would loop forever.
@@ -327,7 +328,7 @@ class World(_coterie.SimWorld):
         except Exception as error:  # noqa: BLE001 - any exception is a violation
             cause, detail = error, f"{type(error).__name__}: {error}"
         self._violation_mark = (self.steps, self.now, 0, f"{invariant.name}: {detail}")
-        # Kept, so that the simulation stays at its failure even if the caller catches the exception.
+        # Store the exception, so that the simulation stays at its failure even if the caller catches the exception.
         self._violated = InvariantViolated(
             f"seed {self.seed}, step {self.steps}, {self.now:.6f} s: {invariant.name}: {detail}",
             seed=self.seed,
@@ -370,13 +371,14 @@ class World(_coterie.SimWorld):
     def check(self) -> None:
         """Raise an exception if an invariant was violated so far.
 
-        In a simulation with clients, it is also a violation if no write succeeds for too long after the faults
-        at a quorum have ended. Faults that you cause yourself, such as by :meth:`partition`, end this check.
+        A simulation with clients also checks progress: once the faults at a quorum have ended, a write must succeed
+        within a time limit. Faults that you cause yourself, such as with :meth:`partition`, turn this progress check
+        off.
 
         Raises
         ------
         InvariantViolated
-            With ``seed``, ``step``, ``invariant`` and ``trace``.
+            An invariant was violated. The exception has the attributes ``seed``, ``step``, ``invariant`` and ``trace``.
         """
         if self._violated is not None:
             raise self._violated
@@ -482,7 +484,7 @@ class World(_coterie.SimWorld):
             self._inject((Crash(node=node, key=node),))
             return
         self._script.calls.append(_Call(self.now, verb, (node,)))
-        # The simulation cannot know when the user will undo this, so it no longer demands progress.
+        # The simulation cannot know when the user will undo this fault, so it stops checking for progress.
         self._expect_progress(inf)
         self._act(verb, node)
 
@@ -627,7 +629,8 @@ class World(_coterie.SimWorld):
 
     def _last_part(self) -> Diagram:
         trace = self.trace
-        # Enough rows for a compact picture: a simulation that records keeps about eight rows for each event.
+        # Take enough rows for a compact picture. With `record=True`, a simulation keeps about eight rows for each
+        # event.
         count = _COMPACT * (8 if "send" in trace.columns()["verb"] else 1)
         last: Trace = trace[-count:]
         return last.plot(end=self.now, events=_COMPACT)
@@ -747,7 +750,7 @@ def replay(build: Callable[[], World], seconds: float) -> str:
     runs = []
     for _ in range(2):
         world = build() if callable(build) else None
-        # The same object twice would always agree with itself.
+        # Reject a simulation that `build` has returned before, because it would always agree with itself.
         if not isinstance(world, World) or world in runs:
             raise ConfigError(
                 "build must be a function that creates a new World, such as `lambda: sim.World(…)`"
@@ -772,7 +775,7 @@ def replay(build: Callable[[], World], seconds: float) -> str:
 
 
 def _taking_id(factory: Callable[..., object]) -> Callable[[int], object]:
-    """Return a factory that takes an id, for a factory that may take no argument."""
+    """Return a factory that takes an id, wrapping `factory` if it takes no argument."""
     if factory is Node:  # reading a signature takes as long as making a simulation
         return factory
     try:
@@ -791,7 +794,7 @@ def _taking_id(factory: Callable[..., object]) -> Callable[[int], object]:
         needed = ", ".join(signature.parameters)
         raise ConfigError(f"{name}({needed}) needs more than the id of the member; {advice}") from None
     parameter = signature.parameters[given]
-    # A parameter such as `timeout=0.5` would silently get 1, 2, 3.
+    # Reject the factory, because a parameter such as `timeout=0.5` would silently get the member ids 1, 2, 3.
     if given != "id" and parameter.default is not None and parameter.default is not parameter.empty:
         default = f"{given}={parameter.default!r}"
         raise ConfigError(f"{name} would get the id of the member instead of `{default}`; {advice}")

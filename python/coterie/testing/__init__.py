@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 __all__ = ["replay", "worlds"]
 
-# pytest imports this package for its plugin at every start, and must not pay for the simulator.
+# pytest imports this package for its plugin at every start, so the simulator is imported lazily.
 __getattr__ = _import_on_use(__name__, dict.fromkeys(__all__, "coterie.testing._runner"))
 
 

@@ -45,5 +45,5 @@ current = Options()
 
 
 def shown(path: str | Path) -> str:
-    """Return a path, or pytest's id of a test, relative to the current directory if it is inside, else as it is."""
+    """Make a path or a pytest test id relative to the current directory, if it lies inside that directory."""
     return str(path).removeprefix(f"{Path.cwd()}{os.sep}")

@@ -56,7 +56,7 @@ def pytest_configure(config: pytest.Config) -> None:
     # The negated comparison also refuses NaN.
     if shrink is not None and not shrink >= 0:
         raise pytest.UsageError(f"--coterie-shrink is {shrink}; it must be a number of seconds, 0 or more")
-    # The other fields stay: `coterie.testing.replay` sets its simulation before it starts this session.
+    # Keep the other fields, because `coterie.testing.replay` sets its simulation before it starts this session.
     _options.current = replace(
         _options.current,
         seed=given("--coterie-seed"),
@@ -111,7 +111,7 @@ def coterie_world(request: pytest.FixtureRequest, coterie_seed: int) -> Iterator
     worlds.clear()
 
 
-# The old form of a hook wrapper, because pluggy before 1.2, as in Debian 12, does not support the new one.
+# This is an old-style hook wrapper, because pluggy before 1.2, as in Debian 12, does not support the new style.
 @pytest.hookimpl(hookwrapper=True)
 def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) -> Generator[None, Any, None]:
     """Add the reports of the failed simulations to the report of a failed test."""
@@ -125,7 +125,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:
-    """In a worker of pytest-xdist, send the data for the summary to the process that writes it."""
+    """In a pytest-xdist worker, send the data for the summary to the process that writes the summary."""
     output = getattr(session.config, "workeroutput", None)
     if output is not None:
         output["coterie"] = [str(directory) for directory in _options.current.saved], _options.current.remarks

@@ -40,8 +40,8 @@ MINOR = frozenset({"set", "cancel", "synced", "link"})
 # The share of the simulations in which messages are lost, repeated and delayed from the first moment on. The others
 # have faults only later, so that they also test protocols that are in the middle of their work.
 EARLY = 0.5
-# The greatest number of steps of a simulation that runs a second time, with a fault that is aimed at one of them.
-# Longer runs get enough faults by chance, and would take too much time.
+# A simulation with at most this many steps runs a second time, with a fault that targets one of its steps. Longer runs
+# get enough faults by chance, and would take too much time.
 SHORT = 1000
 
 
@@ -137,10 +137,10 @@ def worlds(
     plan = Swarm() if faults is None else faults
     if isinstance(plan, Swarm):
         early = EARLY if plan.early is None else plan.early
-        # Fixed here, because a simulation would assume a run of 60 seconds.
+        # Set the horizon here, because a simulation would otherwise assume a run of 60 seconds.
         plan = replace(plan, horizon=horizon_of(plan, seconds), early=early)
     elif isinstance(plan, Iterator):
-        plan = list(plan)  # the first simulation would use it up
+        plan = list(plan)  # the first simulation would exhaust the iterator
     # The trace keeps all steps of a short simulation, because `aimed` chooses among them.
     options = {"members": members, "faults": plan, "trace_rows": 2 * SHORT, **settings}
 
@@ -157,7 +157,8 @@ def worlds(
             given = shown.bind(*arguments, **keywords).arguments
 
             def body(world: World) -> object:
-                # So `world` may stand anywhere among the parameters, also after `self`.
+                # Bind the arguments by name, so that `world` may be at any position among the parameters, even after
+                # `self`.
                 call = inspect.BoundArguments(signature, OrderedDict(given, world=world))
                 return test(*call.args, **call.kwargs)
 
@@ -167,7 +168,7 @@ def worlds(
             called.run(chosen)
             return called.returned
 
-        # Pytest takes the parameters in a signature for fixtures, so `world` must not be among them.
+        # Pytest treats the parameters in a signature as fixtures, so `world` must not be among them.
         run.__signature__ = shown  # type: ignore[attr-defined]
         return run
 
@@ -181,7 +182,7 @@ def replay(
     faults: Faults | Iterable[Fault] | None = None,
     seconds: float = inf,
 ) -> None:
-    """Run one simulation of a test again. The report of a failure contains the call.
+    """Run one simulation of a test again. The report of a failure shows how to call this function.
 
     Parameters
     ----------
@@ -223,12 +224,12 @@ def replay(
         else:
             import pytest  # noqa: PLC0415 - the rest works without it
 
-            # Pytest warns that Coterie was imported before it.
+            # Suppress pytest's warning that Coterie was imported before pytest started.
             known = "ignore::pytest.PytestAssertRewriteWarning"
             status = int(pytest.main([test, "-q", "-W", known], plugins=[_SingleTest()]))
     finally:
         _options.current = before
-    # Pytest catches the test's exception, so it comes back through the options.
+    # Pytest catches the test's exception, so the exception is passed back through the options.
     if wanted.failure is not None:
         raise wanted.failure
     if status != 0:
@@ -287,7 +288,8 @@ class _Test:
     seconds: float
     shrink: float
     body: Callable[[World], object]
-    # The first value other than None that the test returned, passed on because pytest warns or fails then.
+    # The first value other than None that the test returned. It is passed on to pytest, which warns or fails if a test
+    # returns a value.
     returned: object = None
 
     def run(self, seeds: range | tuple[int, ...]) -> None:
@@ -358,7 +360,8 @@ class _Test:
         except Exception as error:  # noqa: BLE001 - any exception fails the test
             return world, error
         except BaseException as error:
-            # `pytest.fail` raises no `Exception`, and is a failure all the same. Skips and Ctrl-C pass.
+            # The exception of `pytest.fail` is not an `Exception`, but it still counts as a failure. Skips and Ctrl-C
+            # propagate.
             outcomes = sys.modules.get("_pytest.outcomes")
             if outcomes is not None and isinstance(error, outcomes.fail.Exception):
                 return world, error
@@ -394,8 +397,8 @@ class _Test:
         until = minimal.seconds if minimal else length
         # Recording is slow, so only the smallest run is recorded.
         small, again = self.attempt(seed, least, until, record=True)
-        # The smallest run's exception fits the events in the report, but only the same kind may replace the
-        # first.
+        # Prefer the smallest run's exception, because it matches the events in the report. Keep the original exception
+        # if the smallest run did not fail in the same way.
         failure = raised if again is None or kind_of(again) != kind else again
         story = _Report(small)
         counts = small.statistics
@@ -409,7 +412,8 @@ class _Test:
             lines.append(f"{counts['disturbed']} of {counts['sent']} messages were affected by a fault")
         lines += story.events()
         rest = f"seed={seed}, faults={source(least)}"
-        # Only a failure of the simulation itself has a time. For one of the test, an early end could be the cause.
+        # Add the end time only if the simulation itself found the failure. If the test found it, ending early could
+        # itself cause a failure.
         if failure_of(small) is not None:
             rest += f", seconds={seconds_above(until)!r}"
         here = _options.shown(_options.current.test)
@@ -417,7 +421,7 @@ class _Test:
         lines += ["replay, after `import coterie.testing; from coterie import sim`:", f"  {line}"]
         if here:
             lines.append(f"without shrinking: pytest {shlex.quote(here)} --coterie-seed {seed}")
-        # The saved script starts in pytest's root directory, and the printed line in the current one.
+        # The saved script runs in pytest's root directory, while the printed line runs in the current directory.
         lines += story.save("\n".join(lines), f"coterie.testing.replay({_from_root()!r}, {rest})")
         failure.add_note("\n".join(lines))
         raise failure
@@ -451,7 +455,7 @@ class _Report:
         return [*earlier, f"the last {len(last)} events:", *(f"  {row}" for row in last), *self.undone()]
 
     def undone(self) -> list[str]:
-        """Describe the last effect of a process in Python that a crash may have invalidated."""
+        """Describe the last message or answer that a Python process sent before a sync, if it then crashed."""
         unsaved: set[int | None] = set()
         early: dict[int | None, Row] = {}
         lines = []
@@ -466,7 +470,8 @@ class _Report:
             elif row.verb == "crash" and row.node in early:
                 lines = ["the process sent this before its records were on disk, and then crashed:"]
                 lines += [f"  {early.pop(row.node)}", "  `out.promise` waits for the records"]
-        # Native Raft nodes send early only messages that a crash cannot invalidate.
+        # Skip native Raft nodes, because the only messages that they send before a sync are those that a crash cannot
+        # invalidate.
         return lines if any(isinstance(node, Process) for node in self.world.nodes.values()) else []
 
     def save(self, story: str, line: str) -> list[str]:
@@ -489,11 +494,12 @@ class _Report:
 
 
 def _directory_name(name: str) -> str:
-    """Return a directory's name for pytest's id of a test, which differs for different tests."""
+    """Return a directory name for a pytest test id. Different tests get different names."""
     directory = re.sub(r"[^\w.]+", "-", name).strip("-.")
     if len(directory) <= 100 and re.fullmatch(r"\w[\w./:]*(\[[\w.]+\])?", name):
         return directory
-    # Other characters have become "-", so tests with similar parameters need a distinction.
+    # Append a hash, because truncating the id and replacing special characters with "-" could give similar tests the
+    # same name.
     return f"{directory[:100]}-{hashlib.sha256(name.encode(errors='surrogatepass')).hexdigest()[:8]}"
 
 

@@ -27,7 +27,8 @@ class Coordinator:
         """Send a message to a participant, and keep the answer for `receive_all`."""
         if word != self._word:
             self._word, self._answers = word, []
-        # A late answer goes to the old list, so that it does not count for another message.
+        # Keep a reference to the current list, so that a late answer is added to it and does not count for a later
+        # message.
         answers = self._answers
         answers.append(participant.receive(word))
 

@@ -1,4 +1,4 @@
-"""The base of the groups of the user's node objects, and helpers that find nodes and call their methods."""
+"""The base class for groups of user-defined nodes, and helpers that find nodes and call their methods."""
 
 from __future__ import annotations
 
@@ -40,14 +40,14 @@ def index_of(node: object, nodes: Sequence[object]) -> int:
 
 
 class _Members(Protocol):
-    """The simulated members of a group. Their numbers count from 1."""
+    """The simulated members of a group. Their ids start at 1."""
 
     def crash(self, member: int, /) -> None: ...
     def restart(self, member: int, /) -> None: ...
 
 
 class Group:
-    """A group of nodes: your own objects, or just names. Each stands for a member, which may crash."""
+    """A group of nodes, which are your own objects or just names. Each node represents a member that may crash."""
 
     _members: _Members
 

@@ -44,7 +44,8 @@ class LedgerBlock:
     entries : tuple of str
         The entries.
     signatures : dict
-        The signatures of the nodes that voted for the block. Nodes may have different ones for the same block.
+        The signatures of the nodes that voted for the block. Different nodes may hold different signatures for the same
+        block.
 
     Examples
     --------
@@ -74,8 +75,8 @@ class LedgerProof:
     height : int
         The height of its block.
     data : bytes
-        The hashes from the entry to its block, and the signatures of two thirds of the nodes. It does not grow with
-        the number of blocks before.
+        The hashes that link the entry to its block, and the signatures of two thirds of the nodes. The size of this
+        data does not grow with the number of earlier blocks.
 
     Examples
     --------
@@ -170,15 +171,16 @@ class Ledger(Group):
         InvariantViolated
             Honest nodes have different final blocks: at least a third of the nodes lie.
         UnknownOutcomeError
-            Fewer than two thirds of the nodes run and are honest. The entry is written once enough of them are.
+            Fewer than two thirds of the nodes are running and honest. The entry is written later, once enough nodes are
+            running and honest.
         """
         index = self._honest()[0]
-        # The number keeps equal entries apart.
+        # A sequence number distinguishes equal entries.
         self._count += 1
         height = self._members.append(index + 1, self._count, entry)
         # Comparing the last blocks is cheap, and the whole chains are compared only if those differ.
         if len({self._members.last(index + 1) for index in self._honest()}) > 1:
-            _ = self.blocks  # raises unless some nodes are only late
+            _ = self.blocks  # raises if the chains conflict, but not if some nodes only lag behind
         if height is None:
             raise UnknownOutcomeError(
                 f"{entry!r} is not final, because too few nodes run and are honest; restart those that have "
@@ -201,7 +203,7 @@ class Ledger(Group):
         chains = [(self._names[index], self._chain(index)) for index in self._honest()]
         longest, most = max(chains, key=lambda chain: len(chain[1]))
         for name, chain in chains:
-            # A shorter chain is no conflict, as long as it is the beginning of the longest.
+            # A shorter chain is not a conflict, as long as it is a prefix of the longest chain.
             for one, other in zip(chain, most, strict=False):
                 if one != other:
                     raise InvariantViolated(
@@ -318,7 +320,8 @@ class Ledger(Group):
             Honest nodes have different final blocks.
         """
         count = len(self.blocks)
-        # From a node that has the longest chain, with the signatures that make its last block final.
+        # Take the blocks from a node that has the longest chain, together with the signatures that make its last block
+        # final.
         rows, last = next(rows for rows in map(self._rows, self._honest()) if len(rows[0]) == count)
         members = list(zip(self._names, self._members.keys(), strict=True))
         # Without the count, a file whose last lines are cut off would look like a shorter ledger.
@@ -385,8 +388,9 @@ class Ledger(Group):
 def verify_ledger(path: str | PathLike[str]) -> list[LedgerBlock]:
     """Read a ledger that :meth:`Ledger.save` wrote, and check every byte of it.
 
-    Nothing in the file can show that its nodes are the ones that you trust: compare their public keys, which are in the
-    first line. An older copy of a ledger is valid, too: compare the hash of the last block with one that you know.
+    The file alone cannot show that it comes from nodes that you trust, so check their public keys, which are in the
+    first line. An older copy of a ledger is also valid, so compare the hash of the last block with a hash that you
+    know.
 
     Parameters
     ----------
@@ -453,7 +457,7 @@ def verify_ledger(path: str | PathLike[str]) -> list[LedgerBlock]:
         blocks.append(_block(row, names))
     if len(blocks) != count:
         raise damaged(len(blocks) + 1, f"is missing: there were {count}")
-    # The last block has the hash of the one before, and so on. If it is final, all are.
+    # Each block contains the hash of the previous block, so if the last block is final, all blocks are final.
     if before is not None and not keys.is_final(before[0], before[1], last):
         raise damaged(count, "is not final: the signatures in the first line do not belong to it")
     return blocks
@@ -462,7 +466,7 @@ def verify_ledger(path: str | PathLike[str]) -> list[LedgerBlock]:
 def picture(
     protocol: Literal["commit", "paxos", "ledger"], *, nodes: int | None = None, seed: int = 0
 ) -> Diagram:
-    """Run a protocol once, without faults, and draw its messages. Each takes a millisecond.
+    """Run a protocol once, without faults, and draw its messages. Each message takes a millisecond.
 
     Parameters
     ----------
@@ -508,7 +512,7 @@ _BLOCK = ("height", "hash", "parent", "entries", "signatures")
 
 
 def _line(value: object) -> str:
-    """Write a value as JSON, always in the same way, so that a changed byte shows."""
+    """Write a value as JSON in a canonical form, so that any changed byte can be detected."""
     return json.dumps(value, ensure_ascii=False, separators=(",", ":"))
 
 
@@ -517,7 +521,7 @@ def _checksum(text: str) -> str:
 
 
 def _read(line: bytes, fields: tuple[str, ...]) -> Any:
-    """Return the values in a line that has exactly these fields, and is written exactly as `_line` writes it."""
+    """Return the values in a line, which must have exactly these fields and the exact format of `_line`."""
     try:
         row = json.loads(line)
     except RecursionError:
@@ -530,7 +534,7 @@ def _read(line: bytes, fields: tuple[str, ...]) -> Any:
 def _tuples(value: object) -> object:
     if isinstance(value, list):
         return tuple(map(_tuples, value))
-    if type(value) not in (int, str):  # True would pass for 1
+    if type(value) not in (int, str):  # `isinstance` would accept True as the int 1
         raise TypeError(value)
     return value
 

@@ -17,8 +17,8 @@ from coterie.textbook._paxos import Paxos
 
 __all__ = ["DistributedSystem", "Node"]
 
-# Held while nodes exchange messages. Many threads may use the nodes; a single lock for all is fast enough,
-# and cannot deadlock.
+# This lock is held while nodes exchange messages, because many threads may use the nodes. A single lock for all nodes
+# is fast enough, and cannot deadlock.
 _lock = threading.RLock()
 _numbers = itertools.count(1)
 
@@ -48,7 +48,7 @@ class Node:
     term : int
         The number of the election in which the leader was elected.
     votes : list
-        The value for which the node has voted; after a decision also the votes of all nodes.
+        The value for which the node has voted. After a decision, the list also contains the votes of all nodes.
     voted : bool
         Whether the node has voted.
     requests : list
@@ -79,7 +79,8 @@ class Node:
         self.voted = False
         self.requests: list[Any] = []
         self.running = True
-        # The data that this node has last spread. Pickles of earlier releases have this name.
+        # The value that this node last wrote. The attribute is named `_told` because pickles of earlier releases use
+        # that name.
         self._told: object = _NOTHING
         self._known: list[Node] = [self]
         self._core = TextbookGossip(next(_numbers))
@@ -141,7 +142,7 @@ class Node:
             is_new = other_node not in self._known
             if is_new:
                 known = [*self._known, *other_node._known]
-                # All share one list, so that each takes part in the elections of the whole group.
+                # All these nodes share one list, so that each node takes part in the elections of the whole group.
                 for node in known:
                     node._known = known  # noqa: SLF001 - another object of this class
             if is_new or other_node.weight != new_weight:
@@ -150,7 +151,7 @@ class Node:
                 _elect(self._known)
 
     def vote(self, value: object) -> bool:
-        """Vote for a value. Only the first vote of a node counts; return whether this one does."""
+        """Vote for a value, and return whether the vote counts. Only a node's first vote counts."""
         if self.voted:
             return False
         self.voted = True
@@ -164,7 +165,7 @@ class Node:
         Parameters
         ----------
         request : object, optional
-            The request, which is added to :attr:`requests`; by default its number.
+            The request, which is added to :attr:`requests`. By default, the request's sequence number is added.
         """
         number = len(self.requests) + 1
         self.requests.append(number if request is None else request)
@@ -221,7 +222,7 @@ def _elect(nodes: Sequence[Node]) -> Node | None:
         if not node.running:
             core.crash(member)
     elected = core.elect()
-    # Each election runs in a new core, whose terms begin anew.
+    # Each election runs in a new core, whose terms start over, so the nodes' highest term so far is added.
     before = max(node.term for node in nodes)
     leader = None if elected is None else nodes[elected[0] - 1]
     for node in nodes:
@@ -332,8 +333,7 @@ class DistributedSystem:
         Returns
         -------
         object
-            The value with the most votes; if several have the same number, the one whose first vote comes
-            from the earliest node.
+            The value with the most votes. In a tie, the value that the earliest node voted for wins.
 
         Raises
         ------
@@ -356,7 +356,7 @@ class DistributedSystem:
         for index, node in enumerate(self.nodes):
             if not node.running:
                 group.crash(index)
-        # Counting has chosen the value, and Paxos makes a majority agree on it.
+        # The vote count has chosen the value. Paxos then makes a majority agree on it.
         decided = group.propose(winner)
         for node in running:
             node.votes = [node.votes[0], *votes] if node.voted else votes
@@ -439,7 +439,7 @@ class DistributedSystem:
 class _Copies:
     """The replicated data of a primary and its backups. Starts a new view whenever nodes stop or restart.
 
-    The replication core only replicates the numbers of values.
+    The Rust core replicates only each value's sequence number. The values themselves stay in Python.
     """
 
     def __init__(self, system: DistributedSystem) -> None:
@@ -461,15 +461,16 @@ class _Copies:
         self._values[self._written] = value
         if not self._core.write(self._view[0], self._written):
             raise UnavailableError("the value could not be copied to all backups")
-        # All running nodes have the new number now, so older values are no longer read.
+        # All running nodes have the new sequence number, so older values are no longer read and can be dropped.
         self._values = {self._written: value}
         self._copy()
 
     def _enter(self) -> None:
-        """Make the running nodes the view. The primary comes from the previous view, so it has the data."""
+        """Start a view of the running nodes. The primary is chosen from the previous view, so it has the data."""
         nodes = self._system.nodes
         view = [member for member, node in enumerate(nodes, 1) if node.running]
-        # A node that was stopped may have missed writes. Before the first view, there were none.
+        # A node that was stopped may have missed writes, so it cannot become the primary. In the first view any node
+        # can, because nothing was written yet.
         able = [member for member in self._view or view if member in view]
         if not able:
             raise UnavailableError("no node that is running has the data")

@@ -33,7 +33,7 @@ class Paxos(Group):
     nodes : list
         The members, in order.
     value : object
-        The chosen value; None before.
+        The chosen value; None until a value is chosen.
 
     Examples
     --------
@@ -79,7 +79,10 @@ class Paxos(Group):
         return self.propose_all([(index, value)])
 
     def decide(self, value: object) -> Any:
-        """Announce the chosen value to all nodes, and return it. If none was chosen yet, it is `value`; see :meth:`propose`."""
+        """Announce the chosen value to all nodes, and return it.
+
+        If no value was chosen yet, `value` is chosen; see :meth:`propose`.
+        """
         return self.propose(value)
 
     def _running(self) -> int:
@@ -112,7 +115,8 @@ class Paxos(Group):
         """
         numbered = []
         for index, value in proposals:
-            # The core agrees on the number of a value, so that values may be any objects.
+            # The core agrees on a value's sequence number instead of the value itself, so that values may be any
+            # objects.
             self._values.append(value)
             number = len(self._values)
             numbered.append((index + 1, number))
@@ -169,7 +173,7 @@ class Acceptor:
     Attributes
     ----------
     value : object
-        The chosen value; None before.
+        The chosen value; None until a value is chosen.
 
     Examples
     --------
@@ -199,8 +203,8 @@ class PaxosProposer:
     Parameters
     ----------
     nodes : iterable
-        The proposers. A node proposes what its method ``request()`` returns, or else its attribute ``data``, or
-        else itself.
+        The proposers. A node proposes the result of its method ``request()``. Without that method it proposes its
+        attribute ``data``, and without that attribute it proposes the node object itself.
 
     Attributes
     ----------
@@ -281,7 +285,7 @@ class PaxosAcceptor:
 
     def __init__(self, nodes: Iterable[Any], *, seed: int = 0) -> None:
         self.nodes = listed(nodes, "acceptor")
-        # The members are numbers instead of the nodes, which may be equal to each other.
+        # Use indices as the members, because the nodes may be equal to each other.
         self._group = Paxos(range(len(self.nodes)), seed=seed)
         self._accepted: list[Any] = []
 
@@ -299,7 +303,7 @@ class PaxosAcceptor:
             Fewer than a majority of the nodes accepted the chosen value without an exception.
         """
         values = enumerate(request)
-        # Each value is proposed by one of the members, and there may be more values than members.
+        # Assign the values to the members in rotation, because there may be more values than members.
         chosen = self._group.propose_all([(index % len(self.nodes), value) for index, value in values])
         self._accepted = [chosen for node in self.nodes if _accepts(node, chosen)]
         if 2 * len(self._accepted) <= len(self.nodes):

@@ -14,7 +14,7 @@ __all__ = ["Follower", "Leader", "Observer", "Raft", "raft"]
 
 # Time limit of each call in simulated seconds. A cluster without faults needs less.
 TIMEOUT = 30.0
-# The leader is elected, so the roles "leader" and "follower" both only mean that a node votes.
+# The leader is elected, so the roles "leader" and "follower" both mean only that a node is a voter.
 VOTERS, OBSERVERS = frozenset({"leader", "follower", "voter"}), frozenset({"observer", "learner"})
 
 
@@ -111,7 +111,8 @@ class Raft(Group):
     @property
     def log(self) -> list[Any]:
         """The committed values: a majority has written them, so every later leader has them."""
-        # Any running member may know the most: a new leader learns the commit index only after its election.
+        # Any running member may have the highest commit index, because a new leader learns the commit index only after
+        # its election.
         known = {node: status.commit for node, status in self._world.nodes.items() if status is not None}
         newest = max(known, key=known.__getitem__, default=None)
         if newest is None:
@@ -206,7 +207,7 @@ class Raft(Group):
         Parameters
         ----------
         value : object
-            Any object. It is stored in this class; the members replicate only its number.
+            Any object. It is stored in this `Raft` object, and the members replicate only a number that identifies it.
 
         Raises
         ------
@@ -267,7 +268,7 @@ def raft(nodes: Sequence[Any], value: object = None, *, seed: int = 0) -> Any:
         Objects with an attribute ``role``. The methods ``receive_start()``, ``receive_vote(candidate)`` and
         ``receive_log(log)`` are called on nodes that have them.
     value : object, optional
-        The value to replicate; none if it is None.
+        The value to replicate. With None, no value is replicated.
     seed : int, default 0
         The seed of the random timeouts.
 

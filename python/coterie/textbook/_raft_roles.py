@@ -18,7 +18,7 @@ Sent = tuple[int, int, messages.Message]
 
 
 def _encoded(value: object) -> bytes:
-    # A string is not pickled, so that a printed message shows it.
+    # A string is encoded instead of pickled, so that it is readable when a message is printed.
     return value.encode() if isinstance(value, str) else pickle.dumps(value)
 
 
@@ -89,7 +89,7 @@ class RaftLeader(_Machines):
         All members: your own objects, or just names. The methods ``receive_vote(candidate)`` and
         ``receive_log(log)`` are called on nodes that have them.
     value : object, optional
-        The value to replicate after the election; none if it is None. It must be picklable.
+        The value to replicate after the election, which must be picklable. With None, no value is replicated.
 
     Attributes
     ----------
@@ -144,7 +144,8 @@ class RaftLeader(_Machines):
 
     def request(self) -> list[Sent]:
         """Return the next messages to the followers, each with the positions of its sender and receiver."""
-        while not self._sent:  # nothing to answer, so the next timer expires: an election, or a heartbeat
+        # With no message to send, let the next timer expire. That starts an election or sends a heartbeat.
+        while not self._sent:
             timer = min(self._alarms, key=self._alarms.__getitem__)
             self._now = self._alarms.pop(timer)
             self._act(self._machine, self._machine.expire(self._now, timer))  # type: ignore[arg-type]
@@ -159,7 +160,7 @@ class RaftLeader(_Machines):
                 call_if_defined(node, "receive_vote", self.nodes[0])
             if self._value is not None:
                 propose = requests.Propose((_encoded(self._value),))
-                # Proposed once, even if this node is elected again.
+                # Clear the value, so that it is not proposed again if this node is elected again.
                 self._value = None
                 self._act(self._machine, self._machine.request(self._now, 1, propose))
 
@@ -191,7 +192,8 @@ class RaftFollower(_Machines):
 
     def process(self, request: Iterable[Sent]) -> None:
         """Receive the leader's messages."""
-        # A follower refuses to vote while it has a leader. A second later, it counts a silent leader as lost.
+        # A follower refuses to vote while it has a leader. Advance the clock by a second, after which a follower
+        # considers a silent leader lost.
         self._now += 1.0
         self._receive(request)
 

@@ -59,7 +59,7 @@ impl<'a> JsonReader<'a> {
         }
     }
 
-    /// Calls `member` with the name of each member of an object. It must read the value.
+    /// Calls `member` with the name of each member of an object. The callback must read the member's value.
     pub fn members(&mut self, mut member: impl FnMut(&mut Self, Cow<'a, str>) -> Option<()>) -> Option<()> {
         self.all(b'}', |reader| {
             let name = if reader.next()? == b'"' { reader.string()? } else { return None };
@@ -67,7 +67,7 @@ impl<'a> JsonReader<'a> {
         })
     }
 
-    /// Calls `element` for each element of an array. It must read the value.
+    /// Calls `element` for each element of an array. The callback must read the element's value.
     pub fn elements(&mut self, element: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {
         self.all(b']', element)
     }
@@ -88,12 +88,13 @@ impl<'a> JsonReader<'a> {
 
     fn all(&mut self, end: u8, mut one: impl FnMut(&mut Self) -> Option<()>) -> Option<()> {
         self.depth += 1;
-        // Values are read recursively, so a line of brackets could overflow the stack.
+        // Limit the depth, because values are read recursively, and a long run of opening brackets could overflow the
+        // stack.
         if self.depth > DEPTH_MAX {
             return None;
         }
         if self.next()? != end {
-            // That byte begins the first element, which has to read it again.
+            // The byte that was just consumed begins the first element, so step back to read it again.
             self.at -= 1;
             loop {
                 one(self)?;
@@ -155,8 +156,8 @@ impl<'a> JsonReader<'a> {
         }
         let text = &self.text[start..self.at];
         if is_integer {
-            // Python's integers have no bound, so one beyond 64 bits is left to it and not rounded to a
-            // float.
+            // Python's integers are unbounded, so an integer beyond 64 bits is left to Python instead of being rounded
+            // to a float.
             text.parse().ok().map(JsonToken::Integer)
         } else {
             text.parse().ok().map(JsonToken::Float)
@@ -176,7 +177,7 @@ impl<'a> JsonReader<'a> {
     #[inline]
     fn string(&mut self) -> Option<Cow<'a, str>> {
         let start = self.at;
-        // Eight bytes at a time, up to the first quote, backslash or control character.
+        // Scan eight bytes at a time, until the first quote, backslash or control character.
         while let Some(bytes) = self.text.as_bytes().get(self.at..)?.first_chunk() {
             let bytes = u64::from_le_bytes(*bytes);
             // A borrow in the subtraction can cause a false match, but only after a true one.

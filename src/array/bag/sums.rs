@@ -11,7 +11,7 @@ use super::{JsonReader, JsonToken};
 pub struct JsonSums<'a> {
     key: &'a str,
     value: Option<&'a str>,
-    /// In the order in which the keys first came. A key is a string, an integer or null: see [`bytes_of`].
+    /// Each key with its sum, in insertion order. A key is a string, an integer or null: see [`bytes_of`].
     sums: Vec<(KeyBytes, JsonSum)>,
     indices: HashTable<u32>,
 }
@@ -45,7 +45,7 @@ impl<'a> JsonSums<'a> {
         }
         let (mut key, mut value) = (None, self.value.is_none().then_some(JsonSum::Integer(1)));
         reader.members(|reader, name| {
-            // Of several members with one name the last one counts, as in Python's dict.
+            // If several members have the same name, the last one wins, as in Python's dict.
             if name == self.key {
                 key =
                     Some(reader.token().filter(|key| !matches!(key, JsonToken::Object | JsonToken::Array))?);
@@ -74,7 +74,7 @@ impl<'a> JsonSums<'a> {
         self.sums.is_empty()
     }
 
-    /// Returns each key with its sum, in the order in which the keys first came.
+    /// Returns each key with its sum, in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = (JsonToken<'_>, JsonSum)> {
         self.sums.iter().map(|(key, sum)| {
             let key = match key[..] {
@@ -117,7 +117,7 @@ fn bytes_of<'b>(key: &'b JsonToken<'_>, integer: &'b mut [u8; 9]) -> Option<&'b 
 impl JsonSum {
     fn plus(self, other: Self) -> Option<Self> {
         match (self, other) {
-            // Python's integers do not overflow, so such a sum is left to it.
+            // Python's integers do not overflow, so a sum that overflows is left to Python.
             (Self::Integer(one), Self::Integer(other)) => one.checked_add(other).map(Self::Integer),
             _ => Some(Self::Float(self.float() + other.float())),
         }

@@ -7,14 +7,14 @@ use xxhash_rust::xxh3::xxh3_64;
 #[derive(Debug, Default)]
 pub struct TextTable<V> {
     entries: HashTable<Entry<V>>,
-    /// All keys in the order in which they first came, each with a space behind it.
+    /// All keys in insertion order, each followed by a space.
     text: String,
 }
 
 #[derive(Debug)]
 struct Entry<V> {
-    /// The key's first eight bytes. Most keys are no longer, so a lookup reads nothing else, which halves its
-    /// time.
+    /// The key's first eight bytes. Most keys fit in eight bytes, so a lookup need not read the key's text, which
+    /// halves the lookup time.
     start: u64,
     /// The key's offset in the text of all keys.
     at: usize,
@@ -52,14 +52,14 @@ impl<V: Copy> TextTable<V> {
         self.entries.is_empty()
     }
 
-    /// Returns all keys in the order in which they first came, each with a space behind it.
+    /// Returns all keys in insertion order, each followed by a space.
     pub fn keys(&self) -> &str {
         &self.text
     }
 
-    /// Returns each key with its value, in the order in which the keys first came.
+    /// Returns each key with its value, in insertion order.
     pub fn iter(&self) -> impl Iterator<Item = (&str, V)> {
-        // The table has no order, but a key's offset in the text says when it first came.
+        // The hash table is unordered, but the keys' offsets in the text give the insertion order.
         let mut entries: Vec<_> =
             self.entries.iter().map(|entry| (entry.at, entry.length, entry.value)).collect();
         entries.sort_unstable_by_key(|entry| entry.0);
@@ -88,8 +88,8 @@ fn hash(key: &str, start: u64) -> u64 {
     if key.len() > 8 {
         return xxh3_64(key.as_bytes());
     }
-    // `start` has the whole key. Folding the product mixes all of its bits into both ends of the hash, which
-    // the table uses.
+    // `start` contains the whole key. XORing the two halves of the product mixes all of the key's bits into both the
+    // high and the low bits of the hash, because the hash table uses both.
     let product = u128::from(start ^ 0x9e37_79b9_7f4a_7c15) * 0xa076_1d64_78bd_642f;
     (product >> 64) as u64 ^ product as u64
 }

@@ -24,7 +24,7 @@ impl WordCounts {
             while marks != 0 {
                 let end = base + marks.trailing_zeros() as usize;
                 marks &= marks - 1;
-                // A mark outside of ASCII may also begin a character that is no space.
+                // A marked non-ASCII byte may also begin a character that is not a space.
                 if let Some(length) = space_length(text, end) {
                     add(start, end);
                     start = end + length;
@@ -54,8 +54,8 @@ impl WordCounts {
 /// How many bytes are searched for spaces at once.
 const BLOCK: usize = 64;
 
-/// Returns a bit for each byte with which a space may begin. No branch depends on the text, so the CPU need
-/// not guess how long the words are.
+/// Returns a bit mask of the bytes that may begin a space. No branch depends on the text, so the CPU need not predict
+/// how long the words are.
 fn marks(block: &[u8]) -> u64 {
     if let Ok(block) = <&[u8; BLOCK]>::try_from(block)
         && block.is_ascii()
@@ -67,11 +67,11 @@ fn marks(block: &[u8]) -> u64 {
             // No sum carries into the next byte, because all bytes of ASCII are below 0x80.
             let at_least = |least: u64| bytes + (0x80 - least) * ONES;
             let spaces = (at_least(0x09) & !at_least(0x0e) | at_least(0x1c) & !at_least(0x21)) >> 7 & ONES;
-            // The product brings the eight bits together in its highest byte.
+            // The multiplication gathers the eight bits in the highest byte of the product.
             marks << 8 | spaces.wrapping_mul(0x0102_0408_1020_4080) >> 56
         });
     }
-    // The bytes from 0xc2 are the first ones of the spaces that are not in ASCII.
+    // 0xc2 and 0xe1 to 0xe3 are the UTF-8 lead bytes of the non-ASCII spaces.
     let is_mark = |byte| matches!(byte, 0x09..=0x0d | 0x1c..=0x20 | 0xc2 | 0xe1..=0xe3);
     block.iter().rev().fold(0, |marks, byte| marks << 1 | u64::from(is_mark(*byte)))
 }
@@ -104,7 +104,7 @@ mod tests {
             count("12345678 123456789 12345678\0 123456789"),
             ("12345678 123456789 12345678\0 ".into(), vec![1, 2, 1])
         );
-        // The same spaces are found one by one and eight at a time.
+        // The byte-by-byte search and the eight-byte search must find the same spaces.
         for space in (0..=0x20).map(char::from) {
             let text = format!("{}{space}b{space}", "a".repeat(61));
             let is_space = "\t\n\x0b\x0c\r\x1c\x1d\x1e\x1f ".contains(space);

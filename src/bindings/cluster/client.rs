@@ -1,9 +1,9 @@
 //! A client for Python. Each call either blocks, detached from the interpreter and with regular checks for
 //! Ctrl-C, or resolves a future of an event loop.
 //!
-//! The threads of a client never wait for the interpreter. Results for an event loop are queued until the
-//! loop takes them, and results for a blocked thread are handed to that thread. So a thread that holds the
-//! GIL for long delays no lease renewal.
+//! The threads of a client never wait for the interpreter. Results for an event loop are queued until the loop takes
+//! them, and results for a blocked thread are handed to that thread. So a thread that holds the GIL for a long time
+//! does not delay lease renewals.
 //!
 //! A forked child has none of the client's threads. There, all objects here refuse to work before they take
 //! any lock, and they leak their contents instead of dropping them.
@@ -112,7 +112,7 @@ fn show<T>(py: Python<'_>, finished: Finished<T>, view: AnswerView<T>) -> PyResu
 
 /// A value that only the process which created it may use.
 struct ProcessBound<T> {
-    /// `None` only while it is dropped.
+    /// `None` only while `drop` runs.
     value: Option<T>,
     /// The fork count of the process that created the value.
     forks: u64,
@@ -149,8 +149,8 @@ struct BlockedState<T> {
     waker: Option<Waker>,
 }
 
-/// How long a thread that waits for a lock or for events offers to run the client's tasks. This exceeds the
-/// time for which the client's own thread leaves those tasks to callers.
+/// How long a thread that waits for a lock or for events may run the client's tasks itself. This is longer than the
+/// period during which the client's own thread leaves those tasks to calling threads.
 const CALLER_WAIT: Duration = Duration::from_millis(3);
 
 /// How often a blocked main thread checks for signals.
@@ -194,8 +194,8 @@ impl<T: Send> BlockedCall<T> {
         self.start_and_wait(py, None, until, || {})
     }
 
-    /// Waits for the answer, and cancels the call at `until` or when a signal handler raises. `cancel`
-    /// returns false if it is too late for that, because the result is here or on its way.
+    /// Waits for the answer, and cancels the call at `until` or when a signal handler raises. `cancel` returns false if
+    /// it is too late to cancel, because the result has arrived or is on its way.
     fn wait_or_cancel(
         &self,
         py: Python<'_>,
@@ -211,8 +211,8 @@ impl<T: Send> BlockedCall<T> {
             waited = self.wait(py, until);
         }
         if !matches!(waited, Ok(Some(_))) && !cancel() {
-            // After a signal the result is dropped here, which releases a lock and returns events to their
-            // watch.
+            // After a signal, the result is dropped here. Dropping it releases an acquired lock, or returns undelivered
+            // events to their watch.
             waited = waited.and(self.wait(py, Instant::NEVER));
         }
         waited?.transpose().map_err(|failure| errors::failure(py, &failure))
@@ -275,7 +275,7 @@ fn call<'py, T: Send + 'static>(
     show(py, finished.ok_or_else(|| errors::internal("a call has ended without a result"))?, view)
 }
 
-/// Returns when a wait of `timeout` seconds ends; never for `None`.
+/// Returns the instant at which a wait of `timeout` seconds ends, or `Instant::NEVER` for `None`.
 fn deadline(timeout: Option<f64>) -> Instant {
     timeout.map_or(Instant::NEVER, |timeout| client::now() + duration(timeout))
 }
@@ -462,7 +462,7 @@ impl ClientCore {
         self.command(how, &command, convert::count)
     }
 
-    /// Set or delete a key if its value or revision is as expected, and return whether it was.
+    /// Set or delete a key if its value or revision is as expected, and return whether the comparison succeeded.
     fn compare_and_swap(
         &self,
         key: &Bound<'_, PyAny>,
@@ -472,7 +472,7 @@ impl ClientCore {
         how: CallMode<'_>,
     ) -> PyResult<Py<PyAny>> {
         let expected = match (expected, revision) {
-            // No key has revision 0, so it means that the key must not exist.
+            // No key has revision 0, so an expected revision of 0 means that the key must not exist.
             (_, Some(0)) | (None, None) => None,
             (_, Some(revision)) => Some(ComparedValue::Modified(revision)),
             (Some(expected), None) => Some(ComparedValue::Value(bytes(expected)?)),
@@ -483,7 +483,7 @@ impl ClientCore {
         self.command(how, &command, convert::swapped)
     }
 
-    /// Run the first list of operations if all conditions hold, and else the second.
+    /// Run the first list of operations if all conditions hold, and the second list otherwise.
     ///
     /// Return whether the conditions held, the result of each operation, and the revision.
     fn transaction(
@@ -501,8 +501,8 @@ impl ClientCore {
         self.command(how, &command, convert::transaction)
     }
 
-    /// Request an item from a work queue with `(consumer, now, until, tries, isolates)`. Return the kind of
-    /// the offer, the item's entry, when the next item is due, and the revision.
+    /// Request an item from a work queue with `(consumer, now, until, tries, isolates)`. Return the kind of offer, the
+    /// item's entry, the time at which the next item is due, and the revision.
     fn take_item(
         &self,
         queue: &Bound<'_, PyAny>,
@@ -566,7 +566,7 @@ impl ClientCore {
         self.ask(how, MemberRequest::Members)
     }
 
-    /// Add a member as an observer. Only the leader accepts this, like all changes of the membership.
+    /// Add a member as an observer. As with all membership changes, only the leader accepts this request.
     fn add(&self, name: String, address: String, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         self.change(how, MemberChange::Add { name, address })
     }
@@ -656,7 +656,7 @@ impl ClientCore {
         convert::held(py, blocked.wait_or_cancel(py, client, until, || under_way.cancel())?.flatten())
     }
 
-    /// Watch keys, from a revision on, or from now on.
+    /// Watch keys, starting at a given revision or at the current one.
     #[pyo3(signature = (key, prefix, start, previous))]
     fn watch(
         &self,
@@ -669,7 +669,7 @@ impl ClientCore {
         Ok(ClientWatch { watcher: ProcessBound::new(client.watch(keys(key, prefix)?, start, previous)) })
     }
 
-    /// Watch the queue of a lock or an election, from a revision on, or from now on.
+    /// Watch the queue of a lock or an election, starting at a given revision or at the current one.
     #[pyo3(signature = (name, start))]
     fn watch_queue(&self, name: &Bound<'_, PyAny>, start: Option<Revision>) -> PyResult<ClientWatch> {
         let client = self.client.get()?;

@@ -42,8 +42,8 @@ impl<T: Setting> Setting for Option<T> {
     }
 }
 
-/// None or True selects this user's default secret on loopback addresses, bytes or a path give the secret,
-/// and False disables it.
+/// None or True selects this user's default secret, which applies on loopback addresses. Bytes or a path supply the
+/// secret. False disables it.
 impl Setting for SecretSource {
     fn read(secret: &Bound<'_, PyAny>) -> PyResult<Self> {
         if secret.is_none() || secret.is(PyBool::new(secret.py(), true)) {
@@ -171,7 +171,7 @@ impl MemberCore {
         Ok(fields)
     }
 
-    /// Return the error with which the member has stopped by itself, if it has.
+    /// Return the error that made the member stop by itself, or None.
     fn failure(&self, py: Python<'_>) -> Option<PyErr> {
         self.member.failure().map(|failure| failed(py, &failure))
     }
@@ -181,7 +181,7 @@ impl MemberCore {
         self.member.has_ended()
     }
 
-    /// Wait at most ``timeout`` seconds for the member's end, and return whether it has ended.
+    /// Wait at most ``timeout`` seconds for the member to end, and return whether it has ended.
     fn wait(&self, py: Python<'_>, timeout: f64) -> bool {
         let timeout = Duration::try_from_secs_f64(timeout).unwrap_or(Duration::MAX);
         py.detach(|| self.member.wait(timeout))
@@ -308,7 +308,7 @@ pub(crate) fn make_authority(py: Python<'_>) -> PyResult<(String, String)> {
 
 /// Issue a certificate with a name, for these hosts, and return it with its key, in PEM.
 ///
-/// The certificate and key in the arguments are those of an authority that `make_authority` has made.
+/// The certificate and key arguments must belong to an authority created by `make_authority`.
 #[shielded]
 #[pyfunction]
 pub(crate) fn make_certificate(
@@ -336,15 +336,15 @@ pub(crate) fn read_certificates(pem: &[u8]) -> Vec<(Vec<u8>, Vec<u8>, i64)> {
 #[pyfunction]
 pub(crate) fn named_secret(user: &str, cluster: &str, secret: &Bound<'_, PyAny>) -> PyResult<String> {
     match SecretSource::read(secret)?.load(cluster, true).map_err(errors::config)? {
-        // Members derive named secrets from the cluster's secret, so they would reject one derived from
-        // another named secret.
+        // Members derive named secrets from the cluster's secret, so they would reject a secret derived from another
+        // named secret.
         Some(secret) if secret.user().is_none() => Ok(secret.named(user)),
         _ => Err(errors::config("secret: a named secret is made from the cluster's own secret")),
     }
 }
 
-/// Return a differential backup from two full ones or, with ``combines``, a full one from its base and a
-/// differential one.
+/// Return a differential backup computed from two full backups. With ``combines``, return a full backup built from a
+/// base backup and a differential one.
 #[shielded]
 #[pyfunction]
 pub(crate) fn compare_backups(

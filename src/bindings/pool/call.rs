@@ -1,4 +1,4 @@
-//! Calls with one argument, as fast as the interpreter allows.
+//! Calls Python functions with one argument, as fast as the interpreter allows.
 
 use std::ptr;
 use std::sync::OnceLock;
@@ -12,9 +12,8 @@ type Vectorcall =
 /// Tells the callee that it may use the slot before the arguments.
 const ARGUMENTS_OFFSET: usize = 1 << (usize::BITS - 1);
 
-/// `PyObject_Vectorcall` belongs to the stable interface from CPython 3.12 on. CPython 3.11 has the same
-/// function, but a module that is built for both may not be linked to it. So it is looked up by name at run
-/// time.
+/// `PyObject_Vectorcall` is part of the stable ABI from CPython 3.12 on. CPython 3.11 has the same function, but a
+/// module built for both versions must not link against it. So it is looked up by name at run time.
 fn vectorcall() -> Option<Vectorcall> {
     static VECTORCALL: OnceLock<Option<Vectorcall>> = OnceLock::new();
     *VECTORCALL.get_or_init(|| {
@@ -33,8 +32,8 @@ pub(super) fn with_one<'py>(
 ) -> PyResult<Bound<'py, PyAny>> {
     let Some(vectorcall) = vectorcall() else { return function.call1((argument,)) };
     let mut arguments = [ptr::null_mut(), argument.as_ptr()];
-    // SAFETY: one argument, and a slot before it that the callee may write to and restores. The call returns
-    // a new reference, or null with an exception set.
+    // SAFETY: the array holds one argument, preceded by a slot that the callee may overwrite and then restores. The
+    // call returns a new reference, or null with an exception set.
     unsafe {
         let result = vectorcall(
             function.as_ptr(),

@@ -29,8 +29,8 @@ use pyo3::types::{IntoPyDict, PyByteArray, PyBytes, PyFloat, PyInt, PyMemoryView
 use super::super::{errors, guard};
 use super::nested;
 
-/// Objects that are passed between threads of this process, by handle. The lower half of a handle is a slot
-/// in the table, and the upper half counts the uses of that slot: a stale handle never means a later object.
+/// Objects that are passed between threads of this process, by handle. The lower half of a handle is a slot in the
+/// table. The upper half counts the uses of that slot, so a stale handle never refers to a later object.
 #[derive(Default)]
 pub(super) struct Objects(Mutex<ObjectTable>);
 
@@ -69,13 +69,13 @@ impl Objects {
 
     /// Releases the objects that were not taken yet.
     pub(super) fn discard(&self, py: Python<'_>, handles: &[u64]) -> PyResult<()> {
-        // They are dropped after the lock is released, because that may run the user's code.
+        // The objects are dropped after the lock is released, because dropping them may run user code.
         let take =
             |table: &mut ObjectTable| handles.iter().filter_map(|&handle| table.take(handle)).collect();
         guard::attached(py, &self.0, take).map(drop::<Vec<_>>)
     }
 
-    /// Returns an object that stays in the table: a function, which is called more than once.
+    /// Returns an object without removing it from the table. This is for functions, which are called more than once.
     pub(super) fn get<'py>(&self, py: Python<'py>, handle: u64) -> PyResult<Bound<'py, PyAny>> {
         let object = guard::attached(py, &self.0, |table| {
             table.slots.get(handle as u32 as usize)?.as_ref().map(|(_, object)| object.clone_ref(py))
@@ -130,10 +130,10 @@ pub(super) fn plain<'a>(object: &'a Bound<'_, PyAny>) -> Option<PlainObject<'a>>
 #[inline]
 pub(super) fn number(object: &Bound<'_, PyAny>) -> Option<Number> {
     if object.is_exact_instance_of::<PyInt>() {
-        // This function belongs to the stable interface, and reports an int that does not fit without an
+        // `PyLong_AsLongLongAndOverflow` is part of the stable ABI, and reports an overflow without raising an
         // exception.
         let mut overflow = 0;
-        // SAFETY: the object is an int, alive and attached.
+        // SAFETY: the object is a live int, and this thread is attached.
         let value = unsafe { ffi::PyLong_AsLongLongAndOverflow(object.as_ptr(), &raw mut overflow) };
         return (overflow == 0).then_some(Number { kind: BodyKind::Int, bits: value as u64 });
     }
@@ -277,8 +277,8 @@ impl<'a, 'py> Sender<'a, 'py> {
         PackedObject::Parcel(bytes, kept)
     }
 
-    /// Returns a parcel and its extents. The body is in `extent` if there is one; buffers are placed in the
-    /// arena if there is room.
+    /// Returns a parcel and its extents. If `extent` is given, it holds the body. Buffers are placed in the arena if
+    /// there is room.
     pub(super) fn outline(
         &self,
         py: Python<'_>,
@@ -340,7 +340,7 @@ pub(super) fn place(py: Python<'_>, arena: &Arc<Arena>, bytes: &[u8]) -> Option<
     Some(extent)
 }
 
-/// Copies of at least this many bytes are made detached, so that other threads can use the interpreter.
+/// The thread detaches while it copies at least this many bytes, so that other threads can use the interpreter.
 const DETACHED_COPY_MIN: usize = 1 << 18;
 
 /// The origin of a parcel's arena extents.
@@ -429,8 +429,8 @@ impl PoolBuffer {
         let this = slf.get();
         let read_only = c_int::from(!matches!(this.held, BufferOwner::Own(_)));
         let (start, length) = (this.start().cast(), this.length as ffi::Py_ssize_t);
-        // SAFETY: the bytes are inside the extent, as was checked when it was taken over. The view keeps this
-        // object, which keeps them where they are.
+        // SAFETY: the bytes are inside the extent, which was checked when the extent was taken over. The view keeps
+        // this object alive, and this object keeps the bytes in place.
         let result = unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), start, length, read_only, flags) };
         if result == 0 { Ok(()) } else { Err(PyErr::fetch(slf.py())) }
     }
@@ -477,7 +477,7 @@ impl<'a, 'py> Receiver<'a, 'py> {
         let py = self.loads.py();
         let parcel = ReadMessage::read(message)
             .ok_or_else(|| errors::internal("a message with buffers cannot be read"))?;
-        // Take all parts before an error is returned: the extents of later results follow in the same queue.
+        // Take all parts before returning an error, because the extents of later results follow in the same queue.
         let body = arrival.object(py, &parcel.body);
         let buffers: Vec<_> = parcel.buffers.iter().map(|part| arrival.object(py, part)).collect();
         let (body, buffers) = (body?, buffers.into_iter().collect::<PyResult<Vec<_>>>()?);
@@ -531,7 +531,7 @@ impl Encoded {
                 true
             }
         })?;
-        // The item is recorded last, so that one that cannot be encoded leaves the batch unchanged.
+        // The item's offset is recorded last, so that an item that cannot be encoded leaves the batch unchanged.
         starts.push(start as u32);
         Ok(is_parcel || bytes.len() - start > BODY_MAX)
     }
@@ -561,7 +561,7 @@ impl Encoded {
 
     /// Removes and returns the items of the batch.
     pub(super) fn take(&mut self) -> ItemOffer {
-        // The next batch of a map is likely to be as large, so it need not grow step by step.
+        // The next batch of a map is likely to be as large as this one, so the size is saved to preallocate it.
         self.expected = (self.items.bytes.len(), self.items.starts.len());
         mem::take(&mut self.items)
     }

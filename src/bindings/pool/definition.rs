@@ -33,9 +33,9 @@ pub(super) struct DefinitionHeader {
     pub(super) is_parcel: bool,
     /// Whether the function is reloaded for each call, so that no call sees state changed by earlier calls.
     pub(super) is_fresh: bool,
-    /// Whether the function belongs to a map, which raises only one failure. A worker encodes its first
-    /// failure in full and reuses it for the rest, so that a map whose items all fail is no slower than one
-    /// that succeeds.
+    /// Whether the function belongs to a map, which raises only one failure. A worker encodes its first failure in full
+    /// and reuses that encoding for later failures, so that a map whose items all fail is no slower than a map that
+    /// succeeds.
     pub(super) fails_once: bool,
 }
 

@@ -14,8 +14,8 @@ use super::{PoolCore, PoolFunction};
 
 /// Waiting offers, in the order in which they will enter the pool. Single calls are ordered by index.
 ///
-/// The garbage collector does not see them: submitted work is done even if only its own arguments refer to
-/// the pool.
+/// The offers are hidden from the garbage collector, so that submitted work still runs even if only its own arguments
+/// refer to the pool.
 #[derive(Default)]
 pub(super) struct HeldOffers(Mutex<BTreeMap<(JobId, u64), HeldOffer>>);
 
@@ -41,14 +41,14 @@ impl HeldOffers {
     fn take_next(&self, py: Python<'_>, job: JobId, count: u64) -> PyResult<Option<(u64, HeldOffer)>> {
         guard::attached(py, &self.0, |offers| {
             let (&(_, position), held) = offers.range((job, 0)..=(job, u64::MAX)).next()?;
-            // A call must enter with the index that its caller was given. The one before it may not be stored
-            // yet.
+            // A call must enter the pool with the index that its caller was given. The preceding call may not have been
+            // stored yet.
             let is_next = matches!(held, HeldOffer::Rest { .. }) || position == count;
             is_next.then(|| offers.remove(&(job, position)).map(|held| (position, held)))?
         })
     }
 
-    /// Returns how many items wait, of one job or of all.
+    /// Returns the number of waiting items in `job`, or in all jobs if `job` is `None`.
     pub(super) fn items(&self, py: Python<'_>, job: Option<JobId>) -> PyResult<u64> {
         let count = |held: &HeldOffer| match held {
             HeldOffer::Call { .. } => 1,
@@ -61,7 +61,7 @@ impl HeldOffers {
 
     /// Withdraws a single call; returns whether it was waiting here.
     pub(super) fn withdraw(&self, py: Python<'_>, job: JobId, index: u64) -> PyResult<bool> {
-        // The call is dropped after the lock is released, because that may run the user's code.
+        // The call is dropped after the lock is released, because dropping it may run user code.
         let call = guard::attached(py, &self.0, |offers| {
             let held = offers.get_mut(&(job, index))?;
             matches!(held, HeldOffer::Call { .. }).then(|| std::mem::replace(held, HeldOffer::Withdrawn))
@@ -107,7 +107,7 @@ impl PoolCore {
         Ok(index)
     }
 
-    /// Encodes items while there is room; the others wait.
+    /// Encodes items while there is room; the remaining items wait.
     pub(super) fn enter_items(
         &self,
         job: JobId,
@@ -129,7 +129,8 @@ impl PoolCore {
         if let Some(position) = pool.wait_for_room(job) {
             let function = function.clone().unbind();
             self.held.put(py, job, position, HeldOffer::Rest { function, source, sealed })?;
-            // As in `enter_call`: the host may have been told of room before the offer was stored.
+            // Pump again, as in `enter_call`, because the host may have been notified of free room before the offer was
+            // stored.
             pool.pump_once();
         }
         Ok(())
@@ -150,7 +151,8 @@ impl PoolCore {
                 HeldOffer::Rest { function, mut source, sealed } => {
                     let mut offering = Offering::new(self, job, function.bind(py), false)?;
                     let is_over = offering.with_room(&mut source, true)?;
-                    // This precedes sealing the job, so that the following pump finds no waiting offer.
+                    // The offer is marked as served before the job is sealed, so that the following pump finds no
+                    // waiting offer.
                     if is_over {
                         pool.served(job);
                     }
@@ -161,7 +163,7 @@ impl PoolCore {
                 }
             }
         }
-        // The driver tells the host again if offers are left and there is room.
+        // The driver notifies the host again if offers are left and there is room.
         pool.pump_once();
         Ok(())
     }

@@ -19,7 +19,8 @@ use super::{PoolCore, is_in_time};
 /// A function that tasks call. Workers keep it as long as this object or an unfinished item refers to it.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(in super::super) struct PoolFunction {
-    /// Weak, because the garbage collector sees a pool's objects only when nobody else refers to the pool.
+    /// This reference is weak, because the garbage collector sees a pool's objects only when nothing else refers to the
+    /// pool.
     pool: Weak<Pool>,
     pub(super) number: u32,
 }
@@ -69,7 +70,7 @@ impl PoolJob {
 #[shielded]
 #[pymethods]
 impl PoolJob {
-    /// Encodes items and hands them out; large ones wait until there is room for them. `chunks`: see
+    /// Encodes items and submits them; large items wait until there is room. For `chunks`, see
     /// `coterie._pool.chunks.Chunks`.
     #[pyo3(signature = (function, items, sealed, chunks = None))]
     fn offer(
@@ -83,7 +84,7 @@ impl PoolJob {
         core.enter_items(self.id, function, ItemSource::of(items, !core.threads, chunks)?, sealed)
     }
 
-    /// Hands out a single call, now or when there is room, and returns its index. `waits`: the caller will
+    /// Submits a single call, at once or when there is room, and returns its index. If `waits` is true, the caller will
     /// wait for the result, so no other thread needs to watch for it.
     fn offer_call(
         &self,
@@ -182,32 +183,34 @@ impl PoolJob {
         }
     }
 
-    /// Drops the job. No further item or chunk is begun, and the results of running ones are discarded.
+    /// Drops the job. No further item or chunk is started, and the results of those still running are discarded.
     fn cancel(&self, py: Python<'_>) -> PyResult<()> {
         let Some(pool) = self.pool() else { return Ok(()) };
-        // A job's items are in two places: those that wait for room are not in the driver yet.
+        // Items that wait for room are not in the driver yet, so they must be dropped separately.
         self.core.get().held.forget(py, self.id)?;
         pool.cancel(self.id);
         Ok(())
     }
 
-    /// Withdraws a single call that has not been begun. Returns false if it is too late.
+    /// Withdraws a single call that has not started. Returns false if it is too late.
     fn withdraw(&self, py: Python<'_>, call: u64) -> PyResult<bool> {
         let Some(pool) = self.pool() else { return Ok(false) };
         Ok(self.core.get().held.withdraw(py, self.id, call)? || pool.withdraw(self.id, call))
     }
 
-    /// Returns the workers that run an item, or only `item`.
+    /// Returns the workers that are running any of the job's items or, if `item` is given, that item.
     fn runners(&self, item: Option<u64>) -> Vec<usize> {
         self.pool().map_or_else(Vec::new, |pool| pool.runners(self.id, item))
     }
 
-    /// Interrupts the running items, or only `item`; returns how many worker processes run them.
+    /// Interrupts all running items of the job, or only `item` if it is given. Returns how many worker processes are
+    /// running them.
     fn interrupt(&self, item: Option<u64>) -> usize {
         self.pool().map_or(0, |pool| pool.interrupt(self.id, item))
     }
 
-    /// Kills the worker processes that run an item, or only `item`; returns how many.
+    /// Kills the worker processes that are running any of the job's items or, if `item` is given, that item. Returns
+    /// how many were killed.
     fn kill_runners(&self, item: Option<u64>) -> usize {
         self.pool().map_or(0, |pool| pool.kill_runners(self.id, item))
     }

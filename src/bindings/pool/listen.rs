@@ -13,8 +13,8 @@ use pyo3::prelude::*;
 
 use super::super::guard;
 
-/// Calls a function whenever a descriptor is readable, until the function returns False. The sleeping thread
-/// is invisible to Python, so the check whether this process may fork does not count it.
+/// Calls a function whenever a descriptor is readable, until the function returns False. The sleeping thread is
+/// invisible to Python, so it is not counted when checking whether this process may fork.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(in super::super) struct PoolListener {
     /// A channel that is disconnected when the thread has left Python. Any number of threads can wait for
@@ -32,13 +32,14 @@ impl PoolListener {
     fn new(file: RawFd, callback: Py<PyAny>) -> PyResult<Self> {
         let (end, alive) = bounded(0);
         let listen = move || {
-            // Dropped when the thread ends. `JoinHandle` cannot wait with a timeout, but the channel can.
+            // This sender is dropped when the thread ends. A channel is used because `JoinHandle` cannot wait with a
+            // timeout.
             let _end = end;
             system::block_signals();
             // After a spurious wake-up with nothing to read, the thread sleeps again.
             while !system::readable(&[file], Instant::NEVER)[0] || call_back(&callback) {}
-            // Dropped while attached, so that the function's reference is released now and not at some later
-            // call.
+            // The callback is dropped while attached, so that its reference is released at once and not during some
+            // later call.
             Python::attach(|_| drop(callback));
         };
         let thread = std::thread::Builder::new().name("coterie-listen".into()).spawn(listen)?;

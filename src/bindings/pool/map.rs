@@ -31,7 +31,7 @@ struct MapResults {
 
 impl MapResults {
     fn new(py: Python<'_>, length: usize) -> PyResult<Self> {
-        // SAFETY: attached. Nobody looks at the list before all its slots are filled.
+        // SAFETY: this thread is attached, and no code reads the list before all its slots are filled.
         let list = unsafe { Bound::from_owned_ptr_or_err(py, ffi::PyList_New(length as ffi::Py_ssize_t))? };
         Ok(Self {
             list: list.cast_into::<PyList>()?.unbind(),
@@ -86,7 +86,7 @@ impl MapResults {
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(in super::super) struct PoolMap {
     job: Py<PoolJob>,
-    /// Taken out while a thread uses it.
+    /// A thread takes the state out of the mutex while it uses it.
     state: Mutex<Option<MapState>>,
 }
 
@@ -130,9 +130,9 @@ impl PoolMap {
                 state.is_over = true;
                 return Ok(true);
             }
-            // Check for signals even if results arrive so fast that this thread never sleeps. Do not check in
-            // every round: a check also runs the garbage collector, which visits all objects after a hundred
-            // runs.
+            // Check for signals even if results arrive so fast that this thread never sleeps. Do not check in every
+            // round, because a check also runs the garbage collector, and a hundred collections lead to a full one that
+            // visits all objects.
             if system::now() - checked >= SIGNAL_CHECK_INTERVAL {
                 checked = system::now();
                 py.check_signals()?;
@@ -172,8 +172,8 @@ impl PoolMap {
     /// Collects results until the map is complete or no more will come. Returns false on timeout.
     fn advance(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<bool> {
         let deadline = super::deadline(timeout);
-        // Taken out of its lock, because decoding runs Python code and waiting detaches. It is put back after
-        // an error too, so that the caller may wait again.
+        // The state is taken out of its mutex, because decoding runs Python code and waiting detaches the thread. The
+        // state is put back even after an error, so that the caller may wait again.
         let mut state = self.take_state(py)?;
         let waited = self.work(py, &mut state, deadline);
         guard::attached(py, &self.state, |stored| *stored = Some(state))?;

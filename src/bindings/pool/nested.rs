@@ -31,7 +31,8 @@ const TUPLE: u8 = 7;
 const LIST: u8 = 8;
 const DICT: u8 = 9;
 
-/// Appends the object. Returns false if it cannot be encoded here; a part of it may have been appended then.
+/// Appends the object. Returns false if this module cannot encode it; in that case, part of it may already have been
+/// appended.
 pub(super) fn encode(object: &Bound<'_, PyAny>, bytes: &mut Vec<u8>) -> bool {
     append(object, bytes, DEPTH_MAX).is_some()
 }
@@ -46,9 +47,10 @@ pub(in super::super) fn encode_any(object: &Bound<'_, PyAny>, bytes: &mut Vec<u8
 
 fn append(object: &Bound<'_, PyAny>, bytes: &mut Vec<u8>, depth: u32) -> Option<()> {
     let (py, container) = (object.py(), object.as_ptr());
-    // PyO3's iterators over lists and dicts would take a reference to each element, and so change its count.
-    // SAFETY: the object is alive and of the type that each function expects, and indices are within its
-    // length. No Python code runs here, so borrowed elements stay alive.
+    // The C API is used because PyO3's iterators over lists and dicts would change each element's reference count.
+    //
+    // SAFETY: the object is alive and of the type that each function expects, and indices are within its length. No
+    // Python code runs here, so borrowed elements stay alive.
     unsafe {
         let kind = ffi::Py_TYPE(container);
         let element = |element, bytes: &mut _| append_element(&Borrowed::from_ptr(py, element), bytes, depth);
@@ -77,9 +79,9 @@ fn append(object: &Bound<'_, PyAny>, bytes: &mut Vec<u8>, depth: u32) -> Option<
     }
 }
 
-/// Appends an element of a container. The element arrives as a new object, so an element that has other
-/// references (perhaps in the same item) is encoded only if the difference cannot be noticed: a bool, or a
-/// tuple of plain values.
+/// Appends an element of a container. The receiver gets a copy of the element. So an element with other references
+/// (perhaps in the same item) is encoded only if a copy behaves the same, that is, if it is a bool or a tuple of plain
+/// values.
 #[inline(always)]
 #[expect(clippy::inline_always, reason = "a call for each element slows a map of small containers")]
 fn append_element(element: &Bound<'_, PyAny>, bytes: &mut Vec<u8>, depth: u32) -> Option<()> {
@@ -174,8 +176,8 @@ struct NestedReader<'a, 'py> {
     keys: &'a mut Vec<Option<RecentKey>>,
 }
 
-/// Element readers return `None` on failure because an `Option` fits into a register and a `PyResult` does
-/// not. Python's exception is then set, unless the bytes are corrupt.
+/// Element readers return `None` on failure because an `Option` fits into a register and a `PyResult` does not. On
+/// failure a Python exception is set, unless the cause is corrupt bytes.
 impl<'a, 'py> NestedReader<'a, 'py> {
     fn next(&mut self) -> PyResult<Bound<'py, PyAny>> {
         self.object(DEPTH_MAX + 1).ok_or_else(|| PyErr::take(self.py).unwrap_or_else(corrupt))
@@ -199,12 +201,13 @@ impl<'a, 'py> NestedReader<'a, 'py> {
         }
     }
 
-    /// Reads a tuple or a list. PyO3 would need all elements first, in a vector.
+    /// Reads a tuple or a list. This uses the C API, because PyO3 would need all elements in a vector first.
     fn sequence(&mut self, depth: u32, is_tuple: bool) -> Option<Bound<'py, PyAny>> {
         let new = if is_tuple { ffi::PyTuple_New } else { ffi::PyList_New };
         let set = if is_tuple { ffi::PyTuple_SetItem } else { ffi::PyList_SetItem };
         let length = self.length()? as Py_ssize_t;
-        // SAFETY: attached. Nobody sees the sequence before all its slots are filled, or it is dropped.
+        // SAFETY: this thread is attached. The sequence is either filled completely before other code sees it, or
+        // dropped.
         let sequence = unsafe { Bound::from_owned_ptr_or_opt(self.py, new(length))? };
         let mut has_containers = false;
         for at in 0..length {
@@ -237,7 +240,7 @@ impl<'a, 'py> NestedReader<'a, 'py> {
         if body.len() > SHORT {
             return text(self.py, body);
         }
-        // Allocated on first use: most decoders never see a dict.
+        // The cache is allocated on first use, because most decoders never see a dict.
         if self.keys.is_empty() {
             self.keys.resize_with(KEYS, || None);
         }

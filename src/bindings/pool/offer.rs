@@ -15,27 +15,28 @@ use super::codec::{self, Encoded, Sender};
 use super::stopwatch::Spent;
 use super::{PoolCore, PoolFunction};
 
-/// Items are encoded and handed out in slices of this many bytes, so that workers begin while others are
-/// encoded. Half of a ring: smaller slices wake the workers more often.
+/// Items are encoded and submitted in slices of this many bytes, so that workers can start while later items are still
+/// being encoded. A slice is half a ring, because smaller slices would wake the workers more often.
 const SLICE: usize = RING / 2;
 
 /// Where items come from.
 pub(super) struct ItemSource {
     items: Items,
-    /// Items that were read ahead, and how many of them were used since.
+    /// Items that were read ahead, and how many of them have been consumed.
     ahead: Option<(Py<PyList>, usize)>,
     chunks: Option<ItemChunks>,
 }
 
 /// How the items of a map are divided into chunks, whose items share objects.
 struct ItemChunks {
-    /// A Python callable that receives the items of a chunk. It returns a function that holds the items and
-    /// takes an index into the chunk, or `None` if the items share no objects.
+    /// A Python callable that receives the items of a chunk. If the items share objects, it returns a function that
+    /// holds the items and is called with an index into the chunk. Otherwise it returns `None`.
     join: Py<PyAny>,
-    /// Whether `join` is called for all chunks, and not only where items are pickled.
+    /// Whether `join` is called for every chunk, and not only for chunks with items that need pickle.
     is_always: bool,
     size: u64,
-    /// How many items of the current chunk are left, and whether `join` was called for it or need not be.
+    /// `left` is the number of items left in the current chunk. `is_settled` is true if `join` has been called for the
+    /// chunk, or is not needed.
     left: u64,
     is_settled: bool,
 }
@@ -74,8 +75,8 @@ impl ItemChunks {
 }
 
 impl ItemSource {
-    /// Returns a source that reads `items`. `numbers`: whether a range may be read as numbers. `chunks`: see
-    /// `coterie._pool.chunks.Chunks`.
+    /// Returns a source that reads `items`. If `numbers` is true, a range may be read as plain numbers. For `chunks`,
+    /// see `coterie._pool.chunks.Chunks`.
     pub(super) fn of(
         items: &Bound<'_, PyAny>,
         numbers: bool,
@@ -91,7 +92,7 @@ impl ItemSource {
         self.items.left(py) + ahead as u64
     }
 
-    /// Returns whether the source can be read later as well, because reading it runs no user code.
+    /// Returns whether reading the source can be deferred, which is the case if reading it runs no user code.
     pub(super) fn can_be_read_later(&self) -> bool {
         !matches!(self.items, Items::Iterator(_))
     }
@@ -134,9 +135,9 @@ impl ItemSource {
             && self.ahead.is_none()
     }
 
-    /// Reads the rest of the current chunk after `first`, or the next chunk, and passes it to
-    /// `ItemChunks::join`. Returns the number of items and the function that holds them. Without a function,
-    /// the items are read again one by one.
+    /// Reads `first` and the rest of the current chunk, or else the next chunk, and passes the items to
+    /// `ItemChunks::join`. Returns the number of items and the function that holds them. If `join` returns no function,
+    /// the items are buffered to be read again one by one.
     fn join<'py>(
         &mut self,
         py: Python<'py>,
@@ -267,7 +268,8 @@ pub(super) struct Offering<'a, 'py> {
     function: u32,
     waits: bool,
     batch: Encoded,
-    /// Whether `some` returns after handing out a batch, and whether its current call has handed one out.
+    /// `pauses` makes `some` return after it submits a batch. `has_handed_out` is true if the current call of `some`
+    /// has submitted a batch.
     pauses: bool,
     has_handed_out: bool,
     watch: Spent<'a>,
@@ -328,11 +330,11 @@ impl<'a, 'py> Offering<'a, 'py> {
         Ok(false)
     }
 
-    /// Joins the rest of a chunk after `first`, and hands it out if its items share objects. Returns the
-    /// number of its items, or `None` if they must be handed out one by one.
+    /// Joins the rest of a chunk after `first`, and submits the chunk if its items share objects. Returns the number of
+    /// items, or `None` if they must be submitted one by one.
     fn join(&mut self, source: &mut ItemSource, first: Option<&Bound<'py, PyAny>>) -> PyResult<Option<u64>> {
         let (count, Some(function)) = source.join(self.py, first)? else { return Ok(None) };
-        // Earlier items go first: they have the lower indices, and need not stay together.
+        // Earlier items are submitted first, because they have lower indices. They need not stay together.
         self.hand_out(false);
         self.pool.keep_together(self.job);
         let mut numbers = Encoded::default();
@@ -343,8 +345,8 @@ impl<'a, 'py> Offering<'a, 'py> {
         Ok(Some(count as u64))
     }
 
-    /// Encodes all items of a source, or with `may_wait` only as long as there is room; returns whether the
-    /// source is exhausted.
+    /// Encodes all items of a source, and returns whether the source is exhausted. If `may_wait` is true, stops early
+    /// when there is no more room.
     pub(super) fn with_room(&mut self, source: &mut ItemSource, may_wait: bool) -> PyResult<bool> {
         // Room is checked only once per batch, because the check takes the pool's lock.
         self.pauses = may_wait;
@@ -379,7 +381,7 @@ impl<'a, 'py> Offering<'a, 'py> {
     }
 
     fn push_other(&mut self, item: &Bound<'py, PyAny>) -> PyResult<bool> {
-        // An item that only its list and this function refer to cannot occur twice in the chunk.
+        // If only its list and this function refer to an item, the item cannot occur twice in the chunk.
         if self.sender.refuses_pickle.get() && codec::references(item) > 2 && codec::plain(item).is_none() {
             return Ok(false);
         }
@@ -396,7 +398,7 @@ impl<'a, 'py> Offering<'a, 'py> {
             }
             Err(_) if self.sender.refuses_pickle.get() => return Ok(false),
             Err(error) => {
-                // The items before this one go first, so that the error gets this item's index.
+                // The preceding items are submitted first, so that the error gets this item's index.
                 self.hand_out(false);
                 self.core.offer_error(self.py, self.job, &error)?;
             }
@@ -404,12 +406,12 @@ impl<'a, 'py> Offering<'a, 'py> {
         Ok(true)
     }
 
-    /// Hands out the remaining items, and stops counting the time of encoding.
+    /// Submits the remaining items, and stops measuring the encoding time.
     pub(super) fn finish(mut self, sealed: bool) {
         self.hand_out(sealed);
     }
 
-    /// Hands out the items that are encoded. `sealed`: no more items will come.
+    /// Submits the items encoded so far. `sealed` means that no more items will come.
     fn hand_out(&mut self, sealed: bool) {
         // An empty batch is still offered if it has to seal the job.
         if self.batch.is_empty() && !sealed {

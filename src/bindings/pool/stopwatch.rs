@@ -15,7 +15,7 @@ const LONG: u64 = 20_000;
 /// A worker's stopwatch. It reports all time except pauses, split between reading, calling and writing in the
 /// proportions of the last measured item.
 pub(super) struct Stopwatch {
-    /// The time up to this moment is reported already.
+    /// The time before this instant has already been reported.
     since: Instant,
     stride: u32,
     /// How many items are skipped before the next one is measured.
@@ -23,14 +23,14 @@ pub(super) struct Stopwatch {
     /// When the item that is being measured began, when it was read, and when its call returned.
     marks: [Instant; 3],
     count: usize,
-    /// Nanoseconds of each part of the item that was measured last.
+    /// The nanoseconds spent on each phase (reading, calling, writing) of the last measured item.
     parts: [u64; 3],
 }
 
 impl Stopwatch {
     pub(super) fn new() -> Self {
         let since = system::now();
-        // Until an item was measured, all time counts as the user's code.
+        // Until an item has been measured, all time is attributed to the user's code.
         Self { since, stride: 1, left: 0, marks: [since; 3], count: 0, parts: [0, 1, 0] }
     }
 
@@ -45,7 +45,7 @@ impl Stopwatch {
         self.count = 1;
     }
 
-    /// Ends a part of the item.
+    /// Ends one phase of the item, such as reading or calling.
     #[inline]
     pub(super) fn lap(&mut self) {
         if self.count > 0 && self.count < 3 {
@@ -89,7 +89,8 @@ impl Stopwatch {
         let span = (now - self.since).as_nanos() as u64;
         self.since = now;
         let whole: u64 = self.parts.iter().sum::<u64>().max(1);
-        // In 128 bits: the product of two times of a few seconds, in nanoseconds, overflows 64.
+        // This is computed in 128 bits, because the product of two durations of a few seconds, in nanoseconds,
+        // overflows 64 bits.
         let share = |part: u64| (u128::from(span) * u128::from(part) / u128::from(whole)) as u64;
         report(self.parts.map(share));
     }

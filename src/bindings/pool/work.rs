@@ -37,7 +37,7 @@ pub(in super::super) struct PoolWorkerChannel {
     arena: Option<Arc<Arena>>,
     worker: usize,
     objects: Option<Arc<Objects>>,
-    /// Taken out while it is used, so that a signal handler finds no lock taken.
+    /// The channel is taken out of the mutex while in use, so that a signal handler never finds the lock held.
     channel: Mutex<Option<WorkerChannel>>,
     /// The last claim that was interrupted or has already finished.
     interrupted: AtomicU32,
@@ -104,8 +104,8 @@ impl PoolWorkerChannel {
     }
 }
 
-/// Ends this process when the other end of `file` is closed. With `group` it ends its process group, which
-/// must be the pool's own.
+/// Ends this process when the other end of `file` is closed. If `group` is true, ends the whole process group, which
+/// must belong to the pool.
 #[shielded]
 #[pyfunction]
 pub(in super::super) fn pool_follow(file: i32, group: bool) -> PyResult<()> {
@@ -150,7 +150,7 @@ impl<'py> WorkerLoop<'_, 'py> {
                 }
                 NextTask::Nothing => {
                     self.watch.pause(|spent| channel.spend(spent));
-                    // A SIGINT for an item that has ended meanwhile would end the worker.
+                    // Mark the last claim as finished. Otherwise a late SIGINT for its item would end the worker.
                     self.interrupted.store(channel.claims(), Ordering::Relaxed);
                     wait(self.py, channel, WorkerChannel::has_next)?;
                     self.watch.resume();
@@ -160,14 +160,14 @@ impl<'py> WorkerLoop<'_, 'py> {
         }
     }
 
-    /// Reads the claimed item; returns the function to call and the item. Definitions that come before it are
-    /// stored.
+    /// Reads the claimed item, and returns the function to call and the item. Any function definitions that precede the
+    /// item are stored.
     fn read(&mut self, channel: &mut WorkerChannel) -> PyResult<(u32, PyResult<Bound<'py, PyAny>>)> {
         loop {
             match channel.read() {
                 ReaderResult::Message(header, body) if header.kind == BodyKind::Function => {
                     let number = header.function as usize;
-                    // The number stands for another function from now on.
+                    // This number is being reassigned to another function, so its cached failure is dropped.
                     self.failure.take_if(|(function, _)| *function == header.function);
                     if self.functions.len() <= number {
                         self.functions.resize_with(number + 1, || WorkerFunction::Unknown);
@@ -175,7 +175,7 @@ impl<'py> WorkerLoop<'_, 'py> {
                     }
                     let (definition, body) = DefinitionHeader::split(body)?;
                     self.fails_once[number] = definition.fails_once;
-                    // Loaded with its first call, so that an error in loading becomes that item's result.
+                    // The function is loaded on its first call, so that a loading error becomes that item's result.
                     self.functions[number] = WorkerFunction::Unloaded(definition, body.to_vec());
                     channel.release();
                 }
@@ -186,8 +186,8 @@ impl<'py> WorkerLoop<'_, 'py> {
                     return Ok((header.function, item));
                 }
                 ReaderResult::Nothing => {
-                    // The fragments so far are copied out of the ring: make room for the rest, and ask for
-                    // it.
+                    // The fragments received so far have been copied out of the ring. Release their space, and ask the
+                    // pool for the rest.
                     channel.release();
                     channel.ring();
                     wait(self.py, channel, WorkerChannel::has_more)?;
@@ -290,7 +290,7 @@ impl<'py> WorkerLoop<'_, 'py> {
         if let Some((_, failure)) = self.failure.as_ref().filter(|(failed, _)| *failed == function) {
             return send(self.py, channel, BodyKind::Error, failure);
         }
-        // This stores the traceback in the exception, or it is lost when the exception is raised again
+        // This stores the traceback in the exception; otherwise it would be lost when the exception is raised again
         // elsewhere. Assigning `__traceback__` would fail for a frozen class.
         let value = &error.clone_ref(self.py).into_value(self.py).into_bound(self.py).into_any();
         if let Some(objects) = self.receiver.objects {
@@ -309,7 +309,8 @@ impl<'py> WorkerLoop<'_, 'py> {
 fn send(py: Python<'_>, channel: &mut WorkerChannel, kind: BodyKind, body: &[u8]) -> PyResult<()> {
     if body.len() <= BODY_MAX {
         loop {
-            // Read before the attempt: if the pool makes room in between, the wait below ends at once.
+            // The head is read before the write attempt, so that the wait below ends at once if the pool makes room in
+            // between.
             let head = channel.result_head();
             if channel.write(kind, body) {
                 return Ok(());

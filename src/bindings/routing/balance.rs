@@ -55,14 +55,14 @@ pub(super) struct SharedBalancer {
     /// The slot of each backend, found by equality; [`NOWHERE`] while the backend is being added.
     slots: Py<PyDict>,
     clock: OnceLock<Py<PyAny>>,
-    /// The id of the process that created the lock, and a `threading.RLock` that is held during each change
-    /// of the table. A change looks backends up by `__hash__` and `__eq__`, which is Python code and must not
-    /// run under `inner`.
+    /// The id of the process that created the lock, and a `threading.RLock` that is held during each change of the
+    /// table. A change looks up backends with `__hash__` and `__eq__`, which are Python code and must not run while
+    /// `inner` is locked.
     changes: ArcSwap<(u32, Py<PyAny>)>,
-    /// For a policy that places requests by key: whether its ring takes integer keys modulo 2^64. `None` for
-    /// others.
+    /// Whether the policy's ring takes integer keys modulo 2^64, or `None` if the policy does not place requests by
+    /// key.
     keyed: Option<bool>,
-    /// For a policy without a user-supplied seed: the value of [`forks`] in the process that drew the seed.
+    /// The value of [`forks`] in the process that drew the policy's seed. Only set if the user supplied no seed.
     seeded_in: Option<AtomicU64>,
 }
 
@@ -77,12 +77,12 @@ struct FastBalancer {
 struct BalancerTable {
     balancer: balance::Balancer,
     backends: Vec<Option<Py<PyAny>>>,
-    /// The backends that are strings, which a proxy reads as addresses without the interpreter.
+    /// The address of each backend that is a string. A proxy can read these without the interpreter.
     addresses: Vec<Option<Arc<str>>>,
     identities: Identities,
 }
 
-/// Returns the layer for the settings of `coterie.balance.Healthy`, which has checked them.
+/// Returns the layer for the settings of `coterie.balance.Healthy`. That class has already validated them.
 fn healthy(given: &Bound<'_, PyDict>, seed: u64) -> PyResult<Healthy> {
     let settings = read_settings!(given, HealthSettings:
         consecutive_failures success_rate_min window window_requests_min ejection_time ejection_time_max ejected_max
@@ -91,7 +91,7 @@ fn healthy(given: &Bound<'_, PyDict>, seed: u64) -> PyResult<Healthy> {
     Ok(Healthy::new(settings, seed))
 }
 
-/// Converts a number of seconds that Python has checked. Numbers beyond the range of `Duration` give its
+/// Converts a number of seconds that Python has validated. Numbers beyond the range of `Duration` saturate at its
 /// maximum.
 fn seconds(span: f64) -> Duration {
     Duration::try_from_secs_f64(span).unwrap_or(Duration::MAX)
@@ -191,7 +191,7 @@ impl PyBalancer {
         {
             return Ok(backend);
         }
-        // Both may run Python code, so they come before the lock is taken.
+        // `now` and `slots_of` may run Python code, so they are called before the lock is taken.
         let now = self.now(py)?;
         let exclude = self.shared.slots_of(exclude)?;
         self.choose(py, BackendRequest { now, key, exclude: &exclude }, |_, _| ())
@@ -253,7 +253,7 @@ impl PyBalancer {
             let resume = |inner: &mut BalancerTable| {
                 let is_resumed = inner.balancer.resume(now, slot, weight);
                 if is_resumed && let Some(address) = cell(&mut inner.addresses, slot) {
-                    // A proxy recognizes a new backend by the new allocation of its address.
+                    // The address is reallocated, because a proxy treats a new allocation as a new backend.
                     *address = Arc::from(&**address);
                 }
                 is_resumed
@@ -297,7 +297,7 @@ impl PyBalancer {
         self.shared.publish(py)
     }
 
-    /// Remove a backend: with `drain` after its last request has ended, otherwise at once.
+    /// Remove a backend at once or, if `drain` is true, after its last request has ended.
     #[pyo3(name = "_discard")]
     fn discard(&self, py: Python<'_>, backend: &Bound<'_, PyAny>, drain: bool) -> PyResult<()> {
         let shared = &self.shared;
@@ -333,7 +333,8 @@ impl PyBalancer {
         self.shared.publish(py)
     }
 
-    /// Record in the `Trusted` layer why a backend does not satisfy its policy; None if it does.
+    /// Record in the `Trusted` layer why a backend does not satisfy the layer's policy. `refusal` is None if the
+    /// backend satisfies it.
     #[pyo3(name = "_judge")]
     fn judge(&self, py: Python<'_>, backend: &Bound<'_, PyAny>, refusal: Option<String>) -> PyResult<()> {
         let _changing = self.shared.changing(py)?;
@@ -392,8 +393,8 @@ impl PyBalancer {
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
-        // The collector must meet each reference only once, so a layer leaves the shared ones to the lowest
-        // balancer.
+        // The garbage collector must visit each reference only once, so only the lowest balancer reports the shared
+        // references.
         if let Some(below) = &self.below {
             return visit.call(below);
         }
@@ -420,7 +421,7 @@ impl PyBalancer {
         if self.below.is_some() {
             return;
         }
-        // The backends are dropped after the lock is released, because that may run Python code.
+        // The backends are dropped after the lock is released, because dropping them may run Python code.
         let backends = self.shared.inner.try_lock().map(|mut inner| std::mem::take(&mut inner.backends));
         drop(self.shared.fast.swap(None));
         drop(backends);
@@ -465,7 +466,8 @@ impl PyBalancer {
         let under = below.get();
         let shared = Arc::clone(&under.shared);
         if let Some(clock) = clock {
-            // Compared by equality, because each access to a bound method creates a new object.
+            // The clocks are compared by equality, not identity, because each access to a bound method creates a new
+            // object.
             if !shared.clock.get_or_init(|| clock.clone_ref(py)).bind(py).eq(&clock)? {
                 return Err(errors::ConfigError::new_err(
                     "the balancer below has a clock of its own; pass that one, or none",
@@ -552,13 +554,13 @@ impl PyBalancer {
         let version = shared.version.load(Ordering::SeqCst);
         let fast = shared.fast.load();
         let Some(fast) = &*fast else { return Ok(false) };
-        // A draining backend is not in the snapshot, so the end of its request takes the lock, where it can
-        // be removed.
+        // A draining backend is not in the snapshot, so its requests end on the locked path, which can remove the
+        // backend.
         let Some(slot) = fast.identities.find(backend.as_ptr()) else { return Ok(false) };
         let Some((_, counters)) = &fast.members[slot as usize] else { return Ok(false) };
         counters.end(outcome);
-        // If another thread has started to drain the backend meanwhile, it may have seen this request as
-        // open. Then this thread has to remove the backend.
+        // If another thread has started to drain the backend meanwhile, that thread may have seen this request as still
+        // open. In that case this thread has to remove the backend.
         if shared.version.load(Ordering::SeqCst) != version {
             shared.remove_if_drained(py, slot)?;
         }

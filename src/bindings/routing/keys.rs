@@ -10,8 +10,8 @@ use pyo3::ffi;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyInt, PyList, PyString};
 
-/// The keys of a batch, independent of the Python objects from which they were read: other threads may change
-/// those during the lookups, which run detached.
+/// The keys of a batch. They are independent of the Python objects from which they were read, because other threads may
+/// change those objects while the lookups run detached.
 #[derive(Default)]
 pub(super) struct KeyBatch<'py> {
     /// The keys. They borrow from `full`, `open` and `kept`, so they must not outlive this batch.
@@ -58,7 +58,7 @@ impl<'py> KeyBatch<'py> {
             list.iter().try_for_each(|item| batch.add(item, wraps))?;
             return Ok(batch);
         }
-        // A text is iterable too, and would silently become one key for each character.
+        // A `str` or `bytes` is iterable too, and would silently become one key per character.
         if keys.is_instance_of::<PyString>() || keys.is_instance_of::<PyBytes>() {
             let kind = keys.get_type().name()?;
             return Err(PyTypeError::new_err(format!(
@@ -70,7 +70,7 @@ impl<'py> KeyBatch<'py> {
         {
             return Ok(batch);
         }
-        // Another iterable, or an array that `read_array` does not support: read its elements as Python
+        // For any other iterable, including an array that `read_array` does not support, read the elements as Python
         // objects.
         let items = if keys.hasattr("tolist")? { keys.call_method0("tolist")? } else { keys.clone() };
         for item in items.try_iter()? {
@@ -102,9 +102,9 @@ impl<'py> KeyBatch<'py> {
 
     #[inline]
     fn add(&mut self, item: Bound<'py, PyAny>, wraps: bool) -> PyResult<()> {
-        // A fast path for short strings, which nearly all keys are. It keeps the address and the length in
-        // registers: writing a `RingKey` to memory in two halves and reading it back as a whole would double
-        // the time.
+        // This is a fast path for short strings, because nearly all keys are short strings. It keeps the address and
+        // the length in registers. Writing a `RingKey` to memory in two halves and reading it back as a whole would
+        // double the time.
         if item.is_exact_instance_of::<PyString>() {
             let text = item.cast_exact::<PyString>()?.to_str()?.as_bytes();
             if text.len() <= COPIED_MAX {
@@ -122,8 +122,8 @@ impl<'py> KeyBatch<'py> {
             RingKey::Integer(integer) => RingKey::Integer(integer),
             RingKey::Text(text) if text.len() <= COPIED_MAX => RingKey::Text(self.copied(text)),
             RingKey::Text(text) => {
-                // SAFETY: the bytes belong to `item` or to `digits`, which are kept for as long as the keys;
-                // an object stays where it is when the reference to it moves.
+                // SAFETY: the bytes belong to `item` or to `digits`, which are kept alive as long as the keys. Moving a
+                // reference does not move the Python object.
                 let text = unsafe { std::mem::transmute::<&[u8], &'static [u8]>(text) };
                 self.kept.extend(digits);
                 self.kept.push(item);
@@ -185,7 +185,7 @@ impl<'py> KeyBatch<'py> {
         let format = buffer.format().to_bytes();
         let (&unit, digits) = format.split_last()?;
         let digits = if let [b'<' | b'>' | b'=' | b'@', digits @ ..] = digits { digits } else { digits };
-        // In a buffer's format, `s` stands for bytes and `w` for code points of four bytes, each after their
+        // In a buffer's format string, `s` means bytes and `w` means four-byte code points. The letter is preceded by a
         // count.
         if !digits.iter().all(u8::is_ascii_digit) || (unit != b'w' && unit != b's') {
             return None;
@@ -226,7 +226,7 @@ fn widened<T: Element + TryInto<i64>>(
     Ok(elements.into_iter().map(|element| element.try_into().ok().map(RingKey::Integer)).collect())
 }
 
-/// Returns the length of an element without the zeros with which NumPy pads texts, and which it ignores when
+/// Returns the length of an element without its trailing zeros. NumPy pads strings with zeros, and ignores them when
 /// reading.
 fn length_without_padding(element: &[u8], unit: usize) -> usize {
     let last = element.chunks_exact(unit).rposition(|unit| unit.iter().any(|&byte| byte != 0));

@@ -21,7 +21,7 @@ use pyo3::prelude::*;
 use super::balance::{PyBalancer, SharedBalancer};
 use crate::errors;
 
-/// The settings of `coterie.balance.Proxy`, which has checked them. Times are in seconds.
+/// The settings of `coterie.balance.Proxy`, already validated by that class. Times are in seconds.
 #[derive(FromPyObject)]
 struct ProxyArguments {
     tcp: bool,
@@ -170,7 +170,7 @@ pub(crate) struct PyProxy {
     /// The addresses at which the proxy listens.
     #[pyo3(get, name = "_addresses")]
     addresses: Vec<String>,
-    /// `None` once it is closed.
+    /// `None` once the proxy is closed.
     running: Mutex<Option<Proxy>>,
     /// The value of [`forks`] in the process that has the proxy's thread.
     owner_forks: u64,
@@ -217,7 +217,7 @@ impl PyProxy {
         })
     }
 
-    /// Return whether a client has connected whose first request has not arrived yet.
+    /// Return whether any connected client has yet to send its first request.
     #[pyo3(name = "_has_newcomers")]
     fn has_newcomers(&self) -> bool {
         self.with(Proxy::newcomers).is_some_and(|count| count > 0)
@@ -249,7 +249,7 @@ impl PyProxy {
 
     fn drop_proxy(&self, py: Python<'_>, proxy: Option<Proxy>) {
         if forks() == self.owner_forks {
-            // This waits for the proxy's thread, so other threads get the interpreter meanwhile.
+            // Dropping the proxy waits for its thread, so the interpreter is released meanwhile.
             py.detach(|| drop(proxy));
         } else {
             std::mem::forget(proxy); // the thread is the parent's

@@ -40,8 +40,8 @@ pub(crate) struct PyRing {
     snapshot: ArcSwap<RingSnapshot>,
     /// Whether integer keys beyond 64 bits are taken modulo 2^64, as [`Ring::wraps`] says.
     wraps: bool,
-    /// The placement of a `BoundedLoad`, `None` for other kinds. Every change of the ring holds this lock.
-    /// Lock only through `guard`.
+    /// The placement if the ring is a `BoundedLoad`, otherwise `None`. This lock is held during every change of the
+    /// ring. Take it only through the `guard` module.
     bounded: Mutex<Option<BoundedLoad>>,
 }
 
@@ -49,11 +49,11 @@ pub(crate) struct PyRing {
 /// dropped while attached to the interpreter.
 struct RingSnapshot {
     nodes: Vec<Py<PyAny>>,
-    /// `None`: the placement is in `PyRing::bounded`, and matches this snapshot while that lock is held.
+    /// If this is `None`, the placement is in `PyRing::bounded`, and matches this snapshot while that lock is held.
     ring: Option<Arc<dyn Ring>>,
 }
 
-/// The settings of a ring, by the names of the Python parameters. Each Python class passes only its own.
+/// The settings of a ring, named after the Python parameters. Each Python class passes only the settings that it uses.
 #[derive(FromPyObject)]
 struct RingSettings {
     #[pyo3(item)]
@@ -112,7 +112,7 @@ impl PyRing {
     /// Parameters
     /// ----------
     /// key : str, bytes or int
-    ///     The key. A text is hashed as its UTF-8, and an integer as its decimal text (in `Jump` as its 64
+    ///     The key. A string is hashed as its UTF-8 bytes, and an integer as its decimal digits (in `Jump`, as its 64
     ///     bits), so ``7``, ``"7"`` and ``b"7"`` have the same owner.
     ///
     /// Returns
@@ -137,7 +137,7 @@ impl PyRing {
     /// True
     fn get(&self, py: Python<'_>, key: &Bound<'_, PyAny>) -> PyResult<Py<PyAny>> {
         let mut kept = None;
-        // `load` borrows the snapshot without changing its reference count, for which threads would contend.
+        // `load` borrows the snapshot without changing its reference count, which avoids contention between threads.
         let snapshot = self.snapshot.load();
         let key = read_key(key, self.wraps, &mut kept)?;
         let Some(ring) = &snapshot.ring else {
@@ -262,7 +262,7 @@ impl PyRing {
         py: Python<'py>,
         keys: &Bound<'py, PyAny>,
     ) -> PyResult<Bound<'py, PyAny>> {
-        // First, so that a missing NumPy is reported before a large batch is looked up.
+        // NumPy is imported first, so that its absence is reported before a large batch is looked up.
         let numpy = py.import("numpy").map_err(|cause| without_numpy(py, cause))?;
         let (owners, _) = self.batch(py, keys)?;
         let positions: Vec<isize> = owners.into_iter().map(|owner| owner as isize).collect();
@@ -280,7 +280,8 @@ impl PyRing {
         Ok(self.snapshot.load_full().objects(py))
     }
 
-    /// Return the node of a name in a tuple, or None if there is no such node; the node itself may be None.
+    /// Return the node with this name, or None if there is no such node. The node is wrapped in a tuple, because a node
+    /// may itself be None.
     fn _find(&self, py: Python<'_>, name: &str) -> PyResult<Option<(Py<PyAny>,)>> {
         let (at, snapshot) = self.read(py, |ring| position(ring.nodes(), name).ok())?;
         Ok(at.map(|at| (snapshot.nodes[at].clone_ref(py),)))
@@ -300,9 +301,9 @@ impl PyRing {
         Ok((snapshot.objects(py), shares))
     }
 
-    /// Return the share of the keys that belong to a node of a different name in `other`.
+    /// Return the fraction of keys whose owner in `other` differs, by name, from their owner in this ring.
     fn _moved(&self, py: Python<'_>, other: &Bound<'_, Self>) -> PyResult<f64> {
-        // One after the other, so that no thread holds the locks of two rings.
+        // The rings are read one after the other, so that no thread holds the locks of two rings.
         let ((mine, _), (theirs, _)) = (self.current(py)?, other.get().current(py)?);
         Ok(py.detach(|| mine.moved(&*theirs).unwrap_or_else(|| moved(&*mine, &*theirs))))
     }
@@ -337,7 +338,7 @@ impl PyRing {
     }
 
     fn __clear__(&self) {
-        // A finalizer may still use a cleared ring, so it becomes a valid ring without nodes.
+        // A finalizer may still use a cleared ring, so clearing leaves a valid ring without nodes.
         let empty = Jump::new(Vec::new()).expect("no node to refuse");
         self.snapshot.store(Arc::new(RingSnapshot { nodes: Vec::new(), ring: Some(Arc::new(empty)) }));
     }
@@ -409,8 +410,8 @@ impl PyRing {
             let (mut ring, current) = self.current(py)?;
             let at = position(ring.nodes(), name).ok();
             let next = py.detach(|| {
-                // The placement is shared with the snapshot, so it is copied before the edit. `BoundedLoad`'s
-                // is a copy already.
+                // The placement is shared with the snapshot, so it is copied before the edit. For `BoundedLoad`,
+                // `current` has already returned a copy.
                 if Arc::get_mut(&mut ring).is_none() {
                     ring = ring.copy();
                 }
@@ -422,11 +423,11 @@ impl PyRing {
                 Some(at) => drop(nodes.remove(at)),
                 None => nodes.push(node.clone().unbind()),
             }
-            // After the swap this holds the unused snapshot, old or new. It is dropped outside the lock,
-            // because that may free Python objects and so run Python code.
+            // After the swap attempt, `spare` holds the unused snapshot, old or new. It is dropped outside the lock,
+            // because dropping it may free Python objects and so run Python code.
             let mut spare = Some(Arc::new(RingSnapshot { nodes, ring }));
             let swapped = guard::attached(py, &self.bounded, |held| {
-                // `current` keeps the old snapshot alive, so no new one can have its address.
+                // `current` keeps the old snapshot alive, so no new snapshot can have the same address.
                 if !Arc::ptr_eq(&self.snapshot.load(), &current) {
                     return false;
                 }

@@ -27,8 +27,7 @@ pub(crate) struct CheckHistory {
     table: HistoryTable,
 }
 
-/// The operations on one object that no order explains, and the position in the history where the search
-/// ended.
+/// The operations on one object that cannot be linearized, and the position in the history where the search ended.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(crate) struct CheckPart {
     /// The part's records, in the order of their calls.
@@ -82,7 +81,7 @@ impl CheckHistory {
         timeout: f64,
         memory: u64,
     ) -> PyResult<PyJudgment> {
-        // A model in Python may split the history by a function of its own, in place of the keys.
+        // A Python model may partition the history with its own function instead of by key.
         let objects = keys.map(|keys| HistoryTable::objects(py, keys)).transpose()?;
         let rows = Rows { table: &self.table, objects: objects.as_deref(), part: None };
         with_model!(rows, model, settings, |model, operations| {
@@ -100,8 +99,8 @@ impl CheckHistory {
         timeout: f64,
         memory: u64,
     ) -> PyResult<PyConflict> {
-        // The model and the actions are rebuilt, because the verdict keeps only record numbers. This way a
-        // conflict costs nothing unless it is requested.
+        // The model and the actions are rebuilt, because the verdict keeps only record indices. This way a conflict
+        // costs nothing unless it is requested.
         let rows = Rows { table: &self.table, objects: None, part: Some(&part.records) };
         with_model!(rows, model, settings, |model, operations| {
             self.conflict(py, model, operations, part.position, JudgeBudget::new(timeout, memory))
@@ -159,16 +158,16 @@ impl CheckHistory {
     where
         M::Action: Send,
     {
-        // Detached from the start: a new checker sorts the operations, which takes a while for a long
-        // history.
+        // The thread detaches before creating the checker, because a new checker sorts the operations, which is slow
+        // for a long history.
         let (mut judge, mut progress) = py.detach(|| {
             let mut judge = Judge::new(model, operations, budget.limits);
             let progress = judge.advance(SLICE);
             (judge, progress)
         });
         loop {
-            // Exceptions take precedence over the verdict: after one, the model refuses every step, which
-            // proves nothing about the history.
+            // An exception takes precedence over the verdict. After an exception the model refuses every step, so the
+            // verdict proves nothing about the history.
             if let Some(raised) = judge.model().raised(py) {
                 return Err(raised);
             }
@@ -187,8 +186,7 @@ impl CheckHistory {
                     return Ok(("unknown", Some(explanation(reason)), None));
                 }
                 JudgeProgress::Done(Verdict::Violation { position }) => {
-                    // The checker has sorted the operations, but the position of a call still names its
-                    // record.
+                    // The checker has sorted the operations, but the position of a call still identifies its record.
                     let records = judge.part().iter().map(|it| self.table.record_at(it.call)).collect();
                     return Ok(("violation", None, Some(CheckPart { records, position })));
                 }
@@ -213,8 +211,8 @@ impl CheckHistory {
             if let Some(raised) = conflict.model().raised(py) {
                 return Err(raised);
             }
-            // A timeout is not an error here: the remaining operations are a conflict at every stage, though
-            // perhaps not the smallest.
+            // A timeout is not an error here, because at every stage the remaining operations form a conflict, though
+            // perhaps not the smallest one.
             if done || budget.is_over() {
                 break;
             }

@@ -13,7 +13,7 @@ dataclasses!(FaultKind Links);
 
 impl PythonValue for Duration {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        // Converted through an instant, so that `Fault::FOR_EVER` becomes infinity.
+        // The duration is converted through an `Instant`, so that `Fault::FOR_EVER` becomes infinity.
         (Instant::ZERO + *self).show(py)
     }
 

@@ -73,7 +73,7 @@ pub(crate) enum AlarmName {
     Named(ShortName),
 }
 
-/// A string of at most 31 bytes that implements `Copy`, as the name of a timer must.
+/// A string of at most 31 bytes. It implements `Copy`, which is required of timer names.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) struct ShortName {
     bytes: [u8; ShortName::LENGTH_MAX],
@@ -147,13 +147,13 @@ impl WorldShared {
 
     /// Keeps the exception of a process, unless there was an earlier one.
     pub(crate) fn fail(&self, node: NodeId, verb: &'static str, error: PyErr) {
-        // The first exception is the cause, and later ones may only follow from it.
+        // The first exception is the root cause; later exceptions may be mere consequences of it.
         let _ = self.failure.set(RaisedError { node, verb, error });
     }
 
-    /// Returns the error to raise after a process was interrupted (Ctrl-C, `sys.exit()`): the first time the
-    /// exception itself, and then a `StoppedError`. The interrupted method may have done half of its work, so
-    /// the simulation cannot continue.
+    /// Returns the error to raise after a process was interrupted (Ctrl-C, `sys.exit()`). The first call returns the
+    /// original exception, and later calls return a `StoppedError`. The interrupted method may have done only half of
+    /// its work, so the simulation cannot continue.
     pub(crate) fn stop(&self, py: Python<'_>, raised: &RaisedError) -> PyErr {
         if self.passed_on.swap(true, Ordering::Relaxed) {
             let RaisedError { node, verb, .. } = raised;
@@ -199,7 +199,8 @@ impl PyProcess {
     pub(crate) fn new(id: NodeId, object: &Bound<'_, PyAny>, shared: Arc<WorldShared>) -> PyResult<Self> {
         let base = class!(object.py(), "coterie.sim", "Process")?;
         let overrides = |verb| PyResult::Ok(!object.get_type().getattr(verb)?.is(base.getattr(verb)?));
-        // Both are called very often, and a call that does nothing would still take the interpreter.
+        // `flush` and `link` are called very often, so they are skipped unless overridden. Even a call that does
+        // nothing would have to attach to the interpreter.
         let (flushes, links) = (overrides("flush")?, overrides("link")?);
         Ok(Self { id, object: object.clone().unbind(), shared, flushes, links, last: (Instant::ZERO, 0) })
     }
@@ -208,8 +209,8 @@ impl PyProcess {
         &self.object
     }
 
-    /// Calls a method of the process with the time on its clock and other arguments, and adds the effects
-    /// that the process has pushed to `out`.
+    /// Calls a method of the process, passing the time on the process's clock and the other arguments. Adds the effects
+    /// that the method pushed to `out`.
     fn call(
         &mut self,
         verb: &'static str,
@@ -217,8 +218,8 @@ impl PyProcess {
         out: &mut Outbox<WorldMember>,
         arguments: impl for<'py> FnOnce(Python<'py>, &Classes) -> PyResult<Vec<Bound<'py, PyAny>>>,
     ) {
-        // The simulation stops only after its current event, which may be a batch with more inputs. No Python
-        // code runs for them.
+        // The simulation stops only after its current event, which may be a batch of several inputs. After a failure,
+        // no Python code runs for the remaining inputs.
         if self.shared.has_failed() {
             return;
         }
@@ -226,7 +227,7 @@ impl PyProcess {
         Python::attach(|py| {
             let arguments = arguments(py, &self.shared.classes);
             match arguments.and_then(|arguments| self.effects_of(py, verb, now, arguments)) {
-                // The effects count only if the method returns: one that raises has none.
+                // The effects are applied only if the method returns normally; if it raises, they are discarded.
                 Ok(effects) => effects.into_iter().for_each(|effect| out.push(effect)),
                 Err(error) => self.shared.fail(self.id, verb, error),
             }
@@ -264,7 +265,7 @@ impl PyProcess {
                 "{verb}() returned a {kind}; it must return None, because every effect goes through `out`"
             )));
         }
-        // From now on a push to this outbox raises an error: the process may have kept it.
+        // From here on, a push to this outbox raises an error, in case the process has kept a reference to it.
         Ok(guard::attached(py, &outbox.get().effects, Option::take)?.unwrap_or_default())
     }
 }
@@ -281,8 +282,8 @@ pub(super) fn show<'py, N: PythonValue>(
     }
 }
 
-/// Converts a value from a process in Python: an instance of `base` to one of Raft's values, and any other
-/// object to an encoded value.
+/// Converts a value that comes from a Python process. An instance of `base` becomes one of Raft's values, and any other
+/// object becomes an encoded value.
 fn read<N: PythonValue>(
     classes: &Classes,
     base: &Bound<'_, PyAny>,
@@ -427,7 +428,7 @@ impl Fingerprint for WorldMember {
     fn of_answer(answer: &Result<Self::Answer, Self::Error>) -> u64 {
         match answer {
             Ok(WorldMessage::Value(value)) => of_value(value),
-            // Inverted, so that an error differs from an answer with the same value.
+            // The bits are inverted, so that an error hashes differently from an answer with the same value.
             Err(WorldMessage::Value(value)) => !of_value(value),
             native => of_debug(native),
         }
@@ -464,7 +465,7 @@ impl SimulatedHost<WorldMember> for NativeKeys {
     }
 }
 
-/// The effects that a process wants, in the order in which they must happen.
+/// The effects that a process requests, in the order in which they must happen.
 ///
 /// A world passes a new outbox to each method of a process. Values are encoded when they are pushed, so later
 /// changes of an object have no effect. A value is None, a bool, int, float, str, bytes, list, tuple or dict,
@@ -496,7 +497,7 @@ impl SimOutbox {
     }
 
     fn receiver(&self, to: i64) -> PyResult<NodeId> {
-        // The id is signed, so that a negative one gets the message below and no `OverflowError`.
+        // The id is signed, so that a negative id gets the message below instead of an `OverflowError`.
         if let Some(to) = u64::try_from(to).ok().filter(|to| (1..=self.members).contains(to)) {
             return Ok(NodeId(to));
         }
@@ -532,7 +533,7 @@ impl SimOutbox {
         Self::of(Arc::default())
     }
 
-    /// Send a message at once, which must promise nothing that a crash could undo.
+    /// Send a message at once. The message must not promise anything that a crash could undo.
     ///
     /// Parameters
     /// ----------
@@ -585,8 +586,8 @@ impl SimOutbox {
     /// timer : str
     ///     The timer's name, of 31 bytes at most.
     /// at : float
-    ///     When the timer expires, in seconds on the process's clock: ``now + 0.5`` for half a second. A time
-    ///     that has passed means at once.
+    ///     When the timer expires, in seconds on the process's clock: ``now + 0.5`` for half a second. If the time has
+    ///     already passed, the timer expires at once.
     fn set(&self, py: Python<'_>, timer: &Bound<'_, PyAny>, at: f64) -> PyResult<()> {
         let (timer, expires) = (read_alarm(timer)?, instant(at)?);
         // A timer may be set to a time that has just passed, but not to one before the process's first start.
@@ -612,8 +613,9 @@ impl SimOutbox {
 
     /// Answer a request at once. Each request must be answered exactly once.
     ///
-    /// An answer does not wait for records that are not durable yet. If a crash must not undo what it says,
-    /// promise a message to the process itself after the record, and answer when that message arrives.
+    /// An answer does not wait for records to become durable. If a crash must not undo what the answer says, first
+    /// persist the record, then use ``promise`` to send a message to the process itself, and answer when that message
+    /// arrives.
     ///
     /// Parameters
     /// ----------
@@ -632,7 +634,8 @@ impl SimOutbox {
         error: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<()> {
         let answer = match (value, error) {
-            // An error is always encoded as a value: not all of Raft's errors can be read from Python.
+            // An error is always encoded as a plain value, because not all of Raft's errors can be converted from
+            // Python.
             (_, Some(error)) => Err(WorldMessage::Value(self.classes.encode(error)?)),
             (Some(value), None) => {
                 Ok(read(&self.classes, class!(py, "coterie.raft.answers", "Answer")?, value)?)
@@ -658,13 +661,13 @@ impl SimOutbox {
     /// The effects so far, as dataclasses of `coterie.protocol`, for a test that drives a process by hand.
     #[getter]
     fn effects<'py>(&self, py: Python<'py>) -> PyResult<Vec<Bound<'py, PyAny>>> {
-        // A copy, because the conversion runs Python code, which must not happen under the lock.
+        // The effects are cloned, because the conversion runs Python code, which must not happen under the lock.
         let effects = guard::attached(py, &self.effects, |effects| effects.clone())?.unwrap_or_default();
         effects.iter().map(|effect| show_effect(py, &self.classes, effect)).collect()
     }
 }
 
-/// Converts the answer to a request for Python: to a value and an error, one of which is None.
+/// Converts the answer to a request into a Python value and a Python error, one of which is None.
 pub(crate) fn show_answer<'py>(
     py: Python<'py>,
     classes: &Classes,
@@ -767,7 +770,7 @@ impl SimRandom {
         items.get_item(guard::attached(py, &self.random, |random| random.below(length))? as usize)
     }
 
-    /// Return a new generator, independent of all that this generator draws from here on.
+    /// Return a new generator, independent of all future draws from this generator.
     fn split(&self, py: Python<'_>) -> PyResult<Self> {
         guard::attached(py, &self.random, Random::split).map(Self::of)
     }

@@ -94,7 +94,7 @@ impl PythonValue for Entries {
 named!(RaftRole, "role": Follower PreCandidate Candidate Leader);
 named!(RaftTimer, "timer": Election Heartbeat Quorum Transfer Deadline);
 
-/// The reason why a machine has stopped. A process in Python may give any reason, which is replaced here and
+/// The reason why a machine has stopped. A Python process may give any reason. It is replaced by a fixed text here, and
 /// appears only in the trace of the process.
 impl PythonValue for &'static str {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
@@ -169,8 +169,8 @@ impl RaftNode {
         py: Python<'py>,
         input: impl FnOnce(&mut Raft, &mut Outbox<Raft>),
     ) -> PyResult<Vec<Bound<'py, PyAny>>> {
-        // The effects are collected as those of a `WorldMember`, so that one function converts both. The
-        // conversion happens after the lock is released, because it runs Python code.
+        // The effects are collected as `WorldMember` effects, so that the same function converts the effects of nodes
+        // and of simulations. The conversion happens after the lock is released, because it runs Python code.
         let mut out = Outbox::new();
         guard::attached(py, &self.machine, |machine| native(&mut out, |out| input(machine, out)))?;
         out.as_slice().iter().map(|effect| show_effect(py, &Classes::default(), effect)).collect()
@@ -193,7 +193,7 @@ impl RaftNode {
         Ok(Self { machine: Mutex::new(machine), id, settings })
     }
 
-    /// Start the machine. This is the first call of all, and happens only once.
+    /// Start the machine. This must be the first call, and is made only once.
     ///
     /// Parameters
     /// ----------
@@ -202,7 +202,7 @@ impl RaftNode {
     /// seed : int
     ///     The seed for random election timeouts.
     /// records : sequence of coterie.raft.records.Record, default ()
-    ///     The records that the write-ahead log kept of earlier runs; none at the first start.
+    ///     The records that the write-ahead log holds from earlier runs; empty at the first start.
     ///
     /// Returns
     /// -------
@@ -262,7 +262,7 @@ impl RaftNode {
     /// now : float
     ///     The time in seconds on the caller's clock.
     /// timer : {"Election", "Heartbeat", "Quorum", "Transfer", "Deadline"}
-    ///     The name of the timer. The machine may put the timer off, and then sets it again.
+    ///     The name of the timer. The machine may postpone the timer by setting it again.
     ///
     /// Returns
     /// -------
@@ -285,7 +285,7 @@ impl RaftNode {
     /// now : float
     ///     The time in seconds on the caller's clock.
     /// id : int
-    ///     The caller's number for the request, which no other request has.
+    ///     A unique number that the caller assigns to the request.
     /// request : coterie.raft.requests.Request
     ///     The request.
     ///
@@ -368,7 +368,7 @@ impl RaftNode {
     /// The log, a tuple of `coterie.raft.Run`.
     #[getter]
     fn log<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        // The runs are shared, so the copy under the lock costs one pointer for each.
+        // The runs are shared, so the copy made under the lock costs only one pointer per run.
         guard::attached(py, &self.machine, |machine| machine.runs().cloned().collect::<Vec<_>>())?.show(py)
     }
 

@@ -16,8 +16,8 @@ type ShrinkResult<'py> = (Bound<'py, PyAny>, f64, u64, bool);
 
 /// Make a failing plan smaller. Return None if the plan does not fail again.
 ///
-/// ``trial(faults, seconds)`` runs a plan for at most that long, and returns the time of the same failure, or
-/// None. It raises `StopIteration` to end the search.
+/// ``trial(faults, seconds)`` runs a plan for at most ``seconds``. It returns the time at which the original failure
+/// recurred, or None if it did not. It raises `StopIteration` to end the search.
 #[shielded]
 #[pyfunction]
 pub(crate) fn sim_shrink<'py>(
@@ -27,7 +27,7 @@ pub(crate) fn sim_shrink<'py>(
     trial: &Bound<'py, PyAny>,
 ) -> PyResult<Option<ShrinkResult<'py>>> {
     let plan = FaultPlan::new(Vec::<Fault>::read(faults)?);
-    // The shrinker cannot propagate exceptions. One that a trial raises stops the search, and is re-raised
+    // The shrinker cannot propagate exceptions. An exception from a trial stops the search, and is re-raised
     // afterwards.
     let mut raised = None;
     let attempt = |plan: &FaultPlan, length: Duration| {

@@ -41,8 +41,8 @@ pub(crate) struct SimWorld {
     /// `None` while a thread runs the simulation.
     world: Mutex<Option<BoxedSimulation>>,
     shared: Arc<WorldShared>,
-    /// A single Python reference, shared with the simulation, so that visiting it here accounts for both
-    /// owners to the garbage collector.
+    /// This object and the simulation share a single Python reference, so the garbage collector needs to visit it only
+    /// once, through this object.
     factory: Arc<Py<PyAny>>,
     members: u64,
     seed: u64,
@@ -109,7 +109,7 @@ impl SimWorld {
     fn _run(&self, py: Python<'_>, end: f64) -> PyResult<()> {
         let end = instant(end)?;
         self.alone(py, |simulation| {
-            // Detached, so that other threads run meanwhile. A process in Python attaches again for each of
+            // The thread detaches so that other threads can run meanwhile. A Python process attaches again for each of
             // its inputs.
             while py.detach(|| simulation.slice(end, &self.shared)) {
                 py.check_signals()?;
@@ -120,8 +120,8 @@ impl SimWorld {
 
     /// Raise the violation of an invariant, or the exception of a process, if there is one.
     fn _check(&self, py: Python<'_>) -> PyResult<()> {
-        // During a run, a stall is detected only when progress resumes too late, so check for an ongoing one
-        // here.
+        // During a run, a stall is detected only when progress resumes, so check here for a stall that is still
+        // ongoing.
         let is_violated = self.with(py, |simulation| {
             simulation.check_progress();
             simulation.failure().is_some()
@@ -171,8 +171,8 @@ impl SimWorld {
         asked.map(|id| id.0).map_err(PyTypeError::new_err)
     }
 
-    /// Return the answer to a request: a value and an error, one of which is None. Without an answer yet,
-    /// return None.
+    /// Return the answer to a request as a value and an error, one of which is None. Return None if there is no answer
+    /// yet.
     fn _answer<'py>(
         &self,
         py: Python<'py>,
@@ -183,7 +183,7 @@ impl SimWorld {
         answer.map(|answer| show_answer(py, &self.shared.classes, &answer)).transpose()
     }
 
-    /// Return a member: the status of a native one, the object of one in Python, or None when it is down.
+    /// Return the status of a native member or the object of a Python member, or None if the member is down.
     fn _node<'py>(&self, py: Python<'py>, node: u64) -> PyResult<Bound<'py, PyAny>> {
         let node = NodeId(node);
         let (status, object) = self.with(py, |simulation| {
@@ -225,7 +225,7 @@ impl SimWorld {
         Ok(format!("{:016x}", self.with(py, |simulation| simulation.digest())?))
     }
 
-    /// The number of inputs that were handled so far, without calls of `flush`.
+    /// The number of inputs handled so far, not counting calls of `flush`.
     #[getter]
     fn steps(&self, py: Python<'_>) -> PyResult<u64> {
         self.with(py, |simulation| simulation.steps())
@@ -236,7 +236,7 @@ impl SimWorld {
         self.with(py, |simulation| simulation.plan().faults.clone())?.show(py)
     }
 
-    /// Counts of steps, messages, records and starts; `faults` counts begun faults by name.
+    /// Counts of steps, messages, records and starts. `faults` counts the faults that have started, by name.
     #[getter]
     fn statistics<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
         let (counts, steps) =
@@ -274,7 +274,8 @@ impl SimWorld {
     /// The trace, a `coterie.sim.Trace`.
     #[getter]
     fn _trace<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        // The rows are copied under the lock and converted after it, because the conversion runs Python code.
+        // The rows are copied under the lock and converted after it is released, because the conversion runs Python
+        // code.
         let (report, failure) =
             self.with(py, |simulation| (TraceRows::of(simulation.trace()), simulation.failure()))?;
         report.show(py, failure.as_ref())
@@ -309,7 +310,7 @@ impl SimWorld {
 }
 
 impl SimWorld {
-    /// Takes the simulation out, runs `body` on it without the lock, and raises any failure of the
+    /// Takes the simulation out of its mutex, runs `body` on it without the lock, and raises any failure of the
     /// simulation. Python processes that use this object meanwhile get an error.
     fn alone(&self, py: Python<'_>, body: impl FnOnce(&mut BoxedSimulation) -> PyResult<()>) -> PyResult<()> {
         let mut simulation = guard::attached(py, &self.world, Option::take)?.ok_or_else(running)?;
@@ -327,8 +328,8 @@ impl SimWorld {
     }
 
     fn verdict(&self, py: Python<'_>, simulation: &BoxedSimulation) -> PyResult<()> {
-        // A process's exception takes precedence: its effects were dropped, which may have caused the
-        // violation.
+        // A process's exception takes precedence over a violation, because the process's effects were dropped, which
+        // may have caused the violation.
         let (failure, cause) = match (self.shared.failure(), simulation.failure()) {
             // Exceptions outside `Exception`, such as `KeyboardInterrupt`, should end the program.
             (Some(raised), _) if !raised.error.is_instance_of::<PyException>(py) => {
@@ -408,7 +409,7 @@ fn standard(
     arguments: ClientArguments,
     through_bytes: bool,
 ) -> PyResult<BoxedSimulation> {
-    // The scenario has one set of settings, from which it makes each replica.
+    // All members must have equal settings, because the scenario makes every replica from one set of settings.
     let all_have = |one: &&RaftSettings| (1..=world.members).all(|id| native.get(&NodeId(id)) == Some(one));
     let Some(raft) = native.values().next().filter(all_have).cloned() else {
         return Err(errors::ConfigError::new_err(
@@ -446,8 +447,8 @@ fn mixed(
         Python::attach(|py| {
             make(py, &again, id, &shared).unwrap_or_else(|error| {
                 shared.fail(id, "factory", error);
-                // A simulation's factory cannot fail, so this placeholder is used until the run ends with the
-                // exception.
+                // A simulation's factory cannot return an error, so this placeholder is used until the run ends with
+                // the exception.
                 WorldMember::Absent
             })
         })
@@ -525,7 +526,7 @@ impl TraceRows {
         Self { rows: trace.rows().cloned().collect(), before: trace.before().cloned().collect() }
     }
 
-    /// Converts the trace to a `Trace` of Python, with the violation at its end.
+    /// Converts the trace to a Python `Trace`, with the violation at its end.
     pub(crate) fn show<'py>(
         self,
         py: Python<'py>,

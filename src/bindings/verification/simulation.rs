@@ -1,5 +1,5 @@
-//! One interface for Python to simulations with any kind of members: Raft alone, replicas with clients, or
-//! Python processes.
+//! A single interface through which Python controls simulations with any kind of members: Raft alone, replicas with
+//! clients, or Python processes.
 
 use std::borrow::Cow;
 
@@ -31,10 +31,10 @@ pub(crate) trait PythonMembers: Fingerprint {
     /// The number of steps between two checks for Ctrl-C. A slice takes about 20 ms.
     const SLICE: u32 = 20_000;
 
-    /// Returns the Raft machine of a member in Rust.
+    /// Returns the member's Raft machine, if the member is implemented in Rust.
     fn native(&self) -> Option<&Raft>;
 
-    /// Returns the process of a member in Python.
+    /// Returns the member's process object, if the member is implemented in Python.
     fn object(&self) -> Option<&Py<PyAny>> {
         None
     }
@@ -100,7 +100,7 @@ impl PythonMembers for Replica {
 }
 
 impl PythonMembers for WorldMember {
-    /// Fewer than by default, because steps may run Python code.
+    /// This is lower than the default, because steps may run Python code.
     const SLICE: u32 = 1_000;
 
     fn native(&self) -> Option<&Raft> {
@@ -128,7 +128,7 @@ impl PythonMembers for WorldMember {
 
 /// Watchers that may expect progress.
 pub(crate) trait ExpectsProgress {
-    /// Expects progress from then on, because a quorum is healthy.
+    /// Expects progress from the given instant on, because a quorum is healthy by then.
     fn expect_progress(&mut self, _from: Instant) {}
 
     /// Returns a violation if there was no progress although it was expected.
@@ -151,8 +151,8 @@ impl ExpectsProgress for replicated::ReplicatedChecker {
 
 /// A simulation with any kind of members.
 pub(crate) trait Simulation: Send {
-    /// Runs a slice of steps, but not beyond `end`. Returns whether there may be more; if not, the time is
-    /// `end`, unless the simulation has failed.
+    /// Runs a slice of steps, but not beyond `end`. Returns whether more steps may remain. If it returns false, either
+    /// the clock has reached `end` or the simulation has failed.
     fn slice(&mut self, end: Instant, shared: &WorldShared) -> bool;
     fn failure(&self) -> Option<WorldFailure>;
     fn trace(&self) -> &Trace;
@@ -195,8 +195,8 @@ where
         // The simulator does not know about Python exceptions, so each step checks for one.
         let more = (0..P::SLICE).all(|_| !shared.has_failed() && self.step_within(length));
         if !more && !shared.has_failed() {
-            // Nothing is left to do before `end`, but the clock still has to get there. `failure` returns the
-            // violation, if there is one.
+            // No step is left before `end`, but the clock still has to advance to `end`. The result is ignored, because
+            // `failure` reports any violation.
             let _ = self.run(end - self.now());
         }
         more
@@ -251,7 +251,7 @@ where
     }
 
     fn check_progress(&mut self) {
-        // `failure` returns the violation, if there is one.
+        // The result is ignored, because `failure` reports any violation.
         let _ = self.finish(ExpectsProgress::check_progress);
     }
 

@@ -2,7 +2,8 @@
 
 use crate::base::random::{scale, unit};
 
-/// An alias table: each column holds an outcome with its part of the column, and an alias for the rest of the column.
+/// An alias table. Each column is split between two outcomes: its own outcome gets one part, and an alias gets the
+/// rest.
 ///
 /// A. J. Walker (1977), "An efficient method for generating discrete random variables with general
 /// distributions", built in linear time as in M. D. Vose (1991).
@@ -16,7 +17,7 @@ impl Alias {
     pub fn new(weights: &[f64]) -> Self {
         let count = weights.len() as f64;
         let total: f64 = weights.iter().sum();
-        // The heights have the average 1, so all columns can be filled exactly.
+        // The heights average 1, so all columns can be filled exactly.
         let mut height: Vec<f64> = weights.iter().map(|weight| weight * count / total).collect();
         let mut columns: Vec<(f64, u32)> = (0..weights.len()).map(|column| (1.0, column as u32)).collect();
         let (mut low, mut high): (Vec<usize>, Vec<usize>) =
@@ -30,13 +31,12 @@ impl Alias {
                 low.push(tall);
             }
         }
-        // The heights of the remaining columns differ from 1 only by rounding errors. Each keeps its whole
-        // column.
+        // The heights of the remaining columns differ from 1 only by rounding errors, so these columns get no alias.
         Self { columns }
     }
 
-    /// Returns the outcome for two random words, of which one selects the column and the other a height in
-    /// it; `None` if the table is empty.
+    /// Returns the outcome for two random words: `column` selects a column, and `height` selects a height within it.
+    /// Returns `None` if the table is empty.
     #[inline]
     pub fn draw(&self, column: u64, height: u64) -> Option<usize> {
         let column = scale(column, self.columns.len() as u64) as usize;

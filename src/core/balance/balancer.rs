@@ -15,7 +15,7 @@ use super::{
 };
 use crate::base::time::Instant;
 
-/// The layers that apply to a caller's requests: a value that [`Balancer::trust`] and [`Balancer::watch`] return.
+/// The layers that apply to a caller's requests, as returned by [`Balancer::trust`] and [`Balancer::watch`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LayerView {
     trusted: Vec<usize>,
@@ -40,7 +40,7 @@ impl LayerView {
     }
 }
 
-/// Identifies a lease, which is an open request with a deadline, in its balancer.
+/// The id of a lease within its balancer. A lease is an open request with a deadline.
 pub type OpenRequestId = u64;
 
 /// Why one backend did not get the request.
@@ -107,24 +107,24 @@ pub enum BalancerEvent {
     Panicking {
         /// The number of healthy backends.
         healthy: usize,
-        /// The number of all backends.
+        /// The total number of backends.
         backends: usize,
     },
     /// Enough backends are healthy again, so the panic is over.
     Calmed {
         /// The number of healthy backends.
         healthy: usize,
-        /// The number of all backends.
+        /// The total number of backends.
         backends: usize,
     },
 }
 
 /// The request counters of a backend.
 ///
-/// The atomic operations of `begin` and `in_flight` are sequentially consistent. A pick without a lock first
-/// calls `begin`, and then checks whether the table has changed; a removal first changes the table, and then
-/// calls `in_flight`. So at least one of the two sees the other, and a draining backend is never dropped
-/// while it has a new request.
+/// The atomic operations of `begin` and `in_flight` are sequentially consistent. A lock-free pick first calls `begin`,
+/// and then checks whether the table has changed; a removal first changes the table, and then calls `in_flight`. So
+/// either the pick sees the removal or the removal sees the pick, and a draining backend is never dropped while it has
+/// a new request.
 #[derive(Debug, Default)]
 pub struct RequestCounters {
     picks: AtomicU64,
@@ -165,8 +165,8 @@ impl RequestCounters {
     /// Returns the number of requests that have not ended. It never falls below zero, even if `done` is
     /// called without `pick`.
     pub fn in_flight(&self) -> u64 {
-        // `ends` is read first: a request that begins and ends between the two loads then counts as open, and
-        // never hides another one.
+        // `ends` is read first. This way, a request that begins and ends between the two loads counts as open, and its
+        // end cannot cancel out another open request.
         let ends = self.ends.load(Ordering::SeqCst);
         self.picks.load(Ordering::SeqCst).saturating_sub(ends)
     }
@@ -225,7 +225,7 @@ pub struct Balancer {
     events: Vec<BalancerEvent>,
     /// Scratch space for the slots that the layers admit; kept between picks to save the allocation.
     candidates: Vec<BackendIndex>,
-    /// Slots that are free, but not reused before [`Balancer::take_gone`] has returned them.
+    /// Slots that are free, but must not be reused until [`Balancer::take_gone`] has returned them.
     gone: Vec<BackendIndex>,
 }
 
@@ -374,7 +374,7 @@ impl Balancer {
     /// Records the end of a request that was picked for `slot`.
     #[inline]
     pub fn done(&mut self, now: Instant, slot: BackendIndex, outcome: RequestOutcome, view: &LayerView) {
-        // The backend may have been removed at once, while this request was open.
+        // The backend may have been removed without draining while this request was open.
         let Some(backend) = self.backends.get(slot as usize).and_then(Option::as_ref) else { return };
         backend.counters.end(outcome);
         let draining = backend.draining;
@@ -417,7 +417,7 @@ impl Balancer {
         true
     }
 
-    /// Ends the expired leases, whose requests count as abandoned, and returns their number.
+    /// Ends the expired leases, and returns how many there were. Their requests count as abandoned.
     pub fn expire(&mut self, now: Instant, view: &LayerView) -> usize {
         let mut expired = 0;
         while let Some(&(until, id)) = self.expiries.first()
@@ -465,8 +465,8 @@ impl Balancer {
         order.into_iter().filter_map(|slot| self.state(now, slot, view)).collect()
     }
 
-    /// Prepares for times from another clock. Returns false, and changes nothing, while there are leases with
-    /// times from the old clock.
+    /// Prepares for a switch to another clock. Returns false, and changes nothing, while there are leases with times
+    /// from the old clock.
     pub fn restart_clock(&mut self) -> bool {
         if self.leases.is_empty() {
             self.now = Instant::ZERO;
@@ -474,7 +474,8 @@ impl Balancer {
         self.leases.is_empty()
     }
 
-    /// Returns the latest time passed so far, so that time never goes backwards here, even if the caller's clock does.
+    /// Returns the latest time that any caller has supplied, so that time never goes backwards here, even if the
+    /// caller's clock does.
     fn advance(&mut self, now: Instant) -> Instant {
         self.now = self.now.max(now);
         self.now

@@ -16,8 +16,7 @@ pub struct RingBackends {
     pub slots: Vec<BackendIndex>,
 }
 
-/// A placeholder for the slot of a node that is on the ring, but is just being added to the balancer or
-/// removed from it.
+/// A placeholder slot for a node that is on the ring but is currently being added to or removed from the balancer.
 pub const NOWHERE: BackendIndex = BackendIndex::MAX;
 
 impl RingBackends {
@@ -41,7 +40,7 @@ impl fmt::Debug for RingBackends {
     }
 }
 
-/// Returns the first candidate among the nodes of a key, its owner first.
+/// Returns the first of a key's nodes that is a candidate, starting with the key's owner.
 fn first_candidate(
     (ring, key): (&dyn Ring, RingKey<'_>),
     slots: &[BackendIndex],
@@ -61,11 +60,11 @@ fn first_candidate(
             return Some(slot);
         }
         if positions.len() < count {
-            // These were all nodes of the ring, and no candidate is among them, so any candidate will do.
+            // All nodes of the ring have been tried and none is a candidate, so any candidate will do.
             return candidates.first().copied();
         }
-        // Each round begins again at the owner. Growing by a factor keeps the total work close to that of the
-        // last round.
+        // Each round starts again at the owner. Growing `count` geometrically keeps the total work close to the work of
+        // the last round.
         count *= 4;
     }
 }
@@ -86,8 +85,8 @@ impl Stateless for Hashed {
     }
 }
 
-/// Like [`Hashed`], on a ring with bounded loads: an open request counts as load of its node, and keys of a
-/// full node go to the next one.
+/// Like [`Hashed`], but on a ring with bounded loads. Each open request adds to the load of its node, and the keys of a
+/// full node go to the next node.
 #[derive(Debug)]
 struct BoundedHashed {
     ring: BoundedLoad,
@@ -118,7 +117,7 @@ impl Policy for BoundedHashed {
 
     fn set_ring(&mut self, backends: RingBackends) {
         let Some(ring) = backends.bounded() else { return };
-        // Open requests carry over by slot, because positions change with the ring.
+        // The counts of open requests are carried over by slot, because positions change when the ring changes.
         let load = |slot: BackendIndex| match self.position(slot) {
             Some(before) if slot != NOWHERE => self.ring.loads()[before as usize],
             _ => 0,

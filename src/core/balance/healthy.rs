@@ -13,20 +13,20 @@ use crate::base::time::Instant;
 pub struct HealthSettings {
     /// Number of failures in a row that eject a backend; 0 turns this rule off.
     pub consecutive_failures: u32,
-    /// A backend is ejected if a smaller share than this of its requests in the window succeeded; 0.0 turns
-    /// this rule off.
+    /// A backend is ejected if its success rate in the window is below this fraction; 0.0 turns this rule off.
     pub success_rate_min: f64,
     /// Length of the sliding window over which the success rate is measured.
     pub window: Duration,
     /// Minimum number of requests in the window for the success rate to apply.
     pub window_requests_min: u32,
-    /// Length of a first ejection. Further ejections soon after the return last a multiple of it.
+    /// Length of a backend's first ejection. If the backend is ejected again soon after it returns, that ejection lasts
+    /// a multiple of this time.
     pub ejection_time: Duration,
     /// Maximum length of an ejection.
     pub ejection_time_max: Duration,
     /// Maximum share of backends that may be ejected at once; one backend may always be ejected.
     pub ejected_max: f64,
-    /// If a smaller share than this of the backends is healthy, health is ignored.
+    /// Health is ignored if the fraction of healthy backends is below this threshold.
     pub panic_threshold: f64,
     /// How long a returning backend takes to warm up to its full share of requests.
     pub slow_start: Duration,
@@ -49,7 +49,7 @@ pub struct Healthy {
 
 /// Number of pieces into which the sliding window is divided.
 const PIECES: usize = 10;
-/// The share of its usual requests with which a returning backend starts.
+/// The fraction of its usual requests that a returning backend gets at first.
 const WARMTH_MIN: f64 = 0.1;
 
 #[derive(Clone, Debug, Default)]
@@ -59,9 +59,9 @@ struct Health {
     ejected: Option<Ejection>,
     /// The number of ejections that followed each other closely.
     streak: u32,
-    /// When the backend last returned from an ejection, or was added later than the first backends.
+    /// When the backend last returned from an ejection, or when it was added if it is not one of the initial backends.
     returned: Option<Instant>,
-    /// Whether the limit keeps the backend in service although it fails, and an event has reported that.
+    /// Whether an event has reported that the ejection limit keeps this failing backend in service.
     limit_reported: bool,
 }
 
@@ -74,8 +74,8 @@ struct Ejection {
 /// The numbers of successes and failures in a sliding window.
 #[derive(Clone, Debug, Default)]
 struct Window {
-    /// A ring of pieces, each with its number (counted since time zero), its successes and its failures. A
-    /// piece is cleared when a later piece reuses its place.
+    /// A ring buffer of pieces. Each piece holds its number (counted from time zero), its successes and its failures. A
+    /// piece is cleared when a later piece reuses its slot.
     pieces: [(u64, u32, u32); PIECES],
 }
 
@@ -111,8 +111,8 @@ impl Healthy {
         self.panicking
     }
 
-    /// Returns how often the limit has kept a failing backend in service. A backend counts again only after
-    /// it has succeeded or was removed.
+    /// Returns how often the ejection limit has kept a failing backend in service. A backend is counted again only
+    /// after it has succeeded or been removed.
     pub fn not_ejected(&self) -> u64 {
         self.not_ejected
     }
@@ -209,17 +209,17 @@ impl Healthy {
     fn readmit(&mut self, now: Instant, slot: BackendIndex, events: &mut Vec<BalancerEvent>) {
         let health = cell(&mut self.health, slot);
         let Some(ejection) = health.ejected.take_if(|ejection| ejection.until <= now) else { return };
-        // The warm-up counts from the end of the ejection, however late a call notices it.
+        // The warm-up starts at the end of the ejection, even if that end is noticed much later.
         health.returned = Some(ejection.until);
-        // The counters are reset, or the failures behind this ejection would cause the next one at the first
+        // The counters are reset. Otherwise the failures that caused this ejection would cause another one at the first
         // error.
         health.failures_in_a_row = 0;
         health.window = Window::default();
         events.push(BalancerEvent::Returned { slot });
     }
 
-    /// Removes each warming backend from `candidates` at random, so that it stays with the probability of its
-    /// warmth. This scales its share of requests under every policy, weighted or not.
+    /// Randomly removes warming backends from `candidates`; each stays with a probability equal to its warmth. This
+    /// scales the backend's share of requests under every policy, weighted or not.
     fn hold_back_the_warming(&mut self, now: Instant, candidates: &mut Vec<BackendIndex>) {
         if self.settings.slow_start.is_zero() {
             return;
@@ -237,7 +237,7 @@ impl Healthy {
     fn piece(&self, now: Instant) -> u64 {
         let window = u64::try_from(self.settings.window.as_nanos()).unwrap_or(u64::MAX);
         let length = (window / PIECES as u64).max(1);
-        // The offset keeps the number 0 of unused pieces out of every window, even at time zero.
+        // Unused pieces have the number 0. The offset keeps that number out of every window, even at time zero.
         now.as_nanos() / length + 2 * PIECES as u64
     }
 
@@ -271,7 +271,7 @@ impl Healthy {
         // The small addend keeps a product such as 0.29 · 100 from being rounded down to 28.
         let limit = ((self.settings.ejected_max * backends.len() as f64 + 1e-9).floor() as usize).max(1);
         if ejected >= limit {
-            // Report this only once until the backend succeeds again: an outage would flood the log.
+            // Report this only once until the backend succeeds again, because an outage would otherwise flood the log.
             if !std::mem::replace(&mut self.health[slot as usize].limit_reported, true) {
                 self.not_ejected += 1;
                 events.push(BalancerEvent::NotEjected { slot, cause, ejected, limit });

@@ -8,16 +8,17 @@ use crate::base::time::Instant;
 
 /// The number of open requests of each slot.
 ///
-/// A failed request counts as open for some more picks: otherwise a backend that fails at once would always
-/// look idle, and attract all requests. It counts for eight picks per candidate. Counting picks needs no
-/// clock, and the failure expires even if no other request ends.
+/// A failed request still counts as open for eight more picks per candidate. Otherwise a backend that fails immediately
+/// would always look idle, and attract all requests. Measuring this period in picks needs no clock, and lets the
+/// failure expire even if no other request ends.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OpenRequestCounts {
     open: Vec<SlotLoad>,
-    /// The load of each slot with one more request, divided by its weight. Policies compare these values, so
-    /// they are computed in advance.
+    /// The load that each slot would have with one more request, divided by its weight. Policies compare these values,
+    /// so they are computed in advance.
     next_load: Vec<f64>,
-    /// Slots of the failed requests that still count, in the order of the picks at which they expire.
+    /// The failed requests that still count, as pairs of the pick at which the failure expires and the slot, in order
+    /// of expiry.
     failed: VecDeque<(u64, BackendIndex)>,
     /// The number of picks so far.
     picks: u64,
@@ -49,7 +50,7 @@ impl OpenRequestCounts {
     pub(super) fn forget(&mut self, slot: BackendIndex) {
         *cell(&mut self.open, slot) = SlotLoad::default();
         *cell(&mut self.next_load, slot) = 0.0;
-        // The slot's failures are dropped, or their expiry would lower the load of the next backend in this
+        // The slot's failures are dropped. Otherwise their expiry would lower the load of the next backend in this
         // slot.
         self.failed.retain(|&(_, other)| other != slot);
     }
@@ -67,7 +68,7 @@ impl OpenRequestCounts {
         }
     }
 
-    /// Returns the load of `slot` with one more request, divided by its weight.
+    /// Returns the load that `slot` would have with one more request, divided by its weight.
     #[inline]
     pub(super) fn next_load(&self, slot: BackendIndex) -> f64 {
         self.next_load[slot as usize]
@@ -120,8 +121,8 @@ impl OpenRequestCounts {
     }
 }
 
-/// Chooses the backend with the fewest open requests relative to its weight. Ties are resolved in turn; idle
-/// backends take turns in proportion to their weights.
+/// Chooses the backend with the fewest open requests relative to its weight. Ties are broken round-robin; idle backends
+/// take turns in proportion to their weights.
 #[derive(Clone, Debug, Default)]
 pub struct LeastConnections {
     load: OpenRequestCounts,
@@ -139,7 +140,7 @@ impl Policy for LeastConnections {
 
     fn pick(&mut self, _request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         self.load.begin(candidates.len());
-        // The search begins after the last choice, and only a lower load wins, so ties are resolved in turn.
+        // The search begins after the last choice, and only a strictly lower load wins, so ties are broken round-robin.
         let first = if self.turn < candidates.len() { self.turn } else { 0 };
         let (mut least, mut chosen) = (f64::INFINITY, 0);
         // Two plain loops are faster than a modulo operation for each candidate.

@@ -56,12 +56,12 @@ impl PeakEwma {
         let expectation = &self.slots[slot as usize];
         let open = f64::from(expectation.open);
         match expectation.latency {
-            // The expectation also decays without answers, so a backend that was slow once is tried again.
+            // The expected latency decays even without answers, so a backend that was once slow is tried again.
             Some(latency) => {
                 latency * self.rest(now - expectation.stamp) * (open + 1.0) * expectation.inverse_weight
             }
-            // A backend without a measured latency gets one request at once, but no second one before the
-            // first has ended.
+            // A backend without a measured latency gets one request immediately, but no second request until the first
+            // has ended.
             None if expectation.open == 0 => 0.0,
             None => f64::MAX / 2.0,
         }
@@ -110,8 +110,8 @@ impl Policy for PeakEwma {
             RequestOutcome::Failed(latency) => {
                 self.observe(now, slot, latency.as_secs_f64().max(self.penalty));
             }
-            // The answer to an abandoned request would have taken longer than the caller waited. Without this
-            // lower bound, a backend that never answers would look fast, and get all requests.
+            // The time that the caller waited is a lower bound on the latency of an abandoned request. If it were
+            // ignored, a backend that never answers would look fast, and get all requests.
             RequestOutcome::Abandoned(elapsed) => {
                 let expected = Policy::latency(self, now, slot).unwrap_or_default();
                 if elapsed > expected {

@@ -42,8 +42,8 @@ pub trait Policy: Debug + Send {
     /// Forgets a removed backend. Its slot may be reused for another backend.
     fn forget(&mut self, _slot: BackendIndex) {}
 
-    /// Chooses one of `candidates`, which are slots in the order in which their backends were added, at least
-    /// one. Returns `None` if the request lacks the key that the policy needs.
+    /// Chooses one of `candidates`, a non-empty list of slots in the order in which their backends were added. Returns
+    /// `None` if the request lacks the key that the policy needs.
     fn pick(&mut self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex>;
 
     /// Records the end of a request that was picked for `slot`.

@@ -8,8 +8,8 @@ use super::policy::{BackendRequest, Policy, cell};
 use super::{Alias, BackendIndex, RingBackends};
 use crate::base::random::{GOLDEN, mix, scale};
 
-/// A policy with which any number of threads may pick at once. Each one is also a [`Policy`]. Picks without a
-/// lock use a clone, so a counter has to be shared between clones.
+/// A policy that any number of threads can use at once. Each such policy is also a [`Policy`]. Lock-free picks use a
+/// clone, so any counter has to be shared between clones.
 pub trait Stateless: Debug + Send + Sync {
     /// As [`Policy::weigh`]; a removed backend gets the weight 0.
     fn weigh(&mut self, _slot: BackendIndex, _weight: f64) {}
@@ -74,7 +74,7 @@ impl Stateless for RoundRobin {
     }
 }
 
-/// Chooses a random backend, all with the same probability.
+/// Chooses a backend uniformly at random.
 #[derive(Clone, Debug)]
 pub struct RandomChoice {
     draws: Arc<Draws>,
@@ -150,9 +150,9 @@ impl Stateless for WeightedRandom {
 
     #[inline]
     fn pick(&self, _request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
-        // Redrawing until the result is a candidate keeps the candidates' probabilities exact. After four
-        // draws without a candidate, the scan is faster. It keeps the probabilities exact too, because draws
-        // are independent.
+        // Redrawing until the result is a candidate keeps the candidates' probabilities exact. If four draws yield no
+        // candidate, `scan` is faster. Falling back to it also keeps the probabilities exact, because draws are
+        // independent.
         for _ in 0..4 {
             let column = self.table.draw(self.draws.word(), self.draws.word())?;
             let slot = self.members[column];

@@ -16,7 +16,8 @@ enum TrustVerdict {
 }
 
 impl Trusted {
-    /// Records the verdict on `slot`: the reason why it does not satisfy the policy, or `None` if it does.
+    /// Records the verdict on `slot`. `refusal` is the reason why the backend does not satisfy the policy, or `None` if
+    /// it does.
     pub fn judge(&mut self, slot: BackendIndex, refusal: Option<String>) {
         *cell(&mut self.verdicts, slot) = Some(refusal.map_or(TrustVerdict::Trusted, TrustVerdict::Refused));
     }

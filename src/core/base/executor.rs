@@ -176,7 +176,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
     /// Releases the messages that have waited for the write-ahead log, up to the position that is durable now.
     pub fn synced(&mut self) {
         let durable = self.journal.durable();
-        // The waiting messages are ordered by position, so the first that must keep waiting ends the search.
+        // The waiting messages are ordered by position, so the loop stops at the first message that must keep waiting.
         while self.promises.front().is_some_and(|(after, _, _)| *after <= durable) {
             let Some((_, to, message)) = self.promises.pop_front() else { break };
             self.effects.push_back(Effect::Send(to, message));
@@ -210,7 +210,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
         }
     }
 
-    /// Carries out an effect, or returns the task that is left to the loop.
+    /// Carries out an effect, or returns it as a task for the event loop to perform.
     fn perform(&mut self, effect: Effect<P>) -> Result<Option<ExecutorTask<P>>, J::Error> {
         match effect {
             // The machine receives the message in `next`, after the effects that it has emitted so far.
@@ -220,7 +220,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
             Effect::Checkpoint(record) => self.journal.checkpoint(&record)?,
             Effect::SendAfterSync(to, message) => {
                 let after = self.journal.appended();
-                // The message must not overtake waiting ones, even if nothing is left to sync.
+                // The message must not overtake waiting messages, even if nothing is left to sync.
                 if self.journal.durable() == after && self.promises.is_empty() {
                     return self.perform(Effect::Send(to, message));
                 }

@@ -76,7 +76,7 @@ pub(crate) use displayed;
 
 displayed!(u8, u16, u32, u64, usize, NodeId, String, &'static str);
 
-/// Written in milliseconds, with as many decimals as needed.
+/// An instant is written in milliseconds, with as many decimals as needed.
 impl LineValue for Instant {
     fn line(&self, f: &mut Formatter<'_>) -> Result {
         const NANOSECONDS: u64 = 1_000_000;
@@ -88,7 +88,7 @@ impl LineValue for Instant {
     }
 }
 
-/// Written as an escaped string in quotes. A long value is cut, and followed by its length in bytes.
+/// Bytes are written as an escaped string in quotes. A long value is truncated, and followed by its length in bytes.
 impl LineValue for [u8] {
     fn line(&self, f: &mut Formatter<'_>) -> Result {
         const SHOWN: usize = 32;

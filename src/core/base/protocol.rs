@@ -5,22 +5,22 @@
 //!              (with the time)                                       Set Cancel Answer Notify
 //! ```
 //!
-//! A protocol is a state machine that gets the time with each input and a seeded random generator at its
-//! start, and returns effects in the order in which they must happen. The machine does no I/O, so that it
-//! runs unchanged in a simulation, in a thread and over TCP.
+//! A protocol is a state machine. It receives a seeded random generator when it starts, and the current time with each
+//! input. It returns effects in the order in which they must happen. The machine does no I/O, so it runs unchanged in a
+//! simulation, in a thread and over TCP.
 //!
-//! **The durability law.** An [`Effect::Send`] is sent at once, so it may promise nothing that a crash could
-//! undo. An [`Effect::SendAfterSync`], also called a *promise*, is sent only once every record that this
-//! machine has persisted before it, in this call or an earlier one, is durable. The driver never waits for
-//! its disk: one sync serves all records that were queued in the meantime.
+//! **The durability law.** An [`Effect::Send`] is sent at once, so it must not promise anything that a crash could
+//! undo. An [`Effect::SendAfterSync`], also called a *promise*, is held back until all records that this machine
+//! persisted before it are durable, including records from earlier calls. The driver never waits for its disk: one sync
+//! covers all records that were queued in the meantime.
 //!
 //! **The laws** that `tests/rust/laws.rs` checks for every protocol:
 //! 1. the same inputs give the same outbox;
 //! 2. a refused request changes nothing;
-//! 3. the records on which a promise relies are persisted before it;
+//! 3. the records on which a promise relies are persisted before the promise is sent;
 //! 4. duplicated, late, reordered and lost messages never break safety;
 //! 5. after [`Protocol::start`] from the records, every promise still holds ([`Promises`]);
-//! 6. a timer that expires although it is no longer set has no effect;
+//! 6. the expiry of a timer that is no longer set has no effect;
 //! 7. a malformed message from a peer never causes a panic;
 //! 8. `now` never goes back.
 
@@ -31,7 +31,7 @@ use crate::base::id::{NodeId, RequestId};
 use crate::base::random::Random;
 use crate::base::time::Instant;
 
-/// Whether the given bug, a variant of the protocol's enum of mutants, is planted in a machine. Always false
+/// Whether the deliberate bug `$bug`, a variant of the protocol's mutant enum, is enabled in `$machine`. Always false
 /// without the feature `mutants`.
 macro_rules! planted {
     ($machine:expr, $bug:path) => {{
@@ -65,11 +65,12 @@ pub trait Protocol: Sized {
     /// The errors of requests that failed.
     type Error: Clone + Debug + PartialEq + Hash;
 
-    /// Starts the machine from the records in the write-ahead log (none at the very first start). Called
-    /// once, before all other methods.
+    /// Starts the machine from the records in the write-ahead log, which is empty at the very first start. This is
+    /// called once, before all other methods.
     fn start(&mut self, now: Instant, random: Random, records: Vec<Self::Record>, out: &mut Outbox<Self>);
 
-    /// Handles a message from `from`: a peer, or this machine itself, after an [`Effect::SendAfterSync`] to itself.
+    /// Handles a message from `from`. The sender is a peer, or this machine if it addressed an
+    /// [`Effect::SendAfterSync`] to itself.
     fn receive(&mut self, now: Instant, from: NodeId, message: Self::Message, out: &mut Outbox<Self>);
 
     /// Handles a timer that has expired.
@@ -85,13 +86,13 @@ pub trait Protocol: Sized {
         let _ = (now, peer, link, out);
     }
 
-    /// Handles a sign, other than a message, that a peer is alive: it is receiving or sending a large
-    /// message, and may be silent until the transfer is complete.
+    /// Handles a sign, other than a message, that a peer is alive. The peer is receiving or sending a large message,
+    /// and may be silent until the transfer is complete.
     fn heard(&mut self, now: Instant, peer: NodeId, out: &mut Outbox<Self>) {
         let _ = (now, peer, out);
     }
 
-    /// Whether a message may overtake larger ones that were sent earlier. All others keep their order.
+    /// Whether this message may overtake larger messages that were sent earlier. All other messages keep their order.
     fn may_pass(message: &Self::Message) -> bool {
         let _ = message;
         false
@@ -116,7 +117,7 @@ pub enum PeerLink {
 
 /// An action that a machine requests from its driver. Effects happen in order.
 pub enum Effect<P: Protocol> {
-    /// Sends a message at once. The message may promise nothing that a crash could undo.
+    /// Sends a message at once. The message must not promise anything that a crash could undo.
     Send(NodeId, P::Message),
     /// Appends a record to the write-ahead log, without waiting for the disk.
     Persist(P::Record),
@@ -145,7 +146,7 @@ pub trait Application<P: Protocol> {
 
 /// The promises of a machine, for tests of law 5: a restart forgets no promise that was sent.
 pub trait Promises: Protocol {
-    /// The machine's promises, ordered by strength: a greater value keeps every promise of a smaller one.
+    /// The machine's promises, ordered by strength: a greater value includes every promise of a smaller value.
     type Promised: PartialOrd + Debug;
 
     /// Returns the promises that this machine must never break.

@@ -31,7 +31,7 @@ pub fn reached_by_majority<V: Ord + Copy>(
 ) -> Option<V> {
     const STACK: usize = 9;
     let count = voters.len();
-    // The values from this rank on, in ascending order, form a majority. Returns `None` if there are no
+    // In ascending order, the values at index `rank` and above form a majority. The `?` returns `None` if there are no
     // voters.
     let rank = count.checked_sub(majority(count))?;
     if count <= STACK {
@@ -51,8 +51,8 @@ pub fn reached_by_majority<V: Ord + Copy>(
     Some(*all.select_nth_unstable(rank).1)
 }
 
-/// Returns the result of a vote of `voters`, where `answer` gives each voter's answer (`None`: not yet).
-/// Without voters, the vote is won.
+/// Returns the result of a vote among `voters`. `answer` gives each voter's answer, or `None` if the voter has not
+/// answered yet. If there are no voters, the vote is won.
 pub fn majority_vote(
     voters: impl ExactSizeIterator<Item = NodeId>,
     mut answer: impl FnMut(NodeId) -> Option<bool>,

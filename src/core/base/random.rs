@@ -1,8 +1,8 @@
 //! Seeded, splittable random numbers: the same seed gives the same numbers on every platform.
 //!
-//! `SplitMix64` (Steele, Lea and Flood, "Fast splittable pseudorandom number generators", OOPSLA 2014, figure
-//! 16): a Weyl sequence whose terms are mixed. It passes `BigCrush`, needs one addition and a mix for each
-//! draw, and `split` gives an independent stream, so that one component's draws never shift another's.
+//! The algorithm is `SplitMix64` (Steele, Lea and Flood, "Fast splittable pseudorandom number generators", OOPSLA 2014,
+//! figure 16): a Weyl sequence whose terms are mixed. It passes `BigCrush`, and needs one addition and one mix per
+//! draw. `split` gives an independent stream, so that the draws of one component never affect those of another.
 
 /// The odd integer nearest to 2^64 divided by the golden ratio: the default step of the sequence.
 pub const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
@@ -21,7 +21,7 @@ pub const fn scale(word: u64, bound: u64) -> u64 {
     ((word as u128 * bound as u128) >> 64) as u64
 }
 
-/// A word as a float in `[0, 1)`, of 53 bits.
+/// Converts a word to a float in `[0, 1)` with 53 bits of precision.
 #[inline]
 pub const fn unit(word: u64) -> f64 {
     (word >> 11) as f64 * (1.0 / (1u64 << 53) as f64)
@@ -83,8 +83,8 @@ impl Random {
     }
 }
 
-/// Turns a word into a step, which must be odd, and whose bits must alternate enough for the mix to work (the
-/// paper's `mixGamma`).
+/// Turns a word into a step (the paper's `mixGamma`). The step must be odd, and its bits must alternate often enough
+/// for the mix to work.
 const fn odd_step(word: u64) -> u64 {
     let word = (word ^ (word >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
     let word = (word ^ (word >> 33)).wrapping_mul(0xc4ce_b9fe_1a85_ec53);

@@ -9,9 +9,9 @@ use std::time::Duration;
 use crate::base::time::Instant;
 use crate::state::{HistoryExcess, Revision};
 
-/// The times at which this member reached a sample of revisions, taken at a fraction of the retention period.
-/// Every member records them, because a leader's term may be shorter than the retention period. A follower
-/// reaches a revision later than the leader, so history is kept longer, never shorter.
+/// The times at which this member reached certain revisions, sampled at intervals of a fraction of the retention
+/// period. Every member records them, because a leader's term may be shorter than the retention period. A follower
+/// reaches a revision later than the leader, so its samples can only make history last longer, never shorter.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct RevisionAges {
     leads: bool,
@@ -40,13 +40,13 @@ impl RevisionAges {
     /// Records that the history has reached `revision`.
     pub(crate) fn note(&mut self, now: Instant, revision: Revision, kept: Option<Duration>) {
         let Some(kept) = kept else { return };
-        // One record per interval bounds the memory. A revision without a record is compacted together with a
-        // later one.
+        // Keeping one sample per interval bounds the memory. A revision that is not sampled is compacted together with
+        // a later revision.
         let recent = self.reached.back().is_some_and(|(at, _)| *at + kept / PARTS > now);
         if revision > self.revision && !recent {
             self.reached.push_back((now, revision));
-            // Of the records older than the retention period, only the latest is needed. Only a follower has
-            // several.
+            // Of the samples older than the retention period, only the latest is needed. Only a follower can have
+            // several such samples.
             while self.reached.get(1).is_some_and(|(at, _)| *at + kept <= now) {
                 self.reached.pop_front();
             }
@@ -57,8 +57,8 @@ impl RevisionAges {
     /// Records history that exceeds the size limit. Returns the revision before which to compact now, if any.
     pub(crate) fn note_excess(&mut self, now: Instant, excess: HistoryExcess) -> Option<Revision> {
         if !self.leads {
-            // The report is not repeated, and the leader may fail before it has compacted, so a follower
-            // keeps it.
+            // A follower keeps the report, because the report is not repeated and the leader may fail before it has
+            // compacted.
             self.excess = Some((now + DELIVERY_TIME, excess));
             return None;
         }
@@ -66,8 +66,8 @@ impl RevisionAges {
             self.excess = None;
             return Some(excess.revision);
         }
-        // A pending report keeps its deadline, or steady writes would postpone it forever. The new report
-        // extends it only up to the revision that watches can deliver by that deadline.
+        // A pending report keeps its deadline; otherwise steady writes would postpone the compaction forever. The new
+        // report raises the pending revision only as far as watches can deliver by that deadline.
         let (_, waiting) = self.excess.get_or_insert((now + DELIVERY_TIME, excess));
         waiting.revision = excess.revision.min(waiting.awaited.unwrap_or(excess.revision));
         None

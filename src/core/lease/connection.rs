@@ -1,19 +1,19 @@
 //! The connections by which a client holds its leases.
 //!
-//! When a connection closes, neither end can tell whether the other has died or the network or a proxy has
-//! failed. So a client holds each attachment of a lease by two connections to two members: the one that
-//! carries its requests, and an idle one to a *witness*. If it can reach no second member, it holds the
-//! attachment by one connection.
+//! When a connection closes, neither end can tell whether the other has died or the network or a proxy has failed. So a
+//! client holds each attachment of a lease through connections to two members: the connection that carries its
+//! requests, and an idle connection to a *witness*. If the client cannot reach a second member, it uses a single
+//! connection.
 //!
-//! - The members end the lease `grace` after they have seen the client's end close on all these connections.
+//! - The members end the lease `grace` after they have seen the client's side of all these connections close.
 //! - The client stops relying on the lease a little earlier ([`cut_off_at`]), unless it has a new attachment by then.
 //!
-//! So the client gives up first, if the two ends of a connection close at about the same time. And as long as
-//! one of the two members runs, the other one's death ends no lease.
+//! So the client gives up first, provided that the two ends of a connection close at about the same time. And as long
+//! as one of the two members is running, the death of the other does not end any lease.
 //!
-//! There is one case in which the client can tell: a member has closed its end first, with no proxy in
-//! between. That member has no evidence of the client's death, so the attachment lasts for the lease's time
-//! to live, even if all members die.
+//! In one case the client can tell why a connection closed: when the member closed its end first, with no proxy in
+//! between. That member has no evidence of the client's death, so the attachment lasts for the lease's time to live,
+//! even if all members die.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

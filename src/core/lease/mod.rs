@@ -7,14 +7,14 @@
 //!   evidence that the holder is dead ───────────► grace ──┘
 //! ```
 //!
-//! There are two kinds of evidence that a holder is dead. Either the holder has closed every connection by
-//! which it held the lease ([`connection`]), or the holder ran inside a member's process, and the address at
-//! which that member was connected, without a proxy, now refuses connections. The death, restart or isolation
-//! of a member says nothing about its other clients.
+//! There are two kinds of evidence that a holder is dead. The first is that the holder has closed every connection by
+//! which it held the lease ([`connection`]). The second applies to a holder inside a member's process: the address at
+//! which that member was reached directly, without a proxy, now refuses connections. The death, restart or isolation of
+//! a member says nothing about its other clients.
 //!
-//! The leader measures time by its own clock alone. A new leader grants each lease its full TTL again,
-//! because it cannot know which renewals the previous leader has confirmed. So does a leader that was
-//! suspended, because no holder could renew meanwhile.
+//! The leader measures time by its own clock alone. A new leader grants each lease its full TTL again, because it
+//! cannot know which renewals the previous leader has confirmed. A leader that was suspended does the same, because no
+//! holder could renew meanwhile.
 
 mod ages;
 mod connection;
@@ -39,24 +39,24 @@ pub(crate) struct LeaseTimes {
     terms: BTreeMap<LeaseId, LeaseTerms>,
     /// The greatest attachment that the application has reported, of any lease.
     attachment_max: u64,
-    /// For each lease whose holder has disconnected without releasing it: the attachment that has ended.
-    /// Includes connections to other members while this member leads.
+    /// The ended attachment of each lease whose holder has disconnected without releasing it. While this member leads,
+    /// this also includes disconnections from other members.
     detached: BTreeMap<LeaseId, u64>,
-    /// The part of `detached` that concerns connections to this member. Every new leader must be told of
-    /// them.
+    /// The entries of `detached` that concern connections to this member. They must be reported to every new leader.
     ended_here: BTreeMap<LeaseId, u64>,
     /// Whether the leader is yet to be told of `ended_here`.
     pub(crate) unreported: bool,
-    /// For each lease whose holder has closed one of its two connections: the attachment, and whether it was
-    /// the connection to this member.
+    /// For each lease whose holder has closed one of its two connections: the attachment, and whether the closed
+    /// connection was the one to this member.
     half_closed: BTreeMap<LeaseId, (u64, bool)>,
     /// The members whose process has ended, each with the commit index at that time. A later attachment may
     /// belong to the member's next process.
     dead: BTreeMap<NodeId, u64>,
-    /// The longest time that a client of each member needs to connect again, as members of release 0.4.0
-    /// report it. They name themselves as the home of their clients' leases.
+    /// The longest time that a client of each member needs to reconnect, as reported by members of release 0.4.0. Those
+    /// members name themselves as the home of their clients' leases.
     pub(crate) graces: BTreeMap<NodeId, Duration>,
-    /// When the latest outage ended, and the last index of the log then, which no earlier attachment exceeds.
+    /// The time at which the latest outage ended, and the last log index at that time. No earlier attachment exceeds
+    /// that index.
     resumed: Option<(Instant, u64)>,
     lead: Option<LeaderCounts>,
 }
@@ -84,14 +84,15 @@ pub(crate) enum LeaseStatus {
     Over,
 }
 
-/// The maximum number of ended attachments to remember: peers may report leases that are not known here yet.
+/// The maximum number of ended attachments to remember. A limit is needed because peers may report leases that are not
+/// known here yet.
 const DETACHED_MAX: usize = 1 << 14;
 
 /// The grace period after an outage, during which clients may have backed off or tried other members.
 const OUTAGE_GRACE: Duration = Duration::from_secs(2);
 
 impl LeaseTimes {
-    /// Applies the changes that the application has reported. With `anew`, they replace all known leases.
+    /// Applies the changes that the application has reported. If `anew` is true, they replace all known leases.
     pub(crate) fn note(
         &mut self,
         now: Instant,
@@ -123,8 +124,8 @@ impl LeaseTimes {
         self.terms.insert(lease, terms);
         self.attachment_max = self.attachment_max.max(terms.attachment);
         for ended in [&mut self.detached, &mut self.ended_here] {
-            // The holder has connected again. A report about this attachment or a later one stays: it may
-            // arrive before the entry is applied here.
+            // The holder has reconnected, so older disconnection reports are dropped. A report about this attachment or
+            // a later one is kept, because a report may arrive before its log entry is applied here.
             if ended.get(&lease).is_some_and(|attachment| *attachment < terms.attachment) {
                 ended.remove(&lease);
             }
@@ -186,9 +187,11 @@ impl LeaseTimes {
         self.terms.is_empty()
     }
 
-    /// Whether a lease has ended, or has a later attachment. A lease that is not applied yet has not ended.
+    /// Whether the lease has ended, or has an attachment later than `attachment`. A lease whose log entry is not
+    /// applied yet does not count as ended.
     pub(crate) fn is_outdated(&self, lease: LeaseId, attachment: u64) -> bool {
-        // Attachments are log indexes, so an unknown lease whose attachment is already applied has ended.
+        // Attachments are log indexes. So if a lease is unknown although its attachment has already been applied, the
+        // lease has ended.
         self.attachment(lease).map_or(attachment <= self.attachment_max, |latest| attachment < latest)
     }
 
@@ -218,8 +221,8 @@ impl LeaseTimes {
         grace: Option<Duration>,
     ) {
         let known = self.terms.get(&lease).copied();
-        // A connection also reports leases that have ended. Nothing would ever remove them here, and they
-        // would fill `detached`.
+        // A connection may also report leases that have already ended. They are ignored, because nothing would ever
+        // remove them and they would fill up `detached`.
         if self.is_outdated(lease, attachment) || self.detached.len() >= DETACHED_MAX {
             return;
         }
@@ -231,8 +234,8 @@ impl LeaseTimes {
             self.ended_here.insert(lease, attachment);
             self.unreported = true;
         }
-        // A repeated report changes nothing, and neither does one about an attachment that is not applied
-        // yet: `count` starts that one's grace period.
+        // A repeated report leaves the deadline unchanged. So does a report about an attachment that is not applied
+        // yet; `count` starts the grace period of such an attachment later.
         if is_new
             && let (Some(terms), Some(grace)) = (known, grace)
             && terms.attachment == attachment
@@ -268,7 +271,8 @@ impl LeaseTimes {
                 self.dead.insert(peer, commit);
                 self.lose(now, peer, grace);
             }
-            // A connection also ends when the network fails, while the peer's process keeps using its locks.
+            // A closed connection proves nothing: the network may have failed while the peer's process keeps using its
+            // locks.
             PeerLink::Refused | PeerLink::Down => {}
         }
     }
@@ -306,8 +310,8 @@ impl LeaseTimes {
     /// not end in the meantime.
     pub(crate) fn renew(&mut self, now: Instant, lease: LeaseId) {
         let Some(terms) = self.terms.get(&lease) else { return };
-        // After a connection has ended, the holder must attach again: a renewal may have been sent before the
-        // disconnection.
+        // After a connection has ended, a renewal is not enough, because it may have been sent before the
+        // disconnection. The holder must attach again.
         let ended = self.detached.get(&lease) == Some(&terms.attachment);
         if let Some(lead) = &mut self.lead
             && !ended
@@ -352,7 +356,8 @@ impl LeaseTimes {
                 lead.set(lease, spared_until);
                 continue;
             }
-            // The lease ends only with its entry in the log, and that proposal may be refused or lost.
+            // The lease ends only through a log entry, and the proposal of that entry may be refused or lost. So the
+            // expiry is retried after `timeout`.
             lead.set(lease, now + timeout);
             lead.ending.insert(lease);
             over.push((lease, terms.attachment));

@@ -44,10 +44,10 @@ struct SentRenewal<A> {
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Renewals<A> {
     pub(crate) gathered: Vec<Renewal<A>>,
-    /// Requests for which Raft was asked whether this member still leads.
+    /// Requests that wait for Raft to confirm that this member still leads.
     asked: BTreeMap<RequestId, Vec<Renewal<A>>>,
-    /// Requests that wait until the application has applied this index, because a lease that was just granted
-    /// would be unknown.
+    /// Requests that wait until the application has applied the index under which they are stored. Before then, a lease
+    /// that was just granted would be unknown.
     barriers: BTreeMap<Index, Vec<Renewal<A>>>,
     /// Requests for leases whose expiry has been proposed.
     undecided: Vec<Renewal<A>>,
@@ -151,7 +151,7 @@ impl<A: Copy> Renewals<A> {
         });
     }
 
-    /// Moves the deadlines of these requests into the past.
+    /// Moves the deadline into the past for each request whose caller matches `is_asked`.
     pub(crate) fn abandon(&mut self, is_asked: impl Fn(&A) -> bool) {
         let waiting = self.gathered.iter_mut().chain(&mut self.undecided);
         let waiting =

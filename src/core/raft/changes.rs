@@ -28,7 +28,7 @@ impl Raft {
             out.answer(id, Err(RaftError::ChangeInProgress));
             return;
         }
-        // Must precede taking the deferred changes, because the error names the lagging new member.
+        // The error is built before the deferred changes are taken, because it names the new member that is lagging.
         let why = self.timeout_error();
         let given_up = std::mem::take(&mut self.deferred_changes);
         match self.begin_change(changes, out) {
@@ -54,8 +54,8 @@ impl Raft {
     ) -> Result<(), RaftError> {
         self.check_leadership()?;
         let (index, membership) = self.membership_entry().clone();
-        // One change at a time, and only once an entry of this term is committed: then no change of an
-        // earlier leader can reappear (Ongaro's correction of the single-server change, raft-dev 2015).
+        // Only one change may run at a time, and only after an entry of this term is committed. That ensures that no
+        // change from an earlier leader can reappear (Ongaro's correction of the single-server change, raft-dev 2015).
         let settled = !membership.is_joint() && index <= self.commit && self.commit >= self.term_start;
         if !settled && !mutant!(self, ChangeOverChange) {
             return Err(RaftError::ChangeInProgress);
@@ -112,8 +112,8 @@ impl Raft {
         }
     }
 
-    /// Whether these changes remove a member that a pending change was to make a voter, so that the pending
-    /// change can be abandoned.
+    /// Whether these changes remove a member that a pending change would turn into a voter. If so, the pending change
+    /// can be abandoned.
     fn gives_up_newcomers(&self, changes: &[MembershipChange]) -> bool {
         let is_newcomer = |id| {
             self.deferred_changes
@@ -132,11 +132,11 @@ impl Raft {
         for change in changes {
             let MembershipChange::AddVoter(id, _) = *change else { continue };
             let Some(peer) = self.peer(id) else { continue };
-            // `matched` is unreliable before the peer has accepted an append, so a learner must also be
-            // replicating.
+            // `matched` is unreliable until the peer has accepted an append, so a learner must also be in the
+            // `Replicate` state.
             let entries = self.log.last().index - peer.matched;
-            // A peer that reconnects with the whole log acknowledges no probe, so its answer to the last
-            // heartbeat must suffice.
+            // A peer that reconnects and already has the whole log does not acknowledge any probe, so its answer to the
+            // last heartbeat has to suffice.
             let is_back = entries == 0 && peer.round == self.round;
             let follows = peer.stage == ProgressState::Replicate || is_back;
             if !follows && !self.membership().is_voter(id) || entries > BEHIND_MAX {
@@ -153,9 +153,8 @@ impl Raft {
         if index > self.commit {
             return;
         }
-        // Once the joint membership is committed, neither set of voters can decide without the other, so it
-        // is safe to propose the new one alone (§4.3). The current leader does that, even for a predecessor's
-        // change.
+        // Once the joint membership is committed, neither set of voters can decide without the other, so it is safe to
+        // propose the new set alone (§4.3). The current leader does this even if an earlier leader began the change.
         if membership.is_joint() {
             self.append_entry(RunPayload::Membership(Arc::new(membership.leave())), out);
         } else if !self.deferred_changes.is_empty() {
@@ -169,8 +168,8 @@ impl Raft {
     /// voter to take over.
     pub(super) fn leave_if_removed(&mut self, out: &mut Outbox<Self>) {
         let (index, membership) = self.membership_entry();
-        // If the leader stepped down earlier, it might be the only member that can win the next election
-        // (§4.2.2).
+        // The leader waits until its removal is committed, because until then it might be the only member that can win
+        // the next election (§4.2.2).
         if *index > self.commit || membership.is_voter(self.id) {
             return;
         }
@@ -215,8 +214,8 @@ impl Raft {
             && self.peers.iter().any(|progress| progress.id == peer && progress.matched == last);
         if ready {
             transfer.sent_timeout_now = true;
-            // From now on, voters may ignore the leases of these rounds, so the leader stops relying on them,
-            // even if the transfer fails before they expire.
+            // From here on, voters may ignore the leases granted up to this round. So the leader stops relying on those
+            // leases, even if the transfer fails before they expire.
             self.lease_floor = self.round;
             self.peers.iter_mut().for_each(|progress| progress.leased = Instant::ZERO);
             out.send(peer, RaftMessage::TimeoutNow { term: self.hard.term, round: self.round });
@@ -241,7 +240,7 @@ impl Raft {
             out.answer(id, Err(RaftError::Unknown));
         }
         if let Some(Transfer { request: Some(id), sent_timeout_now, .. }) = self.transfer.take() {
-            // Only if `TimeoutNow` was never sent is it certain that the request had no effect.
+            // The request is known to have had no effect only if `TimeoutNow` was never sent.
             out.answer(id, Err(if sent_timeout_now { RaftError::Unknown } else { RaftError::TimedOut }));
         }
     }
@@ -251,7 +250,7 @@ impl Raft {
         let Some(leader) = self.leader else { return };
         if let Some(id) = self.transfer_request.take() {
             self.unset(RaftTimer::Transfer);
-            // The next leader may be this member itself, elected again; the target may still receive its
+            // If this member itself was elected again, the outcome is unknown, because the target may still receive its
             // `TimeoutNow`.
             let handed_over = leader != self.id;
             let answer = RaftAnswer::Transferred { leader, term: self.hard.term };

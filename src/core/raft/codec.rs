@@ -91,8 +91,8 @@ impl Decode for Membership {
         if voters.len() + learners.len() > MEMBERS_MAX || outgoing.len() > MEMBERS_MAX {
             return Err(input.malformed("fewer members before this"));
         }
-        // `Membership::joint` would silently sort the ids. Refusing instead leaves each membership one
-        // encoding.
+        // `Membership::joint` would silently sort the ids. Rejecting unsorted ids instead ensures that each membership
+        // has exactly one encoding.
         let sorted = voters.is_sorted_by(|one, other| one.0 < other.0)
             && outgoing.is_sorted_by(|one, other| one < other)
             && learners.is_sorted_by(|one, other| one < other);

@@ -51,9 +51,9 @@ impl Raft {
         Duration::from_nanos(drawn + weight_delay)
     }
 
-    /// Draws a back-off: a sixtieth to a fifteenth of an election timeout (5 to 20 ms of 300), doubled after
-    /// each attempt. On slow disks another candidate may be about to win, so the time to store the votes is
-    /// added.
+    /// Draws a back-off between 1/60 and 1/15 of an election timeout (5 to 20 ms for a timeout of 300 ms), doubled
+    /// after each attempt. The time needed to store the votes is added, because on slow disks another candidate may be
+    /// about to win.
     fn backoff(&mut self) -> Duration {
         let timeout = self.settings.election_timeout.as_nanos() as u64;
         let (least, most) = (timeout / 60, timeout / 15);
@@ -62,8 +62,8 @@ impl Raft {
         Duration::from_nanos((drawn << self.attempts.min(5)).min(timeout * 2)) + self.vote_round()
     }
 
-    /// Returns how long a candidate and its voters need to store their votes, if their disks are as slow as
-    /// this member's was at its latest vote.
+    /// Returns how long a candidate and its voters need to store their votes, assuming that their disks are as slow as
+    /// this member's disk was at its latest vote.
     fn vote_round(&self) -> Duration {
         self.vote_stored_in * 2
     }
@@ -89,10 +89,10 @@ impl Raft {
         self.set(RaftTimer::Election, earliest + pause, out);
     }
 
-    /// Lets a deposed leader campaign again soon. It may be the only member that can win at once: its
-    /// followers have heard from it recently, so they vote for nobody else for an election timeout (§4.2.3),
-    /// and the candidate that started the new term cannot win. If there is a new leader, the followers hear
-    /// from that leader and refuse the pre-vote.
+    /// Lets a deposed leader campaign again soon, because it may be the only member that can win at once. Its followers
+    /// have heard from it recently, so they vote for nobody else for one election timeout (§4.2.3), and the candidate
+    /// that started the new term cannot win. If there is a new leader, the followers hear from that leader and refuse
+    /// the pre-vote.
     pub(super) fn campaign_again_soon(&mut self, out: &mut Outbox<Self>) {
         self.attempts = 0;
         let pause = self.backoff();
@@ -123,7 +123,7 @@ impl Raft {
             }
             // The timer keeps running, because a later membership may let this member campaign.
             _ if !self.may_campaign() => self.await_leader(out),
-            // A lease forbids any vote, also a candidate's vote for itself.
+            // A lease forbids any vote, including a candidate's vote for itself.
             _ if self.is_leased(None) => self.campaign_after(self.lease_promise.end(), out),
             _ if self.settings.pre_vote => self.ask_for_pre_votes(out),
             _ => self.campaign(None, out),
@@ -187,7 +187,8 @@ impl Raft {
             // (openraft#1796).
             self.become_follower(term, None, out);
         } else if self.role == RaftRole::PreCandidate && (!granted || term == self.hard.term + 1) {
-            // A grant names the requested term, so a grant for another term answers an earlier request.
+            // A granted pre-vote carries the requested term, so a grant for any other term is the answer to an earlier
+            // request.
             self.count_pre_vote(from, granted, out);
         }
     }
@@ -202,7 +203,7 @@ impl Raft {
         self.vote_for(self.id);
         self.votes.clear();
         self.campaigns_since = self.now;
-        // Persisted now, because `send_after_sync` waits only for the records before it.
+        // The vote is persisted first, because `send_after_sync` waits only for records that precede it.
         self.persist_hard_state(out);
         let term = self.hard.term;
         let message = RaftMessage::RequestVote { term, last: self.log.last(), transfer };
@@ -216,16 +217,16 @@ impl Raft {
         if early {
             self.note_vote(self.id, true);
         }
-        // Waits half an election timeout to a whole one, and longer after each attempt, because disks and
+        // Wait between half an election timeout and a whole one. The wait grows with each attempt, because disks and
         // links may be slow.
         let half = self.settings.election_timeout.as_nanos() as u64 / 2;
         let wait = (half + self.random.below(half)) << self.attempts.min(3);
         self.set(RaftTimer::Election, self.now + Duration::from_nanos(wait), out);
     }
 
-    /// Extends a candidate's wait to twice the time that its own disk took to store the vote, because the
-    /// voters' disks may be as slow. The extension is bounded: a disk that was full for long says nothing
-    /// about the other disks, and if only this candidate can win, all members wait for it.
+    /// Extends a candidate's wait to twice the time that its own disk took to store the vote, because the voters' disks
+    /// may be just as slow. The extension is bounded for two reasons. A disk that was full for a long time says nothing
+    /// about the other disks. And if only this candidate can win, all members have to wait for it.
     pub(super) fn wait_for_slow_disks(&mut self, out: &mut Outbox<Self>) {
         // The member's own vote has just won the election, so there is nothing to wait for.
         if self.role == RaftRole::Leader {
@@ -258,7 +259,7 @@ impl Raft {
         match self.vote_result() {
             VoteStatus::Won => self.become_leader(out),
             VoteStatus::Pending => {}
-            // An election is lost only once, whatever answers arrive later.
+            // A lost election is handled only once, whatever answers arrive later.
             VoteStatus::Lost if self.lost_term == self.hard.term => {}
             VoteStatus::Lost => {
                 // The vote is split: campaign again soon, not after a whole timeout.
@@ -278,9 +279,9 @@ impl Raft {
         }
     }
 
-    /// Returns the result of the vote so far. Members that seem to be gone count as refusals: if one of three
-    /// members is dead and the other two have voted for themselves, the vote is split, and nobody need wait
-    /// for the third.
+    /// Returns the result of the vote so far. Members that seem to be gone count as refusals. For example, if one of
+    /// three members is dead and the other two have voted for themselves, the vote is split, and there is no need to
+    /// wait for the dead member.
     fn vote_result(&self) -> VoteStatus {
         let answered =
             |voter| self.votes.iter().find(|(from, _)| *from == voter).map(|(_, granted)| *granted);
@@ -307,13 +308,13 @@ impl Raft {
     /// given round.
     fn is_leased(&self, transfer: Option<(Term, Round)>) -> bool {
         let LeasePromise { until, given, forgotten_until } = self.lease_promise;
-        // A lease of a later round than the transfer's still applies: the leader has aborted that transfer,
-        // and relies on its leases again.
+        // A lease from a round later than the transfer's round still applies, because the leader has then aborted that
+        // transfer and relies on its leases again.
         self.now < forgotten_until || self.now < until && transfer.is_none_or(|ended| given > ended)
     }
 
-    /// Answers a request for a pre-vote, whatever this member's own view of the membership: a learner may
-    /// have become a voter without knowing yet (raft-rs PR 58).
+    /// Answers a request for a pre-vote, regardless of this member's own view of the membership, because a learner may
+    /// have become a voter without knowing it yet (raft-rs PR 58).
     pub(super) fn pre_vote_requested(
         &mut self,
         from: NodeId,
@@ -321,17 +322,16 @@ impl Raft {
         last: Position,
         out: &mut Outbox<Self>,
     ) {
-        // A pre-vote is granted only where a real vote could be. Unlike a vote, it may go to several
-        // candidates.
+        // A pre-vote is granted only if a real vote could be granted. Unlike a vote, it may go to several candidates.
         let granted = term > self.hard.term
             && last >= self.log.last().max(self.lost)
             && !self.is_sticky(from)
             && !self.is_leased(None);
         if granted {
             self.yield_to_candidate(term, out);
-            // Two members that request pre-votes from each other at the same time would both campaign, and
-            // split the vote. So one yields, but only once per term: the other may be unable to receive
-            // answers, and keep asking forever.
+            // Two members that request pre-votes from each other at the same time would both campaign, and split the
+            // vote. So one of them yields. It does so only once per term, because the other member may be unable to
+            // receive answers and keep asking forever.
             if self.role == RaftRole::PreCandidate
                 && term > self.pre_voted
                 && (last, from) > (self.log.last(), self.id)
@@ -342,7 +342,7 @@ impl Raft {
             }
             self.pre_voted = self.pre_voted.max(term);
         }
-        // A refusal carries this member's term, from which a candidate that is behind catches up.
+        // A refusal carries this member's term, so that a candidate with an older term can catch up.
         let term = if granted { term } else { self.hard.term };
         out.send(from, RaftMessage::PreVote { term, granted });
     }
@@ -374,10 +374,10 @@ impl Raft {
             out.send(from, RaftMessage::Vote { term: self.hard.term, granted: false });
             return;
         }
-        // The request is ignored, without an answer and without adopting its term: a member that was removed
-        // or partitioned must not depose a leader that the others hear from (§4.2.3). The exception is a
-        // candidate to which this member granted a pre-vote for this term. It has started the term with a
-        // quorum's consent, which has already deposed the leader, even if the leader was heard from since.
+        // If this member hears from a leader, it ignores the request: it neither answers nor adopts the term. A member
+        // that was removed or partitioned must not depose a leader that the others hear from (§4.2.3). The exception is
+        // a candidate to which this member granted a pre-vote for this term. That candidate started the term with a
+        // quorum's consent, so the leader is already deposed, even if this member has heard from it since.
         let wanted = transfer.is_some() || self.pre_voted == term && !mutant!(self, PreVoteIsForgotten);
         if self.is_leased(transfer) || !wanted && self.is_sticky(from) {
             return;
@@ -385,8 +385,8 @@ impl Raft {
         if term > self.hard.term {
             self.become_follower(term, None, out);
         }
-        // One vote for each term (§3.4). The same candidate gets it again, because the answer may have been
-        // lost.
+        // A member casts one vote per term (§3.4). It repeats that vote to the same candidate, because the first answer
+        // may have been lost.
         let free = self.hard.vote.is_none() && self.leader.is_none() || self.hard.vote == Some(from);
         // The election restriction (§3.6.1): each committed entry is on a majority, and that majority refuses
         // a candidate that lacks the entry.
@@ -422,7 +422,8 @@ impl Raft {
         out: &mut Outbox<Self>,
     ) -> bool {
         if term < self.hard.term {
-            // Only the term of this answer matters, so an append without a heartbeat gets an empty one back.
+            // Only the term of this answer matters, so if the append carried no heartbeat, the answer carries an empty
+            // heartbeat.
             let beat = beat.unwrap_or(Heartbeat { round: 0, sent: Instant::ZERO });
             out.send(from, RaftMessage::HeartbeatResponse { term: self.hard.term, beat, lease: false });
             return false;
@@ -446,7 +447,7 @@ impl Raft {
     #[inline]
     pub(super) fn hear_leader(&mut self, out: &mut Outbox<Self>) {
         self.last_contact = Some(self.now);
-        // The random wait is kept until too little of it is left, so that most appends need neither a random
+        // The current random timeout is kept until too little of it is left, so that most appends need neither a random
         // draw nor a new timer.
         if self.due(RaftTimer::Election) < self.now + self.election_wait_min {
             self.await_leader(out);
@@ -458,16 +459,16 @@ impl Raft {
         let term = self.hard.term;
         if let Some(lease) = self.settings.lease {
             let promise = &mut self.lease_promise;
-            // The promise lasts longer than the leader relies on it, in case this clock runs faster.
-            // Heartbeats may arrive out of order, so neither value may decrease.
+            // The promise lasts longer than the leader relies on it, in case this member's clock runs faster.
+            // Heartbeats may arrive out of order, so neither `until` nor `given` may decrease.
             promise.until = promise.until.max(self.now + lease.length + lease.drift);
             promise.given = promise.given.max((term, beat.round));
         }
         out.send(to, RaftMessage::HeartbeatResponse { term, beat, lease: self.settings.lease.is_some() });
     }
 
-    /// Forbids votes for the length of a lease after a start, because this member may have granted a lease
-    /// before.
+    /// Forbids votes for one lease length after a start, because this member may have granted a lease before it
+    /// restarted.
     pub(super) fn assume_granted_lease(&mut self) {
         if let Some(lease) = self.settings.lease
             && !mutant!(self, RestartForgetsTheLease)
@@ -478,8 +479,8 @@ impl Raft {
         }
     }
 
-    /// Handles evidence that the peer's process is gone. The evidence may be wrong, so it costs an election
-    /// at most.
+    /// Handles evidence that the peer's process is gone. The evidence may be wrong, so acting on it must cost no more
+    /// than an election.
     pub(super) fn suspect_peer(&mut self, peer: NodeId, out: &mut Outbox<Self>) {
         if self.membership().is_voter(peer) && !self.suspected.contains(&peer) {
             self.suspected.push(peer);
@@ -507,8 +508,8 @@ impl Raft {
     pub(super) fn handle_timeout_now(&mut self, from: NodeId, round: Round, out: &mut Outbox<Self>) {
         let transfer = Some((self.hard.term, round));
         let follows = self.role == RaftRole::Follower && self.leader == Some(from);
-        // If leases are enabled, a late `TimeoutNow` of an aborted transfer is stopped here by the lease of a
-        // later round.
+        // If leases are enabled, a late `TimeoutNow` from an aborted transfer is ignored here, because this member has
+        // granted a lease in a later round.
         if follows && self.may_campaign() && !self.is_leased(transfer) {
             self.campaign(transfer, out);
         }

@@ -77,8 +77,8 @@ impl CommandBatch {
     pub fn from_bytes(bytes: Bytes, count: u32) -> Option<Self> {
         let batch = Self { bytes, count };
         let mut rest = &batch.bytes[..];
-        // All lengths are checked once here, so that `iter` can split the bytes without a check of its own.
-        // Each iteration consumes a prefix, so a huge count ends early.
+        // All lengths are checked once here, so that `iter` can split the bytes without a check of its own. Each
+        // iteration consumes a length prefix, so the loop ends early if `count` is far too large.
         for _ in 0..count {
             let (prefix, after) = rest.split_first_chunk::<PREFIX>()?;
             rest = after.get(u32::from_le_bytes(*prefix) as usize..)?;
@@ -122,7 +122,7 @@ impl CommandBatch {
         })
     }
 
-    /// Returns the offset at which command number `position` begins, including its length prefix.
+    /// Returns the offset at which the command with index `position` begins, including its length prefix.
     fn offset(&self, position: usize) -> usize {
         if position >= self.len() {
             return self.bytes.len();
@@ -143,7 +143,7 @@ impl CommandBatch {
         Self { bytes: self.bytes.slice(start..end), count: (to - from) as u32 }
     }
 
-    /// Returns how many commands, from the first, fit into `bytes` bytes of wire form.
+    /// Returns how many leading commands fit into `bytes` bytes of wire form.
     pub fn fit(&self, bytes: usize) -> usize {
         if self.bytes.len() <= bytes {
             return self.len();
@@ -263,12 +263,12 @@ impl Run {
         match &self.payload {
             RunPayload::Blank => 1,
             RunPayload::Membership(membership) => 16 * membership.len().max(1),
-            // This size is additive over the slices of a run, so that byte counts never drift.
+            // The sizes of a run's slices add up to the size of the whole run, so byte counts never drift.
             RunPayload::Commands(batch) => batch.bytes().len(),
         }
     }
 
-    /// Returns how many entries, from the first, fit into `bytes`.
+    /// Returns how many leading entries fit into `bytes`.
     pub(super) fn fit(&self, bytes: usize) -> u64 {
         match &self.payload {
             RunPayload::Commands(batch) => batch.fit(bytes) as u64,
@@ -363,7 +363,7 @@ impl Entries {
     pub fn well_formed(&self) -> bool {
         self.0
             .iter()
-            // Checked first, because `Run::last` overflows for runs that fail this check.
+            // This is checked first, because `Run::last` overflows for runs that fail this check.
             .all(|run| !run.is_empty() && run.first > 0 && run.first.checked_add(run.len()).is_some())
             && self
                 .0

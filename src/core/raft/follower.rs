@@ -40,7 +40,7 @@ impl Raft {
         }
         let end = entries.last().map_or(previous.index, |last| last.index);
         // An empty append needs an acknowledgement only if the leader does not know yet that this log reaches
-        // `previous`: it is a probe, or an acknowledgement was lost.
+        // `previous`. That happens if the append is a probe, or if an acknowledgement was lost.
         let asks = !entries.is_empty() || previous.index > matched;
         #[cfg(feature = "mutants")]
         if mutant!(self, TruncationBelowCommit) && end < self.log.last().index && end >= self.log.base().index
@@ -51,7 +51,8 @@ impl Raft {
         if !entries.is_empty() && !self.take(entries, out) {
             return;
         }
-        // Beyond these entries, this log may differ from the log that the leader has committed (etcd#14143).
+        // The commit index must not pass the end of these entries, because beyond them this log may differ from the
+        // leader's committed log (etcd#14143).
         let known = if mutant!(self, CommitBeyondALostTail) { self.log.last().index } else { end };
         self.commit = self.commit.max(commit.min(known));
         if asks {
@@ -84,7 +85,7 @@ impl Raft {
         let RaftMessage::Append { term, previous, entries, .. } = message else { return false };
         let differs = |index: Index, term| match self.log.term_at(index) {
             Some(own) => own != term,
-            // Within the snapshot, only an upper bound of the terms is known.
+            // For an entry inside the snapshot, only an upper bound on its term is known.
             None => term > self.log.base().term,
         };
         let committed_runs = || entries.runs().iter().take_while(|run| run.first <= self.commit);
@@ -98,8 +99,8 @@ impl Raft {
         entry.index <= self.commit || self.log.term_at(entry.index) == Some(entry.term)
     }
 
-    /// Rejects an append. The hint names the last entry where the logs may agree: its term is not later than
-    /// that of `previous`.
+    /// Rejects an append. The hint names the last entry at which the logs may agree, that is, the last entry up to
+    /// `previous` whose term is not later than the term of `previous`.
     fn reject(
         &self,
         to: NodeId,
@@ -165,8 +166,8 @@ impl Raft {
     pub(super) fn follow(&mut self, out: &mut Outbox<Self>) {
         let Some(leader) = self.leader else { return };
         if let Some((matched, joined)) = self.acknowledge.take() {
-            // Waits for the sync even if the appends had no new entries: those may be in memory from an
-            // earlier append, and not yet on the disk.
+            // The acknowledgement waits for the sync even if the appends had no new entries, because their entries may
+            // be in memory from an earlier append and not yet on the disk.
             out.send_after_sync(leader, RaftMessage::Appended { term: self.hard.term, matched, joined });
         }
         self.forward_reads(leader, out);

@@ -16,7 +16,7 @@ use crate::base::protocol::Outbox;
 use crate::base::quorum::VoteStatus;
 use crate::base::time::Instant;
 
-/// This many unacknowledged bytes may delay the next message on a slow connection.
+/// The number of unacknowledged bytes at which a slow connection may delay the next message.
 const LARGE: usize = 64 << 10;
 
 /// A proposal in the log, whose last entry is at `at`.
@@ -57,8 +57,8 @@ impl Raft {
         self.attempts = 0;
         self.votes.clear();
         self.unset(RaftTimer::Election);
-        // Proposals from an earlier term of this leader are still decided by the log, but their indexes are
-        // not ordered with those of new proposals.
+        // The log still decides the proposals from this leader's earlier terms. They are kept in a separate list,
+        // because their indexes are not ordered relative to those of new proposals.
         self.earlier_proposals.extend(self.pending.drain(..));
         if !mutant!(self, TransferOutlivesItsTerm) {
             self.transfer = None;
@@ -66,7 +66,8 @@ impl Raft {
         // Leases and confirmations from an earlier term do not count in this term.
         self.lease_floor = self.round;
         self.confirmed_round = self.round;
-        // Confirmations from the local disk for earlier terms are ignored, so a new one is requested.
+        // The local disk's write confirmations from earlier terms are ignored. Resetting these fields requests a new
+        // confirmation.
         self.stored = 0;
         self.storing = 0;
         self.storing_since = None;
@@ -118,13 +119,13 @@ impl Raft {
         if mutant!(self, TransferOutlivesItsTerm) {
             self.unset(RaftTimer::Transfer);
         } else if let Some(Transfer { request: Some(id), .. }) = self.transfer.take() {
-            // The transfer's outcome is known once the next leader is.
+            // The outcome of the transfer is known once the next leader is known.
             self.transfer_request = Some(id);
         }
         // A read changes nothing, so it need not fail: the next leader can confirm it.
         self.reads_to_local();
         self.peers.clear();
-        // Must come after the peers are cleared, whose transfers kept older snapshots in use.
+        // This must come after the peers are cleared, because snapshot transfers to peers keep older snapshots in use.
         self.discard_unused(out);
         self.unset(RaftTimer::Heartbeat);
         self.unset(RaftTimer::Quorum);
@@ -165,7 +166,8 @@ impl Raft {
         let bytes = commands.bytes().len();
         let limit = settings.entry_bytes_max;
         let too_large = |size: usize| Err(RaftError::TooLarge { bytes: size, limit });
-        // A run has at least one entry, and an empty proposal would have no index to wait for.
+        // An empty proposal is refused, because a run needs at least one entry and the proposal would have no index to
+        // wait for.
         if commands.is_empty() {
             return too_large(0);
         }
@@ -235,15 +237,15 @@ impl Raft {
     /// Ends a batch of a leader's inputs: appends the proposals, commits, and replicates.
     pub(super) fn lead(&mut self, out: &mut Outbox<Self>) {
         self.seal(out);
-        // Committing comes before replicating, so that the appends carry the newest commit index. It also
-        // comes before `last` is read, because it may append the entry that ends a joint membership.
+        // Commit before replicating, so that the appends carry the newest commit index. Also commit before reading
+        // `last`, because committing may append the entry that ends a joint membership.
         self.try_commit(out);
         let last = self.log.last().index;
         if last > self.storing {
             self.storing = last;
             self.storing_since.get_or_insert((self.now, last));
-            // The leader replicates before its own disk has stored the entries, and counts itself once the
-            // disk has (§10.2.1).
+            // The leader replicates entries before its own disk has stored them, but counts itself towards the quorum
+            // only after they are stored (§10.2.1).
             out.send_after_sync(self.id, RaftMessage::Stored { term: self.hard.term, last });
         }
         // Reads do not wait for the next heartbeat: one extra round serves all reads of this batch (§6.4).
@@ -257,8 +259,8 @@ impl Raft {
         if !self.older_snapshots.is_empty() {
             self.discard_unused(out);
         }
-        // This comes last, so that the others are sent the commit index of the removal before this leader
-        // steps down.
+        // This comes last so that, if this leader was removed, it sends the others the commit index of its removal
+        // before it steps down.
         self.leave_if_removed(out);
     }
 
@@ -354,8 +356,8 @@ impl Raft {
     pub(super) fn send_heartbeats(&mut self, out: &mut Outbox<Self>) {
         self.set(RaftTimer::Heartbeat, self.now + self.settings.heartbeat_interval, out);
         self.forget_slow_vote();
-        // No new round begins while the target of a transfer may campaign: the leases of that round would
-        // keep the voters from voting for it.
+        // No new round begins while the target of a transfer may campaign, because leases granted in that round would
+        // keep the voters from voting for the target.
         if !self.repeat_timeout_now(out) {
             self.round += 1;
         }
@@ -373,9 +375,9 @@ impl Raft {
         }
     }
 
-    /// Sends a heartbeat to one peer. Its append names the last entry sent, so that the answer shows whether
-    /// that entry has arrived. A peer that needs a snapshot gets an append that names no entry. So does a
-    /// peer with many bytes in flight, because such an append may overtake them.
+    /// Sends a heartbeat to one peer. The heartbeat's append names the last entry sent, so that the answer shows
+    /// whether that entry has arrived. A peer that needs a snapshot gets a bare append instead, which names no entry. A
+    /// peer with many bytes in flight gets both appends, because the bare one may overtake those bytes.
     fn send_beat(&mut self, at: usize, beat: Heartbeat, out: &mut Outbox<Self>) {
         let peer = &self.peers[at];
         let in_reach =
@@ -383,8 +385,8 @@ impl Raft {
         if in_reach {
             // The first probe carries entries, in the hope that the logs agree; repeated probes carry none.
             let first = peer.stage == ProgressState::Probe { sent: false };
-            // A peer that has lost entries forgets the loss when it restarts, so it is reminded until it has
-            // them again.
+            // A peer that has lost entries forgets the loss when it restarts, so the leader keeps reminding the peer
+            // until the entries are replicated again.
             if peer.in_flight_bytes() >= LARGE || peer.matched < peer.acknowledged {
                 self.send_bare_beat(at, beat, out);
             }
@@ -392,8 +394,8 @@ impl Raft {
             return;
         }
         if peer.stage == ProgressState::Replicate {
-            // The entries in flight may be lost, and the next ones are compacted, so no append will ever be
-            // rejected. The peer gets the snapshot when it answers.
+            // The entries in flight may be lost, and the following entries are compacted, so the leader cannot send an
+            // append that the peer would reject. The peer gets the snapshot when it answers.
             let peer = &mut self.peers[at];
             peer.probe(peer.next);
             peer.stage = ProgressState::Probe { sent: true };
@@ -429,8 +431,8 @@ impl Raft {
     ) {
         let last = self.log.last().index;
         let Some(peer) = self.peer_mut(from) else { return };
-        // The answer is from before the peer was removed and added again; the peer may have restarted with an
-        // empty disk.
+        // Ignore an answer from before the peer was removed and added again, because the peer may have restarted with
+        // an empty disk.
         if peer.joined != joined || matched > last {
             return;
         }
@@ -445,8 +447,8 @@ impl Raft {
     pub(super) fn peer_rejected(&mut self, from: NodeId, previous: Index, hint: Position, joined: Index) {
         let Some(at) = self.peer_at(from) else { return };
         let peer = &mut self.peers[at];
-        // Many appends may be in flight, and all after a lost one are rejected. Only the first rejection
-        // counts: it starts a probe, and from then on only the answer to that probe does.
+        // Many appends may be in flight, and every append after a lost one is rejected. Only the first rejection
+        // counts. It starts a probe, and from then on only the answer to that probe counts.
         let stale = match peer.stage {
             ProgressState::Replicate => previous < peer.matched || previous >= peer.next,
             ProgressState::Probe { .. } => previous + 1 != peer.next,
@@ -478,8 +480,8 @@ impl Raft {
         if peer.stage == (ProgressState::Probe { sent: true }) {
             peer.stage = ProgressState::Probe { sent: false };
         }
-        // A lease counts from when the heartbeat was sent. The peer's promise began later, so it outlasts the
-        // lease however long the answer took (§6.4.1).
+        // A lease counts from when the heartbeat was sent. The peer's promise not to vote began later, so it outlasts
+        // the lease no matter how long the answer took (§6.4.1).
         if lease && beat.round > floor {
             peer.leased = peer.leased.max(if late { now } else { beat.sent });
         }
@@ -490,7 +492,7 @@ impl Raft {
         // Entries in flight to the peer may be lost.
         if let Some(peer) = self.peer_mut(peer).filter(|peer| peer.stage == ProgressState::Replicate) {
             peer.probe(peer.matched + 1);
-            // Marked as sent, so that no entries follow before the peer answers or connects again.
+            // The probe is marked as sent, so that no entries are sent until the peer answers or reconnects.
             peer.stage = ProgressState::Probe { sent: true };
         }
     }
@@ -521,8 +523,8 @@ impl Raft {
         self.transfer_if_disk_stalls(out);
     }
 
-    /// Returns until when a quorum has promised to vote for nobody; `None` without a lease, and during a
-    /// transfer.
+    /// Returns the time until which a quorum has promised not to vote. Returns `None` if there is no lease or a
+    /// transfer is in progress.
     pub(super) fn lease_end(&self) -> Option<Instant> {
         let lease = self.settings.lease?;
         if self.role != RaftRole::Leader || self.transfer.is_some() {
@@ -548,9 +550,8 @@ impl Raft {
         }
     }
 
-    /// Transfers leadership if the local disk has not confirmed a write for an election timeout, although a
-    /// majority has stored the same entries without it. If all disks are equally slow, another leader would
-    /// do no better.
+    /// Transfers leadership if the local disk has not confirmed a write for an election timeout, although a majority of
+    /// other members has stored the same entries. If all disks are equally slow, another leader would do no better.
     fn transfer_if_disk_stalls(&mut self, out: &mut Outbox<Self>) {
         let timeout = self.settings.election_timeout;
         let stalled = self

@@ -133,7 +133,8 @@ impl Log {
         }
     }
 
-    /// Returns the index after which the entries up to `through` take at most `bytes` bytes, in whole runs.
+    /// Returns the index at which to cut the log so that the remaining entries up to `through` take at most `bytes`
+    /// bytes. Counts whole runs only.
     pub(super) fn within(&self, through: Index, bytes: usize) -> Index {
         let mut left = bytes;
         for run in self.runs.iter().rev().skip_while(|run| run.first > through) {
@@ -176,8 +177,8 @@ impl Log {
         entries
     }
 
-    /// Returns the last entry at or before `index` whose term is not later than `term`: the last index where
-    /// this log may agree with a log that has `term` at `index`. `None` if that index is before the base.
+    /// Returns the last entry at or before `index` whose term is at most `term`. This is the last entry where this log
+    /// may agree with a log that has `term` at `index`. Returns `None` if that entry is before the base.
     pub(super) fn agreement(&self, index: Index, term: Term) -> Option<Position> {
         if index < self.base.index {
             return None;

@@ -45,8 +45,8 @@ pub struct Raft {
     /// Whether `hard` has changed and is not yet in the outbox.
     hard_changed: bool,
     pub(super) log: Log,
-    /// Memberships with the index of the entry that set them, from the one at the log's base to the effective
-    /// one.
+    /// The memberships, each with the index of the entry that set it. The first is the membership at the log's base,
+    /// and the last is the effective membership.
     pub(super) memberships: VecDeque<(Index, Arc<Membership>)>,
     pub(super) snapshot: Option<Arc<Snapshot>>,
     /// Older snapshots that are still being sent to a follower.
@@ -67,8 +67,8 @@ pub struct Raft {
     /// Whether a follower needs a snapshot that is newer than the latest one.
     pub(super) snapshot_needed: bool,
 
-    /// `due` holds each timer's deadline. `alarm` holds the time that was set with the driver, which is
-    /// earlier if the timer has been postponed since.
+    /// `due` holds each timer's deadline. `alarm` holds the time at which the driver will fire the timer, which is
+    /// earlier than `due` if the timer has since been postponed.
     due: [Instant; TIMERS],
     alarm: [Instant; TIMERS],
 
@@ -100,8 +100,8 @@ pub struct Raft {
     /// leader's `joined` index.
     pub(super) acknowledge: Option<(Index, Index)>,
     pub(super) installing: Option<ArrivingSnapshot>,
-    /// If the disk has lost acknowledged entries: the leader's term and the acknowledged index. The member
-    /// votes for no candidate whose log ends earlier, not even for itself.
+    /// The leader's term and the acknowledged index, if the disk has lost acknowledged entries. The member does not
+    /// vote for any candidate whose log ends before this position, including itself.
     pub(super) lost: Position,
 
     // Leader state.
@@ -122,15 +122,15 @@ pub struct Raft {
     /// Proposals from earlier terms in which this member led. The log will decide their outcome.
     pub(super) earlier_proposals: Vec<PendingProposal>,
     pub(super) change: Option<(RequestId, Instant)>,
-    /// The contents of the pending change, while it waits for new voters to catch up as learners because a
-    /// quorum may need them.
+    /// The contents of the pending change, while its new voters catch up as learners. They must catch up first because
+    /// a quorum may need them.
     pub(super) deferred_changes: Vec<MembershipChange>,
     pub(super) transfer: Option<Transfer>,
     /// The request for a leadership transfer, which is answered once the next leader is known.
     pub(super) transfer_request: Option<RequestId>,
     pub(super) round: Round,
-    /// The last round whose leases do not count, because they belong to an earlier term or a transfer has
-    /// ended them.
+    /// The last heartbeat round whose leases are void, because they belong to an earlier term or a transfer has ended
+    /// them.
     pub(super) lease_floor: Round,
     pub(super) reads: VecDeque<LeaderRead>,
     /// The latest round that a quorum has answered.
@@ -309,8 +309,8 @@ impl Raft {
         self.lease_end().filter(|end| self.now < *end).map(|end| end - self.now)
     }
 
-    /// Returns until when this member may serve reads locally: a quorum's leases last until then, and all
-    /// entries that earlier terms have acknowledged are committed here.
+    /// Returns the time until which this member may serve reads locally. This requires leases from a quorum, and that
+    /// this member has committed all entries acknowledged in earlier terms.
     pub fn readable_until(&self) -> Option<Instant> {
         self.lease_end().filter(|end| self.now < *end && self.commit >= self.term_start)
     }
@@ -347,13 +347,13 @@ impl Protocol for Raft {
 
     fn start(&mut self, now: Instant, mut random: Random, records: Vec<RaftRecord>, out: &mut Outbox<Self>) {
         self.now = now;
-        // An answer to a read from before a restart may still be in flight. It must not match any new token,
-        // because its index may be older than a write that has finished since.
+        // The answer to a read from before a restart may still be in flight. That answer must not match any new token,
+        // because its index may be older than a write that has since finished.
         self.forwarded_reads = FollowerReads::new(random.word(), mutant!(self, ReusedReadRound));
         self.random = random;
         if records.is_empty() {
-            // With another member's write-ahead log, this member would adopt votes and acknowledgements that
-            // are not its own. The first record lets each later start detect that.
+            // If this member started with another member's write-ahead log, it would adopt votes and acknowledgements
+            // that are not its own. This first record lets every later start detect such a mix-up.
             out.persist(RaftRecord::Identity { cluster: self.settings.cluster, id: self.id });
         }
         for record in records {
@@ -446,8 +446,8 @@ impl Protocol for Raft {
         if !self.begin_input(now) {
             return;
         }
-        // A large message may take longer than an election timeout. Meanwhile its parts count for
-        // check-quorum and postpone elections, but confirm no read and renew no lease.
+        // A large message may take longer than an election timeout to arrive. Meanwhile, its parts count for
+        // check-quorum and postpone elections, but they do not confirm reads or renew leases.
         if let Some(peer) = self.peer_mut(peer) {
             peer.active = true;
         } else if self.role == RaftRole::Follower && self.leader == Some(peer) {
@@ -571,7 +571,7 @@ impl Raft {
     #[inline]
     fn end_input(&mut self, out: &mut Outbox<Self>) {
         self.persist_hard_state(out);
-        // Compared once per input, so that the application never sees an intermediate state.
+        // The role is compared only once per input, so that the application never sees an intermediate state.
         let role = (self.role, self.hard.term, self.leader);
         if role != self.announced_role {
             self.announced_role = role;
@@ -665,7 +665,7 @@ impl Raft {
                     self.install(snapshot, offset, data, joined, out);
                 }
             }
-            // A member sends this to a leader of an earlier term, which thus learns that it was deposed.
+            // A member sends this response to a leader of an earlier term, to tell that leader that it was deposed.
             RaftMessage::HeartbeatResponse { term, .. } if term > self.hard.term => {
                 self.become_follower(term, None, out);
             }
@@ -674,8 +674,7 @@ impl Raft {
             }
             // The term does not matter: a quorum confirmed the sender as leader after these reads had begun.
             RaftMessage::Read { token, index, .. } => self.forwarded_read_answered(token, index, out),
-            // An answer from an earlier term says nothing about this term's log, even if this member led
-            // both.
+            // An answer from an earlier term says nothing about this term's log, even if this member led both terms.
             answer if self.role == RaftRole::Leader && answer.term() == self.hard.term => {
                 self.answered(from, &answer, out);
             }
@@ -752,8 +751,8 @@ impl Raft {
             self.log.truncate(from);
         }
         let before = self.memberships.len();
-        // A membership takes effect before it is committed, so the previous one is restored if its entry is
-        // overwritten (§4.1). The first one belongs to the base, and is committed.
+        // A membership takes effect before it is committed, so if its entry is overwritten, the previous membership is
+        // restored (§4.1). The first membership always stays, because it belongs to the base and is committed.
         while self.memberships.len() > 1 && self.membership_entry().0 >= from {
             self.memberships.pop_back();
         }
@@ -811,15 +810,16 @@ impl Raft {
             self.uncommitted_bytes = self.uncommitted_bytes.saturating_sub(bytes);
             self.last_applied = through;
             out.notify(RaftEvent::Committed(entries));
-            // After the event, so that the application sees an entry before it learns that the entry's
-            // proposal succeeded.
+            // Proposals are answered after the event, so that the application sees an entry before it learns that the
+            // entry's proposal succeeded.
             self.answer_decided(out);
         }
         let commit = self.commit;
         // A snapshot is no longer needed once appends have delivered all entries that it covers.
         self.give_up_installing(|arriving| arriving.last.index <= commit, out);
         self.ask_for_snapshot(out);
-        // Must follow the request for a snapshot, which retains the entries that its checkpoint will need.
+        // This must follow `ask_for_snapshot`, because a snapshot request retains the entries that the snapshot's
+        // checkpoint will need.
         self.release_applied();
     }
 
@@ -833,9 +833,9 @@ impl Raft {
         usize::try_from(limit as u128 * u128::from(length) / u128::from(usual)).unwrap_or(usize::MAX)
     }
 
-    /// Returns the maximum size of the log in memory, in bytes. Scaling stops at half the maximum size of a
-    /// record in the write-ahead log, because the checkpoint after a snapshot contains all entries appended
-    /// meanwhile.
+    /// Returns the maximum size of the log in memory, in bytes. The limit scales up to at most half the maximum size of
+    /// a write-ahead log record, because one checkpoint record must hold all entries that were appended while a
+    /// snapshot was made.
     pub(super) fn log_bytes_max(&self) -> usize {
         let limit = self.settings.log_bytes_max;
         limit.max(self.scaled(limit).min(GIBIBYTE / 2))
@@ -850,7 +850,8 @@ impl Raft {
         // An application cannot report that a snapshot failed, so the request is repeated after a while.
         let asked = self.snapshot_asked.is_some_and(|(asked, _)| self.now < asked + SNAPSHOT_TIMEOUT);
         if due && !asked {
-            // The answer to the first request may still come, and needs the log from that index on.
+            // Keep the index of the first request, because its answer may still come and needs the log from that index
+            // on.
             let first = self.snapshot_asked.map_or(self.last_applied, |(_, first)| first);
             self.snapshot_asked = Some((self.now, first));
             out.notify(RaftEvent::MakeSnapshot);
@@ -864,8 +865,9 @@ impl Raft {
         self.delivered_bytes = self.log.entries(last + 1, self.last_applied, usize::MAX).bytes();
     }
 
-    /// Sets `timer` to fire at `at`. If the driver's alarm is set for an earlier time, it is left alone and
-    /// set again when it fires, because a follower postpones its election timer with each append.
+    /// Sets `timer` to fire at `at`. If the driver's alarm is already set for an earlier time, the alarm is left alone
+    /// and is set again when it fires. This avoids resetting the alarm on every append, each of which postpones a
+    /// follower's election timer.
     #[inline]
     pub(super) fn set(&mut self, timer: RaftTimer, at: Instant, out: &mut Outbox<Self>) {
         let slot = timer as usize;
@@ -903,7 +905,7 @@ impl Raft {
         true
     }
 
-    /// Lets the deadline timer fire no later than `deadline`.
+    /// Ensures that the deadline timer fires no later than `deadline`.
     pub(super) fn await_deadline(&mut self, deadline: Instant, out: &mut Outbox<Self>) {
         if deadline < self.due(RaftTimer::Deadline) {
             self.set(RaftTimer::Deadline, deadline, out);
@@ -924,8 +926,8 @@ impl Raft {
             next = next.min(deadline);
             true
         };
-        // `TimedOut` promises that the request had no effect. That holds only for proposals that are not in
-        // the log yet: the others may still be committed.
+        // `TimedOut` promises that the request had no effect. That holds only for proposals that are not in the log
+        // yet, because proposals in the log may still be committed.
         self.proposal_batch.retain(|(id, _, deadline)| keep(*id, *deadline, &RaftError::TimedOut));
         self.pending.retain(|waiting| keep(waiting.id, waiting.deadline, &RaftError::Unknown));
         self.earlier_proposals.retain(|waiting| keep(waiting.id, waiting.deadline, &RaftError::Unknown));

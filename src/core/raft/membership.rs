@@ -36,8 +36,8 @@ pub struct Membership {
 pub enum MembershipChange {
     /// Adds a member that gets the log and does not vote.
     AddLearner(#[python(name = "id")] NodeId),
-    /// Adds a voter, makes a learner a voter, or changes a voter's weight. If no quorum is possible without
-    /// new members, they get the log as learners first. If they do not catch up in time, the answer is
+    /// Adds a voter, makes a learner a voter, or changes a voter's weight. If no quorum is possible without the new
+    /// members, they first receive the log as learners. If they do not catch up in time, the answer is
     /// [`RaftError::Behind`](super::RaftError::Behind), and they stay learners.
     AddVoter(#[python(name = "id")] NodeId, #[python(name = "weight")] Weight),
     /// Makes a voter a learner.
@@ -95,7 +95,7 @@ impl Membership {
         outgoing: impl IntoIterator<Item = NodeId>,
         learners: impl IntoIterator<Item = NodeId>,
     ) -> Self {
-        // Sorted for binary search, and deduplicated because a voter listed twice would vote twice.
+        // The ids are sorted for binary search, and deduplicated because a voter listed twice would vote twice.
         let voters: BTreeMap<NodeId, Weight> = voters.into_iter().collect();
         let outgoing: BTreeSet<NodeId> = outgoing.into_iter().collect();
         let learners: BTreeSet<NodeId> =
@@ -176,8 +176,8 @@ impl Membership {
     /// Returns the result of a vote in which each voter has given `answer` (`None`: not yet).
     pub fn vote(&self, mut answer: impl FnMut(NodeId) -> Option<bool>) -> VoteStatus {
         let incoming = majority_vote(self.voters.iter().map(|(id, _)| *id), &mut answer);
-        // Each set needs a majority of its own. A majority of the union could be disjoint from a majority of
-        // one set, which could then decide differently (§4.3).
+        // The old and the new voters each need their own majority. A majority of their union could be disjoint from a
+        // majority of one set, and the two majorities could decide differently (§4.3).
         if self.is_joint() {
             both(incoming, majority_vote(self.outgoing.iter().copied(), answer))
         } else {
@@ -206,7 +206,7 @@ impl Membership {
             | MembershipChange::AddVoter(id, _)
             | MembershipChange::Demote(id)
             | MembershipChange::Remove(id)) = *change;
-            // The meaning of two changes of one member would depend on their order.
+            // Two changes to the same member are refused, because the result would depend on their order.
             if !named.insert(id) {
                 return Err(InvalidChange::Twice(id));
             }

@@ -72,9 +72,9 @@ pub enum RaftMessage {
         term: Term,
         /// The last entry of the candidate's log.
         last: Position,
-        /// Set in a leadership transfer (§3.10): the leader's term, and the last round of heartbeats on whose
-        /// leases that leader no longer relies. The receiver may then vote although it hears from a leader,
-        /// or has granted a lease in that round or earlier.
+        /// Set only in a leadership transfer (§3.10). Holds the leader's term and the last heartbeat round whose leases
+        /// that leader has given up. The receiver may then vote even if it hears from a leader, or has granted a lease
+        /// in that round or earlier.
         transfer: Option<(Term, Round)>,
     },
     /// The answer to [`RaftMessage::RequestVote`]. A granted vote is sent once its record is durable.
@@ -96,12 +96,12 @@ pub enum RaftMessage {
         previous: Position,
         /// The leader's commit index; 0 if the follower needs a snapshot first.
         commit: Index,
-        /// The index up to which the leader knows the follower's stored log to match its own. In an append
-        /// that names no entry, the greatest index that the follower has ever acknowledged to this leader.
+        /// The index up to which the follower's stored log is known to match the leader's. If the append names no
+        /// entry, this is instead the greatest index that the follower has ever acknowledged to this leader.
         #[line(usual)]
         matched: Index,
-        /// The index of the membership entry at which the leader began to track the follower. The leader
-        /// ignores answers that belong to an earlier membership of the follower.
+        /// The index of the membership entry at which the leader began to track the follower. The leader uses it to
+        /// ignore answers sent before the follower was removed and added again.
         #[line(usual)]
         joined: Index,
         /// A heartbeat, which the follower answers at once.
@@ -117,8 +117,8 @@ pub enum RaftMessage {
         term: Term,
         /// The last index up to which the follower's stored log equals the leader's.
         matched: Index,
-        /// The `joined` index that the leader sent. The leader ignores answers that belong to an earlier
-        /// membership of the follower.
+        /// The `joined` index that the leader sent. The leader uses it to ignore answers sent before the follower was
+        /// removed and added again.
         #[line(usual)]
         joined: Index,
     },
@@ -131,8 +131,8 @@ pub enum RaftMessage {
         previous: Index,
         /// The last entry where the logs may agree: no entry between `hint` and `previous` can match.
         hint: Position,
-        /// The `joined` index that the leader sent. The leader ignores answers that belong to an earlier
-        /// membership of the follower.
+        /// The `joined` index that the leader sent. The leader uses it to ignore answers sent before the follower was
+        /// removed and added again.
         #[line(usual)]
         joined: Index,
         /// The heartbeat that the rejected append carried, if any.
@@ -161,8 +161,8 @@ pub enum RaftMessage {
         offset: u64,
         /// The bytes of this chunk.
         data: Bytes,
-        /// The index of the membership entry at which the leader began to track the follower. The leader
-        /// ignores answers that belong to an earlier membership of the follower.
+        /// The index of the membership entry at which the leader began to track the follower. The leader uses it to
+        /// ignore answers sent before the follower was removed and added again.
         #[line(usual)]
         joined: Index,
     },
@@ -176,8 +176,8 @@ pub enum RaftMessage {
         snapshot: SnapshotId,
         /// How many bytes of the snapshot the follower has stored, counted from the start.
         offset: u64,
-        /// The `joined` index that the leader sent. The leader ignores answers that belong to an earlier
-        /// membership of the follower.
+        /// The `joined` index that the leader sent. The leader uses it to ignore answers sent before the follower was
+        /// removed and added again.
         #[line(usual)]
         joined: Index,
     },
@@ -186,7 +186,7 @@ pub enum RaftMessage {
     TimeoutNow {
         /// The leader's term.
         term: Term,
-        /// The last round of heartbeats on whose leases the leader no longer relies.
+        /// The last heartbeat round whose leases the leader has given up.
         #[line(usual)]
         round: Round,
     },
@@ -235,7 +235,7 @@ impl RaftMessage {
     /// snapshots keep their order, because a gap would look like a loss.
     pub const fn may_pass(&self) -> bool {
         match self {
-            // Such an append names no earlier entry, so it cannot find a gap.
+            // An append with `previous` at index 0 names no earlier entry, so the receiver cannot see a gap before it.
             Self::Append { previous, .. } => previous.index == 0,
             Self::Install { .. } => false,
             _ => true,
@@ -334,7 +334,8 @@ pub struct Checkpoint {
     pub snapshot: Option<Snapshot>,
     /// The entry that precedes the retained log.
     pub base: Position,
-    /// The index of the entry that set the membership at `base` (0 if there is none), and that membership.
+    /// The membership in effect at `base`, preceded by the index of the entry that set it (0 if there is no such
+    /// entry).
     pub membership: (Index, Arc<Membership>),
     /// The retained entries of the log.
     #[line(bare)]
@@ -364,7 +365,7 @@ impl fmt::Debug for SnapshotId {
 pub struct Snapshot {
     /// The snapshot's id.
     pub id: SnapshotId,
-    /// The index of the entry that set the membership at the snapshot's last entry, and that membership.
+    /// The membership in effect at the snapshot's last entry, preceded by the index of the entry that set it.
     pub membership: (Index, Arc<Membership>),
     /// The snapshot's size, in bytes.
     pub length: u64,

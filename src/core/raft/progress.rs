@@ -31,9 +31,8 @@ pub(super) enum ProgressState {
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct FollowerProgress {
     pub(super) id: NodeId,
-    /// The index of the membership entry at which the leader began to track the member. Acknowledgements must
-    /// name this index, so that those of an earlier membership of the same member change nothing
-    /// (drmingdrmer/raft-rejoin-bug).
+    /// The index of the membership entry at which the leader began to track the member. Acknowledgements must name this
+    /// index, so that any sent before the member was removed and added again are ignored (drmingdrmer/raft-rejoin-bug).
     pub(super) joined: Index,
     /// The index up to which the member's disk holds the leader's log.
     pub(super) matched: Index,
@@ -68,7 +67,7 @@ impl FollowerProgress {
             commit_sent: 0,
             in_flight: VecDeque::new(),
             in_flight_bytes: 0,
-            // A new peer may have had no time to answer before the next quorum check.
+            // A new peer starts as active, because it may have no time to answer before the next quorum check.
             active: true,
             round: 0,
             leased: Instant::ZERO,

@@ -1,7 +1,7 @@
 //! Linearizable reads that need no log entry (thesis §6.4).
 //!
-//! A leader records its commit index, and asks all members whether they still follow. The answers of a quorum
-//! prove that it led after the read arrived. One *round* of heartbeats serves all reads that arrived before
+//! A leader records its commit index, and asks all members whether they still follow it. Answers from a quorum prove
+//! that it was still the leader after the read arrived. One *round* of heartbeats serves all reads that arrived before
 //! the round began. A follower asks its leader for the index, and serves the read itself.
 
 use std::collections::VecDeque;
@@ -76,7 +76,8 @@ impl FollowerReads {
         local.extend(self.groups.drain(..).flat_map(|group| group.reads));
     }
 
-    /// Lets groups be forwarded again after `timeout`, because the message or its answer may be lost.
+    /// Marks groups that are unanswered after `timeout` to be forwarded again, because the message or its answer may be
+    /// lost.
     #[inline]
     pub(super) fn forward_late(&mut self, now: Instant, timeout: Duration) {
         for group in &mut self.groups {
@@ -132,8 +133,8 @@ impl Raft {
     }
 
     pub(super) fn gather_read(&mut self, asker: ReadOrigin) {
-        // A new leader's commit index may lag behind what its predecessor acknowledged, but the first entry
-        // of its own term comes after all of that.
+        // A new leader's commit index may lag behind the writes that its predecessor acknowledged, but the first entry
+        // of its own term comes after all of those writes.
         let index = self.commit.max(self.term_start);
         // A planted bug: the read joins the latest round, which began before the read arrived.
         let round = mutant!(self, ReusedReadRound).then_some(self.round);
@@ -145,13 +146,14 @@ impl Raft {
 
     /// Begins a round for the reads that arrived since the last round began. Returns whether there are any.
     pub(super) fn begin_read_round(&mut self) -> bool {
-        // A new round during a transfer would renew leases that the votes for its target must break.
+        // No round begins during a transfer, because it would renew the leases that voters must break to elect the
+        // transfer's target.
         let handing_over = self.transfer.is_some_and(|transfer| transfer.sent_timeout_now);
         if handing_over || self.reads.back().is_none_or(|read| read.round.is_some()) {
             return false;
         }
-        // A round that is in progress cannot be joined: its answers may have been given before the read
-        // arrived, and another leader may have committed a write in between.
+        // A read cannot join a round in progress. The round's answers may have been sent before the read arrived, and
+        // another leader may have committed a write in between.
         self.round += 1;
         for read in self.reads.iter_mut().rev().take_while(|read| read.round.is_none()) {
             read.round = Some(self.round);
@@ -175,7 +177,7 @@ impl Raft {
 
     pub(super) fn answer_confirmed_reads(&mut self, out: &mut Outbox<Self>) {
         while let Some(read) = self.reads.front().copied() {
-            // Reads are in the order of their rounds, so none after this one is confirmed either.
+            // Reads are ordered by round, so stop at the first unconfirmed read.
             if read.round.is_none_or(|round| round > self.confirmed_round) {
                 return;
             }
@@ -196,7 +198,7 @@ impl Raft {
     }
 
     pub(super) fn forward_reads(&mut self, leader: NodeId, out: &mut Outbox<Self>) {
-        // New reads get a group of their own: the index for a group that was sent before may be too old for
+        // New reads get their own group, because the read index for a group that was sent earlier may be too old for
         // them.
         if !self.local_reads.is_empty() {
             let token = self.forwarded_reads.next;
@@ -213,7 +215,8 @@ impl Raft {
 
     pub(super) fn forwarded_read_answered(&mut self, token: ReadToken, index: Index, out: &mut Outbox<Self>) {
         let groups = &mut self.forwarded_reads.groups;
-        // A repeated request may be answered twice, and a group is gone once its deadlines have passed.
+        // The group may be gone, because a repeated request may be answered twice, or because the group's deadlines
+        // have passed.
         let Some(at) = groups.iter().position(|group| group.token == token && group.forwarded.is_some())
         else {
             return;

@@ -61,8 +61,8 @@ pub struct RaftSettings {
 #[derive(Clone, Copy, Debug, PartialEq, Dataclass)]
 #[python(module = "coterie.raft", name = "Lease")]
 pub struct LeaderLease {
-    /// How long a leader may rely on a lease, counted from when it sent the heartbeat. Default 30 ms;
-    /// heartbeats should be sent three times as often.
+    /// How long a leader may rely on a lease, counted from when it sent the heartbeat. Default 30 ms. Heartbeats should
+    /// be sent three times per lease length.
     pub length: Duration,
     /// The time by which a follower extends its promise, because its clock may run faster than the leader's.
     /// Default 3 ms.
@@ -124,7 +124,7 @@ impl RaftSettings {
         if self.heartbeat_interval.is_zero() {
             return complain("heartbeat_interval", "must be positive");
         }
-        // Otherwise a single late heartbeat would start an election.
+        // With a shorter timeout, a single late heartbeat would start an election.
         if self.election_timeout < self.heartbeat_interval * 2 {
             return complain("election_timeout", "must be at least twice heartbeat_interval");
         }
@@ -132,7 +132,8 @@ impl RaftSettings {
             if lease.length.is_zero() {
                 return complain("lease", "its length must be positive");
             }
-            // A member votes for nobody while its promise lasts, so a longer one would delay every election.
+            // A member does not vote while its lease promise lasts, so a promise longer than the election timeout would
+            // delay every election.
             if lease.length + lease.drift > self.election_timeout {
                 return complain("lease", "its length and drift must not exceed election_timeout");
             }
@@ -178,7 +179,7 @@ pub enum RaftMutant {
     VoteRequestBeforeItsRecord,
     /// An append without new entries is acknowledged before the disk holds them (yugabyte#32875).
     DuplicateAppendAcknowledgedEarly,
-    /// Evidence that the leader is gone ends the lease, not only the stickiness.
+    /// Evidence that the leader is gone ends a follower's lease promise, although it should only end leader stickiness.
     EvidenceEndsTheLease,
     /// A lease counts from when the leader receives the answer, not from when it sent the heartbeat.
     LeaseCountsFromTheAnswer,
@@ -192,21 +193,21 @@ pub enum RaftMutant {
     ConflictingLogUnderSnapshot,
     /// A read is confirmed by a round of heartbeats that began before the read arrived.
     ReusedReadRound,
-    /// The leader commits the next match index above the one that a quorum has reached (openraft#1802).
+    /// The leader commits up to the next higher match index, instead of the index that a quorum has reached
+    /// (openraft#1802).
     MatchAboveTheQuorum,
     /// A late append truncates committed entries (nebula PR 2483).
     TruncationBelowCommit,
-    /// A follower adopts the leader's commit index although it lacks the last entries up to there
-    /// (etcd#14143).
+    /// A follower adopts the leader's commit index although it lacks the last entries up to that index (etcd#14143).
     CommitBeyondALostTail,
     /// A member that granted a pre-vote and then hears from the leader again ignores the candidate's vote
     /// request, although the candidate has already deposed that leader. A false suspicion then costs an
     /// election timeout.
     PreVoteIsForgotten,
-    /// A member postpones its campaign for a whole election at each pre-vote request. A candidate that
-    /// receives no answers then blocks all members whose disks seem slow.
+    /// A member postpones its campaign by the length of a whole election at every pre-vote request. A candidate that
+    /// receives no answers keeps asking, and so blocks all members whose disks seem slow.
     EveryPreVoteCountsAsAnElection,
-    /// Of two members that ask each other for pre-votes, neither yields.
+    /// When two members ask each other for pre-votes, neither yields.
     BothCandidatesGoOn,
     /// A member votes according to its remaining log, although the leader has told it that it had
     /// acknowledged more entries.

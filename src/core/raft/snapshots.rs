@@ -42,7 +42,7 @@ impl Raft {
             out.answer(id, Err(RaftError::Stale));
             return;
         };
-        // The membership at `last`, not the effective one, which may be uncommitted.
+        // The snapshot stores the membership at `last`, because the effective membership may be uncommitted.
         let membership = self.membership_at(last);
         let snapshot = Snapshot { id: SnapshotId { last: position, by: self.id }, membership, length };
         self.older_snapshots.extend(self.snapshot.replace(Arc::new(snapshot)));
@@ -56,10 +56,10 @@ impl Raft {
         out.answer(id, Ok(RaftAnswer::Done));
     }
 
-    /// Returns the last entry to remove from the log after a snapshot through `last`. Some entries stay for
-    /// followers that are slightly behind, bounded in number and size. While there is room, the entries after
-    /// an older snapshot also stay if a follower is receiving it, because that follower would otherwise need
-    /// another snapshot at once.
+    /// Returns the last entry to remove from the log after a snapshot through `last`. Some entries, limited in number
+    /// and size, stay for followers that are slightly behind. If a follower is receiving an older snapshot and the log
+    /// has room, the entries after that snapshot also stay. Otherwise that follower would need another snapshot at
+    /// once.
     fn retained(&self, last: Index) -> Index {
         let settings = &self.settings;
         let entries = last.saturating_sub(settings.retained_entries);
@@ -75,17 +75,18 @@ impl Raft {
         late.min(older.unwrap_or(late)).max(self.log.base().index)
     }
 
-    /// Releases applied entries from memory; the write-ahead log keeps them for a restart until the next
-    /// checkpoint. A follower that needs released entries gets a whole new snapshot instead. So two kinds are
-    /// retained: the newest entries, up to a sixteenth of a snapshot's size, and those that a follower lacks,
-    /// up to half of the log's limit.
+    /// Releases applied entries from memory. The write-ahead log keeps them for a restart until the next checkpoint.
+    ///
+    /// A follower that needs released entries must be sent a whole new snapshot, so two kinds of entries are retained:
+    /// the newest entries, up to a sixteenth of a snapshot's size, and the entries that a follower lacks, up to half of
+    /// the log's size limit.
     pub(super) fn release_applied(&mut self) {
         let least = self.settings.snapshot_log_bytes / 4;
         if self.log.bytes() <= least.min(self.settings.log_bytes_max / 2) {
             return; // the usual case: below both limits
         }
         let newest = least.max(self.scaled(least) / 4);
-        // The checkpoint for the snapshot that is being made will contain the entries after it.
+        // While a snapshot is being made, keep the entries after it, because its checkpoint will contain them.
         let applied = self.snapshot_asked.map_or(self.last_applied, |(_, first)| first);
         let has = |peer: &FollowerProgress| match peer.stage {
             ProgressState::Snapshot { snapshot, .. } => snapshot.last.index,
@@ -127,8 +128,8 @@ impl Raft {
         out.checkpoint(RaftRecord::Checkpoint(Box::new(checkpoint)));
     }
 
-    /// Lets the application delete older snapshots that no follower is receiving. That waits until the
-    /// checkpoint that names a newer snapshot is durable, because a restart before then may need the old one
+    /// Lets the application delete older snapshots that no follower is receiving. The deletion waits until the
+    /// checkpoint that names a newer snapshot is durable, because a restart before then may need the old snapshot
     /// (baidu/braft#461).
     pub(super) fn discard_unused(&mut self, out: &mut Outbox<Self>) {
         let (peers, own, term) = (&self.peers, self.id, self.hard.term);
@@ -151,8 +152,8 @@ impl Raft {
     /// longer holds the entries after the snapshot either, the peer waits for a new one.
     pub(super) fn begin_snapshot(&mut self, at: usize, out: &mut Outbox<Self>) {
         let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.id);
-        // An older snapshot would leave a gap before the log. The peer's state is unchanged, so this is tried
-        // again.
+        // A snapshot that ends before the log's base would leave a gap, so it is not sent. The peer's state then stays
+        // unchanged, so the leader tries again later.
         if let Some(snapshot) = snapshot.filter(|id| id.last.index >= self.log.base().index) {
             self.peers[at].install(snapshot);
             self.read_chunk(at, out);
@@ -170,13 +171,13 @@ impl Raft {
         }
     }
 
-    /// Counts a heartbeat without an answer, and sends the chunk again after `CHUNK_BEATS`, because it may be
-    /// lost.
+    /// Counts a heartbeat during which a chunk went unanswered. After `CHUNK_BEATS` such heartbeats, sends the chunk
+    /// again, because it may be lost.
     pub(super) fn snapshot_waits(&mut self, at: usize, out: &mut Outbox<Self>) {
         let peer = &mut self.peers[at];
         let ProgressState::Snapshot { waited, .. } = &mut peer.stage else { return };
         *waited += 1;
-        // Nothing is read for a peer that does not answer at all.
+        // No chunk is read for a peer that does not answer at all.
         if *waited >= CHUNK_BEATS && peer.active {
             *waited = 0;
             self.read_chunk(at, out);
@@ -210,8 +211,8 @@ impl Raft {
                 let snapshot = Arc::clone(snapshot);
                 out.send(to, RaftMessage::Install { term, snapshot, offset: from, data, joined });
             }
-            // If the snapshot cannot be read, switch to a newer one. If there is none, request a new one,
-            // unless it would be identical.
+            // If the snapshot cannot be read, switch to a newer snapshot. If there is no newer snapshot, request one,
+            // unless it would be identical to the unreadable one.
             _ if self.snapshot.as_ref().is_some_and(|newest| newest.id != chunk) => {
                 self.begin_snapshot(at, out);
             }
@@ -320,8 +321,8 @@ impl Raft {
     fn installed(&mut self, out: &mut Outbox<Self>) {
         let Some(ArrivingSnapshot { snapshot, joined }) = self.installing.take() else { return };
         let last = snapshot.id.last;
-        // The log may have caught up while the last chunk was being stored, from a leader whose commit index
-        // lags. That leader relies on the acknowledged entries after `last`, so they must stay.
+        // While the last chunk was being stored, the log may have caught up through appends from a leader whose commit
+        // index lags. That leader relies on the acknowledged entries after `last`, so those entries must stay.
         if self.acknowledge_if_logged(last, joined) {
             if self.known_snapshot(snapshot.id).is_none() {
                 out.notify(RaftEvent::Discard(snapshot.id));
@@ -332,8 +333,8 @@ impl Raft {
         if kept {
             self.log.compact(last.index);
         } else {
-            // The entries after the snapshot are removed, too: they conflict, because the entry at `last`
-            // does (hashicorp/raft#697).
+            // The entries after the snapshot are removed too. The entry at `last` conflicts with the snapshot, so all
+            // later entries also conflict (hashicorp/raft#697).
             self.log = Log::after(last);
         }
         self.memberships = [snapshot.membership.clone()].into();

@@ -72,8 +72,8 @@ impl AnswerTracker {
         completion: Completion,
         out: &mut Outbox<Replica>,
     ) {
-        // Waiters stay in their parcels after a timeout, next to their commands. Marking them as `Gone` keeps
-        // them from getting a second answer when the entry is applied after all.
+        // After a timeout, a waiter stays in its `CommandParcel`, next to its command. Marking the waiter as `Gone`
+        // prevents a second answer if the entry is applied after all.
         match std::mem::replace(&mut waiter.asker, CommandSource::Gone) {
             CommandSource::Gone => return,
             CommandSource::Own(_) => self.own -= 1,
@@ -176,7 +176,7 @@ fn peer_reply(completion: Completion) -> Option<ForwardReply> {
         Err(ReplicaError::NotLeader { term, leader }) => Some(ForwardReply::Refused { term, leader }),
         Err(ReplicaError::TimedOut) => None,
         Err(ReplicaError::Unknown) => Some(ForwardReply::Unknown),
-        // All other errors mean that the command had no effect. This is the only reply that says so without
+        // All other errors mean that the command had no effect. `Overloaded` is the only reply that says so without
         // making the peer send the command again.
         Err(_) => Some(ForwardReply::Overloaded),
     }

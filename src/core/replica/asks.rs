@@ -86,13 +86,13 @@ pub enum MemberRequest {
         /// Whether to restart the lease's TTL.
         renew: bool,
     },
-    /// Tie a lease to this connection, which is its holder's only one. When the holder closes it, the member
-    /// reports [`ReplicaRequest::Detached`]. Answered at once with [`MemberAnswer::Done`].
+    /// Tie a lease to this connection, which is the lease holder's only connection. When the holder closes the
+    /// connection, the member reports [`ReplicaRequest::Detached`]. Answered at once with [`MemberAnswer::Done`].
     #[tag(6)]
     Hold {
         /// The lease that is held.
         lease: LeaseId,
-        /// The attachment of the holder's connection.
+        /// The attachment number, which identifies the holder's connection.
         attachment: u64,
     },
     /// Report that a lease's holder has disconnected ([`ReplicaRequest::Detached`]). Sent by the process that
@@ -101,7 +101,7 @@ pub enum MemberRequest {
     Detached {
         /// The lease whose holder was disconnected.
         lease: LeaseId,
-        /// The attachment of the holder's connection.
+        /// The attachment number, which identifies the holder's connection.
         attachment: u64,
     },
     /// Ask for the member's status. Answered at once from local state with [`MemberAnswer::Status`].
@@ -114,9 +114,8 @@ pub enum MemberRequest {
     /// [`MemberAnswer::Changed`].
     #[tag(10)]
     Change(Vec<MemberChange>),
-    /// Transfer leadership to this voter. The leader answers with [`MemberAnswer::Transferred`]. A follower
-    /// forwards the request if the leader's release understands that, and answers with
-    /// [`ReplicaError::Unknown`].
+    /// Transfer leadership to this voter. The leader answers with [`MemberAnswer::Transferred`]. A follower forwards
+    /// the request if the leader's release supports forwarded transfers, and answers with [`ReplicaError::Unknown`].
     #[tag(11)]
     Transfer(NodeId),
     /// Watch keys from a revision on. Answered with [`MemberAnswer::Queried`] for each batch of events, until
@@ -130,8 +129,8 @@ pub enum MemberRequest {
     /// [`MemberAnswer::Done`], at once.
     #[tag(13)]
     Unwatch(u64),
-    /// Ask for the member's health report, and for its diagnostic log from the record with this number on.
-    /// Answered at once with [`MemberAnswer::Report`]. Needs frame version 4.
+    /// Ask for the member's health report and its diagnostic log, starting at this record number. Answered at once with
+    /// [`MemberAnswer::Report`]. Needs frame version 4.
     #[tag(14)]
     Report(u64),
     /// As [`MemberRequest::Hold`], for a holder that has a second connection
@@ -141,7 +140,7 @@ pub enum MemberRequest {
     HoldHalf {
         /// The lease that is held.
         lease: LeaseId,
-        /// The attachment of the holder's two connections.
+        /// The attachment number, which identifies the holder's two connections.
         attachment: u64,
         /// The member to which the second connection goes.
         other: NodeId,
@@ -347,8 +346,8 @@ pub fn is_transient(limit: &str) -> bool {
     ![WATCHES_LIMIT, LEASES_LIMIT, CLIENTS_LIMIT].contains(&limit)
 }
 
-/// The request id that a client reserves for its own [`MemberRequest::Members`] requests. A member that shuts
-/// down sends this answer unasked, so that its clients move to the leader.
+/// The request id that a client reserves for its own [`MemberRequest::Members`] requests. A member that shuts down
+/// sends an unsolicited answer with this id, so that its clients move to the leader.
 pub const MEMBERS_REQUEST_ID: u64 = 0;
 
 impl MemberRequest {
@@ -396,8 +395,8 @@ impl MemberRequest {
     }
 }
 
-/// The reason why a request was refused: Raft's error, which is sent as its text. Simulations do not encode
-/// it, so there Python sees the error's own class.
+/// The reason why a request was refused. This is a Raft error, which is sent over the wire as text. Simulations skip
+/// that encoding, so in a simulation Python sees the error's own class.
 #[derive(Clone, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum RefusalReason {
     /// Raft's error, on the member itself.

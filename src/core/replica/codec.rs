@@ -18,8 +18,8 @@ pub enum LogCommand<'a> {
     Expire {
         /// The lease to end.
         lease: LeaseId,
-        /// The attachment (the holder's connection) that has ended. If the lease has a later one, the entry
-        /// has no effect.
+        /// The attachment (the holder's connection) that has ended. If the lease has a later attachment, the entry has
+        /// no effect.
         attachment: u64,
     },
     /// Drops the history before this revision. Proposed by the leader, when that history is old.
@@ -100,9 +100,8 @@ impl<'a> LogCommand<'a> {
         }
     }
 
-    /// Whether applying the command twice has the same effect as applying it once, so that it may be sent
-    /// again while the first outcome is unknown. A session that is opened twice leaves an unused session,
-    /// which expires (thesis §6.3).
+    /// Whether applying the command twice has the same effect as applying it once. If so, the command may be sent again
+    /// while the first outcome is unknown. Repeating `Open` only leaves an unused session, which expires (thesis §6.3).
     pub const fn is_repeatable(&self) -> bool {
         !matches!(self, Self::Plain(_))
     }

@@ -33,7 +33,8 @@ pub struct Replica {
     inner: RaftOutbox,
     /// The id of the latest request to the inner Raft machine.
     asked: RequestId,
-    /// Requests that were passed on to Raft: their id in Raft → the id that the replica received.
+    /// Requests that were passed on to Raft. Maps each request's id in Raft to the id with which the replica received
+    /// it.
     passed: BTreeMap<RequestId, RequestId>,
 
     answers: AnswerTracker,
@@ -41,7 +42,8 @@ pub struct Replica {
     proposals: Proposals,
     /// Committed commands that were handed to the application, in the order of the log.
     committed: VecDeque<(Index, CommandWaiter)>,
-    /// Applied commands whose results come with a later entry, by the index of their own entry.
+    /// Applied commands that wait for a later entry to produce their result, keyed by the index of the command's own
+    /// entry.
     parked: BTreeMap<Index, Vec<CommandWaiter>>,
     /// Whether a snapshot was installed, so that results of parked commands may have been missed.
     results_missed: bool,
@@ -53,7 +55,7 @@ pub struct Replica {
 
     forwards: Forwards,
     forwarded: ForwardDedup,
-    /// The first token since the start of this member, and the next token.
+    /// The first request token used since this member started, and the next token to use.
     first_token: RequestToken,
     token: RequestToken,
     /// The leader of a term, as reported by another member that refused a request.
@@ -171,7 +173,7 @@ impl Replica {
         self.queries.request_of(token)
     }
 
-    /// Returns the member's status, with this name in it.
+    /// Returns the member's status, with `name` as the member's name.
     pub fn status(&self, name: &str) -> MemberStatus {
         let raft = &self.raft;
         MemberStatus {
@@ -188,12 +190,12 @@ impl Replica {
         }
     }
 
-    /// Whether this is the latest attachment of the lease to a connection of its holder.
+    /// Whether `attachment` is the lease's latest attachment to a connection of its holder.
     pub fn is_attached(&self, lease: LeaseId, attachment: u64) -> bool {
         self.leases.attachment(lease) == Some(attachment)
     }
 
-    /// Whether a lease has ended or has a later attachment, as far as this member has applied the log.
+    /// Whether the lease has ended or has a later attachment, according to the entries that this member has applied.
     pub fn is_outdated(&self, lease: LeaseId, attachment: u64) -> bool {
         self.leases.is_outdated(lease, attachment)
     }
@@ -349,13 +351,13 @@ impl Protocol for Replica {
                 self.update_leadership(now);
                 self.leases.note(now, anew, leases, self.settings.grace);
                 self.ages.note(now, revision, self.settings.history);
-                // Requests for a lease whose expiry was proposed have waited for this report.
+                // These requests concern leases whose expiry was proposed, and were postponed until this report.
                 let undecided = self.renewals.take_undecided();
                 self.decide_leases(undecided, out);
             }
             ReplicaRequest::Crowded(excess) => {
                 self.update_leadership(now);
-                // Without `history`, only clients compact.
+                // If the `history` setting is `None`, only clients compact the history.
                 if self.settings.history.is_some()
                     && let Some(revision) = self.ages.note_excess(now, excess)
                 {
@@ -415,8 +417,8 @@ impl Protocol for Replica {
             // messages and writes.
             self.raft.flush(now, &mut self.inner.0);
             self.relay(out);
-            // Raft's latest effects may let waiting requests proceed. A refusal blocks them until something
-            // changes, so this loop ends.
+            // Raft's latest effects may let waiting requests proceed. The loop terminates, because a refusal blocks
+            // those requests until something changes.
             if self.halted.is_some() || !self.can_dispatch() {
                 break;
             }
@@ -534,7 +536,7 @@ impl Replica {
             return CommandRoute::Propose;
         }
         let known = self.raft.leader().map(|leader| (self.raft.term(), leader));
-        // The information from the later term is more recent.
+        // Use the known leader or the hint, whichever has the later term.
         match known.max(self.hint.filter(|(term, _)| *term >= self.raft.term())) {
             Some((term, leader)) if leader != self.id() => CommandRoute::Forward(term, leader),
             _ => CommandRoute::Wait,
@@ -591,7 +593,8 @@ impl Replica {
         }
     }
 
-    /// Drops the leader's own proposals from other terms: the next leader measures all times afresh.
+    /// Drops the commands that this member queued itself as the leader of another term. They are stale, because the
+    /// next leader restarts all time measurements.
     fn drop_stale(&mut self, out: &mut Outbox<Self>) {
         let term = Some(self.raft.term()).filter(|_| self.raft.role() == RaftRole::Leader);
         for waiter in self.gathered.waiters_mut() {
@@ -615,15 +618,15 @@ impl Replica {
     }
 
     fn proposal_refused(&mut self, id: RequestId, error: &raft::RaftError, out: &mut Outbox<Self>) {
-        // The log decides the outcome, or a deadline ends the wait.
+        // After these errors the commands keep waiting, until the log decides their outcome or their deadline passes.
         if matches!(error, raft::RaftError::Overwritten | raft::RaftError::Unknown) {
             return;
         }
         let Some(mut parcel) = self.proposals.remove(id) else { return };
         let waits = matches!(error, raft::RaftError::NotLeader { .. } | raft::RaftError::Transferring { .. });
         for (command, waiter) in parcel.commands.iter().zip(&mut parcel.waiters) {
-            // Commands wait for the next leader. So does one whose earlier attempt may have been applied,
-            // because the refusal says nothing about that attempt.
+            // If the leader is changing, all commands wait for the next leader. A command whose earlier attempt may
+            // have been applied also waits, because the refusal says nothing about that attempt.
             if waits || waiter.uncertain {
                 self.gathered.push(command, *waiter);
             } else {
@@ -644,7 +647,7 @@ impl Replica {
     ) {
         let first = self.token;
         self.token += parcel.waiters.len() as u64;
-        // With `settled`, the leader closes the gaps that lost messages leave in its table of tokens.
+        // The leader uses `settled` to close the gaps that lost messages leave in its table of tokens.
         let settled = self.forwards.first_token().unwrap_or(first);
         let latest = parcel.waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or(now);
         let commands = parcel.commands.clone();
@@ -668,20 +671,21 @@ impl Replica {
         out: &mut Outbox<Self>,
     ) {
         let count = commands.len() as u64;
-        // The bound on `first` keeps the sums of tokens from overflowing.
+        // The bound on `first` keeps token arithmetic from overflowing.
         let ordered = life <= settled && settled <= first && first <= u64::MAX / 2 && count > 0;
         let limit = self.settings.raft.entry_bytes_max;
         // Only the leader's clock may end leases and compact history, so a peer cannot forward such entries.
         let of_clients = |entry| LogCommand::decode(entry).is_some_and(|command| command.is_of_clients());
         let sound = commands.iter().all(|entry| entry.len() <= limit && of_clients(entry));
-        // The sender believes that this member leads `term`, which it cannot have done without reaching that
-        // term.
+        // The sender believes that this member leads `term`. That is impossible if this member has not reached `term`
+        // yet.
         if !ordered || !sound || term > self.raft.term() {
             self.malformed_count += 1;
             return;
         }
         if !self.forwarded.claim(term, from, life, settled, (first, count)) {
-            // The commands may have been accepted before, so a reply that they had no effect could be wrong.
+            // Send no reply. The commands may have been accepted before, so it could be wrong to report that they had
+            // no effect.
             return;
         }
         // The tokens are claimed even if the commands are refused: a duplicate of this message must not apply
@@ -742,7 +746,8 @@ impl Replica {
             // The result comes with a later entry, and this member's own application will report it.
             Ok(EntryOutcome::Waiting { ticket }) => {
                 self.park(ticket, waiter);
-                // The application may have produced the result before this reply arrived, so ask it.
+                // The application may have produced the result before this reply arrived, so ask the application for
+                // it.
                 if ticket <= self.applied {
                     out.notify(ReplicaEvent::Parked(vec![ticket]));
                 }
@@ -812,7 +817,7 @@ impl Replica {
 /// Queries.
 impl Replica {
     fn ask_raft_for_reads(&mut self, now: Instant, out: &mut Outbox<Self>) {
-        // After Raft has failed reads, it would fail them again at once.
+        // If Raft has failed the last reads, do not ask again yet, because it would fail them again at once.
         if self.queries.blocked {
             return;
         }
@@ -901,7 +906,8 @@ impl Replica {
         } else if let Some(asked) = self.renewals.take_asked(id) {
             self.leadership_answered(asked, &answer, out);
         } else if let Err(error) = answer {
-            // Only proposals are left. Their success is taken from the log, not from this answer.
+            // Any other answer belongs to a proposal. Only errors matter here, because the log shows whether a proposal
+            // succeeded.
             self.proposal_refused(id, &error, out);
         }
     }
@@ -995,8 +1001,8 @@ impl Replica {
 impl Replica {
     #[inline]
     fn arm_deadline(&mut self, deadline: Instant, out: &mut Outbox<Self>) {
-        // The timer is only ever moved earlier here. An answered request does not change it: when it fires,
-        // `expire_deadlines` finds the next deadline.
+        // This only moves the timer earlier. Answering a request does not change the timer, because `expire_deadlines`
+        // finds the next deadline when the timer fires.
         if deadline == Instant::NEVER {
             return;
         }
@@ -1041,8 +1047,8 @@ impl Replica {
                 next = next.min(waiter.deadline);
             }
         };
-        // A queued command is not in any log yet, so it fails with `error`, unless an earlier attempt is
-        // uncertain. All other commands may still take effect.
+        // A queued command is not in any log yet, so it fails with `error`, unless an earlier attempt may have been
+        // applied. All other commands may still take effect.
         self.gathered.waiters_mut().for_each(|waiter| end(waiter, Err(error.clone())));
         self.gathered.drop_answered();
         self.proposals.waiters_mut().for_each(|waiter| end(waiter, Err(ReplicaError::Unknown)));

@@ -6,9 +6,9 @@ use super::RequestToken;
 use crate::base::id::NodeId;
 use crate::raft::Term;
 
-/// The tokens that were seen in one term. A forwarded command names the term whose leader is to accept it,
-/// and no member leads a term twice, or leads an old term after a restart. So it is enough to remember the
-/// tokens of one term, in memory.
+/// The tokens seen in one term. It is enough to remember them for one term, and only in memory. A forwarded command
+/// names the term whose leader may accept it, and a member never leads a term twice or leads an old term after a
+/// restart.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct ForwardDedup {
     term: Term,
@@ -26,8 +26,8 @@ impl ForwardDedup {
         Self { term: term + 1, ranges: BTreeMap::new() }
     }
 
-    /// Claims `count` tokens of `from` for the leader of `term`. Returns whether they are new. The tokens
-    /// from `first_token` to `settled` are never new, because `from` no longer waits for them.
+    /// Claims `count` tokens of the sender `from` for the leader of `term`. Returns whether the tokens are new. Tokens
+    /// between `first_token` and `settled` are never new, because the sender no longer waits for them.
     pub(super) fn claim(
         &mut self,
         term: Term,
@@ -44,8 +44,8 @@ impl ForwardDedup {
         }
         // Settled tokens merge many ranges into one, so they are added before the limit is checked.
         self.cover(from, first_token, settled);
-        // Forgetting a range could apply a command twice. Refusing new ones looks to the sender like a lost
-        // message.
+        // When the table is full, refuse new tokens, because forgetting a range could apply a command twice. To the
+        // sender, the refusal looks like a lost message.
         if self.ranges.len() >= RANGES_MAX {
             return false;
         }

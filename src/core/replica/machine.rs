@@ -131,8 +131,8 @@ pub struct Machine<S> {
     damage: Option<&'static str>,
 }
 
-/// The number of revisions between two reports to the replica, and so the precision with which it tracks the
-/// age of history.
+/// The number of revisions between two reports to the replica. This is also the precision with which the replica tracks
+/// the age of history.
 const NOTED_EVERY: Revision = 64;
 
 /// The offset at which the checksummed bytes begin: after the version.
@@ -336,8 +336,8 @@ impl<S: StateMachine> Machine<S> {
                 EntryOutcome::Nothing
             }
             Some(LogCommand::Upgrade { semantics }) => {
-                // With the older semantics, the later commands would have other results here than on other
-                // members.
+                // Stop if this build lacks the new semantics. With the older semantics, later commands would have
+                // different results here than on other members.
                 if !self.state.upgrade(semantics) {
                     self.damage =
                         Some("the log was written by a later release than this build; start that release");
@@ -353,8 +353,8 @@ impl<S: StateMachine> Machine<S> {
         }
     }
 
-    /// Stores the results of commands that this entry has completed, so that a duplicate in the very next
-    /// entry finds them.
+    /// Stores the results of the commands that this entry has completed, so that even a duplicate command in the very
+    /// next entry finds its result.
     fn store_woken_results(&mut self, woken: &mut Vec<(Index, Option<Bytes>)>) {
         for (ticket, result) in self.state.take_woken() {
             self.sessions.store_result(ticket, &result);
@@ -389,13 +389,13 @@ impl<S: StateMachine> Machine<S> {
         Some(ReplicaRequest::Noted { anew, leases, revision })
     }
 
-    /// Reports the revision before which history should be dropped. A further report is sent only once that
-    /// revision has advanced by half the number of revisions that would remain.
+    /// Reports the revision before which history should be dropped. The next report is sent only once that revision has
+    /// advanced by half the number of revisions that a compaction would leave.
     fn crowded(&mut self) -> Option<ReplicaRequest> {
         let (latest, excess, before) = (self.state.revision()?, self.state.crowded()?, self.excess);
         let has_become_urgent = before.awaited.is_some() && excess.awaited.is_none();
-        // Each report makes the leader propose an entry, which must not happen for every write to a store
-        // whose history is full.
+        // Reports are throttled because each one makes the leader propose an entry. Otherwise, once the history is
+        // full, every write would cause a proposal.
         let advance = excess.revision.saturating_sub(before.revision);
         if !has_become_urgent && advance < ((latest - excess.revision) / 2).max(1) {
             return None;
@@ -419,8 +419,8 @@ impl<S: StateMachine> Machine<S> {
         vec![ReplicaRequest::Raft(raft::RaftRequest::Snapshotted { last: self.applied.index, length })]
     }
 
-    /// Returns a snapshot of everything applied: the version, the sessions and the state, then a checksum,
-    /// because a damaged snapshot must never become the state.
+    /// Returns a snapshot of everything applied: the version, the sessions, the state and a checksum. The checksum
+    /// keeps a damaged snapshot from being loaded.
     pub fn to_snapshot(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         SNAPSHOT_LAYOUT.max(self.state.semantics().unwrap_or(0)).encode(&mut bytes);
@@ -500,8 +500,9 @@ pub trait SnapshotPieces: StateMachine {
     fn unpin(&mut self, pinned: Self::Pinned);
 }
 
-/// A snapshot that is written in pieces while further entries are applied, for drivers with a large store. It
-/// is restored like one that [`MakeSnapshot`](crate::raft::RaftEvent::MakeSnapshot) makes at once.
+/// A snapshot that is written in pieces while further entries are applied, for drivers with a large store. It is
+/// restored in the same way as a snapshot that [`MakeSnapshot`](crate::raft::RaftEvent::MakeSnapshot) writes in one
+/// step.
 pub struct SnapshotWriting<S: SnapshotPieces> {
     id: SnapshotId,
     version: u16,
@@ -524,8 +525,8 @@ impl<S: SnapshotPieces> SnapshotWriting<S> {
 }
 
 impl<S: SnapshotPieces> Machine<S> {
-    /// Pins the applied state, to be written in this format version, or in the oldest later one that can
-    /// express it.
+    /// Pins the applied state for a snapshot in format `version`. If that version cannot express the state, uses the
+    /// oldest version that can.
     pub fn begin_snapshot(&mut self, version: u16) -> SnapshotWriting<S> {
         let version = version.max(self.state.version_min());
         let id = SnapshotId { last: self.applied, by: self.id };
@@ -546,8 +547,8 @@ impl<S: SnapshotPieces> Machine<S> {
         if writing.is_whole() {
             return false;
         }
-        // The encoded sessions are never empty, so this is the first piece. The checksum leaves the version
-        // out, as in `to_snapshot`.
+        // The encoded sessions are never empty, so a non-empty `head` marks the first piece. The checksum leaves the
+        // version out, as in `to_snapshot`.
         if !writing.head.is_empty() {
             writing.version.encode(out);
         }

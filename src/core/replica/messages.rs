@@ -83,12 +83,12 @@ pub enum ReplicaMessage {
     /// The answers to [`ReplicaMessage::AskLeases`].
     #[tag(5)]
     Leases(Vec<(RequestToken, LeaseReply)>),
-    /// The holders of these leases have closed all connections of these attachments without releasing them.
+    /// Pairs of a lease and an attachment. Each lease's holder has closed all connections of the attachment without
+    /// releasing the lease.
     #[tag(6)]
     Detached(Vec<(LeaseId, u64)>),
-    /// The holders of these leases have closed their connections to the sender. The other connection of each
-    /// of these attachments goes to the receiver. Only members that support witness connections understand
-    /// this message.
+    /// The holders of these leases have closed their connections to the sender. Each holder's other connection goes to
+    /// the receiver. Only members that support witness connections understand this message.
     #[tag(7)]
     HalfClosed(Vec<(LeaseId, u64)>),
     /// Asks the leader of `term` to transfer leadership. There is no answer: the next leader shows the
@@ -238,11 +238,11 @@ pub enum ReplicaEvent {
         /// The query.
         query: Bytes,
     },
-    /// Drop the query with this token: no caller waits any longer for the later answer that
-    /// [`ReplicaRequest::Held`] announced.
+    /// Drop the query with this token. Its answer was deferred with [`ReplicaRequest::Held`], but no caller waits for
+    /// it any longer.
     Forget(RequestToken),
-    /// Callers at this member wait for the commands at these indexes, and may have missed the results. Answer
-    /// with [`ReplicaRequest::Woken`] for those commands that no longer wait in the current state.
+    /// Callers at this member wait for the commands at these indexes, and may have missed the results. Answer with
+    /// [`ReplicaRequest::Woken`] for the commands that are no longer blocked in the current state.
     Parked(Vec<Index>),
 }
 
@@ -251,7 +251,8 @@ pub enum ReplicaEvent {
 pub enum ReplicaRequest {
     /// A request to the inner Raft machine, other than proposals and reads, which only the replica makes.
     Raft(raft::RaftRequest),
-    /// Open a session. Any member accepts this request and the next two, and finds the leader.
+    /// Open a session. Any member accepts this request and finds the leader, as it does for `CloseSession` and
+    /// `Command`.
     OpenSession {
         /// The time at which the caller gives up.
         deadline: Instant,
@@ -298,8 +299,8 @@ pub enum ReplicaRequest {
     Detached {
         /// The lease whose holder has disconnected.
         lease: LeaseId,
-        /// The attachment, which identifies that connection. Ending an earlier attachment does not end a
-        /// later one.
+        /// The attachment, which identifies the closed connection. Ending an earlier attachment does not end a later
+        /// one.
         attachment: u64,
     },
     /// A holder has closed its connection to this member, but has a second one. Once that is closed, too, the
@@ -333,8 +334,8 @@ pub enum ReplicaRequest {
         /// The token of [`ReplicaEvent::Query`].
         token: RequestToken,
     },
-    /// These commands no longer wait ([`EntryOutcome::Waiting`]): their results, or `None` if a result is
-    /// unknown.
+    /// These commands are no longer waiting ([`EntryOutcome::Waiting`]). Each pair holds a command's index and its
+    /// result, or `None` if the result is unknown.
     Woken(Vec<(Index, Option<Bytes>)>),
     /// A member has reported, on connecting, which command semantics it supports.
     Met {

@@ -13,11 +13,11 @@
 //! first attempt had no effect, or if the command carries a session's stamp, by which duplicates are
 //! detected. Otherwise, the answer at the deadline is [`ReplicaError::Unknown`].
 //!
-//! **Leases** belong to the application, but the leader's clock measures their TTL, which counts from when a
-//! lease was granted, attached or renewed, or from when the leader was elected. The leader proposes the end
-//! of each lease that was not renewed in time; applying that entry reads no clock. Renewals need no log
-//! entry: before the leader confirms a renewal, it makes sure that it still leads, so that any next leader
-//! starts later, and grants the full TTL again.
+//! **Leases** belong to the application, but the leader's clock measures their TTL. The TTL counts from when a lease
+//! was granted, attached or renewed, or from when the leader was elected. The leader proposes an entry to end each
+//! lease that was not renewed in time, and applying that entry reads no clock. Renewals need no log entry. Before the
+//! leader confirms a renewal, it makes sure that it still leads. Any future leader therefore starts after the renewal,
+//! and grants the full TTL again.
 //!
 //! **Releases.** The meaning of commands may change from one release to the next. New semantics begin with a
 //! log entry, which the leader proposes once every member, observers included, has reported that it supports

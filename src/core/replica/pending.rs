@@ -54,10 +54,11 @@ impl GatheredCommands {
         self.waiters.iter_mut()
     }
 
-    /// Drops the commands whose caller no longer waits, once they are more than half of all.
+    /// Drops the commands whose caller no longer waits, once they make up more than half of the queue.
     pub(super) fn drop_answered(&mut self) {
         let gone = self.waiters.iter().filter(|waiter| waiter.is_gone()).count();
-        // Dropping copies all other commands, so doing it this rarely keeps the amortized cost constant.
+        // Dropping copies all remaining commands. Waiting until more than half are gone keeps the amortized cost
+        // constant.
         if gone > self.waiters.len() / 2 {
             self.retain_awaited();
         }
@@ -112,9 +113,9 @@ pub(super) struct Proposal {
     pub(super) decided: usize,
 }
 
-/// The commands that this member has proposed as leader, until the log decides their outcome: at a command's
-/// index, either its own entry is committed or another entry. Nothing is decided yet when an entry is
-/// overwritten locally, or stored by many members (redpanda#3003).
+/// The commands that this member has proposed as leader and whose outcome is still open. A command's outcome is decided
+/// once any entry is committed at its index, whether its own entry or another. An entry that is merely overwritten
+/// locally, or stored by many members, decides nothing (redpanda#3003).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Proposals {
     /// The proposals of the latest term in which this member led, in the order of the log.
@@ -138,8 +139,8 @@ impl Proposals {
         self.current.remove(at).map(|proposal| proposal.parcel)
     }
 
-    /// Handles a committed run. Callers whose entries are in the run move to `committed`. Commands whose
-    /// indexes another entry has taken go back to `gathered`.
+    /// Handles a committed run. Callers whose entries are in the run move to `committed`. A command goes back to
+    /// `gathered` if a different entry was committed at its index.
     #[inline]
     pub(super) fn decide(
         &mut self,
@@ -157,7 +158,7 @@ impl Proposals {
             proposal.is_decided()
         };
         while let Some(proposal) = self.current.front_mut().filter(|proposal| proposal.first <= run.last()) {
-            // A run that ends inside a proposal does not reach the later ones.
+            // If the run ends inside this proposal, it cannot decide any later proposal.
             if !decide(proposal) {
                 break;
             }
@@ -166,8 +167,8 @@ impl Proposals {
         self.earlier.retain_mut(|proposal| proposal.first > run.last() || !decide(proposal));
     }
 
-    /// Passes the commands at indexes up to `through` to `lost`, because a snapshot has replaced that part of
-    /// the log and their outcome is unknown.
+    /// Calls `lost` for each command at an index up to `through`. The outcome of these commands is unknown, because a
+    /// snapshot has replaced that part of the log.
     pub(super) fn lose(&mut self, through: Index, mut lost: impl FnMut(&[u8], CommandWaiter)) {
         let mut lose = |proposal: &mut Proposal| {
             proposal.lose(through, &mut lost);
@@ -185,7 +186,7 @@ impl Proposals {
 }
 
 impl Proposal {
-    /// Returns how many of the commands are at indexes up to `through`, but no fewer than are decided.
+    /// Returns the number of commands at indexes up to `through`, or the number of decided commands if that is greater.
     fn reach(&self, through: Index) -> usize {
         let reach = (through + 1).saturating_sub(self.first).min(self.parcel.waiters.len() as u64);
         (reach as usize).max(self.decided)
@@ -241,7 +242,7 @@ pub(super) struct Forwards {
 impl Forwards {
     pub(super) fn push(&mut self, first: RequestToken, mut forwarded: ForwardedParcel) {
         self.bytes += forwarded.parcel.commands.bytes().len();
-        // The parcel queues behind all unanswered ones, so their bytes count too.
+        // This parcel queues behind all unanswered parcels, so their bytes count towards its travel time.
         forwarded.travel_max = SLOW_BLOCK * (self.bytes / BLOCK_BYTES) as u32;
         self.parcels.insert(first, forwarded);
     }
@@ -372,8 +373,8 @@ impl ForwardedParcel {
     }
 
     fn take_repeatable(&mut self, gathered: &mut GatheredCommands) {
-        // Other commands stay here until their reply or their deadline, because a second attempt could apply
-        // them twice.
+        // Commands that are not repeatable stay here until their reply or their deadline, because a second attempt
+        // could apply them twice.
         for waiter in &mut self.parcel.waiters {
             waiter.uncertain |= waiter.repeatable;
             waiter.tries = waiter.tries.saturating_add(u8::from(waiter.repeatable));

@@ -30,7 +30,7 @@ struct HandedQuery {
 /// apply enough entries, or for its answer.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct PendingQueries {
-    /// Gathered queries: those that need a quorum, and those for which a lease is enough.
+    /// The queued queries, in two lists: those that need a quorum, and those for which a lease is enough.
     gathered: [Vec<PendingQuery>; 2],
     /// Queries that wait for Raft's read index, and whether a lease is enough for them.
     asked: BTreeMap<RequestId, (bool, Vec<PendingQuery>)>,
@@ -38,7 +38,7 @@ pub(super) struct PendingQueries {
     barriers: BTreeMap<Index, Vec<PendingQuery>>,
     /// Queries that were handed to the application, by token.
     handed: BTreeMap<RequestToken, HandedQuery>,
-    /// The number of handed queries whose answer the application has deferred.
+    /// The number of queries in `handed` whose answer the application has deferred.
     pub(super) held: usize,
     token: RequestToken,
     /// Whether Raft has failed the last reads. The queries wait until something changes or the retry timer
@@ -59,7 +59,8 @@ impl PendingQueries {
         self.gathered.iter().any(|queries| !queries.is_empty())
     }
 
-    /// Takes the gathered queries for which a lease is enough, or those for which it is not.
+    /// Takes one list of queued queries: those for which a lease is enough if `lease` is true, and otherwise those that
+    /// need a quorum.
     pub(super) fn take_gathered(&mut self, lease: bool) -> Vec<PendingQuery> {
         std::mem::take(&mut self.gathered[usize::from(lease)])
     }
@@ -144,7 +145,8 @@ impl PendingQueries {
             next = next.min(deadline);
             true
         };
-        // An empty entry of `asked` stays, so that Raft's answer is still recognised as that of a read.
+        // An entry of `asked` stays even if it becomes empty, so that Raft's answer is still recognised as the answer
+        // to a read.
         for queries in self.gathered.iter_mut().chain(self.asked.values_mut().map(|(_, queries)| queries)) {
             queries.retain(|query| is_in_time(query.id, query.deadline));
         }
@@ -155,8 +157,8 @@ impl PendingQueries {
         let mut forgotten = Vec::new();
         self.handed.retain(|token, handed| {
             let waits = is_in_time(handed.id, handed.deadline);
-            // The application has not deferred the other queries yet. If it does so later, it gets `Forget`
-            // then.
+            // Only deferred queries are forgotten here. If the application defers an expired query later, it gets
+            // `Forget` at that point.
             if !waits && handed.held {
                 forgotten.push(*token);
             }

@@ -34,8 +34,8 @@ impl MemberReleases {
         self.present = semantics;
     }
 
-    /// Returns the newest semantics that all members support, if they are later than the current ones. A
-    /// member that has reported nothing may run the first release.
+    /// Returns the newest version of the semantics that all members support, if it is later than the current version. A
+    /// member that has reported nothing is assumed to support only version 1.
     pub(super) fn next(&self, (own, known): (NodeId, u16), membership: &Membership) -> Option<u16> {
         let known = self.later(known)?;
         let all = membership.each().filter(|id| *id != own).try_fold(known, |all, id| {
@@ -45,20 +45,22 @@ impl MemberReleases {
         (!membership.is_empty()).then_some(all)
     }
 
-    /// Returns the quota that the leader should set, if it is about to switch to the semantics `next`.
+    /// Returns the quota that the leader should set, if any. `next` is the version of the semantics to which the leader
+    /// is about to switch.
     pub(super) fn quota_to_set(&self, next: Option<u16>) -> Option<u64> {
         let (present, wanted) = self.quota?;
         let is_due = if self.present >= LOGGED_QUOTA_FROM {
             present != wanted
         } else {
-            // Due even if the leader's own quota is unchanged, because until now each member had a quota of
-            // its own.
+            // The upgrade to a logged quota must set the quota even if the leader's value is unchanged, because before
+            // that upgrade each member has its own quota.
             next >= Some(LOGGED_QUOTA_FROM)
         };
         is_due.then_some(wanted)
     }
 
-    /// Returns `known`, the semantics that this member supports, if they are later than the current ones.
+    /// Returns `known`, the version of the semantics that this member supports, if it is later than the current
+    /// version.
     pub(super) fn later(&self, known: u16) -> Option<u16> {
         (self.present > 0 && known > self.present).then_some(known)
     }

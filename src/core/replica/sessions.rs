@@ -39,12 +39,12 @@ impl Default for SessionLimits {
 pub struct SessionTable {
     limits: SessionLimits,
     open: BTreeMap<SessionId, ClientSession>,
-    /// The LRU queue: each session appears once, under the index of one of its uses, which may not be the
-    /// last. A session is moved only when it reaches the front, so that a use costs nothing here.
+    /// The LRU queue. Each session appears once, keyed by the log index of one of its uses, not necessarily the latest.
+    /// A session is moved only when it reaches the front, so that using a session does not update the queue.
     uses: BTreeMap<Index, SessionId>,
     result_bytes: usize,
-    /// Commands whose results are still to come: the index of the command's entry, with its session and
-    /// sequence number.
+    /// Commands whose results are still to come. Maps the index of each command's entry to its session and sequence
+    /// number.
     waiting: BTreeMap<Index, (SessionId, u64)>,
 }
 
@@ -136,7 +136,7 @@ impl SessionTable {
     /// user.
     #[inline]
     pub fn claim(&mut self, session: SessionId, user: u64) -> bool {
-        // A command without a sender claims nothing, and `admit` refuses a session that does not exist.
+        // A command without a sender claims nothing. A missing session also passes here, because `admit` refuses it.
         let Some(session) = (user != 0).then(|| self.open.get_mut(&session)).flatten() else { return true };
         if session.owner == 0 {
             session.owner = user;
@@ -171,8 +171,8 @@ impl SessionTable {
                 None => EntryOutcome::Result { index: kept.index, result: kept.result.clone() },
             });
         }
-        // The limits are checked before the command is applied, and after duplicates were answered: a result
-        // that is dropped early would let a duplicate apply again.
+        // The limits are checked after duplicates are answered, but before a new command is applied. Dropping a result
+        // early to meet them would let a duplicate be applied again.
         if session.results.len() >= self.limits.results_max || !self.make_room(stamp.session) {
             return StampVerdict::Known(EntryOutcome::TooManyResults);
         }
@@ -212,7 +212,7 @@ impl SessionTable {
     /// all sessions.
     pub fn result_at(&self, index: Index) -> Option<Bytes> {
         let mut kept = self.open.values().flat_map(|session| &session.results);
-        // The index of a command that still waits has the bit `WAITING`, so it does not match.
+        // A command that still waits never matches, because its index has the `WAITING` bit set.
         kept.find(|kept| kept.index == index).map(|kept| kept.result.clone())
     }
 
@@ -340,8 +340,8 @@ impl Decode for SessionTable {
                     return Err(input.malformed("a place in the log of its own before this"));
                 }
             }
-            // A table has one encoding. Two sessions with the same last use would also share a key in `uses`,
-            // and one of them could never expire.
+            // Sessions must be in order, so that a table has only one encoding. Their last uses must differ, or two
+            // sessions would share a key in `uses` and one of them could never expire.
             let in_order = sessions.open.last_key_value().is_none_or(|(last, _)| *last < id);
             if !in_order || sessions.uses.insert(session.last_used, id).is_some() {
                 return Err(input.malformed("a session of its own, in order, before this"));
@@ -361,9 +361,9 @@ impl ClientSession {
         let mut results: VecDeque<KeptOutcome> = VecDeque::new();
         for _ in 0..input.count(2 * u64::SIZE_MIN + Bytes::SIZE_MIN)? {
             let (sequence, index, result) = (input.u64()?, input.u64()?, input.range()?);
-            // Copied: a slice would keep the whole snapshot in memory.
+            // The result is copied, because a slice would keep the whole snapshot in memory.
             let kept = KeptOutcome { sequence, index, result: Bytes::copy_from_slice(&result) };
-            // Results are found by binary search.
+            // The results must be sorted, because they are found by binary search.
             if results.back().is_some_and(|last| last.sequence >= kept.sequence) {
                 return Err(input.malformed("results in the order of their sequence before this"));
             }

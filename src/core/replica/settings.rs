@@ -19,9 +19,9 @@ pub struct ReplicaSettings {
     /// The maximum size of the commands that wait for a leader or for its reply, in bytes; beyond it,
     /// commands are refused. Default 64 MiB.
     pub pending_bytes_max: usize,
-    /// How long a lease lasts after its holder has closed all its connections without releasing it, or after the member
-    /// in whose process the holder ran has died. In this time, the holder can attach to the lease again. `None`: as long
-    /// as the lease's time to live, which is an upper bound in any case. Default 30 ms.
+    /// How long a lease lasts after its holder has closed all its connections without releasing the lease, or after the
+    /// member whose process ran the holder has died. During this time, the holder can attach to the lease again. `None`
+    /// means the lease's time to live, which is always the upper bound. Default 30 ms.
     pub grace: Option<Duration>,
     /// The minimum time for which a revision of the store's history stays readable, unless a limit of the
     /// store forces an earlier compaction. `None`: until a client compacts the history. Default 1 h.

@@ -12,7 +12,7 @@ use crate::raft::{Position, Snapshot, SnapshotId};
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotStore {
     finished: BTreeMap<SnapshotId, Bytes>,
-    /// The incoming snapshots, each from its first byte without a gap.
+    /// The incoming snapshots. Each holds the bytes received so far, from the start and without gaps.
     arriving: BTreeMap<SnapshotId, Vec<u8>>,
 }
 

@@ -39,15 +39,15 @@ impl Anchor {
     /// Returns a ring of these nodes, in this order, with room for `capacity` nodes.
     pub fn new(nodes: Vec<RingNode>, capacity: usize) -> Result<Self, RingError> {
         check_capacity(capacity)?;
-        // The spare buckets count as removed from the highest down, so that new nodes get them in ascending
-        // order.
+        // The spare buckets are treated as if they were removed in descending order, so that new nodes get them in
+        // ascending order.
         let removed: Vec<u32> = (nodes.len() as u32..capacity as u32).rev().collect();
         let buckets = (0..nodes.len() as u32).collect();
         Self::restore(nodes, capacity, &removed, buckets)
     }
 
-    /// Returns a ring with a saved state, which the stack of removed buckets and the bucket of each node
-    /// define completely.
+    /// Restores a ring from a saved state. The stack of removed buckets and the bucket of each node define that state
+    /// completely.
     pub fn restore(
         nodes: Vec<RingNode>,
         capacity: usize,
@@ -118,9 +118,8 @@ impl Buckets {
             // Each removed bucket has its own hash function, seeded with its number.
             let word = mix(hash.wrapping_add((u64::from(bucket) + 1).wrapping_mul(GOLDEN)));
             let mut next = scale(word, u64::from(left)) as u32;
-            // `next` is a position in `W` at the time when `bucket` was removed. If the bucket of that number
-            // had been removed earlier, follow the successors to the bucket that was at this position at that
-            // time.
+            // `next` is a position in `W` as it was when `bucket` was removed. If bucket number `next` had already been
+            // removed by then, follow its successors to find the bucket that held that position.
             while self.removed_at[next as usize] >= left {
                 next = self.successor[next as usize];
             }
@@ -178,7 +177,7 @@ impl Ring for Anchor {
     fn insert(&mut self, node: RingNode) -> Result<(), RingError> {
         admit(&self.nodes, &node)?;
         refuse_weight("Anchor", &node)?;
-        // This is the last step that can fail, and it changes nothing if it does.
+        // This is the last step that can fail, and a failure changes nothing.
         let bucket = self.history.add().ok_or(RingError::Full { capacity: self.capacity() })?;
         self.positions[bucket as usize] = self.nodes.len() as u32;
         self.buckets.push(bucket);
@@ -190,7 +189,7 @@ impl Ring for Anchor {
         let at = position(&self.nodes, name)?;
         self.nodes.remove(at);
         self.history.remove(self.buckets.remove(at));
-        // Later nodes move up by one position, but keep their buckets, and so their keys.
+        // The position of each later node decreases by one. These nodes keep their buckets, and therefore their keys.
         for &bucket in &self.buckets[at..] {
             self.positions[bucket as usize] -= 1;
         }

@@ -68,8 +68,8 @@ impl BoundedLoad {
         }
     }
 
-    /// Copies the loads of `before`, from which this ring was made by removing the node at position `left`,
-    /// or, if `left` is `None`, by appending a node.
+    /// Copies the loads from `before`, the ring from which this ring was made. `left` is the position of the node that
+    /// was removed, or `None` if a node was appended.
     pub fn succeed(&mut self, before: &Self, left: Option<u32>) {
         let mut loads = before.loads.clone();
         if let Some(left) = left {
@@ -101,8 +101,8 @@ impl BoundedLoad {
         (1.0 + self.epsilon) * (self.total + 1) as f64 / self.weight
     }
 
-    /// Returns the first owner with room. There is one on any ring with nodes, because the capacities add up
-    /// to more than the number of keys.
+    /// Returns the first owner with room. A ring with nodes always has such an owner, because the capacities add up to
+    /// more than the number of keys.
     #[inline]
     fn first_with_room(&self, mut walk: impl Iterator<Item = u32>, allowed: f64) -> Option<u32> {
         walk.find(|&owner| self.has_room(owner, allowed))
@@ -142,8 +142,8 @@ impl Ring for BoundedLoad {
     fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32> {
         let allowed = self.allowance();
         let with_room = self.ring.walk(key).filter(|&owner| self.has_room(owner, allowed));
-        // The second pass adds only full nodes, because all others have been seen by then. It is rarely
-        // needed, so the key is hashed for it lazily.
+        // The second pass adds only full nodes, because the first pass has returned all others. The second pass is
+        // rarely needed, so it hashes the key lazily.
         let all = iter::once_with(|| self.ring.walk(key)).flatten();
         first_distinct(with_room.chain(all), self.nodes().len(), count)
     }

@@ -42,8 +42,8 @@ impl ConsistentHash {
         Ok(ring)
     }
 
-    /// Returns the owners of all points, starting at the key and once around the circle. Each node occurs as
-    /// often as it has points.
+    /// Returns the owners of all points, starting at the key and going once around the circle. Each node occurs once
+    /// for each of its points.
     pub(super) fn walk(&self, key: RingKey<'_>) -> impl Iterator<Item = u32> {
         let (high, low) = self.hash.of(key);
         self.points.walk(high, low)
@@ -55,7 +55,7 @@ impl ConsistentHash {
     }
 
     fn points_of(&self, node: &RingNode) -> f64 {
-        // Ties round to even, as with Python's `round`, by which the count is documented.
+        // Ties round to even, because the documentation defines the count with Python's `round`.
         (f64::from(self.replicas) * node.weight).round_ties_even().max(1.0)
     }
 

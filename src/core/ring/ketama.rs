@@ -11,13 +11,15 @@ use super::{Ring, RingError, RingKey, RingNode, SIZE_MAX, admit, admit_all, firs
 /// The client whose rules place the points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Variant {
-    /// 100 points for each server, one from each digest. If the weights differ, the same as `KetamaWeighted`.
+    /// 100 points for each server, one from each digest. If the weights differ, this variant behaves like
+    /// `KetamaWeighted`.
     Ketama,
     /// 40 digests with four points each for a server of average weight.
     KetamaWeighted,
     /// Like `KetamaWeighted`, with server names in the form of the Java client `SpyMemcached`.
     Spy,
-    /// Like `Ketama`, with libmemcached's default hash for keys, and for points unless there are weights.
+    /// Like `Ketama`, but hashes keys with libmemcached's default hash. Points use that hash too, unless the servers
+    /// have weights.
     Pylibmc,
 }
 
@@ -66,8 +68,8 @@ impl Variant {
 
 /// Returns the points of all nodes.
 ///
-/// The number of a node's points depends on its weight relative to the sum of all weights. So a change of one
-/// node may change the number of another node's points, and all points are placed again after each change.
+/// A node's point count depends on its share of the total weight. A change to one node may therefore change another
+/// node's point count, so all points are placed again after each change.
 fn place(nodes: &[RingNode], variant: Variant) -> Result<Points, RingError> {
     let unweighted = matches!(variant, Variant::Ketama | Variant::Pylibmc)
         && nodes.iter().all(|node| node.weight.to_bits() == 1.0f64.to_bits());
@@ -108,7 +110,7 @@ fn digests_of(share: f32, servers: usize) -> usize {
     (f64::from(digests) + 1e-10).floor() as usize
 }
 
-/// Places a 32-bit hash on the 64-bit circle. Points and keys are spread alike, which keeps their order.
+/// Maps a 32-bit hash onto the 64-bit circle. Points and keys use the same mapping, which preserves their order.
 const fn spread(value: u32) -> u64 {
     ((value as u64) << 32) | 0xffff_ffff
 }

@@ -104,7 +104,7 @@ fn populate(nodes: &[RingNode], size: usize) -> Vec<u32> {
 }
 
 const fn step(slot: usize, skip: usize, size: usize) -> usize {
-    // Both are below `size`, so a subtraction replaces the division.
+    // `slot` and `skip` are both below `size`, so a subtraction can replace the modulo operation.
     let next = slot + skip;
     if next >= size { next - size } else { next }
 }
@@ -151,7 +151,7 @@ impl Ring for Maglev {
     /// Compares two tables of the same size, slot by slot.
     fn moved(&self, other: &dyn Ring) -> Option<f64> {
         let other = downcast::<Self>(other).filter(|other| other.size == self.size)?;
-        // The sizes are equal, so exactly one of the rings has no nodes.
+        // Both rings have the same `size`, so tables of different lengths mean that exactly one ring has no nodes.
         if self.table.len() != other.table.len() {
             return Some(1.0);
         }

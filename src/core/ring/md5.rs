@@ -12,7 +12,8 @@ pub type Md5Digest = [u32; 4];
 /// register can run while those of the other wait for their results.
 const LANES: usize = 16;
 
-/// Maximum length in bytes of a message that fits into a single block, with its end mark and its length.
+/// Maximum length in bytes of a message that fits into a single block, together with the end marker and the length
+/// field.
 const SINGLE_BLOCK_MAX: usize = 55;
 
 /// Minimum number of keys for which hashing in parallel is faster.
@@ -106,7 +107,8 @@ fn digest_lanes(keys: &[RingKey<'_>], out: &mut [Md5Digest]) {
     let state = compress(&message);
     for (lane, (&key, out)) in keys.iter().zip(out).enumerate() {
         *out = match key {
-            // The lane of a long text was left empty. An integer has at most 20 characters, and always fits.
+            // A text too long for one block is hashed separately, because its lane was left empty. An integer has at
+            // most 20 characters, and always fits.
             RingKey::Text(text) if text.len() > SINGLE_BLOCK_MAX => digest(text),
             _ => std::array::from_fn(|word| state[word][lane]),
         };
@@ -117,7 +119,7 @@ fn padded(text: &[u8]) -> [u8; 64] {
     let mut block = [0u8; 64];
     block[..text.len()].copy_from_slice(text);
     block[text.len()] = 0x80;
-    // At most 440 bits, so two of the length's eight bytes are enough.
+    // The length is at most 440 bits, so only two of the length field's eight bytes are needed.
     block[56] = (text.len() * 8) as u8;
     block[57] = ((text.len() * 8) >> 8) as u8;
     block

@@ -82,8 +82,8 @@ pub trait Ring: Any + CopyRing + Send + Sync {
     /// Removes a node, and returns its former position.
     fn remove(&mut self, name: &str) -> Result<u32, RingError>;
 
-    /// Returns the exact share of keys that belong to a node of a different name in `other`; `None` if the
-    /// two rings can only be compared on a [sample](moved).
+    /// Returns the exact share of keys whose owner has a different name in `other`. Returns `None` if the two rings can
+    /// only be compared on a [sample](moved).
     fn moved(&self, _other: &dyn Ring) -> Option<f64> {
         None
     }
@@ -135,7 +135,7 @@ impl RingNode {
         Self::weighted(name, 1.0)
     }
 
-    /// Returns a node of any weight. Rings refuse weights that are not finite and above zero.
+    /// Returns a node of any weight. Rings accept only finite, positive weights.
     pub fn weighted(name: &str, weight: f64) -> Self {
         Self { name: name.into(), weight }
     }
@@ -183,7 +183,7 @@ pub enum RingError {
         /// The name that was given.
         name: Arc<str>,
     },
-    /// A weight is not finite and above zero.
+    /// A weight is not a finite, positive number.
     #[error("node '{name}' has weight {weight}; a weight is finite and above 0")]
     Weight {
         /// The node's name.
@@ -225,7 +225,7 @@ pub enum RingError {
         /// The number of points that the ring would have.
         points: f64,
     },
-    /// The size of [`Maglev`]'s table is too large, or not a prime, which its permutations of the slots need.
+    /// The size of [`Maglev`]'s table is too large or is not a prime. The slot permutations need a prime size.
     #[error("table_size is {size}; it must be a prime, at most {SIZE_MAX}, such as 65537")]
     TableSize {
         /// The size that was given.
@@ -257,7 +257,7 @@ pub enum RingError {
         /// The inconsistency.
         reason: &'static str,
     },
-    /// [`BoundedLoad`]'s epsilon is not finite and above zero. Without slack, placing a key could visit every node.
+    /// [`BoundedLoad`]'s epsilon is not a finite, positive number. Without slack, placing a key could visit every node.
     #[error("epsilon is {epsilon}; it must be finite and above 0")]
     Epsilon {
         /// The value that was given.
@@ -271,7 +271,7 @@ pub enum RingError {
     },
 }
 
-/// Returns the share of keys that belong to a node of a different name in `other`.
+/// Returns the share of keys whose owner has a different name in `other`.
 ///
 /// The share is measured on a fixed sample of [`SAMPLE`] keys. It is within ±0.003 of the true share in 19 of 20 cases.
 pub fn moved(ring: &dyn Ring, other: &dyn Ring) -> f64 {
@@ -344,8 +344,8 @@ fn by_name(nodes: &[RingNode]) -> Vec<u32> {
     order
 }
 
-/// Returns the first `count` distinct `owners`, or all of the `nodes` nodes if there are fewer. Nodes that
-/// are missing from `owners` come last, in their order. Without nodes, `owners` is not read.
+/// Returns the first `count` distinct values of `owners`, where `count` is capped at the number of nodes, `nodes`.
+/// Nodes that are missing from `owners` come last, in order of position. If there are no nodes, `owners` is not read.
 fn first_distinct(owners: impl Iterator<Item = u32>, nodes: usize, count: usize) -> Vec<u32> {
     let count = count.min(nodes);
     let (mut seen, mut distinct) = (vec![false; nodes], Vec::with_capacity(count));
@@ -354,12 +354,12 @@ fn first_distinct(owners: impl Iterator<Item = u32>, nodes: usize, count: usize)
     distinct
 }
 
-/// Returns `count` distinct nodes for a key of `hash`, on a ring that can only compute a single owner for a hash.
+/// Returns `count` distinct nodes for the key with this `hash`, on a ring that can compute only one owner per hash.
 ///
 /// The further nodes are the owners of the hash salted with 1, 2, 3 and so on.
 fn several_by_salt(hash: u64, nodes: usize, count: usize, owner: impl Fn(u64) -> u32) -> Vec<u32> {
-    // Finding half of all nodes takes 1.4 draws for each. Finding the last few would take many more, so after
-    // this many draws the missing nodes follow in their order.
+    // Finding half of all nodes takes 1.4 draws per node, but finding the last few would take many more. So the draws
+    // are limited, and any nodes still missing are appended in order of position.
     let draws = 4 * count.min(nodes) as u64 + 32;
     let salted = (1..draws).map(|salt| mix(hash.wrapping_add(salt.wrapping_mul(GOLDEN))));
     first_distinct(std::iter::once(hash).chain(salted).map(owner), nodes, count)

@@ -22,8 +22,8 @@ impl Placed {
     }
 }
 
-/// The upper half of a point's hash and its owner. Nearly every lookup reads only these two, so they share a
-/// cache line.
+/// The upper half of a point's hash, and the point's owner. They are stored together to share a cache line, because
+/// nearly every lookup reads only these two fields.
 #[derive(Clone, Copy, Debug)]
 struct Point {
     high: u64,
@@ -40,7 +40,7 @@ pub(super) struct Points {
     sorted: Vec<Point>,
     /// The lower halves of the hashes, compared only if the upper halves are equal.
     low: Vec<u64>,
-    /// For each value of the top bits, the position of the first point that is not below it.
+    /// For each value of the top bits, the position of the first point whose top bits are at least that value.
     index: Vec<u32>,
     /// How far a hash is shifted to the right to get its top bits.
     shift: u32,
@@ -56,8 +56,8 @@ impl Points {
         let Some(first) = placed.first() else { return Self::default() };
         let end = Placed { high: u64::MAX, low: u64::MAX, owner: first.owner };
         let points = || placed.iter().chain([&end]);
-        // The index has two to four entries for each point, so most entries have no point to skip. The bound
-        // keeps it within 64 MiB.
+        // The index has two to four entries for each point, so most entries have no point to skip. The cap of 24 bits
+        // keeps the index within 64 MiB.
         let bits = (placed.len().ilog2() + 2).min(24);
         let mut circle = Self {
             sorted: points().map(|&Placed { high, owner, .. }| Point { high, owner }).collect(),
@@ -102,8 +102,8 @@ impl Points {
     /// Returns the owners of all points, starting at a hash and once around the circle.
     pub(super) fn walk(&self, high: u64, low: u64) -> impl Iterator<Item = u32> {
         let count = self.len();
-        // For a hash beyond the last point this is `count`, the extra point: the walk then starts with the
-        // first point.
+        // For a hash beyond the last point, `start` is `count`, the position of the extra point. The walk then starts
+        // with the first point.
         let start = if count == 0 { 0 } else { self.search(high, low) };
         let (before, after) = self.sorted[..count].split_at(start);
         after.iter().chain(before).map(|point| point.owner)
@@ -112,7 +112,7 @@ impl Points {
     /// Returns the share of the circle that each of `nodes` nodes owns. A point owns the arc that ends at the point.
     pub(super) fn shares(&self, nodes: usize) -> Vec<f64> {
         let mut arcs = vec![0u128; nodes];
-        // The extra last point gives the arc after the last real point to the owner of the first one.
+        // The extra last point assigns the arc after the last real point to the owner of the first point.
         let mut start = 0;
         for point in &self.sorted {
             let end = u128::from(point.high) + 1;
@@ -134,7 +134,7 @@ impl Points {
         loop {
             let (here, there) = (self.sorted[mine], other.sorted[theirs]);
             let end = here.high.min(there.high);
-            // This stretch of hashes goes from `before + 1` to `end`; the first one starts at 0.
+            // This range of hashes goes from `before + 1` to `end`. The first range starts at 0.
             let length = before.map_or(u128::from(end) + 1, |before: u64| u128::from(end - before));
             if !same(here.owner, there.owner) {
                 moved += length;

@@ -84,8 +84,8 @@ impl Bidder {
 
     /// Returns the weighted bid `-w / ln(u)`, which is the highest of all with probability `w / Σw`.
     ///
-    /// The second part, the hash word, decides between bids that rounding made equal. So nodes of equal
-    /// weight are ranked as they are without weights.
+    /// The second element of the result, the hash word, breaks ties between bids that rounding made equal. Nodes of
+    /// equal weight are therefore ranked as they would be without weights.
     fn score(&self, hash: u64) -> (f64, u64) {
         let word = self.word(hash);
         // `libm::log` gives the same result on every platform; the system's logarithm does not.

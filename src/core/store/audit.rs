@@ -1,13 +1,13 @@
-//! The audit trail: a line of JSON for each command that changes something or is refused, with the SHA-256 of
-//! the line before it.
+//! The audit trail: one line of JSON for each command that changes something or is refused. Each line contains the
+//! SHA-256 of the previous line.
 //!
 //! ```text
 //!   {"line":7,"revision":9,"time":"2030-12-31T23:59:00.000Z","user":"ann","put":["jobs/1"],"previous":"5f2c…"}
 //! ```
 //!
-//! The lines follow from the log alone, and the hash of the last one is replicated state. So no byte of their
-//! format may change without a new version of the [semantics](super::SEMANTICS). The trail begins with the
-//! first command that names its caller.
+//! The lines are derived from the log alone, and the hash of the last line is replicated state. So no byte of their
+//! format may change without a new version of the [semantics](super::SEMANTICS). The trail begins with the first
+//! command that names its caller.
 //!
 //! Because every member computes the hash, an audit file can start at any line and still be compared with the
 //! others.
@@ -48,7 +48,7 @@ pub(super) struct AuditTrail {
     pub(super) is_recording: bool,
     /// The JSON fields that describe what the current command has done.
     fields: Vec<u8>,
-    /// The lines that were not taken yet. Unless `keeps` is set, this is only a buffer for the latest line.
+    /// The lines that have not been taken yet. Unless `keeps` is set, this is only a buffer for the latest line.
     pub(super) lines: AuditLines,
     pub(super) keeps: bool,
 }
@@ -88,7 +88,7 @@ impl AuditTrail {
             CommandOutcome::Compacted { revision } => return self.note_number("compact", *revision),
             CommandOutcome::Disarmed => return self.fields.extend_from_slice(br#","disarm":true"#),
             CommandOutcome::Denied { right, key } => (right.word(), Some(key.clone())),
-            // Not recorded: this refusal is how clients normally learn that a lease has ended.
+            // This refusal is not recorded, because it is how clients normally learn that a lease has ended.
             CommandOutcome::Refused(StoreRefusal::LeaseNotFound) => return,
             // The reason is one of two fixed words, because an error's message may change between releases.
             CommandOutcome::Refused(refusal) => {
@@ -150,8 +150,8 @@ impl AuditHead {
         Sha256::digest(line).into()
     }
 
-    /// Returns the line that marks a gap in a file: the missing lines after `before`, up to this head. The
-    /// marker is not part of the hash chain, which continues from its `hash`.
+    /// Returns a marker line for a gap in a file, where the lines after `before` and up to this head are missing. The
+    /// marker is not part of the hash chain. The chain continues from the marker's `hash` field.
     pub fn gap_after(&self, before: &Self) -> Vec<u8> {
         let mut out = Vec::new();
         Self::begin_line(self.line, self.revision, &mut out);
@@ -206,7 +206,7 @@ impl Decode for AuditHead {
     fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
         let mut head = Self { line: input.u64()?, revision: input.u64()?, hash: [0; 32] };
         head.hash.copy_from_slice(&input.take(32)?);
-        // No trail is that long, and the numbers of further lines must not overflow.
+        // Reject huge line numbers, which no real trail reaches, so that later line numbers cannot overflow.
         if head.line > u64::MAX / 2 { Err(input.malformed("an audit trail that can be")) } else { Ok(head) }
     }
 }
@@ -323,7 +323,7 @@ mod tests {
 
     #[test]
     fn timestamps_match_the_calendar() {
-        // From Python's `datetime`.
+        // The expected values come from Python's `datetime`.
         for (milliseconds, time) in [
             (0, "1970-01-01T00:00:00.000Z"),
             (951_868_799_999, "2000-02-29T23:59:59.999Z"),

@@ -87,7 +87,7 @@ impl BackupPages {
     /// Returns the head of the file, which precedes the pages but is known only after them. Its length is
     /// always the same.
     pub fn head(&self) -> Vec<u8> {
-        // An empty store writes the header, so that a backup is read by the code that reads snapshots.
+        // The header is encoded from an empty store, so that the code that reads snapshots can also read a backup.
         let mut store = Store::new(StoreLimits::default());
         store.locks = LockQueues::new(SNAPSHOT_LAYOUT);
         (store.history.revision, store.history.compacted) = (self.revision, self.revision);
@@ -130,7 +130,8 @@ impl Store {
         let (Ok(sum), Ok(length)) = (sum, length) else { return Err(DAMAGED) };
         let snapshot = backup.slice(MAGIC.len() + size_of::<u64>() + size_of::<u32>()..);
         let (header, pages) = snapshot.split_at_checked(length as usize).ok_or(DAMAGED)?;
-        // Checked before decoding, so that a damaged version number is not reported as a later release.
+        // The checksum is verified before decoding, so that a damaged version number is not reported as a later
+        // release.
         if fold(xxh3_64(header), xxh3_64(pages)) != sum {
             return Err(DAMAGED);
         }
@@ -152,7 +153,7 @@ struct BackupDifference {
     changed: Vec<KeyEntry>,
 }
 
-/// An error in one of two backups: whether it is in the base, and the message.
+/// An error in one of two backups. The flag is true if the error is in the base backup, and the string is the message.
 type BackupComplaint = (bool, &'static str);
 
 /// Returns the differential backup that leads from the backup `base` to the backup `full`.
@@ -183,7 +184,7 @@ pub fn combine_backups(base: &Bytes, differential: &Bytes) -> Result<Vec<u8>, Ba
         |(_, content)| BackupDifference::from_bytes(differential.slice_ref(content), super::VERSION).ok();
     let difference = content.and_then(read).ok_or((false, DAMAGED))?;
     let before = Store::read_backup(base).map_err(|what| (true, what))?.contents().versions;
-    // Checked after the base was read, so that a damaged base is reported as damaged, not as the wrong
+    // The checksum is compared after the base is read, so that a damaged base is reported as damaged, not as the wrong
     // backup.
     if difference.base != xxh3_64(base) {
         return Err((true, "the differential backup was made since another full backup"));

@@ -64,7 +64,7 @@ type Denial = (Right, Bytes);
 impl UserId {
     #[inline]
     pub(super) fn of(name: &[u8]) -> Self {
-        // Never 0, which stands for nobody.
+        // The lowest bit is set so that the id is never 0, which means no user.
         Self(xxh3_64(name) | 1)
     }
 }
@@ -165,8 +165,8 @@ impl Store {
         checked.err().map(|(right, key)| CommandOutcome::Denied { right, key })
     }
 
-    /// Refuses a watch if the keys that the current caller may read in its range have changed since its first
-    /// revision. A client's cached copy of these keys would otherwise become wrong without notice.
+    /// Refuses a watch if the set of keys in its range that the caller may read has changed since the watch's first
+    /// revision. Otherwise a client's cached copy of these keys would silently become wrong.
     pub(super) fn check_continuity(&self, watch: &WatchQuery) -> Result<(), StoreRefusal> {
         // A watch of a single key is denied outright if its caller may not read that key.
         let is_of_keys = self.served.is_limited && watch.from > 0 && !matches!(watch.keys, KeyRange::One(_));
@@ -259,17 +259,17 @@ fn require(is_allowed: bool, right: Right, key: &Bytes) -> Result<(), Denial> {
 }
 
 fn check_change(user: &UserRights, keys: &KeyRange, previous: bool) -> Result<(), Denial> {
-    // Deleting a place in a lock's queue would take the lock from its holder. A range that begins outside the
-    // places excludes them.
+    // Only administrators may delete a place (a key in a lock's queue), because that would take the lock from its
+    // holder. Checking the start is enough, because a range that begins outside the places excludes them.
     require(!is_place(keys.start()), Right::Administer, keys.start())?;
-    // Unlike a read, a deletion is not narrowed to the allowed keys: it would seem to have deleted all of
-    // them.
+    // Unlike a read, a deletion is not narrowed to the allowed keys, because it would then appear to have deleted the
+    // whole range.
     require(user.write.cover(keys), Right::Write, keys.start())?;
     require(!previous || user.read.cover(keys), Right::Read, keys.start())
 }
 
 fn check_range(user: &UserRights, range: &RangeQuery) -> Result<(), Denial> {
-    // A client counts this key on each reconnection, to learn the revision, so that needs no rights.
+    // Counting this key needs no rights, because a client does so on each reconnection to learn the revision.
     if range.count_only && matches!(&range.keys, KeyRange::One(key) if key[..] == [0]) {
         return Ok(());
     }
@@ -285,8 +285,8 @@ fn sees_queue(user: &UserRights, watch: &WatchQuery) -> bool {
     watch.places && watch.keys.start().strip_suffix(b"/").is_some_and(|name| user.sees_queue(name))
 }
 
-/// Checks that the user may read some of the keys. An answer omits the others, but an empty answer for a
-/// wholly forbidden range would be misleading.
+/// Checks that the user may read at least some of the keys. An answer omits forbidden keys, but a wholly forbidden
+/// range is denied, because an empty answer would be misleading.
 fn check_reading(user: &UserRights, keys: &KeyRange) -> Result<(), Denial> {
     let start = keys.start();
     if is_place(start) {

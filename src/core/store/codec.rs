@@ -5,8 +5,8 @@ use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 
 /// The flag for `WatchQuery::wait`.
 const WAIT: u8 = 1;
-/// The flag for a watch that leaves out the places of locks and elections. Version 1 of the semantics does
-/// not know it: its watches always show places.
+/// The flag for a watch that leaves out the places (queue keys) of locks and elections. Version 1 of the semantics
+/// lacks this flag, so its watches always show places.
 const NO_PLACES: u8 = 2;
 
 impl Encode for WatchQuery {

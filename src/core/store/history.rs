@@ -8,9 +8,9 @@
 //!            log: (revision, key id), one for each change since the last compaction
 //! ```
 //!
-//! `keys` has the order of all keys, and `live` the order of those that exist now, so that reading the
-//! current keys never iterates over deleted ones. A key whose latest version is a deletion stays until a
-//! compaction forgets it. Compaction walks over the beginning of the log, not over the keys.
+//! `keys` holds all keys in sorted order, and `live` holds only those that exist now, so that reading the current keys
+//! never iterates over deleted keys. A key whose latest version is a deletion stays until a compaction removes it.
+//! Compaction iterates over the beginning of the log, not over the keys.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -81,7 +81,7 @@ impl StoreHistory {
         &self.slots[key_id as usize]
     }
 
-    /// Returns the slot number of a key that has a history.
+    /// Returns the slot index of a key that has a history.
     #[inline]
     pub(super) fn find(&self, key: &[u8]) -> Option<KeyId> {
         self.find_hashed(key, xxh3_64(key))
@@ -150,8 +150,8 @@ impl StoreHistory {
     fn create(&mut self, key: &[u8], hash: u64, latest: KeyVersion) -> KeyId {
         let is_live = !latest.is_deletion();
         let slot = KeyHistory::new(key, latest);
-        // Slots never move, because the table, both orders and the log refer to them by number. So the slots
-        // of forgotten keys are used again.
+        // Slots never move, because `table`, `keys`, `live` and the log refer to them by index. Instead, the slots of
+        // removed keys are reused.
         let key_id = if let Some(key_id) = self.free.pop() {
             self.slots[key_id as usize] = slot;
             key_id
@@ -169,8 +169,8 @@ impl StoreHistory {
         key_id
     }
 
-    /// Adds a version that is later than all others of its key. After a deletion, the caller removes the key
-    /// from `live`, which is faster for many keys at once.
+    /// Adds a version that is later than all other versions of its key. If the version is a deletion, the caller must
+    /// remove the key from `live`, because that is faster for many keys at once.
     #[inline]
     fn add_latest(&mut self, key_id: KeyId, hash: u64, version: KeyVersion) {
         let slot = &mut self.slots[key_id as usize];
@@ -197,8 +197,8 @@ impl StoreHistory {
     #[inline]
     pub(super) fn commit(&mut self, revision: Revision, key_ids: &mut [KeyId]) {
         if key_ids.len() > 1 {
-            // Sorted by key, so that the order is the same on every member and after a restart, although it
-            // is not stored.
+            // The order of a revision's changes is not stored. Sorting them by key makes it the same on every member
+            // and after a restart.
             key_ids.sort_by(|one, other| self.slot(*one).key.cmp(&self.slot(*other).key));
         }
         self.log.extend(key_ids.iter().map(|&key_id| KeyChange { revision, key_id }));
@@ -209,8 +209,9 @@ impl StoreHistory {
     /// compacted and the current revision.
     pub(super) fn compact(&mut self, revision: Revision, forgets_deletions: bool) {
         self.compacted = revision;
-        // Each change up to `revision` hides the earlier versions of its key from all remaining readers. Keys
-        // without such a change lose nothing, so the cost follows the changes, not the size of the store.
+        // Each change up to `revision` hides the earlier versions of its key from all remaining readers. Keys without
+        // such a change lose nothing, so the cost is proportional to the number of changes, not to the size of the
+        // store.
         let within = self.log.partition_point(|change| change.revision <= revision);
         for at in 0..within {
             let KeyChange { revision: changed, key_id } = self.log[at];
@@ -227,7 +228,7 @@ impl StoreHistory {
                 gone.push(key_id);
             }
         }
-        // Must come before the keys are taken out of their slots, because the order finds a slot by its key.
+        // This must come before the keys are taken out of their slots, because `keys` finds a slot by its key.
         self.keys.remove(&self.slots, &gone);
         for key_id in gone {
             let key = std::mem::take(&mut self.slots[key_id as usize].key);
@@ -246,8 +247,8 @@ impl StoreHistory {
         }
     }
 
-    /// Forgets a deletion whose previous versions are gone. Returns whether it is the latest version, so that
-    /// nothing is left of the key.
+    /// Removes a deletion whose previous versions are gone. Returns true if the deletion is the key's latest version,
+    /// in which case nothing is left of the key.
     fn forget_deletion(&mut self, key_id: KeyId, revision: Revision) -> bool {
         let is_it = |version: &KeyVersion| version.mod_revision == revision && version.is_deletion();
         let slot = &mut self.slots[key_id as usize];
@@ -282,9 +283,9 @@ impl StoreHistory {
         }
     }
 
-    /// Returns the events of the keys for which `shown` returns true, from revision `from` on, which must not
-    /// be compacted. Returns whole revisions, until they exceed `bytes_max`, and at least one that has an
-    /// event. Also returns the revision before which these events are complete.
+    /// Returns the events of the keys for which `shown` returns true, starting at revision `from`, which must not be
+    /// compacted. Adds whole revisions until the events exceed `bytes_max`, but always includes the first revision that
+    /// has an event. Also returns the revision before which the events are complete.
     pub(super) fn events(
         &self,
         (keys, shown): (&KeyRange, impl Fn(&KeyHistory) -> bool),
@@ -334,8 +335,8 @@ impl StoreHistory {
         Box::new(changes.filter(|(_, slot)| keys.contains(&slot.key)))
     }
 
-    /// Finds the changes among the versions of the keys, so that a watch of few keys does not search all
-    /// writes since its revision. Returns `None` if there are more than `steps_max` keys and changes.
+    /// Finds the changes by scanning each key's versions, so that a watch on a few keys need not scan all writes since
+    /// its revision. Returns `None` if there are more than `steps_max` keys and changes.
     fn changes_by_key(
         &self,
         keys: &KeyRange,

@@ -35,8 +35,8 @@ impl StoreLeases {
         self.all.contains_key(&lease)
     }
 
-    /// Returns a free id for a new lease: the index of the log entry, or the next free id if a client has
-    /// chosen that one.
+    /// Returns a free id for a new lease. This is the index of the log entry or, if a client has already chosen that
+    /// id, the next free id.
     pub(super) fn free_name(&self, index: CommandTicket) -> LeaseId {
         let mut name = index.max(1);
         while self.contains(name) {
@@ -47,9 +47,9 @@ impl StoreLeases {
 
     /// Moves a key from one lease to another. 0 stands for no lease.
     ///
-    /// If that leaves a lease with [no holder](LeaseTerms::NO_HOLDER) and no key, returns a change that sets
-    /// its TTL to zero. Only the leader's log entry ends the lease, so that members of earlier releases keep
-    /// the same state.
+    /// If the move takes the last key from a lease that has [no holder](LeaseTerms::NO_HOLDER), returns a change that
+    /// sets the lease's TTL to zero. The lease itself ends only with the leader's log entry, so that members of earlier
+    /// releases keep the same state.
     #[inline]
     pub(super) fn moves(&mut self, key: &[u8], from: LeaseId, to: LeaseId) -> Option<LeaseChange> {
         if from == to {

@@ -45,8 +45,8 @@ pub enum StoreMutant {
     /// Compaction at the revision of a deletion forgets the deletion, so that a watch from that revision on
     /// misses it (etcd#18089, etcd#19179).
     CompactionForgetsTheDeletion,
-    /// A restart takes the latest revision of an existing key for the current revision. After a deletion,
-    /// revisions are then issued twice, and with them the fencing tokens of locks (etcd#17780).
+    /// A restart derives the current revision from the most recently changed key that still exists. After a deletion,
+    /// revisions are then issued twice, and so are the fencing tokens of locks (etcd#17780).
     RestartFindsTheRevision,
     /// A lock is granted although its lease ended while the command waited (etcd#11456).
     LockOfADeadLease,
@@ -62,8 +62,7 @@ pub enum StoreMutant {
     UnfairQueue,
     /// A restart forgets the commands that wait for a lock.
     RestartForgetsTheQueue,
-    /// The events of one revision are split between two answers, and the second part is lost when the first
-    /// fills its answer.
+    /// The events of one revision are split when an answer is full, and the events that did not fit are lost.
     EventsSplitARevision,
     /// A new reader holds a read-write lock although an older writer waits for it.
     WaitingWriterIsOvertaken,

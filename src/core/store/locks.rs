@@ -1,7 +1,7 @@
 //! Locks, elections and semaphores: the queues, and the commands that wait for their turn.
 //!
-//! A place in a queue is a key, so the keys themselves are the queue, and this module adds only the waiting
-//! commands. The queue of a name is tracked only while a command waits for the name.
+//! A *place* is a position in a queue, and is stored as a key. The keys themselves form the queue, so this module adds
+//! only the waiting commands. A name's queue is tracked only while a command waits in it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -34,7 +34,7 @@ pub(super) struct LockQueue {
     pub(super) waits: BTreeMap<Bytes, WaitingCommands>,
 }
 
-/// The commands that wait until one place holds the lock.
+/// The commands that wait for a given place in the queue to become the lock's holder.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct WaitingCommands {
     pub(super) lease: LeaseId,
@@ -70,8 +70,8 @@ impl LockQueues {
         }
     }
 
-    /// Returns the leader's place in an election. A place of version 1 counts, too, because it may belong to
-    /// an election.
+    /// Returns the leader's place in an election queue. A place created under version 1 of the semantics also counts,
+    /// because it may belong to an election.
     pub(super) fn leader<'a>(&self, history: &'a StoreHistory, name: &[u8]) -> Option<&'a KeyHistory> {
         let first = |purpose| self.places(history, name, purpose).barrier(purpose).cloned();
         let leader: PlaceAge = first(QueuePurpose::Election)?;
@@ -81,8 +81,8 @@ impl LockQueues {
         history.get(&leader.1).filter(|_| holds)
     }
 
-    /// Returns the key and the purpose of a lease's place in a queue: of its current place or, if it has
-    /// none, of the place that it would get.
+    /// Returns the key and the purpose of a lease's place in a queue. If the lease has no place yet, returns the key
+    /// and the purpose that a new place would have.
     pub(super) fn place(
         &self,
         history: &StoreHistory,
@@ -91,13 +91,13 @@ impl LockQueues {
         lease: LeaseId,
     ) -> (Bytes, QueuePurpose) {
         let key = |purpose| (key_of(self.semantics, purpose, name, lease), purpose);
-        // A client of version 1 cannot state its purpose, so the lease may already have a place that
-        // conflicts with this one. That place is reused: with a second one, the lease would wait for itself.
+        // A version 1 client cannot state its purpose, so the lease may already have a place that conflicts with the
+        // requested one. The existing place is reused, because with a second place the lease would wait for itself.
         let purposes = QueuePurpose::of(self.semantics).iter().copied().filter(|other| other.covers(purpose));
         purposes.map(key).find(|(key, _)| history.get(key).is_some()).unwrap_or_else(|| key(purpose))
     }
 
-    /// Returns all keys that a lease's places in the queue of a name may have.
+    /// Returns every key that a lease's place can have in the queue for `name`.
     pub(super) fn keys(&self, name: &[u8], lease: LeaseId) -> impl Iterator<Item = Bytes> {
         let purposes = QueuePurpose::of(self.semantics).iter();
         purposes.map(move |purpose| key_of(self.semantics, *purpose, name, lease))
@@ -152,8 +152,8 @@ impl LockQueues {
         }
         let mut ended = Vec::new();
         let mut touched: Vec<Bytes> = Vec::new();
-        // Removes all deleted places before it determines the new holders, because one revision may delete
-        // several places, and the next in the queue may be among them.
+        // Remove all deleted places before determining the new holders, because one revision may delete several places,
+        // including the next one in the queue.
         for slot in slots {
             for (name, purpose) in self.queues_of(&slot.key) {
                 let Some(queue) = self.queues.get_mut(&name) else { continue };
@@ -162,7 +162,8 @@ impl LockQueues {
                     queue.places.insert(purpose, slot);
                     continue;
                 }
-                // Places are sorted by their create revision, which a deletion does not record.
+                // Places are sorted by their create revision. A deletion does not record that revision, so read it from
+                // the previous version.
                 if let Some(before) = slot.before() {
                     queue.places.remove(purpose, slot, before.origin().create_revision);
                 }

@@ -46,7 +46,8 @@ pub struct Store {
     pub(super) audit: AuditTrail,
     pub(super) watches: WaitingWatches,
     pub(super) lease_changes: Vec<LeaseChange>,
-    /// The indexes of the work queues that have items and have had a claim, by key prefix.
+    /// The indexes of the work queues, by key prefix. A queue has an index only if it has items and has received a
+    /// claim.
     work: BTreeMap<Box<[u8]>, WorkIndex>,
     woken: Vec<(CommandTicket, StoreAnswer)>,
     watched: Vec<(WatchToken, StoreAnswer)>,
@@ -158,7 +159,7 @@ impl Store {
             .waits()
             .map(|(_, key, waits)| (key.clone(), waits.lease, waits.tickets.clone()))
             .collect();
-        // The queues are in the order of their names, which is not the order of their keys.
+        // Sort by key, because the queues are ordered by name, which gives a different order.
         waits.sort();
         Contents {
             semantics: self.semantics(),
@@ -178,12 +179,12 @@ impl Store {
     pub fn execute(&mut self, index: CommandTicket, command: &Bytes) -> Deferrable {
         let (caller, rest) = self.header_of(command).unzip();
         let command = rest.map_or_else(|| command.clone(), |rest| command.slice_ref(rest));
-        // Once members name callers, a command without a caller has no rights: it comes from a member that
-        // had not switched yet. `memory:` and simulations never name callers.
+        // Once members name callers, a command without a caller has no rights, because it comes from a member that had
+        // not yet switched to naming them. `memory:` stores and simulations never name callers.
         let is_named = caller.is_some() || self.audit.head.line > 0;
         let nobody = ServedUser { is_limited: is_named, ..ServedUser::default() };
         (self.served, self.audit.is_recording) = (caller.map_or(nobody, |caller| caller.served()), is_named);
-        // A closure, because the audit trail decodes a refused command again to name its key. This avoids
+        // Decoding is a closure because the audit trail decodes a refused command again to name its key. This avoids
         // copying every command for that rare case.
         let decode = || StoreCommand::from_bytes(command.clone(), super::VERSION).ok();
         let (bytes, limit) = (command.len() as u64, self.limits.request_bytes_max);
@@ -205,14 +206,14 @@ impl Store {
             if let Deferrable::Now(answer) = &response {
                 self.audit.note_answer(&answer.reply, decode);
             }
-            // A command that waits gets a line, too, because it has created its place.
+            // A command that waits for a lock also gets an audit line, because it has created its place in the queue.
             self.audit.finish(self.revision(), caller.as_ref());
         }
         encoded(response)
     }
 
-    /// Returns the header that names the caller of a command, and the command after it. Under earlier
-    /// semantics, such a command is malformed, as it is for the members of earlier releases.
+    /// Splits a command into the header that names its caller and the rest. Semantics before `CALLERS_FROM` treat a
+    /// command with a header as malformed, as members of earlier releases do.
     #[inline]
     pub(super) fn header_of<'a>(&self, command: &'a [u8]) -> Option<(CallerHeader<'a>, &'a [u8])> {
         CallerHeader::split(command).filter(|_| self.semantics() >= CALLERS_FROM)
@@ -265,8 +266,8 @@ impl Store {
                 return self.acquire(index, (&name, purpose), lease, &value, wait);
             }
             StoreCommand::AcquireFor { purpose, name, lease, value, wait } => {
-                // Members of earlier releases cannot decode this command, or this purpose, and refuse it. So
-                // every member must refuse it.
+                // Members of earlier releases refuse this command or this purpose, because they cannot decode it. Until
+                // the upgrade, every other member must refuse it too.
                 if semantics == 1 || !QueuePurpose::of(semantics).contains(&purpose) {
                     return Err(StoreRefusal::Malformed);
                 }
@@ -345,8 +346,8 @@ impl Store {
     /// until there are some.
     pub fn watch(&mut self, token: WatchToken, mut watch: WatchQuery) -> Deferrable<StoreAnswer> {
         if watch.from == 0 {
-            // The revision is fixed here. A waiting watch may be evaluated again later, when "the next
-            // revision" would skip the events in between.
+            // Resolve 0 ("the next revision") to a fixed revision here. A waiting watch may be evaluated again later,
+            // and resolving 0 at that time would skip the events in between.
             watch.from = self.revision() + 1;
         }
         if watch.wait && watch.from <= self.revision() && self.watches.is_paced() {
@@ -378,7 +379,8 @@ impl Store {
             if let CommandOutcome::Events { events, next } = &answer.reply
                 && events.is_empty()
             {
-                // The changed key was a place in a queue, which this watch leaves out, or one that its caller may not see.
+                // The watch keeps waiting, because the changed key is hidden from it. The key is either a place in a
+                // lock's queue, which this watch leaves out, or a key that the caller may not see.
                 self.watches.add(token, WatchQuery { from: *next, ..watch }, user);
                 continue;
             }
@@ -405,7 +407,7 @@ impl Store {
         // of a snapshot.
         other.watches = std::mem::take(&mut self.watches);
         other.watched = std::mem::take(&mut self.watched);
-        // The next lines follow the snapshot's audit head, from which their reader can tell that lines are
+        // The next audit lines continue from the snapshot's audit head, so their reader can tell that lines are
         // missing.
         (other.audit.keeps, other.audit.lines.after) = (self.audit.keeps, other.audit.head);
         *self = other;

@@ -182,10 +182,10 @@ pub struct Compare {
 /// A comparison.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum Comparison {
-    /// Both are equal.
+    /// The key's field equals the expected value.
     #[tag(1)]
     Equal,
-    /// Both are different.
+    /// The key's field differs from the expected value.
     #[tag(2)]
     NotEqual,
     /// The key's field is greater than the expected value.
@@ -288,16 +288,16 @@ pub enum StoreCommand {
         /// The earliest revision that can still be read afterwards.
         revision: Revision,
     },
-    /// Queues for a lock or an election. The lease gets a place, which is a key, and the oldest place is the
-    /// holder. In version 1 of the [semantics](super::SEMANTICS) the place is the ordinary key `name/`
-    /// followed by the lease in hexadecimal. Answered with [`CommandOutcome::Locked`] once the place is the
+    /// Queues for a lock or an election. The lease gets a *place* in the queue, which is stored as a key, and the
+    /// oldest place is the holder. In version 1 of the [semantics](super::SEMANTICS), that key is an ordinary key:
+    /// `name/` followed by the lease in hexadecimal. Answered with [`CommandOutcome::Locked`] once the place is the
     /// holder.
     #[tag(9)]
     Acquire {
         /// The name of the lock or election.
         name: Bytes,
-        /// The lease of the place, which must exist. When it ends, the place is deleted and the command stops
-        /// waiting.
+        /// The lease that owns the place in the queue. The lease must exist. When it ends, the place is deleted and the
+        /// command stops waiting.
         lease: LeaseId,
         /// The value of the place's key. In an election, this is the value that the leader publishes.
         value: Bytes,
@@ -321,13 +321,13 @@ pub enum StoreCommand {
         /// As in [`StoreCommand::Acquire`].
         wait: bool,
     },
-    /// Leaves the queue of a lock or an election. If this lease was the holder, the next place becomes the
-    /// holder in the same entry of the log. Answered with [`CommandOutcome::Released`].
+    /// Leaves the queue of a lock or an election. If this lease was the holder, the next waiter becomes the holder in
+    /// the same log entry. Answered with [`CommandOutcome::Released`].
     #[tag(10)]
     Release {
         /// The name of the lock or election.
         name: Bytes,
-        /// The lease of the place.
+        /// The lease that leaves the queue.
         lease: LeaseId,
     },
     /// Clears the out-of-space alarm, so that the store accepts new data again. Refused while the store is
@@ -350,10 +350,10 @@ pub enum StoreCommand {
         /// The maximum number of attempts for an item.
         tries: u64,
     },
-    /// Takes the first free item of a work queue, even in a full store. It replaces [`StoreCommand::Claim`],
-    /// which clients of 0.4.0 send. Answered with [`CommandOutcome::Offer`]. Refused as malformed before
-    /// [`ITEMS_FROM`](super::ITEMS_FROM), like the next two commands, and while the queue has an item that
-    /// members cannot parse.
+    /// Takes the first free item of a work queue, even in a full store. This command replaces [`StoreCommand::Claim`],
+    /// which clients of 0.4.0 send. Answered with [`CommandOutcome::Offer`]. Refused as malformed while the queue has
+    /// an item that members cannot parse. Like `ReturnItem` and `HeldItems`, it is also refused as malformed before
+    /// [`ITEMS_FROM`](super::ITEMS_FROM).
     #[tag(14)]
     TakeItem {
         /// The prefix of all keys of the queue.
@@ -419,7 +419,7 @@ pub enum WorkOffer {
         /// When the next delayed item is due.
         due: Option<u64>,
     },
-    /// The consumer's key is gone. No item was taken, because any other consumer could take it away at once.
+    /// The consumer's key is gone. No item was taken, because any other consumer could take the item away at once.
     #[tag(4)]
     Expired,
 }
@@ -430,8 +430,8 @@ pub enum StoreQuery {
     /// Reads keys. Answered with [`OperationOutcome::Range`].
     #[tag(1)]
     Range(RangeQuery),
-    /// The leader of an election: the key of the holder's place. In version 1 of the
-    /// [semantics](super::SEMANTICS), and for its clients, locks are elections. Answered with
+    /// Reads the leader of an election, which is the holder's key in the queue. Locks also count as elections in
+    /// version 1 of the [semantics](super::SEMANTICS) and for clients of that version. Answered with
     /// [`OperationOutcome::Range`] of one entry or none.
     #[tag(2)]
     Holder(Bytes),
@@ -452,8 +452,8 @@ pub enum StoreQuery {
 /// The purpose of a place in a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum QueuePurpose {
-    /// A lock or an election: clients of version 1 of the [semantics](super::SEMANTICS) do not say which.
-    /// Excludes both.
+    /// Either a lock or an election, because clients of version 1 of the [semantics](super::SEMANTICS) do not say which
+    /// they want. Excludes both locks and elections.
     #[tag(1)]
     Any,
     /// A lock.
@@ -468,7 +468,7 @@ pub enum QueuePurpose {
     /// Writing under a read-write lock. Excludes readers and writers.
     #[tag(5)]
     Writer,
-    /// A permit of a semaphore. Excludes younger places once all permits are taken.
+    /// A permit of a semaphore. Once all permits are taken, it blocks later requests for a permit.
     #[tag(6)]
     Permit,
 }
@@ -487,8 +487,9 @@ pub struct WatchQuery {
     /// to continue. This lets a client whose keys do not change advance its revision, so that a compaction
     /// does not overtake it.
     pub wait: bool,
-    /// Whether to return events of places in queues too, under the ordinary keys that the places had in
-    /// version 1 of the [semantics](super::SEMANTICS): clients observe elections by watching `name/`.
+    /// Whether to also return events for the keys of lock and election queues (places). They are reported under the
+    /// ordinary keys that they had in version 1 of the [semantics](super::SEMANTICS), because clients observe elections
+    /// by watching `name/`.
     pub places: bool,
 }
 
@@ -548,7 +549,8 @@ pub struct Contents {
     pub versions: Vec<KeyEntry>,
     /// Each lease with its keys.
     pub leases: Vec<(LeaseId, LeaseTerms, Vec<Bytes>)>,
-    /// The waiting commands by the key of their place, with its lease.
+    /// The waiting commands, grouped by their place in a queue. Each tuple holds the place's key, its lease and the
+    /// commands.
     pub waits: Vec<(Bytes, LeaseId, Vec<CommandTicket>)>,
 }
 
@@ -640,12 +642,12 @@ pub enum CommandOutcome {
         /// The oldest revision that can still be read.
         revision: Revision,
     },
-    /// The place holds the lock or leads the election.
+    /// The lease holds the lock or leads the election.
     #[tag(8)]
     Locked {
-        /// The key of the place.
+        /// The key of the lease's place in the queue.
         key: Bytes,
-        /// The fencing token: the revision that created the place. It is greater than those of all previous
+        /// The fencing token, which is the revision that created `key`. It is greater than the tokens of all previous
         /// holders.
         token: Revision,
     },
@@ -769,7 +771,7 @@ pub enum StoreRefusal {
     )]
     #[tag(13)]
     ReservedKey,
-    /// The command keeps the value or the lease of a key that does not exist.
+    /// The command asks to keep a key's value or lease, but the key does not exist.
     #[error("the key does not exist")]
     #[tag(9)]
     KeyNotFound,
@@ -817,12 +819,13 @@ impl KeyEvent {
 }
 
 impl StoreCommand {
-    /// Returns whether an encoded command creates a lease, by its tag alone.
+    /// Returns whether an encoded command creates a lease. Reads only the command's tag.
     pub const fn is_grant(command: &[u8]) -> bool {
         matches!(command, [5, ..])
     }
 
-    /// Removes the `home` from an encoded command that has one, so that the lease does not end with that member.
+    /// Removes the `home` from an encoded command that has one, so that the lease does not end when its home member
+    /// dies.
     pub fn clear_home(command: &mut Bytes) {
         if matches!(command[..], [5 | 7, ..])
             && let Ok(mut decoded) = Self::from_bytes(command.clone(), super::VERSION)
@@ -834,14 +837,14 @@ impl StoreCommand {
         }
     }
 
-    /// Returns whether an encoded command queues for a lock, by its tag alone.
+    /// Returns whether an encoded command queues for a lock. Reads only the command's tag.
     pub const fn is_acquire(command: &[u8]) -> bool {
         matches!(command, [9 | 12, ..])
     }
 }
 
 impl StoreQuery {
-    /// Returns whether an encoded query asks for events, by its tag alone.
+    /// Returns whether an encoded query asks for events. Reads only the query's tag.
     pub const fn is_watch(query: &[u8]) -> bool {
         matches!(query, [6, ..])
     }
@@ -924,7 +927,7 @@ impl StoreAnswer {
     /// Returns the missing right and its key, if an encoded answer is [`CommandOutcome::Denied`]. Decodes no other answer.
     #[inline]
     pub fn denial(answer: &Bytes) -> Option<(Right, Bytes)> {
-        // The tag of the reply follows the revision, and 17 is that of `Denied`.
+        // The reply's tag comes right after the revision, and 17 is the tag of `Denied`.
         answer.get(size_of::<Revision>()).filter(|tag| **tag == 17)?;
         match Self::from_bytes(answer.clone(), super::VERSION).ok()?.reply {
             CommandOutcome::Denied { right, key } => Some((right, key)),

@@ -11,9 +11,9 @@
 //! revision by one, however many keys it changes; nothing else does. Each key records the revision that
 //! created it, the revision that changed it last, and how often it was set since it was created.
 //!
-//! **Determinism.** The store reads no clock and uses no random numbers: the same commands at the same
-//! indexes give the same state on every member, and [`Store::digest`] shows it. When a lease has expired, and
-//! how long history is kept, is decided outside of the store and arrives as a log entry.
+//! **Determinism.** The store reads no clock and uses no random numbers. The same commands at the same indexes give the
+//! same state on every member, which [`Store::digest`] can verify. Lease expiry and history retention are decided
+//! outside the store, and the decisions arrive as log entries.
 //!
 //! **Semantics.** A committed command has the same effect on every member, whatever release the member runs.
 //! A release that changes the effect of commands therefore switches to its new semantics by a log entry, an

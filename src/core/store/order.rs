@@ -3,15 +3,15 @@
 use super::KeyRange;
 use super::versions::KeyHistory;
 
-/// The slot number of a key.
+/// The index of a key's slot.
 pub(super) type KeyId = u32;
 
 /// The maximum number of keys in a chunk.
 const CHUNK_MAX: usize = 256;
 
-/// Slot numbers in the order of their keys. The keys themselves stay in their slots, so this takes 4 to 8
-/// bytes a key, where a `BTreeMap` with keys takes about 60. The numbers are in chunks, like the leaves of a
-/// B-tree without inner nodes: a search bisects first the chunks, then one of them.
+/// Slot indexes, sorted by their keys. The keys themselves stay in their slots, so this takes 4 to 8 bytes per key,
+/// whereas a `BTreeMap` with keys takes about 60. The indexes are stored in chunks, like the leaves of a B-tree without
+/// inner nodes. A search first bisects the list of chunks, and then a single chunk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct KeyOrder {
     /// The chunks, in key order. No chunk is empty.
@@ -19,8 +19,8 @@ pub(super) struct KeyOrder {
     len: usize,
 }
 
-/// The position of a key: its chunk, and its offset in the chunk. After the last key: the number of chunks,
-/// and 0.
+/// The position of a key: its chunk, and its offset in the chunk. The position after the last key is
+/// `(chunks.len(), 0)`.
 type OrderPosition = (usize, usize);
 
 impl KeyOrder {
@@ -28,7 +28,8 @@ impl KeyOrder {
         self.len
     }
 
-    /// Returns the position of the first key that sorts after `key` or, unless `beyond` is set, equals it.
+    /// Returns the position of the first key that is greater than or equal to `key`, or strictly greater if `beyond` is
+    /// set.
     #[inline]
     fn position(&self, slots: &[KeyHistory], key: &[u8], beyond: bool) -> OrderPosition {
         let is_before = |key_id: KeyId| {
@@ -60,8 +61,8 @@ impl KeyOrder {
         }
     }
 
-    /// Removes these slots, if present. Slots that follow each other in the order of their keys are removed
-    /// together, so that the deletion of many keys does not search for each.
+    /// Removes these slots, if present. Slots that are adjacent in key order are removed together, so that deleting
+    /// many keys does not need one search per key.
     pub(super) fn remove(&mut self, slots: &[KeyHistory], key_ids: &[KeyId]) {
         let mut rest = key_ids;
         while let Some(&first) = rest.first() {

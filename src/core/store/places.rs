@@ -1,9 +1,9 @@
-//! Places in the queues of locks, elections and semaphores. Each place is a key of the store, so that it is
-//! deleted with its lease, and a transaction can require that it exists.
+//! A *place* is a position in the queue of a lock, an election or a semaphore. Each place is a key of the store, so
+//! that it is deleted with its lease, and a transaction can require that it exists.
 //!
-//! One rule decides who holds the lock: **a place holds it as long as no older place excludes that place.** A
-//! lock's place excludes all others. Readers exclude only writers, so they share the lock, and a waiting
-//! writer is not overtaken. A semaphore's place is excluded once there are as many older places as permits.
+//! One rule decides who holds the lock: **a place holds the lock as long as no older place excludes it.** A place for a
+//! plain lock excludes all other places. Readers exclude only writers, so readers share the lock, and a waiting writer
+//! is not overtaken. A semaphore's place is excluded once there are as many older places as permits.
 //!
 //! In version 1 of the store's semantics a place is an ordinary key, `name/lease`. From version 2 on, places
 //! have a key range of their own, which queries of ordinary keys leave out:
@@ -26,8 +26,8 @@ use super::{KeyRange, LeaseId, QueuePurpose, Revision, lock_key};
 /// The prefix of all places.
 const AREA: &[u8] = b"\0queue/";
 
-/// Separates the name from the lease. A name may contain this byte, but a lease cannot, so the last one in a
-/// key is the separator.
+/// Separates the name from the lease id. A name may contain this byte, but a lease id cannot, so its last occurrence in
+/// a key is the separator.
 const END: u8 = 0;
 
 impl QueuePurpose {
@@ -65,7 +65,7 @@ impl QueuePurpose {
         self == other || [self, other].contains(&Self::Any) && either(self) && either(other)
     }
 
-    /// Returns the purposes whose places exclude places for this one.
+    /// Returns the purposes whose places exclude a place with this purpose.
     pub(super) fn exclusive(self) -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().filter(move |other| match (self, other) {
             // A waiting writer excludes younger readers, too, so a stream of readers cannot starve it.
@@ -76,7 +76,7 @@ impl QueuePurpose {
     }
 }
 
-/// Returns the number of a semaphore's permits, which each of its places has as its value.
+/// Parses a semaphore's number of permits from the value of one of its places.
 pub(super) fn permits(value: &[u8]) -> Option<u64> {
     std::str::from_utf8(value).ok()?.parse().ok().filter(|permits| *permits > 0)
 }
@@ -89,7 +89,7 @@ pub(super) fn is_place(key: &[u8]) -> bool {
 /// Returns whether a query of this range sees places. Queries of ranges that begin outside of the places
 /// leave them out.
 pub(super) fn asks_for_places(keys: &KeyRange) -> bool {
-    // A holder guards its transactions by the single key of its place.
+    // A single key is always visible, because a holder guards its transactions with the key of its place.
     matches!(keys, KeyRange::One(_)) || is_place(keys.start())
 }
 
@@ -128,14 +128,15 @@ pub fn place_key(purpose: QueuePurpose, name: &[u8], lease: LeaseId) -> Bytes {
     [purpose.area(), name, &[END], format!("{lease:x}").as_bytes()].concat().into()
 }
 
-/// Returns the new key of a place that is an ordinary key in version 1. Returns `None` if the key is not a
-/// place: the key of a place ends with the id of its lease.
+/// Returns the new key of a place that is an ordinary key in version 1. Returns `None` if the key is not a place, that
+/// is, if it does not end with the id of its lease.
 pub(super) fn place_of_version_1(key: &[u8], value: &[u8], lease: LeaseId) -> Option<Bytes> {
     let name = key.strip_suffix(format!("/{lease:x}").as_bytes()).filter(|_| lease != 0)?;
     Some(place_key(purpose_of_version_1(value), name, lease))
 }
 
-/// Infers the purpose of a version 1 client's place from its value: the place of a lock has no value.
+/// Infers the purpose of a version 1 client's place from its value. A lock's place has no value, so a place with a
+/// value belongs to an election.
 pub(super) const fn purpose_of_version_1(value: &[u8]) -> QueuePurpose {
     if value.is_empty() { QueuePurpose::Any } else { QueuePurpose::Election }
 }
@@ -159,7 +160,7 @@ impl QueuePlaces {
         name: &[u8],
         purposes: impl IntoIterator<Item = QueuePurpose>,
     ) -> Self {
-        // 1 and not 0, because `barrier` subtracts one from it.
+        // `permits` starts at 1 instead of 0, because `barrier` subtracts one from it.
         let mut places = Self { by_purpose: Default::default(), permits: 1 };
         for purpose in purposes {
             each_of_name(history, semantics, name, purpose, |slot| places.insert(purpose, slot));
@@ -183,8 +184,8 @@ impl QueuePlaces {
         (!self.by_purpose[QueuePurpose::Permit as usize].is_empty()).then_some(self.permits)
     }
 
-    /// Returns the oldest place that excludes all younger places for `purpose`. If that place itself is for
-    /// `purpose`, it is the youngest holder.
+    /// Returns the barrier for `purpose`: the oldest place that excludes all younger places with that purpose. If the
+    /// barrier itself has that purpose, it is the youngest holder.
     pub(super) fn barrier(&self, purpose: QueuePurpose) -> Option<&PlaceAge> {
         // A semaphore's places exclude others only once all permits are taken, and they exclude only other
         // permits.
@@ -238,7 +239,7 @@ pub(super) fn key_of(semantics: u16, purpose: QueuePurpose, name: &[u8], lease: 
     if semantics == 1 { lock_key(name, lease) } else { place_key(purpose, name, lease) }
 }
 
-/// Returns the key ranges of the places of a name's locks and elections.
+/// Returns the key ranges that hold the lock and election places for `name`.
 pub(super) fn places_of(name: &[u8]) -> Vec<KeyRange> {
     let prefix = |purpose: QueuePurpose| KeyRange::prefix([purpose.area(), name, &[END]].concat().into());
     // The ranges are in the order of their keys.

@@ -18,8 +18,8 @@ use super::KeyRange;
 use super::callers::UserId;
 use super::places::{QueuePlace, is_place};
 
-/// The key that holds the roles. It is in the reserved range of the locks' places: no client of any release
-/// could set a key there, and reading, watching or deleting all keys skips it.
+/// The key that holds the roles. It lies in the key range reserved for lock queues, because no client of any release
+/// could set a key there, and reading, watching or deleting all keys skips that range.
 pub const ROLES_KEY: &[u8] = b"\0queue/roles";
 
 /// A right that a request may require.
@@ -144,7 +144,7 @@ impl Prefixes {
         self.prefix_of(key).is_some()
     }
 
-    /// Returns whether all keys of a range begin with one and the same prefix. No prefix covers the places of locks.
+    /// Returns whether a single prefix covers all keys of a range. No prefix covers the keys of lock queues.
     pub(super) fn cover(&self, keys: &KeyRange) -> bool {
         let Some(prefix) = self.prefix_of(keys.start()).filter(|_| !is_place(keys.start())) else {
             return false;
@@ -161,7 +161,8 @@ impl Prefixes {
 
     /// Returns whether any key of a range begins with one of the prefixes.
     pub(super) fn overlap(&self, keys: &KeyRange) -> bool {
-        // Either the range begins under a prefix, or the next prefix after its start begins inside it.
+        // The range overlaps if its first key matches a prefix, or if the next prefix in sort order lies inside the
+        // range.
         let next = self.0.get(self.after(keys.start()));
         self.contain(keys.start()) || next.is_some_and(|prefix| keys.contains(prefix))
     }

@@ -68,11 +68,12 @@ impl SnapshotPieces for Store {
         if pinned.done {
             return false;
         }
-        // The pin is missing if another snapshot has replaced the state. It is taken out of the map so that
-        // it can change while the history is read.
+        // The pin is missing if another snapshot has replaced the state. The pin is taken out of the map so that it can
+        // be modified while the history is read.
         let Some(mut pin) = self.history.pins.remove(&pinned.id) else { return false };
         let mut last = None;
-        // Continues after the last key, not at a position: keys come and go between two pieces.
+        // Resume after the last key written instead of at an index, because keys may be added or removed between two
+        // pieces.
         for slot in self.history.after(pin.written.as_deref()) {
             if out.len() >= end {
                 break;
@@ -152,8 +153,8 @@ impl Store {
         for (id, lease) in &self.leases.all {
             id.encode(out);
             lease.terms.encode(out);
-            // Depends on the semantics, not on the wire version: members of earlier releases must be able to
-            // read this until the upgrade.
+            // Whether the owner is written depends on the semantics, not on the wire version, because members of
+            // earlier releases must be able to read the snapshot until the upgrade.
             if self.semantics() >= CALLERS_FROM {
                 lease.owner.0.encode(out);
             }
@@ -206,7 +207,7 @@ impl Store {
         if semantics >= CALLERS_FROM {
             store.audit.head = AuditHead::decode(input)?;
         }
-        // The waiting commands are added last, because the keys of their places come with the history.
+        // The waiting commands are added last, because their keys in the lock queues are restored with the history.
         let mut waits = Vec::new();
         for _ in 0..input.count(2 * Bytes::SIZE_MIN + u64::SIZE_MIN + u32::SIZE_MIN)? {
             let (name, key, lease) = (input.range()?, input.range()?, input.u64()?);
@@ -258,7 +259,7 @@ impl Store {
             if !under || tickets.is_empty() || self.history.get(&key).is_none() {
                 return Err(input.malformed("waits of keys that are there"));
             }
-            // A slice would keep the whole snapshot in memory.
+            // The key is copied, because a slice would keep the whole snapshot in memory.
             let key = Bytes::copy_from_slice(&key);
             for ticket in tickets {
                 self.locks.wait(&self.history, &name, key.clone(), lease, ticket);

@@ -15,7 +15,7 @@ use crate::base::wire::{Decode, Encode, Malformed, WireReader, write_range};
 /// The number of bytes that a version counts towards the quota, besides its key and its value.
 const VERSION_WEIGHT: usize = 64;
 
-/// The length from which readers share a value instead of copying it.
+/// The minimum length at which readers share a value instead of copying it.
 const SHARED_FROM: usize = 4096;
 
 /// A key. Short ones are stored without an allocation, which also makes searches faster.
@@ -33,8 +33,8 @@ enum StoredBytes {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct KeyVersion {
     pub(super) mod_revision: Revision,
-    /// The encoded [`KeyOrigin`], then the value. Most keys were set once and have no lease, which takes a
-    /// single byte here. Empty if this version is a deletion.
+    /// The encoded [`KeyOrigin`], then the value. Most keys were set once and have no lease, and their origin takes a
+    /// single byte. Empty if this version is a deletion.
     stored: StoredBytes,
 }
 
@@ -48,7 +48,8 @@ pub(super) struct KeyOrigin {
     pub(super) lease: LeaseId,
 }
 
-/// The versions before the latest one, the oldest first. Most keys have none, which takes a single word.
+/// The versions before the latest one, oldest first. Most keys have no earlier versions, and the empty list takes a
+/// single word.
 #[derive(Clone, Debug, Default)]
 #[expect(clippy::box_collection, reason = "most keys have no earlier versions, and a deque takes four words")]
 pub(super) struct EarlierVersions(Option<Box<VecDeque<KeyVersion>>>);
@@ -89,7 +90,7 @@ impl Decode for KeyVersion {
         if revision > 0 && origin == KeyOrigin::default() && value.is_empty() {
             return Ok(Self::deletion(revision));
         }
-        // `new` subtracts these numbers, which must not overflow.
+        // Reject values that would make the subtractions in `new` overflow.
         if origin.create_revision == 0 || origin.create_revision > revision || origin.count == 0 {
             return Err(input.malformed("a version that can be before this"));
         }
@@ -101,7 +102,7 @@ impl KeyVersion {
     /// Creates a version that sets a key.
     pub(super) fn new(mod_revision: Revision, origin: KeyOrigin, value: &[u8]) -> Self {
         let KeyOrigin { create_revision, count, lease } = origin;
-        // All three are 0 for a key that was set once and has no lease. The first byte has a bit for each
+        // All three numbers are 0 for a key that was set once and has no lease. The first byte has a bit for each
         // non-zero number, and only those numbers are stored.
         let numbers = [mod_revision - create_revision, count - 1, lease];
         let present = numbers.iter().filter(|number| **number != 0);
@@ -174,7 +175,7 @@ impl KeyVersion {
         KeyEntry { key, value: Bytes::new(), create_revision, mod_revision, version, lease }
     }
 
-    /// Returns the digest of this version of the key with this hash.
+    /// Returns the digest of this version. `key` is the hash of the version's key.
     pub(super) fn digest(&self, key: u64) -> u64 {
         let KeyOrigin { create_revision, count, lease } = self.origin();
         let words = [self.mod_revision, create_revision, count, lease, xxh3_64(self.value())];

@@ -16,8 +16,8 @@ pub(super) struct WaitingWatches {
     waiting: BTreeMap<WatchToken, (WatchQuery, ServedUser)>,
     /// Watches of a single key.
     single: BTreeMap<Bytes, BTreeSet<WatchToken>>,
-    /// Watches of a prefix, and the number of watches by the length of the prefix. With the lengths, the
-    /// prefixes of a changed key can be looked up directly.
+    /// `prefixes` holds the watches of each prefix, and `lengths` counts those watches by prefix length. Knowing the
+    /// lengths lets the prefixes of a changed key be looked up directly.
     prefixes: BTreeMap<Bytes, BTreeSet<WatchToken>>,
     lengths: BTreeMap<usize, usize>,
     /// All other watches, by the first key of their range.
@@ -93,7 +93,8 @@ impl WaitingWatches {
         Some((watch, user))
     }
 
-    /// Marks a watch as ready. One that is ready already keeps its revision, because its events are read from there.
+    /// Marks a watch as ready. A watch that is already ready keeps its revision, because its events are read from that
+    /// revision on.
     fn wake(&mut self, token: WatchToken, from: Revision) {
         if !self.ready.contains_key(&token)
             && let Some((watch, user)) = self.remove(token)
@@ -212,8 +213,8 @@ impl Store {
         lagging.map(|(token, _)| *token).collect()
     }
 
-    /// Answers a watch that has no events with the next revision, so that its client continues from there
-    /// after a reconnection. Returns `None` for all other watches.
+    /// Gives a watch that has no events an empty answer that names the next revision, so that its client continues from
+    /// there after a reconnection. Returns `None` for all other watches.
     pub fn advance_watch(&mut self, token: WatchToken) -> Option<StoreAnswer> {
         if self.watches.ready.contains_key(&token) {
             return None;

@@ -7,8 +7,8 @@
 //!   {"priority": 0, "due": 0.0, "tries": 1, "consumer": "ID"}
 //! ```
 //!
-//! An item that has used all its attempts moves to `QUEUE/failed/NAME`. `QUEUE/ticket/NAME` exists beside
-//! each other item, for consumers that choose their items themselves.
+//! An item that has used all its attempts moves to `QUEUE/failed/NAME`. Every item that has not failed also has a key
+//! `QUEUE/ticket/NAME`, for consumers that choose their items themselves.
 //!
 //! An index is a cache: it is not part of a snapshot, and is built by the first claim that needs it. So its
 //! results must depend only on the keys and on the arguments, never on earlier searches.
@@ -118,7 +118,7 @@ impl WorkIndex {
             return;
         }
         let key = key.unwrap_or_else(|| Bytes::copy_from_slice(&slot.key));
-        // The position of a value that cannot be parsed is unknown. It is sorted first, so that no item
+        // An item whose value cannot be parsed has no known position. Such an item sorts first, so that no other item
         // overtakes it.
         let (priority, due, tries, consumer) = ItemRecord::parse(slot.latest.value())
             .map_or((i64::MIN, 0, 0, ""), |record| {
@@ -129,8 +129,8 @@ impl WorkIndex {
         self.items.insert(key, IndexedItem { position, due, tries, consumer: consumer.into() });
     }
 
-    /// Returns the key of the first item that is due at `now`, and that no live consumer holds. Skips the
-    /// items of dead consumers whose next attempt would have the number `passed_try`.
+    /// Returns the key of the first item that is due at `now` and that no live consumer holds. Skips an item left by a
+    /// dead consumer if the item's next attempt would be attempt number `passed_try`.
     pub(super) fn first_free(
         &mut self,
         now: u64,
@@ -191,12 +191,13 @@ impl WorkIndex {
 }
 
 impl ItemGroup {
-    /// Moves the items that are due to `ready`, and the items at its front that are not due to `delayed`.
+    /// Moves the items that are due from `delayed` to `ready`. Then moves items from the front of `ready` to `delayed`
+    /// until the first item is due.
     fn advance_to(&mut self, now: u64) {
         while self.delayed.first().is_some_and(|(due, _)| *due <= now) {
             self.ready.extend(self.delayed.pop_first().map(|(due, position)| (position, due)));
         }
-        // This includes items that were due in an earlier search, because the clocks of consumers differ.
+        // An item that was due in an earlier search may be delayed again, because the clocks of consumers differ.
         while let Some(first) = self.ready.first_entry().filter(|first| *first.get() > now) {
             let (position, due) = first.remove_entry();
             self.delayed.insert((due, position));

@@ -21,10 +21,10 @@ use crate::system::locked;
 /// The settings of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientSettings {
-    /// The members' [`grace`](coterie_core::replica::ReplicaSettings::grace). When all its connections have
-    /// ended, the client relies on its leases for a little less than this, unless it can attach them again. A
-    /// nonzero grace is extended, if the member agrees, for a client that is far away or on a busy machine.
-    /// With `None`, the client relies on its leases until they expire by its own clock. Default 30 ms.
+    /// The members' [`grace`](coterie_core::replica::ReplicaSettings::grace) period. After all of the client's
+    /// connections have ended, it relies on its leases for a little less than this period, unless it can reattach them.
+    /// If the member agrees, a nonzero grace is extended for a client that is far away or on a busy machine. With
+    /// `None`, the client relies on its leases until they expire by its own clock. Default 30 ms.
     pub grace: Option<Duration>,
 }
 
@@ -50,7 +50,7 @@ pub(super) struct ClientInner {
     first_release: AtomicBool,
     /// The latest revision in any answer so far.
     seen: AtomicU64,
-    /// The number of watches so far, which numbers the next one.
+    /// The number of watches created so far, used to number the next watch.
     watches: AtomicU64,
     /// Why the client has closed itself, if it was not closed by its user.
     why: OnceLock<String>,
@@ -70,7 +70,7 @@ struct ClientSessions {
 enum SessionState {
     #[default]
     None,
-    /// The session is requested, and these commands wait for it.
+    /// A session has been requested, and these commands are waiting for it.
     Opening(VecDeque<PendingCommand>),
     /// A thread sends the commands that waited for the session. New commands queue up behind them.
     Sending(Stamps, VecDeque<PendingCommand>),
@@ -98,26 +98,26 @@ struct PendingCommand {
     tries: u32,
     /// How many times the command was refused because a member was overloaded.
     refusals: u32,
-    /// Whether the outcome of an earlier attempt is unknown. The command may have been applied then, so that
-    /// an error of a later attempt does not mean that it was not.
+    /// Whether the outcome of an earlier attempt is unknown. If so, that attempt may have applied the command, so an
+    /// error from a later attempt does not prove that the command had no effect.
     uncertain: bool,
     done: CallHandler<store::StoreAnswer>,
 }
 
-/// The maximum distance between a session's latest command and its oldest unanswered one. Beyond it, the
-/// client opens a new session: otherwise one long wait for a lock would make the members keep the results of
+/// The maximum distance between a session's latest command and its oldest unanswered command. Beyond this distance the
+/// client opens a new session, because otherwise one long wait for a lock would make the members keep the results of
 /// all later commands.
 const SPAN_MAX: usize = 4096;
 
-/// The timeout of one request for a session. It is short because commands that join the queue later may have
+/// The timeout of one request to open a session. It is short because commands that join the queue later may have
 /// earlier deadlines than the command that caused the request.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum number of attempts for a command whose outcome is unknown or whose session has expired.
 const TRIES_MAX: u32 = 16;
 
-/// The back-off for commands that an overloaded member has refused: its initial value and its maximum. A
-/// log's memory is free again when its snapshot is written, which takes up to a second.
+/// The initial and the maximum back-off for commands that an overloaded member has refused. A log's memory is freed
+/// once its snapshot is written, which takes up to a second.
 const BACKOFF_MIN: Duration = Duration::from_millis(2);
 const BACKOFF_MAX: Duration = Duration::from_millis(128);
 
@@ -138,7 +138,8 @@ impl Client {
             watches: AtomicU64::new(0),
             why: OnceLock::new(),
         });
-        // The client owns the transport, so a strong reference back would keep both alive forever.
+        // Use a weak reference. The client owns the transport, so a strong reference from the transport to the client
+        // would keep both alive forever.
         let observer: Weak<dyn ConnectionObserver> = Arc::<ClientInner>::downgrade(&inner);
         inner.transport.listen(observer);
         Self { inner }
@@ -212,8 +213,8 @@ impl Client {
     }
 }
 
-/// Closes the client's transport when dropped. Each of the client's last requests holds a reference until its
-/// reply.
+/// Closes the client's transport when dropped. Each of the client's final requests holds a reference to this guard
+/// until its reply arrives.
 pub(super) struct CloseOnDrop {
     inner: Arc<ClientInner>,
     done: Mutex<Option<Box<dyn FnOnce() + Send>>>,
@@ -233,8 +234,8 @@ impl ClientInner {
         self.closed.load(Ordering::Acquire)
     }
 
-    /// Returns when the client must stop relying on the leases attached to `connection`, or `None` while that
-    /// connection lasts.
+    /// Returns the time at which the client must stop relying on the leases attached to `connection`, or `None` while
+    /// that connection is up.
     pub(super) fn cut_off_at(&self, connection: MemberConnection) -> Option<Instant> {
         self.transport.cut_off_at(connection, self.settings.grace?)
     }
@@ -248,7 +249,7 @@ impl ClientInner {
     fn read(&self, answer: Bytes) -> Result<store::StoreAnswer, ClientFailure> {
         let answer = store::StoreAnswer::from_bytes(answer, store::VERSION);
         let answer = answer.map_err(|_| ClientFailure::Internal("an answer of the store cannot be read"))?;
-        // Answers arrive in any order, and from members that lag behind.
+        // Keep the maximum, because answers arrive in any order and may come from members that lag behind.
         self.seen.fetch_max(answer.revision, Ordering::AcqRel);
         answer.refusal().map_or(Ok(answer), |refusal| Err(ClientFailure::Refused(refusal)))
     }
@@ -289,8 +290,8 @@ impl ClientInner {
             done(Err(self.stopped()));
             return;
         }
-        // A member in this process that holds a read lease answers on this thread. A watch may have to wait,
-        // so it is always sent.
+        // If the member is in this process and holds a read lease, it answers directly on this thread. A watch may have
+        // to wait, so it is always submitted as a request.
         if consistency == Consistency::Lease
             && !matches!(query, StoreQuery::Watch(_))
             && let Some(answer) = self.transport.read(query)
@@ -327,7 +328,7 @@ impl ClientInner {
         match reply {
             Ok(asks::MemberAnswer::Queried(answer)) => self.read(answer),
             Ok(_) => Err(ClientFailure::Internal("the answer to a query has the wrong type")),
-            // A query changes nothing, so a lost one has simply timed out.
+            // A query changes nothing, so an unknown outcome is reported as a plain timeout.
             Err(ReplicaError::Unknown) => Err(self.failure(ReplicaError::TimedOut)),
             Err(error) => Err(self.failure(error)),
         }
@@ -366,7 +367,7 @@ impl ClientInner {
                 self.open_another(sessions, rest);
                 return;
             }
-            // Only with an empty queue may other threads send directly again.
+            // Other threads may send commands directly again only once the queue is empty.
             let Some(waiting) = queue.pop_front() else {
                 if let SessionState::Sending(stamps, _) = std::mem::take(&mut sessions.current) {
                     sessions.current = SessionState::Open(stamps);
@@ -402,7 +403,8 @@ impl ClientInner {
 
     fn session_answered(self: &Arc<Self>, reply: MemberResult) {
         let mut sessions = locked(&self.sessions);
-        // If no commands wait, the client was closed meanwhile and has failed them.
+        // If the state is not `Opening`, the client was closed in the meantime and has already failed the waiting
+        // commands.
         let SessionState::Opening(all) = std::mem::take(&mut sessions.current) else { return };
         let error = match reply {
             Ok(asks::MemberAnswer::Session(session)) => {
@@ -427,14 +429,14 @@ impl ClientInner {
             }
             return;
         }
-        // A request for a session lasts for `OPEN_TIMEOUT` at most, so commands with more time wait for
-        // another one.
+        // A request to open a session lasts at most `OPEN_TIMEOUT`, so commands whose deadlines have not passed wait
+        // for another such request.
         let time = now();
         let again = matches!(error, ClientFailure::Unavailable(_)) && !self.is_closed();
         let (retried, failed): (VecDeque<_>, VecDeque<_>) =
             all.into_iter().partition(|waiting| again && waiting.deadline > time);
         let first = retried.iter().map(|waiting| waiting.deadline - time).min();
-        // The state is restored before the lock is released, so that new commands queue behind these.
+        // Restore the state before releasing the lock, so that new commands queue behind the retried commands.
         if first.is_some() {
             sessions.current = SessionState::Opening(retried);
         }
@@ -467,8 +469,7 @@ impl ClientInner {
             && waiting.deadline > now()
             && !self.is_closed()
         {
-            // The members know by the stamp whether they have applied the command, so sending it again is
-            // safe.
+            // The stamp tells the members whether they have already applied the command, so sending it again is safe.
             waiting.uncertain = true;
             self.send_stamped(stamp, waiting);
             return;
@@ -479,8 +480,8 @@ impl ClientInner {
         let answer = match reply {
             Ok(asks::MemberAnswer::Result { result, .. }) => self.read(result),
             Ok(_) => Err(ClientFailure::Internal("the answer to a command has the wrong type")),
-            // This arm comes before the retries: under a new stamp, a command that was applied would be
-            // applied again.
+            // This arm must come before the arms that retry. They use a new stamp, so a command that was already
+            // applied would be applied again.
             Err(_) if waiting.uncertain => Err(ClientFailure::Unknown),
             // The command was not applied in this session, so it is sent in a new one.
             Err(ReplicaError::SessionExpired) if waiting.tries < TRIES_MAX => {
@@ -582,7 +583,7 @@ impl ClientInner {
         }
     }
 
-    /// Closes the client without revoking leases or ending sessions: their ids may belong to other clients by
+    /// Closes the client without revoking leases or ending sessions, because their ids may belong to other clients by
     /// now.
     fn leave(&self, why: String) {
         if self.why.set(why).is_ok() && !self.closed.swap(true, Ordering::AcqRel) {
@@ -619,8 +620,8 @@ impl ConnectionObserver for ClientInner {
     /// watches would miss events, and this client's session ids could belong to other clients.
     fn knows(&self, revision: Revision) -> bool {
         let seen = self.seen();
-        // A restore adds `RESTORED_BY` to the revision. No cluster advances by half of that while a
-        // client looks for a connection.
+        // A restore adds `RESTORED_BY` to the revision. No cluster advances by half that much while a client is
+        // reconnecting, so a larger jump means a restore.
         let is_known = (seen..seen.saturating_add(RESTORED_BY / 2)).contains(&revision);
         if !is_known {
             self.leave(format!(
@@ -725,7 +726,8 @@ mod tests {
     fn a_command_in_back_off_fails_when_the_cluster_turns_out_to_be_restored() {
         let client = Client::new(Arc::new(SlowMember::default()), ClientSettings::default());
         let (sender, receiver) = crossbeam_channel::unbounded();
-        // A command that an overloaded member has refused waits like this, but for milliseconds.
+        // This task stands in for the back-off of a command that an overloaded member has refused. A real back-off
+        // lasts milliseconds.
         client.inner.leases.run_later(&client.inner, Duration::from_secs(3600), move |inner| {
             let _ = sender.send(inner.is_closed());
         });

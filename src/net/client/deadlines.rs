@@ -1,5 +1,5 @@
-//! Timeouts for requests to a member in this process: while the member loads its store, it answers no
-//! request.
+//! Timeouts for requests to a member in this process. They are needed because the member answers no requests while it
+//! loads its store.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
@@ -26,7 +26,8 @@ struct SharedDeadlines {
 
 #[derive(Default)]
 struct WaitingCallers {
-    /// Each callback with the error for a missing reply, by deadline and in the order of the requests.
+    /// The callbacks, each with the error to report if no reply comes. They are ordered by deadline, then by request
+    /// order.
     all: BTreeMap<(Instant, u64), (AnswerHandler, ReplicaError)>,
     count: u64,
     is_running: bool,
@@ -55,19 +56,19 @@ impl Deadlines {
         if !waiting.is_running {
             waiting.is_running = true;
             let shared = Arc::clone(&self.shared);
-            // If no thread can be started, only the member's own replies end requests.
+            // If the thread cannot be started, requests end only when the member replies.
             let thread = std::thread::Builder::new().name("coterie-deadlines".to_owned());
             let _ = thread.spawn(move || shared.run());
         }
         drop(waiting);
-        // The thread sleeps until the earliest deadline, so only an earlier one need wake it.
+        // The thread sleeps until the earliest deadline, so wake it only if the new deadline is earlier.
         if is_first {
             self.shared.wakeup.notify_one();
         }
         let shared = Arc::clone(&self.shared);
         move |reply| {
-            // The reply races with the deadline. Whichever removes the entry calls back, so that happens
-            // once.
+            // The reply races with the deadline. Whichever side removes the entry runs the callback, so the callback
+            // runs exactly once.
             let waiter = locked(&shared.waiting).all.remove(&key);
             if let Some((respond, _)) = waiter {
                 respond(reply);

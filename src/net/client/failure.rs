@@ -5,7 +5,7 @@ use coterie_core::replica::asks::ReplicaError;
 use coterie_core::store::StoreRefusal;
 
 fn unavailable(why: &str) -> String {
-    // That no member could be reached already implies that no majority answered.
+    // If no member could be reached, there is no need to add that no majority answered.
     if why.starts_with("no member could be reached") {
         why.to_owned()
     } else {
@@ -33,7 +33,7 @@ pub enum ClientFailure {
     /// A limit is reached. Retry later.
     #[error("overloaded: {limit} is reached; ask again later")]
     Overloaded {
-        /// The setting whose bound was reached.
+        /// The name of the setting whose limit was reached.
         limit: String,
     },
     /// The store has refused the request.
@@ -72,7 +72,8 @@ impl From<ReplicaError> for ClientFailure {
             ReplicaError::Refused(why) => Self::Rejected(why.to_string()),
             ReplicaError::Stopped(why) => Self::Stopped(why.into_owned()),
             ReplicaError::Unauthorized(why) => Self::Auth(why),
-            // Commands in a session are retried after these errors, so here no attempt is left.
+            // Commands in a session are retried after these errors, so reaching this arm means that no attempts are
+            // left.
             ReplicaError::SessionExpired | ReplicaError::Unknown => Self::Unknown,
         }
     }

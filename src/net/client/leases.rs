@@ -1,15 +1,15 @@
 //! The client's leases, and the thread that renews them.
 //!
-//! The client relies on a lease until the last instant at which no member can have ended it. This span counts
-//! from when the latest renewal was sent, and is the time to live less the maximum clock drift. A lease is
-//! also lost when a member says so, or when all connections to which it is attached have ended and it was not
-//! attached to new ones in time ([`cut_off_at`](coterie_core::replica::cut_off_at)).
+//! The client relies on a lease only while no member can have ended it. That period starts when the latest renewal was
+//! sent, and lasts for the time to live minus the maximum clock drift. A lease is also lost when a member says so, or
+//! when all connections to which it is attached have ended and it was not attached to new connections in time
+//! ([`cut_off_at`](coterie_core::replica::cut_off_at)).
 //!
 //! A lease that only keeps keys alive protects nothing. The client renews it through any outage, and it is
 //! lost only when a member says so.
 //!
-//! [`Lost::is_lost`] checks this at each call, because a process that was suspended may ask before any thread
-//! of the client has run again.
+//! [`Lost::is_lost`] checks the lease on every call, because a process that was suspended may call it before any of the
+//! client's threads has run again.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, Weak};
@@ -71,25 +71,26 @@ struct ClientLease {
     cut_off_at: Option<Instant>,
     attaching: bool,
     attach_at: Instant,
-    /// The last instant at which no member can have ended the lease; never, if it outlasts outages.
+    /// The last instant at which no member can have ended the lease. It is `Instant::NEVER` for a lease that outlasts
+    /// outages.
     trusted_until: Instant,
     renew_at: Instant,
     renewing: bool,
-    /// The names of the locks that the lease holds or is queued for.
+    /// The names of the locks that the lease holds or is waiting for.
     names: BTreeMap<Bytes, LeaseUse>,
 }
 
 /// The use of a lease for one lock.
 #[derive(Default)]
 struct LeaseUse {
-    /// The number of unanswered commands about the lock, plus one while the lock is held.
+    /// The number of unanswered commands for the lock, plus one while the lock is held.
     count: u32,
     /// An acquire or release whose outcome is unknown may still apply, so this lease is not used for this
     /// lock again.
     outcome_unknown: bool,
     /// Tells the holder that the lock is lost.
     lost: Option<Arc<Lost>>,
-    /// A lock that was granted, but is not held before the lease is attached to the current connection.
+    /// A lock that was granted, but does not count as held until the lease is attached to the current connection.
     granted: Option<GrantedLock>,
 }
 
@@ -98,7 +99,7 @@ struct GrantedLock {
     done: OnConfirmed,
 }
 
-/// The callback that receives whether a granted lock is held.
+/// The callback that is told whether a granted lock is held.
 type OnConfirmed = Box<dyn FnOnce(bool) + Send>;
 
 /// A lease is renewed after a third of its time to live, so that it survives the loss of one renewal.
@@ -108,7 +109,7 @@ const RENEWALS: u32 = 3;
 /// wakes up less often.
 const TOGETHER: u32 = 30;
 
-/// The maximum number of unused leases with the same time to live. Leases beyond it are revoked.
+/// The maximum number of unused leases with the same time to live. Any further unused leases are revoked.
 const IDLE_MAX: usize = 8;
 
 /// Clocks are assumed to drift apart by less than 1 / 2^7, which is 0.8 %.
@@ -125,8 +126,8 @@ const REVOKE_TIMEOUT: Duration = Duration::from_secs(2);
 const ATTACH_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl LeaseRenewer {
-    /// Finds a lease of this kind that is not in use for `name`, or has a new one granted, and
-    /// reserves the lease for `name`.
+    /// Reserves a lease of this kind for `name`. Reuses a lease that is not already in use for `name`, or else requests
+    /// a new lease.
     pub(super) fn take(
         &self,
         inner: &Arc<ClientInner>,
@@ -137,8 +138,8 @@ impl LeaseRenewer {
     ) {
         let time = now();
         let mut state = locked(&self.shared.state);
-        // A lease is renewed when two thirds of its time are left. With less than a quarter, its renewals are
-        // failing, and a lock would be lost with it soon.
+        // Skip leases with less than a quarter of their time to live left. A lease is renewed when two thirds are left,
+        // so the renewals of such a lease are failing, and a lock would soon be lost with it.
         let free = state.leases.iter_mut().find(|(_, lease)| {
             lease.kind == kind
                 && !lease.names.contains_key(&name)
@@ -157,8 +158,8 @@ impl LeaseRenewer {
         if is_connected {
             grant(inner, name, kind, deadline, done);
         } else {
-            // The time to live counts from the request, so the client first waits for a connection, by a
-            // request that changes nothing.
+            // The time to live counts from when the lease is requested, so first wait for a connection. A request that
+            // changes nothing does the waiting.
             let again = Arc::clone(inner);
             let respond = move |_| grant(&again, name, kind, deadline, done);
             inner.transport.submit(deadline - now(), MemberRequest::Members, Box::new(respond));
@@ -210,9 +211,9 @@ impl LeaseRenewer {
         self.shared.wake_by(state, at.0);
     }
 
-    /// Confirms that a lock is held which a member has granted to this lease. If the lease is not attached to
-    /// the current connection, the members may be about to end it: then the lock is held only once the lease
-    /// is attached. `done` receives whether the lock is held.
+    /// Confirms that a lock that a member has granted to this lease is held. If the lease is not attached to the
+    /// current connection, the members may be about to end the lease, so the lock counts as held only once the lease is
+    /// attached. `done` is told whether the lock is held.
     pub(super) fn confirm(&self, lease: LeaseId, name: &Bytes, lost: &Arc<Lost>, done: OnConfirmed) {
         let mut state = locked(&self.shared.state);
         let (connection, is_closed) = (state.connection, state.is_closed);
@@ -234,12 +235,12 @@ impl LeaseRenewer {
         }
     }
 
-    /// Stops notifying the holder of a lock when the lock is lost.
+    /// Unregisters the holder of a lock, so that it is not notified if the lock is lost.
     pub(super) fn unwatch(&self, lease: LeaseId, name: &Bytes) {
         self.with(lease, name, |used| used.lost = None);
     }
 
-    /// Counts one more command about the lock.
+    /// Counts one more unanswered command for the lock.
     pub(super) fn enter(&self, lease: LeaseId, name: &Bytes) {
         self.with(lease, name, |used| used.count += 1);
     }
@@ -264,7 +265,7 @@ impl LeaseRenewer {
         names.filter(|(_, used)| used.lost.is_some()).map(|(name, _)| name.clone()).collect()
     }
 
-    /// Whether this client has the lease and knows of no loss. The clock is not checked.
+    /// Whether this client has the lease and does not know it to be lost. The clock is not checked.
     pub(super) fn contains(&self, lease: LeaseId) -> bool {
         locked(&self.shared.state).leases.contains_key(&lease)
     }
@@ -276,7 +277,7 @@ impl LeaseRenewer {
         let Some(left) = state.leases.get_mut(&lease) else { return };
         let Some(used) = left.names.get_mut(name) else { return };
         used.count = used.count.saturating_sub(1);
-        // While the name stays in `names`, `take` does not hand this lease out for it.
+        // While the name stays in `names`, `take` does not reuse this lease for that name.
         if used.count > 0 || used.outcome_unknown {
             return;
         }
@@ -302,8 +303,8 @@ impl LeaseRenewer {
             lease.check_connection(inner);
             !lease.is_over(now())
         });
-        // The lease is removed, so that a late renewal cannot revive what a caller was told is lost. The
-        // thread notifies its other holders.
+        // Remove the lease, so that a late renewal cannot revive it after a caller was told that it is lost. The
+        // renewal thread notifies the lease's other holders.
         if !lives && let Some(over) = state.leases.remove(&lease) {
             state.over.push((lease, over));
             drop(state);
@@ -325,7 +326,7 @@ impl LeaseRenewer {
     pub(super) fn follow_transport(&self, inner: &ClientInner) {
         let mut state = locked(&self.shared.state);
         state.connection = inner.transport.connection();
-        // Most leases share a connection, and each check costs a system call.
+        // Cache the result per connection, because most leases share a connection and each check costs a system call.
         let mut known = BTreeMap::new();
         for lease in state.leases.values_mut().filter(|lease| lease.cut_off_at.is_none()) {
             let Some(connection) = lease.connection else { continue };
@@ -345,8 +346,8 @@ impl LeaseRenewer {
 
     /// Revokes all leases, which releases all locks, and runs the delayed tasks at once.
     pub(super) fn close(&self, inner: &Arc<ClientInner>, close_guard: &Arc<CloseOnDrop>) {
-        // Taken first, because `take_all` wakes the renewer's thread, which might run the tasks only after
-        // this call has returned.
+        // Take the tasks first, because `take_all` wakes the renewal thread, which might run them only after this call
+        // has returned.
         let later = std::mem::take(&mut locked(&self.shared.state).delayed_tasks);
         let leases = self.take_all();
         for then in later.into_values() {
@@ -373,7 +374,8 @@ impl LeaseRenewer {
     /// Stops the thread, and takes all leases, including the lost ones whose holders were not notified yet.
     fn take_all(&self) -> Vec<(LeaseId, ClientLease)> {
         let mut state = locked(&self.shared.state);
-        // From here on no lock is handed out: revoking the leases passes their locks on to other clients.
+        // From here on, no lock is confirmed as held, because revoking the leases passes their locks on to other
+        // clients.
         state.is_closed = true;
         let mut leases: Vec<(LeaseId, ClientLease)> = std::mem::take(&mut state.leases).into_iter().collect();
         leases.append(&mut state.over);
@@ -394,8 +396,8 @@ impl ClientLease {
         self.cut_off_at = self.cut_off_at.or_else(|| inner.cut_off_at(self.connection?));
     }
 
-    /// Whether the lease is lost. A lost connection alone ends only leases that hold a lock: a lease that
-    /// only queues keeps its places if it is attached again in time.
+    /// Whether the lease is lost. Losing the connection is enough to end a lease only if the lease holds a lock. A
+    /// lease that is only waiting for locks keeps its queue positions if it is reattached in time.
     fn is_over(&self, time: Instant) -> bool {
         let is_cut_off = self.cut_off_at.is_some_and(|at| at <= time) && !self.kind.outlasts_outages;
         self.trusted_until <= time || is_cut_off && self.is_held()
@@ -406,7 +408,7 @@ impl ClientLease {
         self.names.values().any(|used| used.lost.is_some())
     }
 
-    /// Marks the granted locks as held. Returns the callbacks that are to be told.
+    /// Marks the granted locks as held, and returns their callbacks for the caller to run.
     fn take_granted(&mut self) -> Vec<OnConfirmed> {
         let granted = self.names.values_mut().filter_map(|used| {
             let GrantedLock { lost, done } = used.granted.take()?;
@@ -416,7 +418,8 @@ impl ClientLease {
         granted.collect()
     }
 
-    /// Notifies the holders of all locks, and callers that wait for a granted one, that the lease is lost.
+    /// Reports the loss of the lease to the holders of its locks, and to callers that are waiting for a granted lock to
+    /// be confirmed.
     fn notify_lost(self) {
         for used in self.names.into_values() {
             if let Some(lost) = used.lost {
@@ -443,7 +446,7 @@ struct LeaseActions {
 impl SharedRenewer {
     /// Makes the thread wake up at `at` at the latest.
     fn wake_by(&self, state: MutexGuard<'_, RenewerState>, at: Instant) {
-        // A thread that wakes up in time anyway is not disturbed, which saves a switch between threads.
+        // Do not notify the thread if it will wake up in time anyway. That saves a context switch.
         let is_late = at < state.sleeps_until;
         drop(state);
         if is_late {
@@ -472,7 +475,8 @@ impl SharedRenewer {
             let waited = self.wakeup.wait_timeout(state, wait.max(Duration::from_micros(100)));
             state = waited.unwrap_or_else(std::sync::PoisonError::into_inner).0;
         }
-        // A client that has closed itself leaves its delayed tasks here, and callers wait for them.
+        // Run the remaining delayed tasks. A client that has closed itself leaves them here, and callers are waiting
+        // for them.
         let later = std::mem::take(&mut state.delayed_tasks);
         drop(state);
         if let Some(inner) = inner.upgrade() {
@@ -570,8 +574,8 @@ fn grant(
     done: impl FnOnce(Result<LeaseId, ClientFailure>) + Send + 'static,
 ) {
     let LeaseKind { ttl, outlasts_outages } = kind;
-    // The time to live counts from before the request. The leader counts from a later instant, so the lease
-    // expires at the client first.
+    // The client counts the time to live from before it sends the request. The leader counts from a later instant, so
+    // the lease expires at the client first.
     let (asked, again) = (now(), Arc::clone(inner));
     let answered = move |answer: Result<store::StoreAnswer, ClientFailure>| match answer
         .map(|answer| answer.reply)
@@ -625,7 +629,7 @@ fn renew(inner: &Arc<ClientInner>, lease: LeaseId, timeout: Duration) {
         }
         let renew_at = renewed.renew_at;
         leases.shared.wake_by(state, renew_at);
-        // An operator may have deleted the key of a lock, which leaves its lease alive.
+        // Check that each lock's key still exists. An operator may have deleted the key, which leaves the lease alive.
         for lost in held {
             lost.check(&again);
         }
@@ -655,12 +659,12 @@ fn attach(inner: &Arc<ClientInner>, lease: LeaseId) {
         attached.attaching = false;
         let mut granted = Vec::new();
         if let Some(connection) = connection {
-            // Only now is the end of the earlier connection harmless: an expiry names the attachment that it
-            // ends.
+            // An expiry names the attachment that it ends, so the end of the earlier connection is harmless only now
+            // that the new attachment is in place.
             (attached.connection, attached.cut_off_at) = (connection, None);
             attached.check_connection(&again);
-            // Counted from when the request was sent: the members count from when they received it, which was
-            // later.
+            // Count from when the request was sent. That is safe, because the members count from the later time at
+            // which they received it.
             attached.trusted_until = attached.trusted_until.max(asked + trusted_ttl(attached.kind.ttl));
             attached.renew_at = asked + attached.kind.ttl / RENEWALS;
             // If the connection has changed again, the granted locks wait for the next attachment.
@@ -680,7 +684,8 @@ fn attach(inner: &Arc<ClientInner>, lease: LeaseId) {
     inner.command(&command, asked + ATTACH_TIMEOUT, Box::new(answered));
 }
 
-/// Returns the id of the member with whose process this client's leases end, or 0.
+/// Returns the id of the member whose process this client's leases are tied to, or 0 if there is none. The leases end
+/// with that process.
 fn home(inner: &ClientInner) -> u64 {
     inner.transport.home().map_or(0, |member| member.0)
 }

@@ -69,8 +69,8 @@ impl Local {
         let (closed, observer) = (AtomicBool::new(false), Mutex::new(None));
         let local = Arc::new(Self { member, closed, deadlines: Deadlines::default(), observer });
         let watched = Arc::downgrade(&local);
-        // The locks that a client holds through a member are lost with it, so this thread waits for the
-        // member's end.
+        // A client loses the locks that it holds through a member when that member ends, so this thread waits for the
+        // member to end.
         std::thread::Builder::new().name("coterie-member-end".to_owned()).spawn(move || {
             while let Some(local) = watched.upgrade() {
                 if local.member.wait(CHECK_INTERVAL) {

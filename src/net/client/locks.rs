@@ -1,4 +1,4 @@
-//! Locks and elections: places in a queue that end with a lease.
+//! Locks and elections. Each contender has a position in a queue, and loses it when its lease ends.
 //!
 //! A client leaves a queue by a command and not by a deadline, because a deadline cannot cancel a command
 //! that is still in transit.
@@ -26,8 +26,9 @@ pub struct AcquireOptions {
     pub value: Bytes,
     /// The time to live of the lease: how long the lock stays held when no one can renew the lease.
     pub ttl: Duration,
-    /// Whether the lock counts as held until a member reports its end, however long no member answers.
-    /// Another client may have it by then, so this is only for a lock that keeps the keys of its lease alive.
+    /// Whether the lock counts as held until a member reports that it has ended, no matter how long the members are
+    /// unreachable. Another client may hold the lock by then, so use this only for a lock whose purpose is to keep the
+    /// keys of its lease alive.
     pub outlasts_outages: bool,
     /// Whether to queue until the lock is held or the acquisition is [cancelled](Acquisition::cancel).
     pub wait: bool,
@@ -46,7 +47,7 @@ pub struct HeldLock {
     kept: bool,
 }
 
-/// An attempt to acquire a lock that is under way.
+/// An in-progress attempt to acquire a lock.
 pub struct Acquisition {
     inner: Arc<ClientInner>,
     acquire: AcquireOptions,
@@ -62,22 +63,21 @@ struct AcquireState {
     done: Option<OnAcquired>,
     /// The lease with which the client queues.
     lease: Option<LeaseId>,
-    /// When the client joined the queue for the last time.
+    /// When the client most recently joined the queue.
     since: Instant,
     tries: u32,
 }
 
-/// The maximum number of times in a row that the client joins the queue, if it keeps losing its place at
-/// once.
+/// The maximum number of times in a row that the client joins the queue, if it keeps losing its position right away.
 const TRIES_MAX: u32 = 8;
 
-/// After a place in the queue was kept for longer than this, the count of attempts starts anew.
+/// The count of attempts is reset if the client kept its position in the queue for longer than this.
 const TRIES_RESET_AFTER: Duration = Duration::from_secs(1);
 
 /// The timeout of one request to release a lock or a place in its queue.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The delay before a failed release is retried, or a command that the members do not know yet.
+/// The delay before retrying a failed release, or a command that the members do not support yet.
 const RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// How long members may refuse a newer command as unknown before the client reports an error. A new cluster
@@ -95,7 +95,7 @@ impl Client {
         let progress = AcquireState { done: Some(Box::new(done)), lease: None, since: now(), tries: 0 };
         let acquisition = Arc::new(Acquisition {
             inner: Arc::clone(&self.inner),
-            // A place in the queue is given up by an explicit request of the client, and never because a
+            // A waiting client has no deadline. It leaves the queue only by an explicit request, never because a
             // deadline has passed at some member.
             deadline: if acquire.wait { Instant::NEVER } else { now() + acquire.timeout },
             acquire,
@@ -138,8 +138,8 @@ impl Acquisition {
     fn begin_again(self: &Arc<Self>) {
         let mut progress = locked(&self.progress);
         progress.lease = None;
-        // A client that waits for long may lose its place now and then. Only losses in quick succession add
-        // up.
+        // A client that waits a long time may lose its position now and then, so only losses in quick succession are
+        // counted.
         if now() - progress.since > TRIES_RESET_AFTER {
             progress.tries = 0;
         }
@@ -151,7 +151,7 @@ impl Acquisition {
     fn queue(self: &Arc<Self>, lease: LeaseId) {
         let AcquireOptions { purpose, name, value, wait, .. } = self.acquire.clone();
         let mut progress = locked(&self.progress);
-        // The acquisition was cancelled while the lease was requested, so the lease goes back unused.
+        // The acquisition was cancelled while the lease was being requested, so give the lease back unused.
         if progress.done.is_none() {
             drop(progress);
             self.inner.leases.leave(&self.inner, lease, &name);
@@ -173,7 +173,7 @@ impl Acquisition {
         };
         let this = Arc::clone(self);
         let answered = move |answer: Result<store::StoreAnswer, ClientFailure>| {
-            // A store refuses a command that it does not know as malformed.
+            // A store reports an unknown command as malformed.
             let is_unknown = answer == Err(ClientFailure::Refused(StoreRefusal::Malformed));
             if is_unknown && !has_replacement {
                 this.await_upgrade(lease);
@@ -211,7 +211,7 @@ impl Acquisition {
                 leases.leave(&self.inner, lease, name);
                 self.finish(Ok(None));
             }
-            // An operator has deleted the key of this place in the queue. The client joins the queue again.
+            // An operator has deleted the key of this client's queue entry, so the client joins the queue again.
             Ok(store::CommandOutcome::Released { .. }) => {
                 leases.leave(&self.inner, lease, name);
                 self.begin_again();
@@ -228,7 +228,7 @@ impl Acquisition {
                 leases.lose(lease);
                 self.begin_again();
             }
-            // The lease may have a place in the queue, or may still get one.
+            // The lease may already be in the queue, or may still be added to it.
             Err(ClientFailure::Unknown) => {
                 leases.note_unknown(lease, name);
                 give_back(&self.inner, lease, name);
@@ -306,10 +306,10 @@ impl HeldLock {
         timeout: Duration,
         done: impl FnOnce(Result<bool, ClientFailure>) + Send + 'static,
     ) {
-        // Otherwise dropping `self` would release the lock a second time.
+        // Set `kept`, because otherwise dropping `self` would release the lock a second time.
         self.kept = true;
         let (inner, lease, name) = (Arc::clone(&self.inner), self.lease, self.name.clone());
-        // A lost lock needs no command: its key is deleted, or goes with its lease.
+        // A lost lock needs no release command, because its key is already deleted or will be deleted with its lease.
         if self.is_over() {
             inner.leases.leave(&inner, lease, &name);
             done(Ok(false));
@@ -327,7 +327,7 @@ impl HeldLock {
 
     /// Returns whether the lock is lost, and stops watching for its loss.
     fn is_over(&self) -> bool {
-        // `is_lost` comes first, because a settled lock no longer checks its lease.
+        // Call `is_lost` before `settle`, because a settled lock no longer checks its lease.
         let is_lost = self.lost.is_lost();
         self.lost.settle();
         self.inner.leases.unwatch(self.lease, &self.name);
@@ -358,7 +358,7 @@ fn give_back(inner: &Arc<ClientInner>, lease: LeaseId, name: &Bytes) {
     inner.command(&command, now() + RELEASE_TIMEOUT, Box::new(answered));
 }
 
-/// Handles the outcome of a release: a failed one is retried.
+/// Handles the outcome of a release, and retries the release if it failed.
 fn handle_release(inner: &Arc<ClientInner>, lease: LeaseId, name: Bytes, done: bool) {
     if done {
         inner.leases.leave(inner, lease, &name);
@@ -373,8 +373,8 @@ fn handle_release(inner: &Arc<ClientInner>, lease: LeaseId, name: Bytes, done: b
     }
 }
 
-/// Leaves a queue in which a command of this client still waits; that command is answered, too. If leaving
-/// fails, the lock is released as soon as it is granted.
+/// Leaves a queue in which a command of this client is still waiting. Leaving also causes that command to be answered.
+/// If leaving fails, the lock is released as soon as it is granted.
 fn leave_queue(inner: &Arc<ClientInner>, lease: LeaseId, name: Bytes) {
     // The lease stays reserved until this release is answered too. Otherwise the release could hit the next
     // acquisition of the lock.

@@ -22,7 +22,7 @@ use crate::system::locked;
 /// The timeout for asking a member whether a key exists.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Reports that a lock is lost: with its lease, or because its key was deleted.
+/// Reports that a lock is lost, either because its lease was lost or because its key was deleted.
 pub struct Lost {
     inner: Weak<ClientInner>,
     lease: LeaseId,
@@ -31,7 +31,7 @@ pub struct Lost {
     over: AtomicBool,
     /// Whether the holder has released the lock. From then on, `over` does not change.
     settled: AtomicBool,
-    /// The callbacks to call once, when the lock is lost, by their ids.
+    /// The callbacks by id. Each is called once, when the lock is lost.
     hear: Mutex<BTreeMap<u64, Box<dyn FnOnce() + Send>>>,
 }
 
@@ -76,7 +76,7 @@ impl Lost {
         id
     }
 
-    /// Drops a callback that has not been called. Its id may then be given to another one.
+    /// Drops a callback that has not been called. Its id may then be reused for another callback.
     pub fn stop_listening(&self, id: u64) {
         locked(&self.hear).remove(&id);
     }
@@ -92,7 +92,7 @@ impl Lost {
         let mut listeners = locked(&self.hear);
         self.over.store(true, Ordering::Release);
         let all = std::mem::take(&mut *listeners);
-        // A callback may call `listen`.
+        // Release the lock first, because a callback may call `listen`.
         drop(listeners);
         for hear in all.into_values() {
             hear();
@@ -103,7 +103,7 @@ impl Lost {
     pub(super) fn check(self: &Arc<Self>, inner: &Arc<ClientInner>) {
         let this = Arc::clone(self);
         let answered = move |answer: Result<StoreAnswer, ClientFailure>| {
-            // A failed query proves nothing. A key of another revision belongs to a later acquisition.
+            // A failed query proves nothing. A key that was created at another revision belongs to a later acquisition.
             if let Ok(StoreAnswer {
                 reply: CommandOutcome::Done(OperationOutcome::Range { entries, .. }),
                 ..

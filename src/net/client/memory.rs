@@ -41,7 +41,7 @@ struct MemoryConnection {
 
 #[derive(Default)]
 struct MemoryUsers {
-    /// The number of connections so far, which numbers the next one.
+    /// The number of connections opened so far, used to number the next connection.
     connections: u64,
     /// The number of open connections.
     open: u64,
@@ -79,16 +79,16 @@ impl MemoryMember {
         let mut named = locked(&NAMED);
         named.retain(|_, memory| memory.strong_count() > 0);
         let key = (std::process::id(), name.to_owned());
-        // A member that all clients have left may exist for as long as a thread handles its last answer. It
-        // is not used again.
+        // Do not reuse a member that all clients have left. Such a member may still exist while a thread handles its
+        // last answer.
         if let Some(memory) = named.get(&key).and_then(Weak::upgrade)
             && memory.await_one_more()
         {
             return Ok(memory);
         }
         let memory = Self::start()?;
-        // Until the caller has connected, another caller would take the member for one that all clients have
-        // left.
+        // Count this caller as expected. Otherwise, until it connects, another caller would conclude that all clients
+        // have left the member.
         locked(&memory.users).awaited += 1;
         named.insert(key, Arc::downgrade(&memory));
         Ok(memory)
@@ -138,7 +138,7 @@ impl Transport for MemoryConnection {
     }
 
     fn close(&self) {
-        // `Drop` closes again, and the connection must be counted out only once.
+        // `Drop` calls `close` again, and the count of open connections must be decremented only once.
         if !self.closed.swap(true, Ordering::AcqRel) {
             locked(&self.memory.users).open -= 1;
             let _ = self.memory.inputs.send(MemoryInput::Closed(self.number));
@@ -192,7 +192,7 @@ impl MemoryDriver {
         loop {
             let first =
                 inputs.recv_timeout((self.executor.next_alarm() - now()).min(Duration::from_secs(60)));
-            // The batch is complete before it is handled, so that clients which keep sending delay no answer.
+            // Collect the whole batch before handling it, so that clients that keep sending cannot delay any answer.
             let batch: Vec<MemoryInput> = first.into_iter().chain(inputs.try_iter()).collect();
             let time = now();
             self.executor.expire(time);

@@ -11,8 +11,8 @@
 //! regularly asks its member who leads, and moves to the leader. The client also leaves a member that does
 //! not answer this question.
 //!
-//! A client that has leases keeps a second, idle connection to another member ([`witness`]), and goes on over
-//! that one when the first has ended.
+//! A client that has leases keeps a second, idle connection to another member ([`witness`]), and switches to it when
+//! the first connection ends.
 
 mod connection;
 mod dialling;
@@ -55,16 +55,16 @@ pub struct Endpoints {
     pub secret: Option<Secret>,
     /// The certificates for TLS, if the members require TLS.
     pub tls: Option<Tls>,
-    /// Whether the client keeps to these addresses instead of following the leader, as when it asks a member
-    /// about itself.
+    /// Whether the client stays with these addresses instead of following the leader, for example to ask a member about
+    /// itself.
     pub stays: bool,
 }
 
 /// A client's [`Transport`] to the members of a cluster, over TCP.
 pub struct ClientNetwork {
     shared: Arc<SharedConnection>,
-    /// The fork count when the client was created. It differs in a forked child, which does not have
-    /// `thread`.
+    /// The fork count when the client was created. A forked child has a different count, and `thread` does not exist
+    /// there.
     forks: u64,
     turns: Arc<Turns>,
     runtime: Weak<Runtime>,
@@ -86,7 +86,7 @@ impl ClientNetwork {
         let runtime = Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
         let turns = Arc::<Turns>::default();
         let main_task = runtime.spawn(NetworkTask::new(endpoints, wait, Arc::clone(&shared)).run());
-        // Only the thread owns the runtime, which would panic if one of its own tasks dropped it.
+        // Only the thread owns the runtime, because dropping the runtime from one of its own tasks would panic.
         let (weak, theirs) = (Arc::downgrade(&runtime), Arc::clone(&turns));
         let thread = std::thread::Builder::new().name("coterie-client".to_owned());
         let thread = thread.spawn(move || {
@@ -107,8 +107,7 @@ impl ClientNetwork {
 
 impl Transport for ClientNetwork {
     fn submit(&self, timeout: Duration, ask: MemberRequest, respond: AnswerHandler) {
-        // A forked child has no thread that would answer, and may have inherited the inbox's lock while it
-        // was taken.
+        // A forked child has no thread that could answer, and may have inherited the inbox's lock in the locked state.
         if self.is_inherited() {
             respond(Err(ReplicaError::Stopped(
                 "the client belongs to the parent process; connect again in this one".into(),
@@ -117,8 +116,8 @@ impl Transport for ClientNetwork {
         }
         let (bytes, limit) = (weight(&ask), CLIENT_PAYLOAD_MAX / 2);
         if bytes > limit {
-            // No member accepts such a large frame: it would close the connection, on which other requests
-            // wait too.
+            // Fail the request here. A member would respond to such a large frame by closing the connection, on which
+            // other requests are waiting too.
             respond(Err(ReplicaError::TooLarge { bytes: bytes as u64, limit: limit as u64 }));
             return;
         }
@@ -208,14 +207,14 @@ struct NetworkTask {
     /// Whether the cluster is known to have the history that this client has seen. While the client had no
     /// connection, the cluster may have been rolled back to an earlier state.
     is_known: bool,
-    /// How many times in a row the member knew of no leader.
+    /// How many times in a row the member has reported that it knows of no leader.
     leaderless: u32,
     /// The timeout of the next attempt to connect.
     dial_timeout: Duration,
-    /// The longest of the latest round trips to a member.
+    /// The longest recent round-trip time to a member.
     round_trip: Duration,
-    /// The recent response time of the connected member. The client waits at least this long before it asks
-    /// again or tries another member: each move sends all its watches and leases to a busy leader again.
+    /// The recent response time of the connected member. The client waits at least this long before it asks again or
+    /// tries another member, because each move resends all of the client's watches and leases to a busy leader.
     lag: Duration,
     /// The addresses to dial, the likeliest first.
     addresses: Vec<String>,
@@ -226,7 +225,7 @@ struct NetworkTask {
 impl NetworkTask {
     fn new(endpoints: Endpoints, waits: bool, shared: Arc<SharedConnection>) -> Self {
         let addresses = endpoints.addresses.clone();
-        // Seeded by the clock, so that the clients of a machine do not all back off for the same time.
+        // Seed from the clock, so that the clients on one machine do not all back off for the same time.
         let random = Random::new(now().as_nanos());
         Self {
             endpoints: Arc::new(endpoints),
@@ -268,8 +267,8 @@ impl NetworkTask {
             match disconnect {
                 Disconnect::Closed => break,
                 Disconnect::Lost => {
-                    // The cluster may be restored from a backup before the next connection. A move to another
-                    // member leaves no such gap.
+                    // The history must be confirmed again, because the cluster may be restored from a backup before the
+                    // next connection. A move to another member leaves no such gap between connections.
                     self.is_known = false;
                     // The member may have stopped, so its address is dialled last.
                     self.addresses.retain(|other| *other != line.open.address);
@@ -284,10 +283,10 @@ impl NetworkTask {
             }
             self.fail_unrepeatable_requests();
         }
-        // The task of the witness ends with this one.
+        // The witness's task ends together with this task.
         locked(&self.shared.sockets).close_all();
         self.shared.notify_observer();
-        // Every request gets a reply, also one that the task has not taken from the inbox yet.
+        // Every request gets a reply, including those that the task has not yet taken from the inbox.
         let late = std::mem::take(&mut locked(&self.shared.inbox).asks);
         std::mem::take(&mut self.waiting).into_values().chain(late).for_each(WaitingRequest::stop);
     }

@@ -24,8 +24,8 @@ impl Stamps {
         self.session
     }
 
-    /// Returns how many commands there are from the oldest unanswered one to the latest: the members may have
-    /// to keep as many results.
+    /// Returns the number of commands from the oldest unanswered command to the latest. The members may have to keep
+    /// that many results.
     pub(super) fn span(&self) -> usize {
         self.answered.len()
     }

@@ -46,11 +46,11 @@ fn hand_over(client: &Client, to: NodeId, deadline: Instant, done: OnTransferred
             Ok(MemberAnswer::Transferred { leader, .. }) if leader == to => {
                 return done(Ok(MemberAnswer::Done));
             }
-            // An earlier attempt has succeeded, or the voter was elected by itself.
+            // An earlier attempt has succeeded, or the voter won an election without the transfer.
             Err(ClientFailure::NotLeader { leader, .. }) if leader == Some(to) => {
                 return done(Ok(MemberAnswer::Done));
             }
-            // Another member was elected, or the old leader again.
+            // Another member was elected, or the old leader was re-elected.
             Ok(_) => ClientFailure::Unknown,
             Err(failure) => failure,
         };

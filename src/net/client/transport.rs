@@ -24,7 +24,7 @@ pub type WatchHandler = Box<dyn FnMut(MemberResult) -> bool + Send>;
 pub struct MemberConnection {
     /// The member that takes the requests.
     pub member: NodeId,
-    /// A number that changes whenever one of the connections does.
+    /// A number that changes whenever one of the connections changes.
     pub number: u64,
     /// The transport's number for the socket to that member.
     pub socket: u64,
@@ -42,8 +42,8 @@ pub trait ConnectionObserver: Send + Sync {
     /// that its history is the same.
     fn seen(&self) -> Revision;
 
-    /// Returns whether the cluster, which is at this revision, can have the history that the client has seen.
-    /// If not, the client does not use the cluster any more.
+    /// Returns whether the cluster, which is at this revision, can have the history that the client has seen. If not,
+    /// the client stops using the cluster.
     fn knows(&self, revision: Revision) -> bool;
 
     /// Whether a lease is attached to this socket.
@@ -59,9 +59,9 @@ pub trait Transport: Send + Sync {
     /// that nothing happened, however often the request was sent.
     fn submit(&self, timeout: Duration, ask: MemberRequest, respond: AnswerHandler);
 
-    /// Watches keys: `hear` receives all replies to this one request until the connection ends. `number`
-    /// identifies the watch, and no other watch may have had it. Returns `false` if this transport supports
-    /// only requests with one reply.
+    /// Watches keys. `hear` receives all replies to this one request until the connection ends. `number` identifies the
+    /// watch, and must not have been used for another watch. Returns `false` if this transport supports only requests
+    /// with one reply.
     fn watch(&self, number: u64, watch: &WatchQuery, hear: WatchHandler) -> bool {
         let _ = (number, watch, hear);
         false
@@ -117,7 +117,7 @@ pub trait Transport: Send + Sync {
         turns::park(until, call)
     }
 
-    /// Closes the transport, without blocking. All requests that wait, and all later ones, are still
+    /// Closes the transport, without blocking. All pending requests, and all requests submitted later, are still
     /// answered.
     fn close(&self);
 }

@@ -1,9 +1,9 @@
-//! Decides which thread runs a client's tasks: the client's own, or a caller that waits for its reply.
+//! Decides which thread runs a client's tasks: the client's own thread, or a caller that is waiting for its reply.
 //!
-//! Handing a request to another thread costs two context switches, which is more than everything else that a
-//! client does for a request. So while one thread makes calls back to back, it sends the requests and
-//! receives the replies itself, and the client's thread sleeps. The client's thread takes over again when the
-//! calls stop, take long, or come from several threads.
+//! Handing a request to another thread costs two context switches, which is more than everything else that a client
+//! does for a request. So while one thread makes calls back to back, it sends the requests and receives the replies
+//! itself, and the client's thread sleeps. The client's thread takes over again when the calls stop, become slow, or
+//! come from several threads.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Wake, Waker};
@@ -18,8 +18,8 @@ use tokio::task::JoinHandle;
 use super::now;
 use crate::system::locked;
 
-/// The longest pause between two calls, and the longest call, after which callers still run the tasks. No
-/// thread serves the connection during such a pause, so it must be much shorter than the grace of a lease.
+/// Callers keep running the tasks only while no call, and no pause between two calls, lasts longer than this. No thread
+/// serves the connection during such a pause, so this limit must be much shorter than the grace period of a lease.
 const PAUSE_MAX: Duration = Duration::from_millis(2);
 /// The number of calls in a row after which callers run the tasks.
 const CALLS_MIN: u32 = 8;
@@ -99,7 +99,7 @@ impl Turns {
     fn enter(&self) -> bool {
         let time = now();
         let mut state = locked(&self.state);
-        // A second caller, or one after a pause, ends the series of calls.
+        // A concurrent caller, or a call that follows a pause, ends the series of calls.
         let follows = state.callers == 0 && time - state.changed <= PAUSE_MAX;
         state.callers += 1;
         state.changed = time;
@@ -109,8 +109,8 @@ impl Turns {
         }
         state.calls = state.calls.saturating_add(1);
         let runs = state.calls > CALLS_MIN;
-        // The client's thread is told once for each series. `Notify` keeps the signal if the thread does not
-        // wait yet.
+        // Notify the client's thread once per series of calls. `Notify` stores the signal if the thread is not waiting
+        // yet.
         if runs && !std::mem::replace(&mut state.is_lent, true) {
             drop(state);
             self.lent.notify_one();
@@ -131,7 +131,8 @@ impl Turns {
     /// Polls `call` on this thread until it is ready or `until` has come. Returns whether it is ready.
     pub(super) fn wait(&self, runtime: &Weak<Runtime>, until: Instant, call: &mut WaitingCall<'_>) -> bool {
         let runs = self.enter();
-        // A thread that runs the tasks of another client or of a member cannot run these.
+        // A thread that is already running the tasks of another client or of a member cannot run this client's tasks
+        // too.
         let runtime = runtime.upgrade().filter(|_| runs && Handle::try_current().is_err());
         let is_ready = match runtime {
             Some(runtime) => runtime.block_on(async {
@@ -209,7 +210,7 @@ mod tests {
         while !runs_here() {
             assert!(now() < until, "no call of a minute");
         }
-        // The task runs although nobody calls any more.
+        // The task runs even though no more calls are made.
         let (sender, heard) = crossbeam_channel::unbounded();
         handle.spawn(async move { sender.send(current().id()) });
         let by = heard.recv_timeout(Duration::from_secs(60));

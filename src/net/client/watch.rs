@@ -1,9 +1,9 @@
 //! Watches: the events of some keys, in batches and without gaps.
 //!
-//! A watch has a position in history, a revision, and asks any member for the events after it. The watch asks
-//! whether or not a caller waits for events. So its position advances while its keys do not change, and
-//! compaction overtakes it only when events that no caller has taken fill [`READY_BYTES_MAX`]. Then the watch
-//! fails, because that part of history is gone.
+//! A watch has a position in history, which is a revision, and asks any member for the events after that position. It
+//! keeps asking whether or not a caller is waiting for events, so its position advances even while its keys do not
+//! change. Compaction can overtake the watch only when the events that no caller has taken fill [`READY_BYTES_MAX`].
+//! The watch then fails, because that part of history is gone.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -24,7 +24,7 @@ use crate::system::locked;
 pub struct EventBatch {
     /// The events, in the order of their revisions.
     pub events: Vec<KeyEvent>,
-    /// The revision from which the watch goes on: all events before it were delivered.
+    /// The revision from which the watch continues. All events before it have been delivered.
     pub next: Revision,
 }
 
@@ -69,8 +69,8 @@ const POLL: Duration = Duration::from_secs(10);
 /// Deadlines are rounded up to a multiple of this.
 const GRID: Duration = Duration::from_secs(1);
 
-/// When the events that no caller has taken reach this size in bytes, no more are requested. One answer may
-/// exceed it.
+/// The watch stops requesting events when those that no caller has taken reach this size in bytes. A single answer may
+/// exceed this size.
 const READY_BYTES_MAX: usize = 1 << 20;
 
 impl Client {
@@ -119,8 +119,8 @@ impl Watcher {
             done(Ok(None));
         } else if let Some(ready) = progress.ready.take() {
             drop(progress);
-            // The watch may have stopped asking for lack of room. After an error, it asks again only when a
-            // caller waits again.
+            // The watch may have stopped requesting events because its buffer was full. After an error, it resumes only
+            // when a caller waits again.
             if ready.is_ok() {
                 self.ask_if_idle();
             }
@@ -135,7 +135,7 @@ impl Watcher {
         }
     }
 
-    /// Waits until the first revision of the watch is known: no event after that is missed. Only one caller
+    /// Waits until the first revision of the watch is known. No event after that revision is missed. Only one caller
     /// can wait at a time.
     pub fn begun(&self, done: impl FnOnce(Result<(), ClientFailure>) + Send + 'static) {
         let mut progress = locked(&self.progress);
@@ -147,7 +147,7 @@ impl Watcher {
         }
     }
 
-    /// Stops waiting for the next batch, which is kept for the next caller. Returns whether a caller waited.
+    /// Stops waiting for the next batch, which is kept for the next caller. Returns whether a caller was waiting.
     pub fn cancel(&self) -> bool {
         let waiter = locked(&self.progress).waiter.take();
         waiter.is_some()
@@ -157,7 +157,7 @@ impl Watcher {
     /// have come since.
     pub fn put_back(&self, mut batch: EventBatch) {
         let mut progress = locked(&self.progress);
-        // A kept error is dropped: it comes again when the watch asks next.
+        // A stored error is dropped, because it will recur on the watch's next request.
         if let Some(Ok(since)) = progress.ready.take() {
             batch.events.extend(since.events);
             batch.next = since.next;
@@ -169,7 +169,8 @@ impl Watcher {
     pub fn next_revision(&self) -> Option<Revision> {
         let progress = locked(&self.progress);
         match &progress.ready {
-            // The position has passed the events that no caller has taken, but a new watch must deliver them.
+            // The watch's position is already past the events that no caller has taken, but a new watch must deliver
+            // those events.
             Some(Ok(batch)) => batch.events.first().map(|event| event.entry.mod_revision),
             _ => progress.next,
         }
@@ -201,8 +202,8 @@ impl Watcher {
         }
     }
 
-    /// Asks for events. With `wait`, the member answers when there are events, and then sends each further
-    /// batch unasked if member and transport support subscriptions.
+    /// Asks for events. With `wait`, the member answers once there are events. If both the member and the transport
+    /// support subscriptions, the member then pushes each further batch without another request.
     fn ask(self: &Arc<Self>, wait: bool) {
         self.ask_or_subscribe(wait, wait && !self.inner.is_of_first_release());
     }
@@ -214,8 +215,8 @@ impl Watcher {
         // The callback holds the watch weakly, so that a watch which was dropped ends with the current
         // request.
         let this: Weak<Self> = Arc::downgrade(self);
-        // From a given revision on, each member learns the events sooner or later. The current revision must
-        // come from a quorum or from a leader with a lease.
+        // Any member can serve the events from a given revision on, because each learns them sooner or later. But the
+        // current revision must come from a quorum or from a leader with a lease.
         let consistency = if from.is_some() { Consistency::Stale } else { Consistency::Lease };
         let watch = WatchQuery {
             keys: self.keys.clone(),
@@ -227,13 +228,13 @@ impl Watcher {
         if subscribe && from.is_some() && self.subscribe(&watch) {
             return;
         }
-        // Deadlines are rounded so that thousands of waiting watches expire together: a scan for expired
-        // requests costs as much for one as for all.
+        // Round the deadlines so that thousands of waiting watches expire together, because a scan for expired requests
+        // costs the same however many it finds.
         let deadline =
             Instant::from_nanos((now() + POLL).as_nanos().next_multiple_of(GRID.as_nanos() as u64));
         let answered = move |answer: Result<StoreAnswer, ClientFailure>| {
             let Some(this) = this.upgrade() else { return };
-            // With `places`, the request is one that the first release knows, so its refusal is a real error.
+            // With `places` set, even the first release knows the request, so a refusal is a real error.
             if is_unknown(&answer) && !places {
                 this.inner.assume_first_release();
                 this.ask(wait);
@@ -285,8 +286,8 @@ impl Watcher {
         self.inner.transport.watch(self.number, watch, Box::new(hear))
     }
 
-    /// Handles an answer. Returns `None` if the watch is to stop asking, and otherwise whether its next
-    /// request waits for events (`true`) or only fetches the current revision.
+    /// Handles an answer. Returns `None` if the watch should stop asking. Otherwise returns whether the next request
+    /// waits for events (`true`) or only fetches the current revision (`false`).
     fn answered(self: &Arc<Self>, waited: bool, answer: Result<StoreAnswer, ClientFailure>) -> Option<bool> {
         let mut progress = locked(&self.progress);
         // A timeout does not end the wait for the first revision, because the watch asks again.
@@ -294,7 +295,7 @@ impl Watcher {
             if matches!(answer, Err(ClientFailure::Unavailable(_))) { None } else { progress.begun.take() };
         if let Some(begun) = begun {
             if let Ok(StoreAnswer { reply: CommandOutcome::Events { next, .. }, .. }) = &answer {
-                // The position is set before the callback runs, which may ask for it.
+                // Set the position before running the callback, because the callback may read the position.
                 progress.next = progress.next.or(Some(*next));
             }
             drop(progress);
@@ -323,8 +324,8 @@ impl Watcher {
             progress.keep(result);
             None
         };
-        // After an error the watch stops asking. It goes on when a caller has taken the error, or the batch
-        // before it, and waits again.
+        // After an error the watch stops asking. It resumes once a caller has taken the error (or the batch before the
+        // error) and waits again.
         let then = if failed { None } else { progress.continue_if_room(true) };
         progress.asking = then.is_some();
         drop(progress);
@@ -343,13 +344,13 @@ impl Drop for Watcher {
     }
 }
 
-/// Whether the member does not know the request, because it is of the first release.
+/// Whether the member does not know the request, because it runs the first release.
 const fn is_unknown(answer: &Result<StoreAnswer, ClientFailure>) -> bool {
     matches!(answer, Err(ClientFailure::Refused(StoreRefusal::Malformed) | ClientFailure::Rejected(_)))
 }
 
 impl WatchState {
-    /// Returns `wait` if the watch is to go on asking, and `None` if there is no room for more events.
+    /// Returns `wait` if the watch should keep asking, and `None` if there is no room for more events.
     fn continue_if_room(&mut self, wait: bool) -> Option<bool> {
         self.asking = self.has_room();
         self.asking.then_some(wait)
@@ -373,7 +374,7 @@ impl WatchState {
                 before.events.extend(batch.events);
                 before.next = batch.next;
             }
-            // This error can be dropped: it comes again once the earlier result was taken.
+            // This error can be dropped, because it will recur once the earlier result has been taken.
             (Some(_), Err(_)) => {}
             (ready, result) => *ready = Some(result),
         }

@@ -18,7 +18,7 @@ use crate::rpc::OwnedSocket;
 pub(super) struct AuditFile {
     path: PathBuf,
     file: OwnedSocket<File>,
-    /// The end of the trail after the last line of the file.
+    /// The head of the audit trail as of the file's last line.
     head: AuditHead,
     /// The member's directory, and the file in it that stores the number of the last line written. A new
     /// audit file continues from there, because the earlier lines are in a rotated file.
@@ -33,7 +33,8 @@ type LineWithEnd = (Vec<u8>, u64);
 impl AuditFile {
     /// Opens or creates the file, and removes an incomplete line from its end.
     pub(super) fn open(path: &Path, directory: &Path) -> io::Result<Self> {
-        // The path is opened again after a rotation, when the program may have another working directory.
+        // Make the path absolute, because it is reopened after a rotation, when the program may have a different
+        // working directory.
         let path = std::path::absolute(path)?;
         let file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&path)?;
         if !file.metadata()?.is_file() {
@@ -65,7 +66,7 @@ impl AuditFile {
         Ok(opened)
     }
 
-    /// Appends those of the lines that the file does not have yet.
+    /// Appends the lines that are not yet in the file.
     pub(super) fn append(&mut self, lines: &AuditLines) -> Result<(), MemberFailure> {
         self.try_append(lines).map_err(|error| self.failure(&error))
     }
@@ -89,7 +90,7 @@ impl AuditFile {
             self.head = AuditHead::default();
         }
         let (mut head, mut text, known) = (*after, &text[..], self.head.line.max(self.begins_after));
-        // After a restart, the member applies entries again whose lines were written before.
+        // After a restart, the member reapplies entries whose lines were already written, so skip those lines.
         let mut skipped =
             text.split_inclusive(|byte| *byte == b'\n').take(known.saturating_sub(head.line) as usize);
         if let Some(first) = skipped.next() {
@@ -101,7 +102,7 @@ impl AuditFile {
             // All these lines are in a file that was moved away.
             return Ok(());
         } else if head.line > self.head.line {
-            // The member has never seen the lines in between, because a snapshot has replaced their entries.
+            // Record a gap. The member has never seen the missing lines, because a snapshot has replaced their entries.
             self.file.write_all(&head.gap_after(&self.head))?;
             self.head = head;
         } else if !self.agrees_with(head)? {
@@ -130,8 +131,8 @@ impl AuditFile {
         Ok(written.is_none_or(|written| written.line != head.line || written == head))
     }
 
-    /// Returns the last complete line for which `is_early` holds, by bisection: it must hold for all lines
-    /// before.
+    /// Returns the last complete line for which `is_early` holds, by binary search. `is_early` must also hold for all
+    /// lines before that line.
     fn last_line(&self, is_early: impl Fn(&[u8]) -> bool) -> io::Result<Option<LineWithEnd>> {
         let (mut last, mut low, mut high) = (None, 0, self.file.metadata()?.len());
         while low < high {

@@ -61,16 +61,15 @@ impl BackupWriter {
         part.push(".part");
         let part = PathBuf::from(part);
         let file = create_private(&part)?;
-        // The roles have a page of their own, because a range of all keys leaves them out. Reading them
-        // requires the right to read everything, so a restricted user cannot make an incomplete backup by
-        // accident.
+        // The roles have a page of their own, because a range of all keys leaves them out. Reading the roles requires
+        // the right to read everything, so a restricted user cannot make an incomplete backup by accident.
         let next = KeyRange::One(Bytes::from_static(ROLES_KEY));
         Ok(Self { path: path.to_owned(), part, file, backup: None, length: 0, next })
     }
 
     /// Returns the query for the next page.
     pub fn query(&self) -> StoreQuery {
-        // All pages are read at the revision of the first, so the backup is consistent while clients write.
+        // All pages are read at the revision of the first page, so the backup is consistent even while clients write.
         let past = self.backup.as_ref().map_or(ReadAt::Now, |backup| ReadAt::At(backup.revision()));
         StoreQuery::Range(RangeQuery { past, limit: PAGE, ..RangeQuery::of(self.next.clone()) })
     }
@@ -87,7 +86,7 @@ impl BackupWriter {
         }
         let is_first = matches!(self.next, KeyRange::One(_));
         let last = entries.last().filter(|_| !is_first);
-        // A key with a zero byte appended is the least key after it.
+        // Appending a zero byte to a key gives the smallest key that follows it.
         self.next =
             last.map_or(KeyRange::all(), |last| KeyRange::From([&last.key[..], &[0]].concat().into()));
         let more = more || is_first;
@@ -105,7 +104,7 @@ impl BackupWriter {
     pub fn finish(mut self) -> io::Result<SavedBackup> {
         let backup = self.backup.take().ok_or(io::ErrorKind::UnexpectedEof)?;
         self.file.write_all_at(&backup.head(), 0)?;
-        // Synced before the rename, so that a crash never replaces an earlier backup with an incomplete one.
+        // Sync before the rename, so that a crash never replaces an earlier backup with an incomplete one.
         self.file.sync_all()?;
         fs::rename(&self.part, &self.path)?;
         sync_parent(&self.path)?;
@@ -115,7 +114,7 @@ impl BackupWriter {
 
 impl Drop for BackupWriter {
     fn drop(&mut self) {
-        // A finished backup has its final name already, and this removes nothing.
+        // If the backup was finished, the file has already been renamed, so this removes nothing.
         let _ = fs::remove_file(&self.part);
     }
 }
@@ -131,19 +130,19 @@ pub struct StoppedMember {
     /// The last entry of the member's log. Of several directories, the one with the greatest position has the
     /// most recent data.
     pub last: Position,
-    /// Whether the directory has all acknowledged writes, because no other member votes. Other voters may
-    /// have acknowledged writes that this member has never received.
+    /// Whether the directory is known to have all acknowledged writes, which is the case if no other member votes.
+    /// Other voters may have acknowledged writes that this member never received.
     pub is_complete: bool,
-    /// Whether the directory records the quota under which its log is applied. A directory from an earlier
-    /// release does not until its first snapshot.
+    /// Whether the directory records the quota under which its log is applied. A directory from an earlier release
+    /// records the quota only from its first snapshot on.
     pub knows_quota: bool,
     store: Store,
 }
 
 impl StoppedMember {
-    /// Reads the directory of a stopped member. Applies all entries of its log, because those that it does
-    /// not know to be committed may have been acknowledged, too. `quota` is the member's quota, and is given
-    /// only if the directory does not record it.
+    /// Reads the directory of a stopped member. Applies all entries of its log, because even entries that the member
+    /// does not know to be committed may have been acknowledged. `quota` is the member's quota, and is given only if
+    /// the directory does not record it.
     pub fn read(data_dir: &Path, quota: Option<u64>) -> Result<Self, StartError> {
         let directory = DataDirectory::find(data_dir)?;
         let unusable = |complaint: &str| MemberFailure::damaged(directory.path(), None, complaint);
@@ -220,16 +219,16 @@ pub struct RestoreTarget {
     pub quota: u64,
 }
 
-/// Returns the fingerprint of the backup that a member was restored from; `None` if it began with an empty
-/// directory, or was restored by an earlier release. Such members have odd ids. An even id has the
-/// fingerprint in its upper half, so members compare their backups by the ids in their handshakes.
+/// Returns the fingerprint of the backup that a member was restored from. Returns `None` if the member began with an
+/// empty directory or was restored by an earlier release; such members have odd ids. An even id has the fingerprint in
+/// its upper half, so members can compare their backups through the ids in their handshakes.
 pub(super) const fn backup_of(id: NodeId) -> Option<u64> {
     if id.0 & 1 == 0 { Some(id.0 >> 32) } else { None }
 }
 
-/// Returns a new id for a restored member: see [`backup_of`]. The rest is random, because each directory has
-/// its own votes and log, and so must never be taken for another one that was restored with the same
-/// arguments.
+/// Returns a new id for a restored member, with the backup's fingerprint in its upper half (see [`backup_of`]). The
+/// lower half is random, because each directory has its own votes and log, and so must never be mistaken for another
+/// directory that was restored with the same arguments.
 fn restored_id(backup: &[u8], member: &RestoreTarget) -> Result<NodeId, MemberFailure> {
     // The fingerprint covers the settings: members with different quotas would refuse different writes, and
     // members with different peers could form two clusters.
@@ -237,13 +236,13 @@ fn restored_id(backup: &[u8], member: &RestoreTarget) -> Result<NodeId, MemberFa
         member.peers.keys().fold(member.quota, |seed, name| xxh3_64_with_seed(name.as_bytes(), seed));
     let fingerprint = xxh3_64_with_seed(backup, settings) >> 32;
     let random = random_bytes().map_err(|error| MemberFailure::Internal { complaint: error.to_string() })?;
-    // At least 2, because 0 is the id in the hello of clients.
+    // The lower half is at least 2, because clients use the id 0 in their hello.
     Ok(NodeId(fingerprint << 32 | u64::from(u32::from_le_bytes(random).max(2) & !1)))
 }
 
-/// Creates the data directory of a member from a backup. The members that are restored from one backup with
-/// the same `peers` form a new cluster when all of them run, as those with empty directories do. Returns the
-/// revision at which they begin.
+/// Creates the data directory of a member from a backup, and returns the revision at which the member begins. Members
+/// that are restored from the same backup with the same `peers` form a new cluster once all of them are running, just
+/// as members with empty directories do.
 pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     let wrong = |setting, complaint| ConfigError { setting, complaint };
     let unreadable = |what: &dyn std::fmt::Display| wrong("file", format!("{}: {what}", file.display()));
@@ -251,8 +250,8 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     if !peers.is_empty() && !peers.contains_key(name) {
         return Err(wrong("peers", format!("{name:?} is not among them")).into());
     }
-    // A restored member is a new one. An old write-ahead log in its directory would bring back the old id and
-    // log. A fresh ext4 volume has `lost+found`.
+    // The directory must be empty, because a restored member is a new member, and an old write-ahead log would bring
+    // back the old id and log. `lost+found` is allowed, because a fresh ext4 volume has it.
     let is_empty = fs::read_dir(data_dir).map_or(true, |mut entries| {
         entries.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found"))
     });
@@ -264,12 +263,12 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     let backup = Bytes::from(fs::read(file).map_err(|error| unreadable(&error))?);
     let store = Store::from_backup(&backup, *quota).map_err(|what| unreadable(&what))?;
     let (id, revision) = (restored_id(&backup, member)?, store.revision());
-    // The ids of the others are not known yet, so the entry after the snapshot names the members. A member
-    // that is added later receives both.
+    // The other members' ids are not known yet, so the members are listed in the entry after the snapshot. A member
+    // that is added later receives both the snapshot and that entry.
     let alone = (1, Arc::new(Membership::new([(id, WEIGHT)], [])));
     let membership = if peers.len() > 1 { (0, Arc::default()) } else { alone.clone() };
-    // The ids of sessions are log indexes. The log begins at the revision, far beyond the old indexes, so
-    // that the sessions of old clients are not given out again.
+    // Session ids are log indexes. The new log begins at an index equal to the revision, far beyond the old indexes, so
+    // that the session ids of old clients are not issued again.
     let last = Position { term: 1, index: revision };
     let bytes = Machine::open(id, store, SessionLimits::default(), SnapshotStore::new()).to_snapshot();
     let snapshot =

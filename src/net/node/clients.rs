@@ -37,7 +37,7 @@ pub(super) struct ServedConnection {
     version: u16,
     /// The version of the frames in which large replies are sent in parts, if the client can read parts.
     parts: Option<u16>,
-    /// The replies from the present batch of inputs.
+    /// The replies from the current batch of inputs.
     replies: Mutex<AnswerBatch>,
     /// See [`Agreement::reads_large_replies`].
     pub(super) reads_large_replies: bool,
@@ -46,14 +46,14 @@ pub(super) struct ServedConnection {
     waiting: AtomicUsize,
     /// Signals that replies were sent, so that [`ServedConnection::has_room`] may be true again.
     room: Notify,
-    /// The leases held over this connection, grouped by the member at the end of the holder's second
-    /// connection.
+    /// The leases held over this connection, grouped by the client's witness: the member to which its second connection
+    /// goes.
     holds: Mutex<BTreeMap<Option<NodeId>, ConnectionLeases>>,
-    /// The client's watches, by the client's ids for them, with the request to the replica that each is
-    /// waiting for.
+    /// The client's watches, keyed by the ids that the client gave them. Each value is the replica request that the
+    /// watch is waiting for.
     watches: Mutex<BTreeMap<u64, RequestId>>,
     open: AtomicBool,
-    /// The time that the client needs to connect again, in nanoseconds; 0: no longer than usual.
+    /// The time that the client needs to reconnect, in nanoseconds. 0 means that it needs no longer than usual.
     grace: AtomicU64,
 }
 
@@ -114,8 +114,8 @@ impl ServedConnection {
         self.tell(priority, id, reply)
     }
 
-    /// As [`ServedConnection::reply`], for a reply that ends no request. Replies of the same priority keep
-    /// their order.
+    /// Like [`ServedConnection::reply`], but for a reply that does not complete a request. Replies of the same priority
+    /// keep their order.
     pub(super) fn tell(&self, priority: Priority, id: u64, reply: MemberResult) -> bool {
         let mut replies = locked(&self.replies);
         replies.bytes += size(&reply);
@@ -130,7 +130,8 @@ impl ServedConnection {
         if self.open.load(Relaxed) { queued() } else { 0 }
     }
 
-    /// Replaces a reply that the client cannot read, and would take for a broken connection, by an error.
+    /// Replaces a reply with an error if it is too large for the client, which would mistake it for a broken
+    /// connection.
     pub(super) fn fit(&self, reply: MemberResult) -> MemberResult {
         // The rest of the frame takes a few bytes, too.
         let limit = if self.reads_large_replies { REPLY_PAYLOAD_MAX } else { PEER_PAYLOAD_MAX } - 64;
@@ -138,7 +139,7 @@ impl ServedConnection {
             Ok(MemberAnswer::Queried(answer)) if answer.len() > limit => {
                 Err(ReplicaError::TooLarge { bytes: answer.len() as u64, limit: limit as u64 })
             }
-            // Any other error would say that the command had no effect.
+            // Report an unknown outcome, because any other error would mean that the command had no effect.
             Ok(MemberAnswer::Result { result, .. }) if result.len() > limit => Err(ReplicaError::Unknown),
             reply => reply,
         }
@@ -192,8 +193,8 @@ impl ServedConnection {
                     frame::write_in(self.version, REPLIES, 0, out, |payload| now.encode(payload));
                 }),
             };
-            // A reply must not be skipped silently. The end of the connection tells the client that outcomes
-            // are unknown.
+            // A reply must not be dropped silently. Closing the connection tells the client that the outcomes of its
+            // requests are unknown.
             if !sent {
                 self.close();
             }
@@ -201,7 +202,7 @@ impl ServedConnection {
         }
     }
 
-    /// Returns the bytes that precede the answer to a query in a frame of its own.
+    /// Returns the frame bytes that precede a query's answer, when that answer is sent in a frame of its own.
     fn head_of(&self, id: u64, answer: &Bytes) -> Vec<u8> {
         let envelope = |payload: &mut Vec<u8>| {
             vec![AnswerEnvelope { id, reply: Ok(MemberAnswer::Queried(Bytes::new())) }].encode(payload);
@@ -220,8 +221,7 @@ impl ServedConnection {
         let is_outdated = |lease, attachment| replica.is_outdated(lease, attachment);
         let mut holds = locked(&self.holds);
         if !holds.contains_key(&other) {
-            // The client has a new witness, so the leases that it held with earlier ones are about to be
-            // outdated.
+            // The client has a new witness, so the leases that it held with earlier witnesses are about to be outdated.
             holds
                 .retain(|_, leases| leases.iter().any(|(lease, attachment)| !is_outdated(lease, attachment)));
         }
@@ -238,13 +238,13 @@ impl ServedConnection {
             .any(|(lease, attachment)| is_attached(lease, attachment))
     }
 
-    /// Takes the leases held over this connection, grouped by the member at the end of the client's second
-    /// connection.
+    /// Takes the leases held over this connection, grouped by the client's witness: the member to which its second
+    /// connection goes.
     pub(super) fn take_holds(&self) -> BTreeMap<Option<NodeId>, ConnectionLeases> {
         std::mem::take(&mut locked(&self.holds))
     }
 
-    /// Returns the time that the client needs to connect again, if it is longer than usual, and forgets it.
+    /// Returns the time that the client needs to reconnect, if it is longer than usual, and resets the stored value.
     pub(super) fn take_grace(&self) -> Duration {
         Duration::from_nanos(self.grace.swap(0, Relaxed))
     }
@@ -256,7 +256,7 @@ impl ServedConnection {
         self.out.push(Priority::Urgent, |out| ping(self.version, Some(grace), out));
     }
 
-    /// Closes the connection after the queued data was sent.
+    /// Closes the connection once the queued data has been sent.
     pub(super) fn close(&self) {
         self.open.store(false, Relaxed);
         self.out.close();
@@ -303,7 +303,7 @@ pub(super) async fn serve(
         Some(end)
     };
     let end = tokio::select! {
-        // First, so that no further request is read with rights that the client has lost.
+        // Poll `dismissal` first, so that no further request is read with rights that the client has lost.
         biased;
         () = dismissal => None,
         end = exchange => end,
@@ -329,8 +329,8 @@ async fn hear(
             continue;
         }
         frames.fill(SILENCE_MAX, counters).await?;
-        // A client that uploads a large request hears nothing else meanwhile, and would consider this member
-        // dead.
+        // Send a ping, because a client that is uploading a large request hears nothing else in the meantime, and would
+        // consider this member dead.
         if frames.makes_progress(super::clock::now()) {
             connection.out.push(Priority::Urgent, |out| ping(connection.version, None, out));
         }

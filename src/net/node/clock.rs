@@ -25,7 +25,8 @@ impl ThreadAlarm {
         // allowed.
         let at = Moment::now() + next.since(now()).min(Duration::from_secs(1 << 20));
         let Self(sleep) = self;
-        // Waking up too early costs less than setting the timer again each time.
+        // Keep a timer that fires slightly early, because an early wake-up costs less than resetting the timer every
+        // time.
         if sleep.is_elapsed() || at < sleep.deadline() || at > sleep.deadline() + Duration::from_millis(20) {
             sleep.as_mut().reset(at);
         }

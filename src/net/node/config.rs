@@ -28,8 +28,8 @@ pub struct Config {
     /// cluster is formed; later the log determines the members. Empty: the member forms a cluster alone. A
     /// member that is to be added to an existing cluster lists the members of that cluster.
     pub peers: BTreeMap<String, String>,
-    /// Whether the member never forms a cluster. Without a log it waits to be added to one, and talks to no
-    /// peer before [`Member::admit_peers`](super::Member::admit_peers).
+    /// Whether the member only joins an existing cluster and never forms one. If it has no log, it waits to be added to
+    /// a cluster, and talks to no peer until [`Member::admit_peers`](super::Member::admit_peers) is called.
     pub joins: bool,
     /// The directory for the member's write-ahead log and snapshots. Each member needs its own.
     pub data_dir: PathBuf,
@@ -58,14 +58,14 @@ pub struct Config {
     /// The clocks of the members must not differ in speed by more than 10 %. All members must use the same
     /// value. `None`: no leases.
     pub read_lease: Option<Duration>,
-    /// How long a lease of the store lasts after the connection of its holder has ended. Default 30 ms;
-    /// `None`: its time to live.
+    /// How long a lease in the store lasts after its holder's connection has ended. With `None`, the lease lasts for
+    /// its time to live. Default 30 ms.
     pub grace: Option<Duration>,
     /// The minimum time for which a revision of the store stays readable. `None`: until a client compacts the
     /// history. Default 1 h.
     pub history: Option<Duration>,
-    /// The greatest size of the store, in bytes, which this member sets for the cluster while it leads.
-    /// `None`: the cluster keeps its quota, and a new one has 2 GiB.
+    /// The maximum size of the store, in bytes. This member sets it for the whole cluster while it is the leader. With
+    /// `None`, the cluster keeps its current quota, and a new cluster gets 2 GiB.
     pub quota: Option<u64>,
     /// The size of a segment of the write-ahead log, in bytes. Default 64 MiB.
     pub segment_bytes: u64,
@@ -81,9 +81,9 @@ pub struct Config {
     pub watches_max: usize,
     /// The greatest number of leases of one client. Default 65,536.
     pub leases_max: usize,
-    /// The newest version of the formats that this member sends and writes
-    /// ([`coterie_core::base::wire::VERSION`]). Default: the version of this build. During an upgrade of the
-    /// members, set the previous version to be able to go back: the previous build can then read all data.
+    /// The newest version of the formats that this member sends and writes ([`coterie_core::base::wire::VERSION`]).
+    /// Default: the version of this build. To keep a rollback possible while the members are upgraded, set the previous
+    /// version, so that the previous build can read all data.
     pub format_version: u16,
 }
 
@@ -97,22 +97,22 @@ pub enum SecretSource {
     Automatic,
     /// The secret itself, at least 16 bytes.
     Bytes(Vec<u8>),
-    /// The contents of this file, without white space at both ends. It is read again for each connection, and
-    /// may name further secrets to accept ([`Secret::from_file`]).
+    /// The contents of this file, without leading and trailing white space. The file is read again for each connection,
+    /// and may list further secrets to accept ([`Secret::from_file`]).
     File(PathBuf),
     /// No secret: everyone who can reach the port has access, unless certificates are required.
     None,
 }
 
-/// The certificates for TLS. Both ends of a connection present theirs.
+/// The certificates for TLS. Both ends of a connection present a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Certificates {
     /// This member's certificate, followed by the intermediate certificates up to the authority.
     pub certificate: Pem,
     /// The private key of the certificate.
     pub key: Pem,
-    /// The certificate of the authority that must have signed the certificates of the other ends, and perhaps
-    /// its revocation list.
+    /// The certificate of the authority that must have signed the other side's certificate, and optionally the
+    /// authority's revocation list.
     pub authority: Pem,
 }
 
@@ -132,7 +132,7 @@ impl From<InvalidSetting> for ConfigError {
     }
 }
 
-/// Settings that were checked, with the values that follow from them.
+/// Validated settings, with the values that are derived from them.
 #[derive(Clone, Debug)]
 pub(super) struct Checked {
     pub(super) config: Config,
@@ -236,14 +236,14 @@ impl Config {
     fn credentials(&self) -> Result<Credentials, ConfigError> {
         let loopback = self.is_on_loopback()?;
         let tls = self.tls.as_ref().map(Certificates::load).transpose()?;
-        // A member that is alone dials nobody.
+        // A member that forms a cluster alone dials nobody.
         let dials = self.peers.len() > 1 || self.joins;
         if let Some(Err(error)) = tls.as_ref().filter(|_| dials).map(Tls::check_dialling) {
             return complain("tls", error.to_string());
         }
         let secret = self.own_secret("secret", &self.secret, loopback && tls.is_none())?;
         let is_required = !loopback && tls.is_none() && !self.insecure;
-        // Everyone who can reach the port could read and write all data.
+        // Without a secret, everyone who can reach the port could read and write all data.
         if is_required && secret.is_none() {
             return complain(
                 "listen",
@@ -278,7 +278,8 @@ impl Config {
     ) -> Result<Option<Secret>, ConfigError> {
         let secret =
             source.load(&self.cluster, loopback).map_err(|error| ConfigError { setting, ..error })?;
-        // Users' named secrets are derived from the members' secret, so that cannot itself be a named secret.
+        // Users' named secrets are derived from the members' secret, so the members' secret cannot itself be a named
+        // secret.
         if let Some(user) = secret.as_ref().and_then(Secret::user) {
             return complain(
                 setting,
@@ -290,7 +291,7 @@ impl Config {
 
     fn replica(&self) -> replica::ReplicaSettings {
         let lease = self.read_lease.map(|length| LeaderLease { length, drift: length / 10 });
-        // Heartbeats renew the lease. With three in each lease, a single lost one does not let it expire.
+        // Heartbeats renew the lease. With three heartbeats per lease, losing one does not let the lease expire.
         let heartbeat =
             self.read_lease.map_or(raft::RaftSettings::default().heartbeat_interval, |length| length / 3);
         let raft = raft::RaftSettings {

@@ -81,8 +81,8 @@ impl DataDirectory {
         for made in new.into_iter().chain([path]) {
             sync_parent(made).map_err(complain)?;
         }
-        // The file is emptied only once the lock is held, because until then it names the holder. The system
-        // releases the lock when the process ends, so none is ever stale.
+        // Empty the file only after taking the lock, because until then the file holds the process id of the lock's
+        // holder. The operating system releases the lock when a process ends, so a lock is never stale.
         let mut lock = OwnedSocket::new(open_private(&path.join("LOCK")).map_err(complain)?);
         if !try_lock(&lock).map_err(complain)? {
             let holder = fs::read_to_string(path.join("LOCK")).unwrap_or_default();
@@ -93,7 +93,7 @@ impl DataDirectory {
         lock.set_len(0)
             .and_then(|()| lock.write_all(std::process::id().to_string().as_bytes()))
             .map_err(complain)?;
-        // The program may change its working directory.
+        // Make the path absolute, because the program may change its working directory.
         let path = fs::canonicalize(path).map_err(complain)?;
         let reserve = Arc::new(Reserve::take(&path, segment_bytes)?);
         Ok(Self { path, reserve, _lock: lock })
@@ -176,7 +176,7 @@ impl DataDirectory {
         self.replace(QUOTA, &[&quota[..], &crc32c::crc32c(&quota).to_le_bytes()].concat())
     }
 
-    /// Writes durably why the member must not start again.
+    /// Durably records why the member must not start again.
     pub(super) fn write_superseded(&self, complaint: &str) -> Result<(), MemberFailure> {
         self.replace(SUPERSEDED, complaint.as_bytes())
     }
@@ -265,12 +265,12 @@ impl MemberIdentity {
     }
 }
 
-/// Creates or empties a file. Only this user can read a new one.
+/// Creates or truncates a file. A newly created file is readable only by the current user.
 pub(super) fn create_private(path: &Path) -> io::Result<File> {
     OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(path)
 }
 
-/// As [`create_private`], but an existing file keeps its contents, and can be read.
+/// Like [`create_private`], but keeps the contents of an existing file, and also opens the file for reading.
 pub(super) fn open_private(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(path)
 }
@@ -287,7 +287,8 @@ pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
         None => return Ok(()),
     };
     match sync_directory(parent) {
-        // A process that may not read the parent has not created a name in it either.
+        // Ignore this error, because a process that may not read the parent directory has not created an entry in it
+        // either.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         done => done,
     }

@@ -73,8 +73,8 @@ pub(super) struct Driver {
 pub(super) struct MemberWork {
     requests: RequestTable,
     reads: ReadLanes,
-    /// The pending requests of watches and connections that ended in this batch of inputs. They are abandoned
-    /// together, because finding one takes as long as finding all.
+    /// The pending requests of watches and connections that ended in this batch of inputs. They are abandoned together,
+    /// because finding one request takes as long as finding all of them.
     abandoned: Vec<RequestId>,
     /// The messages to other members from this batch of inputs.
     messages: Vec<(NodeId, ReplicaMessage)>,
@@ -88,7 +88,8 @@ pub(super) struct MemberWork {
     too_new: BTreeMap<NodeId, SnapshotId>,
     /// The members of other clusters that have connected. Their messages are dropped.
     foreign: BTreeSet<NodeId>,
-    /// The peers that know this member's name under another id, while this member is empty.
+    /// The peers that know this member's name under another id. This matters only while this member's membership is
+    /// empty.
     mistaken: BTreeSet<NodeId>,
     /// Whether a peer of this cluster has completed a handshake since the start.
     has_met_peer: bool,
@@ -105,14 +106,14 @@ pub(super) struct MemberWork {
     semantics: u16,
     /// The identity of callers in this process.
     own_caller: Caller,
-    /// The commands that wait until the member knows whether commands name their caller.
+    /// The commands that are held until the member knows whether commands must identify their caller.
     held: HeldRequests,
     /// The requests that wait until the member knows the roles and the members.
     awaiting_roles: HeldRequests,
     /// Whether the member has caught up with a majority since its start. With certificates and roles, this is
     /// reset whenever the member has no leader.
     has_caught_up: bool,
-    /// The read by which the member learns that it has caught up, while it is pending.
+    /// The pending read, if any, whose answer tells the member that it has caught up.
     roles_probe: Option<RequestId>,
     outages: OutageWatch,
     observations: Observations,
@@ -123,8 +124,8 @@ pub(super) struct MemberWork {
     leader: Option<(u64, NodeId)>,
 }
 
-/// The id of all requests that the driver makes itself. Their answers are dropped. [`RequestTable`] never
-/// gives out this id, whose lower half would be the last of 2^32 slots.
+/// The id of all requests that the driver makes itself. Their answers are dropped. [`RequestTable`] never issues this
+/// id, because its lower half would refer to the last of 2^32 slots.
 pub(super) const INTERNAL_REQUEST: u64 = u64::MAX;
 /// The size by which the store must have shrunk before memory is returned to the system, in bytes.
 const SHRUNK_MIN: u64 = 16 << 20;
@@ -135,7 +136,7 @@ const PIECES_MAX: usize = 16;
 /// The time for which lines of the audit trail are collected, so that another thread is not woken for each
 /// write.
 const AUDIT_EVERY: Duration = Duration::from_millis(50);
-/// The time for which queued data may still be sent when a member has closed.
+/// How long the member keeps sending queued data after it has closed.
 const LINGER: Duration = Duration::from_millis(100);
 
 impl Driver {
@@ -175,14 +176,14 @@ impl Driver {
                 self.take(now, input);
             }
             self.notice_outage(now);
-            // Timers come after the inputs: after a pause of this thread, the leader's heartbeat may be among
-            // them, and makes the election unnecessary.
+            // Handle timers after the inputs. If this thread was paused, the inputs may include the leader's heartbeat,
+            // which makes an election unnecessary.
             self.executor.expire(now);
             self.probe_roles(now);
             self.advance_watches(now);
             self.run_effects(now);
-            // The entries that were just applied may have settled the roles or the semantics for which
-            // requests wait.
+            // The entries that were just applied may have determined the roles or the semantics version that held
+            // requests are waiting for.
             if self.release_awaiting_roles(now) | self.release_held(now) {
                 self.run_effects(now);
             }
@@ -194,8 +195,8 @@ impl Driver {
             self.go_on_closing(now);
             self.note_round(now);
             self.publish(now);
-            // Lets the network tasks send what was queued, before the next inputs are taken but after the
-            // lease was published.
+            // Let the network tasks send what was queued. This happens after the lease is published and before the next
+            // inputs are taken.
             clock::yield_to_ready_tasks().await;
             self.start_sync();
         }
@@ -290,16 +291,16 @@ impl Driver {
             }
         }
         if self.work.reads.has_work() {
-            // The rest follows in the next round, also if no input comes.
+            // Handle the remaining reads in the next round, even if no input arrives.
             self.inbox.wake();
         }
-        // Each message takes a system call. So clients come first, because they wait for their replies; then
-        // the other members, which have yet to sync what they receive; and this member's write-ahead log
-        // last.
+        // Each message takes a system call, so the order matters. Clients come first, because they are waiting for
+        // their replies. The other members come next, because they still have to sync what they receive. This member's
+        // write-ahead log comes last.
         for connection in self.work.replied.drain(..) {
             connection.send_replies();
         }
-        // With messages, `run` starts the sync after it has yielded to the tasks that send them.
+        // If there are messages, `run` starts the sync instead, after it has yielded to the tasks that send them.
         if self.work.messages.is_empty() {
             self.start_sync();
         }
@@ -353,11 +354,12 @@ impl Driver {
         }
     }
 
-    /// Makes requests on behalf of the member itself. The replica handles them after the present effects.
+    /// Makes requests on behalf of the member itself. The replica handles them after the current effects.
     fn ask(&mut self, requests: impl IntoIterator<Item = ReplicaRequest>) {
         for request in requests {
             if let ReplicaRequest::WorksBy(semantics) = request {
-                // A peer of an earlier release would execute the following commands differently.
+                // Require this semantics version from peers, because a peer of an earlier release would execute the
+                // following commands differently.
                 self.network.require(semantics);
                 self.work.semantics = semantics;
             }
@@ -398,11 +400,10 @@ impl Driver {
             // More replies follow, unless this one ends the watch.
             RequestSource::Watcher(connection, number, mut subscription) => {
                 let goes_on = subscription.hear(&reply);
-                // That request is answered, so an `Unwatch` has nothing to abandon until `watch` makes the
-                // next.
+                // The watch's request is answered, so an `Unwatch` has nothing to abandon until `watch` makes the next
+                // request.
                 connection.watches(number, None);
-                // The replies of a watch must keep their order, so they have one priority whatever their
-                // size.
+                // The replies of a watch must keep their order, so they all have the same priority regardless of size.
                 if connection.tell(Priority::Bulk, number, reply) {
                     self.work.replied.push(Arc::clone(&connection));
                 }
@@ -493,7 +494,7 @@ impl Driver {
             RaftEvent::Install(snapshot) => self.install(&snapshot),
             RaftEvent::MakeSnapshot => self.begin_snapshot(),
             RaftEvent::Read { snapshot, offset, length, to } => {
-                // The receiver may run an earlier release and cannot read later versions.
+                // The receiver may run an earlier release, which cannot read later versions.
                 let version = self.network.version_of_all([to]);
                 self.send_snapshot_job(SnapshotJob::Read { id: snapshot, offset, length, to, version });
             }
@@ -598,7 +599,7 @@ impl Driver {
         let asked = self.with_machine(|machine| machine.install(snapshot, bytes));
         self.ask(asked);
         self.follow_store();
-        // The audit file records at once that it lacks the lines that the snapshot has skipped.
+        // Write the audit file immediately, so that it records the gap for the lines that the snapshot has skipped.
         self.work.audit_at = self.config.audit.as_ref().map(|_| Instant::ZERO);
         self.log(LogLevel::Info, format!("has loaded a snapshot up to entry {}", snapshot.id.last.index));
     }
@@ -610,10 +611,11 @@ impl Driver {
 
     /// Begins a snapshot, in a version that every member can read, because any of them may need it.
     fn begin_snapshot(&mut self) {
-        // A second snapshot would wait behind the first and replace it at once.
+        // Skip this if a snapshot is in progress, because a second snapshot would wait behind the first and then
+        // replace it immediately.
         if self.work.writing.is_none() && self.pieces.load(Relaxed) == 0 {
-            // The audit lines go to the snapshot thread before the snapshot does, so they are durable when it
-            // is complete. A restart does not apply the entries in a snapshot again.
+            // Send the audit lines to the snapshot thread before the snapshot, so that they are durable when the
+            // snapshot is complete. That matters because a restart does not reapply the entries that a snapshot covers.
             self.write_audit();
             let version = self.network.version_of_all(self.work.membership.each());
             let writing = self.with_machine(|machine| machine.begin_snapshot(version));
@@ -621,9 +623,9 @@ impl Driver {
         }
     }
 
-    /// Notes that a member needs a snapshot whose version it cannot read, because it was added later or has
-    /// gone back to an earlier build. The member waits for a new snapshot, which the replica asks for if
-    /// entries were applied since the last one.
+    /// Notes that a member needs a snapshot but cannot read the snapshot's version, because the member was added later
+    /// or was rolled back to an earlier build. The member waits for a new snapshot, which the replica requests if
+    /// entries were applied since the last snapshot.
     fn rewrite_snapshot(&mut self, snapshot: SnapshotId, to: NodeId) {
         // The replica may try again; warn once for each member and snapshot.
         if self.work.too_new.insert(to, snapshot) != Some(snapshot) {
@@ -638,7 +640,7 @@ impl Driver {
 
     /// Writes the next piece of a snapshot, between two batches of inputs.
     fn write_snapshot(&mut self) {
-        // Waits for a slow disk; otherwise the whole state would queue up in memory.
+        // Wait if the disk is slow. Otherwise the whole state would queue up in memory.
         if self.pieces.load(Relaxed) >= PIECES_MAX {
             return;
         }
@@ -651,7 +653,7 @@ impl Driver {
             self.pieces.fetch_add(1, Relaxed);
             self.send_snapshot_job(SnapshotJob::Append { id, data, last: false });
             self.work.writing = Some(writing);
-            // The next piece follows in the next round, also if no input comes.
+            // Write the next piece in the next round, even if no input arrives.
             self.inbox.wake();
             return;
         }
@@ -673,11 +675,11 @@ impl Driver {
 impl Driver {
     fn publish(&self, now: Instant) {
         let raft = self.replica().raft();
-        // The lease allows reads only once an entry of the present term is applied, and with it all entries
-        // that earlier terms have acknowledged.
+        // The lease allows reads only once an entry of the current term is applied, which implies that all entries
+        // acknowledged in earlier terms are applied too.
         let lease = raft.readable_until().map(|until| (raft.term(), until.as_nanos()));
         debug_assert!(lease.is_none_or(|(_, until)| until > 0) && now > Instant::ZERO);
-        // The lease has atomics of its own, so that reads under it do not take the lock of the status.
+        // The lease is stored in separate atomics, so that lease reads do not take the status lock.
         self.shared.lease.publish(lease, raft.commit());
         self.shared.update(|status| {
             let member = &mut status.member;

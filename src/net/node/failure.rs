@@ -25,8 +25,8 @@ pub enum MemberFailure {
         /// Whether the only cause is a full disk.
         full: bool,
     },
-    /// The cluster refuses this member: for example, another member has its name, because this member does
-    /// not have that member's data.
+    /// The cluster refuses this member. For example, the cluster already has a member with this name, and this member
+    /// does not have that member's data.
     #[error("{complaint}")]
     Refused {
         /// The problem and its remedy.

@@ -30,7 +30,7 @@ pub(super) struct WalFiles {
     /// The thread that removes files, so that the write-ahead log does not wait for it.
     remover: Option<Sender<SnapshotJob>>,
     reserve: Arc<Reserve>,
-    /// The file of the high-water mark, once it was written.
+    /// The file that holds the high-water mark; `None` until the first mark is written.
     high_water: Option<OwnedSocket<File>>,
 }
 
@@ -44,8 +44,8 @@ struct OpenSegment {
 
 /// How many zeros are written after a small batch that reaches unwritten space.
 const ZEROS_BYTES: u64 = 256 << 10;
-/// The size up to which a batch is small, in bytes. For larger ones, writing all space twice costs more than
-/// it saves.
+/// The maximum size in bytes of a batch that counts as small. For larger batches, writing the space twice (zeros first,
+/// then data) costs more than it saves.
 const SMALL_BYTES: usize = 64 << 10;
 /// The greatest number of open files. Older ones are closed, and opened again when they are needed.
 const OPEN_MAX: usize = 4;
@@ -58,7 +58,7 @@ impl WalFiles {
         Self { path, open: BTreeMap::new(), remover: None, reserve, high_water: None }
     }
 
-    /// Lets the thread that runs these jobs remove files from now on.
+    /// Hands all future file removals to the thread that receives from `jobs`.
     pub(super) fn removes_by(&mut self, jobs: Sender<SnapshotJob>) {
         self.remover = Some(jobs);
     }
@@ -159,7 +159,7 @@ impl DirectoryAccess for WalFiles {
     }
 
     fn sync(&mut self, file: &str) -> Result<(), FileError> {
-        // The reserve does not cover this: a sync that has failed must not be repeated.
+        // This does not use `Reserve::cover`, because a failed sync must not be retried.
         let synced = self.segment(file).and_then(|segment| segment.file.sync_data());
         synced.map_err(|error| refused(FileAction::Sync, file, &error))
     }
@@ -203,7 +203,7 @@ impl DirectoryAccess for WalFiles {
     }
 }
 
-/// Returns the segment, the offset and their checksum.
+/// Encodes a high-water mark as its segment, its offset and a checksum of those two fields.
 fn encode_high_water(mark: HighWater) -> Vec<u8> {
     let words = [mark.segment.to_le_bytes(), mark.end.to_le_bytes()].concat();
     [&words[..], &crc32c::crc32c(&words).to_le_bytes()].concat()
@@ -304,7 +304,7 @@ mod tests {
         let open = || WalFiles::new(scratch.path().to_owned(), Arc::clone(&reserve));
         open().create("file", ROOM as u64).expect("room");
         let (mut files, mut expected) = (open(), vec![0; ROOM]);
-        // Recovery writes before the end of the data, too, in a file that it has just opened.
+        // Recovery can also write at an offset below the end of the data, in a file that it has just opened.
         for (offset, reopens) in
             [(9000, false), (0, true), (400_000, false), (300_000, false), (ROOM - 9, true)]
         {
@@ -340,7 +340,7 @@ mod tests {
             .into_iter()
             .max()
             .expect("one");
-        // The remains of a batch that a crash has cut off.
+        // Simulate the remains of a batch that a crash has cut off.
         let mut files = WalFiles::new(path.clone(), reserve);
         let (wal, recovery) = Wal::open(&mut files, settings).expect("a write-ahead log");
         assert_eq!(recovery.records.len(), 40);

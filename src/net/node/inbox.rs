@@ -50,11 +50,11 @@ pub(super) enum MemberInput {
     Link(NodeId, PeerLink),
     /// A peer has sent a ping, or a part of a large message.
     Heard(NodeId),
-    /// The clients of a peer need this time to connect again.
+    /// How long the clients of a peer need to reconnect.
     PeerGrace(NodeId, Duration),
     /// A peer's log began under this quota.
     InitialQuota(NodeId, u64),
-    /// A client needs this time to connect again.
+    /// How long a client needs to reconnect.
     ClientGrace(Arc<ServedConnection>, Duration),
     /// The handshake with a peer is complete.
     Met(Agreement),
@@ -72,8 +72,8 @@ pub(super) enum MemberInput {
     Snapshots(Result<RaftRequest, MemberFailure>),
     /// A member needs this snapshot but cannot read its version.
     TooNew(SnapshotId, NodeId),
-    /// A client's connection has ended. `is_by_client` is true if the client's end closed it; otherwise the
-    /// client may well be alive.
+    /// A client's connection has ended. `is_by_client` is true if the client side closed it; otherwise the client may
+    /// still be alive.
     Gone { connection: Arc<ServedConnection>, is_by_client: bool },
     /// For tests: drop all messages to and from the peer with this name.
     Partition(String),
@@ -122,7 +122,7 @@ impl Inbox {
 
     /// Moves all inputs to `into`, which must be empty.
     pub(super) fn take(&self, into: &mut Vec<MemberInput>) {
-        // The two vectors take turns, so that neither is allocated again.
+        // Swap the two vectors, so that their allocations are reused.
         std::mem::swap(&mut locked(&self.queue).inputs, into);
     }
 

@@ -12,7 +12,7 @@ pub(super) struct LeaseCount {
     leases: ConnectionLeases,
     /// The number of the client's commands for new leases that are not answered yet.
     pub(super) requested: usize,
-    /// Ended leases are not searched for before this time.
+    /// The earliest time at which the leases may be recounted to drop those that have ended.
     recount_at: Instant,
 }
 
@@ -28,8 +28,8 @@ impl LeaseCount {
     pub(super) fn is_below(&mut self, limit: usize, replica: &Replica) -> bool {
         if self.leases.count() + self.requested >= limit {
             let began = clock::now();
-            // Small sets are always recounted: that is cheap, and a pause of this thread must not delay the
-            // next count.
+            // A small set is always recounted, because that is cheap. Otherwise a pause of this thread during one count
+            // would delay the next count.
             if self.recount_at <= began || self.leases.count() <= 1024 {
                 self.leases.drop_outdated(|lease, attachment| replica.is_outdated(lease, attachment));
                 self.recount_at = began + clock::now().since(began) * RECOUNT_SHARE;

@@ -21,7 +21,7 @@ pub(super) enum LogLevel {
 
 #[derive(Clone, Debug)]
 pub(super) struct MemberRecord {
-    /// Counts from 0 at each start of the member.
+    /// The record's sequence number, which restarts at 0 whenever the member starts.
     pub(super) number: u64,
     /// Monotonic time, because the wall clock may be adjusted later.
     pub(super) time: Instant,
@@ -31,14 +31,15 @@ pub(super) struct MemberRecord {
 
 pub(super) struct MemberLog {
     member: String,
-    /// One queue per level, so that many records of client connections do not evict that of an election.
+    /// One queue per level, so that a flood of records about client connections does not evict the record of an
+    /// election.
     records: RefCell<[VecDeque<MemberRecord>; 4]>,
     next: Cell<u64>,
     /// When each text of [`MemberLog::once`] was logged last.
     recent: RefCell<BTreeMap<String, Instant>>,
 }
 
-/// The number of records of each level that are kept, and of texts that are known as recent.
+/// The maximum number of records kept per level, and the maximum number of texts in `recent`.
 const RECORDS_MAX: usize = 1000;
 /// The time for which a recent text is not logged again.
 const QUIET: Duration = Duration::from_secs(60);
@@ -73,8 +74,8 @@ impl MemberLog {
         if recent.get(&text).is_some_and(|logged| now < *logged + QUIET) {
             return;
         }
-        // Texts contain addresses and names from outside, so their number needs a bound. When it is reached,
-        // some are logged again early.
+        // Texts contain addresses and names from outside, so `recent` must be bounded. Clearing it means that some
+        // texts are logged again early.
         if recent.len() == RECORDS_MAX {
             recent.clear();
         }

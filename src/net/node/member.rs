@@ -39,8 +39,8 @@ pub struct Member {
     id: NodeId,
     name: String,
     address: SocketAddr,
-    /// The number of forks when the member was started. In a forked child process the number differs, and the
-    /// member does not exist.
+    /// The process's fork count when the member was started. In a forked child the count differs, and the member does
+    /// not exist.
     forks: u64,
     threads: Mutex<Vec<JoinHandle<()>>>,
 }
@@ -56,7 +56,7 @@ pub enum StartError {
     Failure(#[from] MemberFailure),
 }
 
-/// The end of a member, on which other threads can wait.
+/// The outcome of a member's run, which other threads can wait for.
 #[derive(Default)]
 struct MemberEnd {
     /// `None` while the member is running.
@@ -115,7 +115,7 @@ impl Member {
         let shared = Arc::new(PublishedStatus::new(machine, first_status(&config, id, &address)));
         let inbox = Arc::new(Inbox::default());
         let end = Arc::new(MemberEnd::default());
-        // Unlike crossbeam's receiver, this one does not spin before it sleeps, while the member's thread
+        // Use the standard channel, because crossbeam's receiver spins before it sleeps, just when the member's thread
         // needs the core.
         let (syncs, to_sync) = std::sync::mpsc::channel();
         let (jobs, to_do) = crossbeam_channel::unbounded();
@@ -246,8 +246,8 @@ impl Member {
         self.stop(MemberInput::Kill);
     }
 
-    /// Lets peers connect to a member that [joins](Config::joins). Call it when the cluster has no other
-    /// member of this name: until then, peers would send this member the messages meant for that one.
+    /// Lets peers connect to a member that [joins](Config::joins). Call it once the cluster has no other member with
+    /// this name. Until then, peers would send this member the messages meant for the other member.
     pub fn admit_peers(&self) {
         self.shared.admits_peers.store(true, SeqCst);
     }
@@ -272,7 +272,8 @@ impl Member {
         if self.is_inherited() {
             return;
         }
-        // Set from here, so that no new connection is accepted while the input waits in the queue.
+        // Set the flag on the caller's thread, so that no new connection is accepted while the input waits in the
+        // queue.
         self.shared.stopping.store(true, SeqCst);
         self.inbox.push(how);
         let threads = std::mem::take(&mut *locked(&self.threads));
@@ -350,20 +351,19 @@ impl OpenedDirectory {
                 );
                 return Err(ConfigError { setting: "cluster", complaint }.into());
             }
-            // The write-ahead log decides, because a crash at the first start may have come before the
+            // The id in the write-ahead log is authoritative, because the first start may have crashed before the
             // identity file was written.
             (Some((_, id)), _) => id,
-            // The identity file is written after the first record of the write-ahead log. So that log was
-            // lost, and with it the votes and entries that this member has promised to keep.
+            // The identity file exists, and it is written only after the first record of the write-ahead log. So the
+            // log was lost, and with it the votes and entries that this member has promised to keep.
             (None, Some(_)) => {
                 let complaint =
                     format!("has no write-ahead log any more, though the member had one: {REPLACE}");
                 return Err(MemberFailure::damaged(directory.wal(), None, complaint).into());
             }
             (None, None) => {
-                // The id is made durable before any other member learns it. A member that forgot its id would
-                // come back under a new one. It is odd, so that it is never 0, the id in the hello of
-                // clients.
+                // The id is made durable before any other member learns it, because a member that forgot its id would
+                // come back under a new one. The id is odd so that it is never 0, which clients use in their hello.
                 let id = NodeId(random.word() | 1);
                 let record = RaftRecord::Identity { cluster: cluster_id(&config.cluster), id };
                 wal.append_encoded(&record).map_err(journal)?;
@@ -384,7 +384,8 @@ impl OpenedDirectory {
         }
         let before = identity.unwrap_or_else(|| MemberIdentity::new(&config.cluster, &config.name, id));
         let identity = MemberIdentity { id, life: before.life + 1, ..before };
-        // If the write-ahead log names a snapshot, the driver tidies the directory when it restores that one.
+        // If the write-ahead log names a snapshot, the driver tidies the directory later, when it restores that
+        // snapshot.
         if !records.iter().any(
             |record| matches!(record, RaftRecord::Checkpoint(checkpoint) if checkpoint.snapshot.is_some()),
         ) {
@@ -393,8 +394,8 @@ impl OpenedDirectory {
         Ok(Self { files, wal, records, identity, random, audit })
     }
 
-    /// Returns the quota under which the log began, and must be applied again. The setting is used, and
-    /// recorded, only if there is no log yet or an earlier release wrote the log.
+    /// Returns the quota under which the log began. The log must be replayed under the same quota. The quota in the
+    /// settings is used, and recorded, only if there is no log yet or an earlier release wrote the log.
     fn settle_initial_quota(&self, directory: &DataDirectory, config: &Config) -> Result<u64, MemberFailure> {
         let has_log = self
             .records
@@ -408,7 +409,8 @@ impl OpenedDirectory {
         Ok(quota)
     }
 
-    /// Listens at the address in the settings. If their port is 0, uses the port of the first start.
+    /// Listens at the address in the settings. If the configured port is 0, reuses the port of the member's first
+    /// start.
     fn listen(&self, config: &Config) -> Result<StdListener, ConfigError> {
         let address = match (config.listen.rsplit_once(':'), self.identity.listen.rsplit_once(':')) {
             (Some((host, "0")), Some((_, port))) => format!("{host}:{port}"),
@@ -472,8 +474,8 @@ fn first_status(config: &Config, id: NodeId, address: &SocketAddr) -> NodeStatus
     NodeStatus { member, address: advertised(config, address), revision: 1, ..NodeStatus::default() }
 }
 
-/// Returns the address that other members use. A member that listens on all interfaces has the address that
-/// its `peers` give for it, unless `advertise` is set.
+/// Returns the address that other members use. That is `advertise` if it is set. Otherwise, a member that listens on
+/// all interfaces uses its own entry in `peers`.
 fn advertised(config: &Config, address: &SocketAddr) -> String {
     let named = config.peers.get(&config.name).filter(|_| address.ip().is_unspecified());
     config.advertise.as_ref().or(named).cloned().unwrap_or_else(|| address.to_string())

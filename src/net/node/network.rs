@@ -66,15 +66,15 @@ pub(super) struct MemberNetwork {
     shared: Arc<PublishedStatus>,
     /// The known members with their names and addresses, by id. This member is always among them.
     address_book: RefCell<BTreeMap<NodeId, KnownMember>>,
-    /// The addresses in the settings, by name. They are tried in turn with those of the address book, because
-    /// all members may have moved while none of them ran.
+    /// The addresses in the settings, by name. Dialling alternates between these and the address book, because all
+    /// members may have moved while none of them was running.
     given: BTreeMap<String, String>,
     /// The members that the log names.
     members: RefCell<Arc<Membership>>,
     /// The peers that this member dials, by name.
     peers: RefCell<BTreeMap<String, Rc<DialledPeer>>>,
     by_id: RefCell<BTreeMap<NodeId, Rc<DialledPeer>>>,
-    /// For each peer, the signal that ends the latest connection that it has dialled.
+    /// For each peer, the signal that ends its latest incoming connection.
     incoming: RefCell<BTreeMap<NodeId, Rc<Notify>>>,
     handshakes: Cell<usize>,
     clients: RefCell<BTreeMap<u64, Arc<ServedConnection>>>,
@@ -103,7 +103,7 @@ struct DialledPeer {
     can_witness: Cell<bool>,
     /// Whether a test has cut the peer off: messages in both directions are dropped silently.
     cut: Cell<bool>,
-    /// Ends the pause before the next attempt to dial, or the connection to an earlier start of the peer.
+    /// Interrupts the pause before the next attempt to dial, or closes the connection if the peer has restarted.
     redial: Notify,
     task: Cell<Option<AbortHandle>>,
 }
@@ -134,7 +134,7 @@ impl AgreedConnection {
 /// The greatest number of bytes that wait to be sent to a peer. Messages beyond it are dropped, and Raft
 /// sends them again.
 const PEER_BYTES_MAX: usize = 64 << 20;
-/// The back-off before a peer that did not answer is dialled again: the first and the longest pause.
+/// The initial back-off before an unresponsive peer is dialled again. `PAUSE_MAX` is the longest back-off.
 const PAUSE_MIN: Duration = Duration::from_millis(5);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
 
@@ -206,7 +206,7 @@ impl MemberNetwork {
     pub(super) fn send(&self, to: NodeId, priority: Priority, message: &ReplicaMessage) {
         let by_id = self.by_id.borrow();
         let Some(peer) = by_id.get(&to).filter(|peer| peer.up.get() && !peer.cut.get()) else { return };
-        // A peer closes the connection after a message that it does not know.
+        // Do not send a message that the peer does not know, because the peer would close the connection.
         if matches!(message, ReplicaMessage::HalfClosed(_)) && !peer.can_witness.get() {
             return;
         }
@@ -310,8 +310,8 @@ impl MemberNetwork {
         for known in announced {
             let own = known.id == self.own.borrow().id;
             let before = self.find(known.id);
-            // Peers pass on old entries, too. One replaces the known entry only if it is from a later start
-            // of its member.
+            // Peers also pass on outdated entries, so an entry replaces the known one only if it comes from a later
+            // start of that member.
             let newer = before.as_ref().is_none_or(|before| before.life < known.life);
             // This member knows its own address better than any peer.
             if newer && !own && !known.address.is_empty() {
@@ -353,7 +353,7 @@ impl MemberNetwork {
     /// Keeps connections to exactly the members in the log, as far as their addresses are known.
     fn dial_members(self: &Rc<Self>) {
         let members = Arc::clone(&self.members.borrow());
-        // Until the cluster is formed, the peers in the settings stay.
+        // Until the cluster is formed, keep dialling the peers in the settings.
         if members.is_empty() {
             return;
         }
@@ -373,7 +373,7 @@ impl MemberNetwork {
             self.dial(&known.name, &known.address, Some(known.id));
         }
         let peers = self.peers.borrow();
-        // Rebuilt as a whole, so that the ids of removed or replaced members lead nowhere.
+        // Rebuild the whole map, so that it no longer contains the ids of removed or replaced members.
         let known = peers.values().filter_map(|peer| Some((peer.id.get()?, Rc::clone(peer))));
         *self.by_id.borrow_mut() = known.collect();
     }
@@ -422,7 +422,7 @@ impl MemberNetwork {
         // The address and the hello of the last connection, if no proxy was between its ends.
         let mut direct: Option<(String, Hello)> = None;
         loop {
-            // Every other attempt goes to the address in the settings: see `given`.
+            // Every second attempt goes to the address in the settings. See the field `given`.
             let given = self.given.get(&peer.name).filter(|_| is_given).cloned();
             let address = given.unwrap_or_else(|| peer.address.borrow().clone());
             is_given = !is_given;
@@ -444,8 +444,9 @@ impl MemberNetwork {
                     self.note_trouble(&peer, LogLevel::Warning, &address, &why);
                 }
                 Err(HandshakeError::Network(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                    // A refused connection proves that the peer's process has ended only if there is no proxy
-                    // in between. Either report lets the others elect a leader without waiting for a timeout.
+                    // A refused connection proves that the peer's process has ended only if there is no proxy in
+                    // between. Both `Refused` and `Down` let the other members elect a leader without waiting for a
+                    // timeout.
                     let ended = direct.take_if(|(at, hello)| *at == address && !self.has_restarted(hello));
                     if let Some((_, hello)) = ended {
                         self.inbox.push(MemberInput::Link(hello.id, PeerLink::Refused));
@@ -469,7 +470,7 @@ impl MemberNetwork {
                 }
                 Err(error) => self.note_trouble(&peer, LogLevel::Info, &address, &error),
             }
-            // The pause is drawn from 50 to 150 % of its length, so that members do not dial in step.
+            // Wait for a random 50 to 150 % of `pause`, so that members do not dial in lockstep.
             let drawn = self.random.borrow_mut().below(pause.as_nanos() as u64);
             let wait = pause / 2 + Duration::from_nanos(drawn);
             let _ = timeout(wait, peer.redial.notified()).await;
@@ -509,13 +510,13 @@ impl MemberNetwork {
         let connected = timeout(HANDSHAKE_TIMEOUT, protection.connect(address)).await;
         let mut stream = connected.map_err(|_| HandshakeError::TooSlow)??;
         let socket = self.register(stream.tcp());
-        // A copy, because other tasks change the hello while this one waits.
+        // Clone the hello, because other tasks may change it while this task waits.
         let own = self.own.borrow().clone();
         let agreement = dial_in(&mut stream, &own, self.version, secret.as_ref()).await?;
         self.note_version(&agreement);
         if agreement.version < self.version_min.get() {
-            // The peer would execute commands differently. `refusal_for` does the same for the other
-            // direction.
+            // A peer this old would execute commands differently. `refusal_for` makes the same check for incoming
+            // connections.
             return Err(HandshakeError::Here(self.too_old()));
         }
         Ok(AgreedConnection::new(socket, stream, agreement))
@@ -575,8 +576,9 @@ impl MemberNetwork {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            // Members of release 0.4.0 grant their clients a longer grace only if all peers report one. This
-            // member's clients need none from the leader: their leases do not end with this member.
+            // Members of release 0.4.0 grant their clients a longer grace period only if all peers report a period.
+            // Report zero: this member's clients need no extra time from the leader, because their leases do not end
+            // with this member.
             out.push(Priority::Urgent, |out| ping(version, Some(Duration::ZERO), out));
         }
     }
@@ -595,7 +597,7 @@ impl MemberNetwork {
         }
     }
 
-    /// Waits until a connection ends that this member has dialled. The peer sends nothing on it.
+    /// Waits for the end of a connection that this member has dialled. The peer sends nothing on it.
     async fn await_end(&self, receiving: &mut Receiving, version: u16) {
         let mut frames = FrameReader::new(receiving, 0, version);
         // Silence is normal here, so the timeout is endless. TCP notices a lost peer by the data that this
@@ -611,7 +613,7 @@ impl MemberNetwork {
     pub(super) async fn listen(self: Rc<Self>, listener: TcpListener) {
         loop {
             match listener.accept().await {
-                // Anybody can begin a handshake, so their number is bounded, as is the time of each.
+                // Anybody can begin a handshake, so both the number of handshakes and their duration are limited.
                 Ok((stream, _))
                     if self.handshakes.get() >= HANDSHAKES_MAX
                         || room_for(&stream) == ConnectionRoom::Nobody =>
@@ -649,7 +651,8 @@ impl MemberNetwork {
                     // Port probes, and clients that have chosen another member, disconnect in this way.
                     HandshakeError::Network(error) if error.kind() != io::ErrorKind::InvalidData => return,
                     HandshakeError::Here(HandshakeRefusal::Stopping) => return,
-                    // Any program that finds the port causes these; the others point to a wrong setting.
+                    // Any program that finds the port can cause these two errors. The other errors suggest a wrong
+                    // setting.
                     HandshakeError::TooSlow | HandshakeError::Garbage(_) => LogLevel::Info,
                     _ => LogLevel::Warning,
                 };
@@ -681,8 +684,8 @@ impl MemberNetwork {
         };
         let mut stream =
             timeout(HANDSHAKE_TIMEOUT, encrypting).await.map_err(|_| HandshakeError::TooSlow)??;
-        // Rebound so that it is dropped before the stream: the registration must end before the descriptor is
-        // closed and may be reused for another socket.
+        // Rebind `socket` so that it is dropped before the stream. The registration must end before the descriptor is
+        // closed and possibly reused for another socket.
         let socket = socket;
         let own = self.own.borrow().clone();
         let secret = match (&stream, &self.secret_tls) {
@@ -705,7 +708,7 @@ impl MemberNetwork {
         HandshakeRefusal::Version { min: self.version_min.get(), max: self.version }
     }
 
-    /// Refuses peers that speak an earlier version than this from now on.
+    /// From now on, refuses peers that speak a version earlier than `version`.
     pub(super) fn require(&self, version: u16) {
         self.version_min.set(version);
     }
@@ -778,8 +781,8 @@ impl MemberNetwork {
         }
         self.inbox.push(MemberInput::Met(agreement));
         let mut frames = FrameReader::new(&mut connection.receiving, PEER_PAYLOAD_MAX, version);
-        // A peer that looks for another member at this address sends nothing, and goes on using its earlier
-        // connection.
+        // Wait for data before replacing the peer's earlier connection. A peer that dialled this address in search of
+        // another member sends nothing, and keeps using its earlier connection.
         if let Err(end) = frames.fill(SILENCE_MAX, &self.shared.counters).await {
             return end.count(&self.shared.counters);
         }
@@ -819,8 +822,7 @@ impl MemberNetwork {
         }
     }
 
-    /// Lets this member and the peer know that the other is alive, while a large message arrives from the
-    /// peer.
+    /// While a large message is arriving from a peer, tells this member and the peer that the other side is alive.
     fn acknowledge_progress(&self, from: NodeId) {
         let by_id = self.by_id.borrow();
         let Some(peer) = by_id.get(&from).filter(|peer| !peer.cut.get()) else { return };

@@ -1,4 +1,4 @@
-//! The process's limit of open files, of which connections must leave some to the write-ahead log and the
+//! The process's limit on open files. Connections must leave some descriptors for the write-ahead log and the
 //! snapshots.
 //!
 //! The kernel gives out the lowest free descriptor. Refusing connections that get one of the highest
@@ -9,8 +9,8 @@ use std::os::fd::AsRawFd;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 
-/// The number of descriptors that clients leave free, but at most a quarter of the limit. Peers and
-/// handshakes may take half of them.
+/// The number of descriptors that client connections must leave free, capped at a quarter of the limit. Peers and
+/// handshakes may use half of this reserve.
 const RESERVE: u64 = 64;
 /// The number of descriptors that the process should have besides those of clients.
 const SPARE: u64 = 1024;

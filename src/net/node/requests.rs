@@ -75,7 +75,7 @@ impl RequestTable {
     pub(super) fn take(&mut self, id: RequestId) -> Option<RequestSource> {
         let index = id.0 as u32;
         let slot = self.slots.get_mut(index as usize)?;
-        // The request was taken already, and its slot may belong to another one.
+        // The request was already removed, and its slot may belong to another request.
         if u64::from(slot.generation) != id.0 >> 32 {
             return None;
         }

@@ -150,7 +150,7 @@ mod tests {
             let held = fs::metadata(path.join("reserve")).expect("there").len();
             assert_eq!(held, segment_bytes.min(BYTES_MAX));
         }
-        // The state of the file on a file system that reserves nothing.
+        // Simulate the file as it would be on a file system that reserves no space.
         let file = File::options().write(true).open(path.join("reserve")).expect("there");
         file.set_len(0).expect("cut");
         file.set_len(1 << 20).expect("a hole");

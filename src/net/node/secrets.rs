@@ -68,9 +68,9 @@ pub fn in_file(path: &Path) -> io::Result<Vec<u8>> {
     if let Some(directory) = path.parent() {
         DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     }
-    // The secret is written to another file, which is then linked to the path. So no process ever reads half
-    // of it, and if two processes create it at once, both use the same secret.
-    // Its name is random, because several threads of one process may be here at once.
+    // Write the secret to a temporary file, and then link that file to the path. No process ever reads a partial
+    // secret, and two processes that create the file at once end up with the same secret. The temporary name is random,
+    // because several threads of one process may get here at once.
     let beside = path.with_extension(format!("{}.new", hexadecimal(&random_bytes::<8>()?)));
     let mut file: File = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
     file.write_all(hexadecimal(&random_bytes::<BYTES>()?).as_bytes())?;

@@ -45,7 +45,7 @@ pub struct NodeStatus {
     /// Whether this member, while it was empty, has met a peer that has a cluster. It then forms no cluster,
     /// and must be added to that one.
     pub has_met_cluster: bool,
-    /// The address of the last such peer. It may be none of those in the settings.
+    /// The address of the last peer that was found to have a cluster. It need not be an address from the settings.
     pub met_address: Option<String>,
     /// The members to which this member has a connection.
     pub connected: Vec<NodeId>,
@@ -83,8 +83,8 @@ impl PublishedLease {
     /// Updates the lease. The member's thread calls this before the network sends any message that depends on
     /// the new state.
     pub(super) fn publish(&self, lease: Option<(Term, u64)>, commit: Index) {
-        // The index comes first: a reader that sees the new lease also sees the index that belongs to it. All
-        // accesses are `SeqCst`, so that the order of these three values holds for readers.
+        // Store the index first, so that a reader that sees the new lease also sees the matching index. All accesses
+        // are `SeqCst`, so that readers see the stores to these three fields in order.
         self.read_index.store(commit, SeqCst);
         match lease {
             Some((term, until)) => {

@@ -1,9 +1,8 @@
 //! Snapshot files, which a thread of their own reads and writes.
 //!
-//! A complete snapshot has the extension `.snap`, an incomplete one `.part`; the name consists of the last
-//! log position and the member that made the snapshot. To complete a snapshot, its file is synced and
-//! renamed, and the directory is synced, before the replica is told. Incomplete files are removed when the
-//! member starts.
+//! A complete snapshot has the extension `.snap`, and an incomplete one has `.part`. The name consists of the last log
+//! position and the member that made the snapshot. To complete a snapshot, the thread syncs and renames its file, syncs
+//! the directory, and only then tells the replica. Incomplete files are removed when the member starts.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -41,7 +40,7 @@ pub(super) enum SnapshotJob {
     /// Deletes a file of the write-ahead log that is not needed any more. This is done here because the
     /// deletion of a large file takes milliseconds and would delay the write-ahead log.
     Remove(PathBuf),
-    /// Returns free memory to the system. This is done here because it takes milliseconds, too.
+    /// Returns free memory to the system. This runs on the snapshot thread because it takes milliseconds.
     TrimMemory,
     /// Appends to the audit file. This is done here because the file must be synced before a snapshot is
     /// complete.
@@ -62,8 +61,8 @@ pub(super) fn run(
         let piece = matches!(job, SnapshotJob::Append { .. });
         let result = snapshots.take(job, inbox);
         if piece {
-            // Decremented before the last piece is reported, because the replica may then ask for the next
-            // snapshot, which the driver begins only if no piece waits.
+            // Decrement the count before reporting the last piece. The replica may then ask for the next snapshot, and
+            // the driver begins a snapshot only if no piece is pending.
             pieces.fetch_sub(1, Relaxed);
         }
         match result {
@@ -74,7 +73,7 @@ pub(super) fn run(
             Err(failure) => return inbox.push(MemberInput::Snapshots(Err(failure))),
         }
     }
-    // The member has ended. After a failure, its next start writes the lines again.
+    // The member has ended. If this sync fails, the member's next start writes the audit lines again.
     let _ = snapshots.audit.as_ref().map(AuditFile::sync);
 }
 
@@ -119,8 +118,8 @@ pub(super) fn tidy(path: &Path, kept: Option<SnapshotId>) -> Result<(), MemberFa
     tidied.map_err(|error: io::Error| MemberFailure::storage(path, "could not be cleaned up", &error))
 }
 
-/// The size of the parts in which an incomplete snapshot is synced, in bytes. Each sync may take 10 ms,
-/// however small the part is, and writers wait when the log reaches its limit before the snapshot is
+/// An incomplete snapshot is synced each time it grows by this many bytes. The interval must not be too small: each
+/// sync may take 10 ms however little it writes, and writers block if the log reaches its limit before the snapshot is
 /// complete.
 const SYNC_BYTES: u64 = 2 << 20;
 
@@ -144,8 +143,8 @@ impl SnapshotFiles {
     fn take(&mut self, job: SnapshotJob, inbox: &Inbox) -> Result<Option<RaftRequest>, MemberFailure> {
         match (&job, &mut self.audit) {
             (SnapshotJob::Audit(lines), Some(audit)) => audit.append(lines)?,
-            // Once the snapshot is complete, its entries are not applied again, and lost lines could not be
-            // written again.
+            // Sync the audit file first. Once the snapshot is complete, its entries are never replayed, so lost audit
+            // lines could not be written again.
             (SnapshotJob::Append { last: true, .. }, Some(audit)) => audit.sync()?,
             _ => {}
         }
@@ -219,9 +218,9 @@ impl SnapshotFiles {
         Ok(there)
     }
 
-    /// Appends to an incomplete snapshot and returns its length. Before the snapshot is complete, no sync is
-    /// needed, because a start removes the file; but a single sync of the whole file would delay the
-    /// write-ahead log's syncs for as long as it takes.
+    /// Appends to an incomplete snapshot and returns its length. Durability does not require a sync yet, because a
+    /// restart removes the file. It is synced in parts anyway, because one sync of the whole file would hold up the
+    /// write-ahead log's syncs until it finished.
     fn append(&mut self, id: SnapshotId, data: &[u8]) -> io::Result<u64> {
         let reserve = Arc::clone(&self.reserve);
         let (file, length) = self.part(id)?;

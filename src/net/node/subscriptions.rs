@@ -1,5 +1,5 @@
-//! Subscriptions to watches: each time that events have come, the member sends them to the client and asks
-//! its store for the next ones.
+//! Subscriptions to watches. Whenever events arrive, the member sends them to the client and asks its store for the
+//! next events.
 
 use bytes::Bytes;
 use coterie_core::base::time::Instant;
@@ -23,9 +23,9 @@ impl Subscription {
         WatchQuery::from_bytes(watch, store::VERSION).ok().map(|watch| Self { watch, has_begun: false })
     }
 
-    /// Returns the next request to the replica. A stale read is enough, because the revision in the query
-    /// ensures that no event is repeated or left out. But a restricted user's first request waits until the
-    /// store is current, so that a member that lags behind or has just started does not go by old roles.
+    /// Returns the next request to the replica. A stale read is enough, because the revision in the query ensures that
+    /// no event is repeated or skipped. But a restricted user's first request waits until the store is current, so that
+    /// a lagging or newly started member does not apply outdated roles.
     pub(super) fn request(&self, caller: &Caller) -> ReplicaRequest {
         let query = StoreQuery::Watch(WatchQuery { wait: true, ..self.watch.clone() }).to_bytes();
         let query = if caller.is_trusted { query } else { caller.with_header(&query, 0) };

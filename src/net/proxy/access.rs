@@ -14,8 +14,8 @@ use super::{ROUND, Throttle, locked};
 const BATCH: usize = 64 * 1024;
 /// How many bytes of lines may wait for the writer. Further lines are dropped.
 const PENDING_MAX: usize = 4 * 1024 * 1024;
-/// How long a proxy that closes waits for its last lines to be written. The reader of a pipe may never come
-/// back.
+/// How long a closing proxy waits for its last lines to be written to a file. `CLOSE_PIPE` is shorter, because the
+/// reader of a pipe may never come back.
 const CLOSE_FILE: Duration = Duration::from_secs(10);
 const CLOSE_PIPE: Duration = Duration::from_secs(1);
 
@@ -56,7 +56,7 @@ pub(super) struct AccessRecord<'a> {
     pub(super) duration: Duration,
 }
 
-/// How far a request has come, for its line in the log if the proxy closes before its end.
+/// The progress of a request, kept so that it can be logged if the proxy closes before the request ends.
 pub(super) struct Progress {
     pub(super) status: u16,
     /// The number of bytes that the client got. `head_bytes` of them are not part of the body.
@@ -114,7 +114,7 @@ impl AccessLog {
         let _ = write!(line, "{} - - [{}] \"", record.client, timestamp(now));
         for &byte in record.line {
             match byte {
-                // Whatever a client sends, it stays one line and one field.
+                // Escape these bytes, so that whatever a client sends stays within one field of one line.
                 b'"' | b'\\' | 0..=31 | 127.. => drop(write!(line, "\\x{byte:02X}")),
                 _ => line.push(byte),
             }
@@ -210,8 +210,8 @@ fn timestamp(seconds: u64) -> String {
     const MONTHS: [&str; 12] =
         ["Jan", "Feb", "Mar", "Apr", "May", "Jun", "Jul", "Aug", "Sep", "Oct", "Nov", "Dec"];
     let (days, rest) = (seconds / 86_400, seconds % 86_400);
-    // Years begin in March here, so that the leap day is the last one, and 400 years always have 146,097
-    // days.
+    // Years begin in March here, so that the leap day is the last day of the year. An era of 400 years always has
+    // 146,097 days.
     let shifted = days + 719_468;
     let (era, day) = (shifted / 146_097, shifted % 146_097);
     let year = (day - day / 1_460 + day / 36_524 - day / 146_096) / 365;

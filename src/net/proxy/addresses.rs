@@ -1,9 +1,9 @@
 //! The addresses behind a balancer's backends. To the rest of the proxy, each address of a host name is a
 //! backend.
 //!
-//! The balancer chooses a name, and then one of its addresses is chosen here: by the request's key if the
-//! balancer uses keys, and otherwise the least busy one. Slot `2 n` is the balancer's slot `n`, and
-//! slot `2 n + 1` is the address `n`.
+//! The balancer chooses a host name, and this module then chooses one of that name's addresses: by the request's key if
+//! the balancer uses keys, and otherwise the least busy address. Slot `2 * n` stands for the balancer's slot `n`, and
+//! slot `2 * n + 1` for the resolved address with index `n`.
 
 use std::io;
 use std::net::SocketAddr;
@@ -29,7 +29,7 @@ pub(super) struct Addresses {
 struct Host {
     /// The balancer's slot and backend.
     name: Choice,
-    /// The name with this address, as in `web:80@10.0.0.1`.
+    /// The host name combined with this IP address, as in `web:80@10.0.0.1`.
     address: Arc<str>,
     /// Whether the name still has this address. Otherwise the entry is reused after its last request.
     is_listed: bool,
@@ -72,7 +72,7 @@ impl Addresses {
         let own =
             hosts.iter_mut().enumerate().filter(|(index, host)| host.belongs_to(&name) && is_allowed(*index));
         let chosen = if self.chooser.uses_keys() {
-            // Rendezvous hashing: a key moves only from an address that leaves, or to one that comes.
+            // Rendezvous hashing: a key moves only away from a removed address or to a newly added one.
             own.min_by_key(|(_, host)| xxh3_64_with_seed(key.as_bytes(), session_id(&host.address)))
         } else {
             own.min_by_key(|(_, host)| (host.open, host.turn))
@@ -105,7 +105,8 @@ impl Addresses {
         all
     }
 
-    /// Looks up the name in a slot of the balancer. After an error, its last addresses stay.
+    /// Resolves the host name in one of the balancer's slots. If the lookup fails, the name keeps its previous
+    /// addresses.
     pub(super) async fn look_up(&self, (slot, name): &Choice, limit: Duration) -> io::Result<()> {
         let resolved =
             within(limit, "the name was not resolved in time", lookup_host(authority(name))).await?;

@@ -1,4 +1,5 @@
-//! The limit on the connections of clients, and which connection ends when a new client waits at that limit.
+//! Limits the number of client connections, and decides which connection to close when a new client is waiting at the
+//! limit.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -51,19 +52,19 @@ impl Admission {
         self.eviction.notify_one();
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
         self.is_crowded.store(false, Ordering::Relaxed);
-        // If no connection was idle, the notification is still stored, and would close a later one for
-        // nothing.
+        // Consume any stored notification. If no connection was idle, it would otherwise close a later connection for
+        // no reason.
         pin!(self.eviction.notified()).enable();
         permit
     }
 
-    /// Returns when the calling connection, which is idle, should end.
+    /// Waits until the calling connection, which is idle, should close.
     pub(super) async fn evicted(&self) {
         self.eviction.notified().await;
     }
 
-    /// Returns whether the calling connection should end after its response. Otherwise clients that are never
-    /// idle could keep all others out.
+    /// Returns whether the calling connection should close after its response, to make room for a waiting client.
+    /// Without this, clients that are never idle could keep all others out.
     pub(super) fn should_yield(&self) -> bool {
         self.is_crowded.load(Ordering::Relaxed) && self.is_crowded.swap(false, Ordering::Relaxed)
     }

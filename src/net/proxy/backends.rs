@@ -49,7 +49,7 @@ type Doubts = BTreeMap<(BackendIndex, Doubt), Arc<str>>;
 /// Why there is no backend now.
 struct NoChoice {
     reason: String,
-    /// Whether there might be one when a request or a first health check has ended.
+    /// Whether a backend might become available when a request or a first health check finishes.
     is_busy: bool,
 }
 
@@ -107,8 +107,7 @@ impl Backends {
         })
     }
 
-    /// Returns whether these are the backends of an upstream, so that a new route can keep what is known
-    /// about them.
+    /// Returns whether these backends belong to `upstream`. If so, a new route can reuse their state.
     pub(super) fn are(&self, upstream: &Upstream) -> bool {
         self.addresses.chooser.identity() == upstream.chooser.identity() && self.check == upstream.check
     }
@@ -131,14 +130,14 @@ impl Backends {
             .any(|(slot, address)| session_id(address) == id && !self.has(*slot, Doubt::Down))
     }
 
-    /// Chooses a backend for a request, and connects to it or takes an idle connection. While the request
-    /// waits for a backend, `has_left` is asked whether its client is gone.
+    /// Chooses a backend for a request, and connects to it or takes an idle connection. While the request waits for a
+    /// backend, `has_left` is polled to detect that the client has disconnected.
     pub(super) async fn connect(
         self: &Arc<Self>,
         demand: &mut BackendDemand<'_>,
         mut has_left: impl FnMut(&mut Context<'_>) -> bool,
     ) -> Result<(OpenRequest<'_>, Stream), Failure> {
-        // The cap keeps a long healthy period from saving up for a retry storm.
+        // Cap the budget, so that a long healthy period cannot accumulate enough of it for a retry storm.
         if self.budget.load(Ordering::Relaxed) < BUDGET_MAX {
             self.budget.fetch_add(INCOME, Ordering::Relaxed);
         }
@@ -209,8 +208,8 @@ impl Backends {
         }
     }
 
-    /// Returns whether one more request may be sent twice. Without a limit, an overloaded service would get
-    /// even more requests.
+    /// Returns whether the retry budget allows one more retry. Without this limit, an overloaded service would get even
+    /// more requests.
     pub(super) fn may_repeat(&self) -> bool {
         let pay = |budget| (budget >= COST).then_some(budget - COST);
         self.budget.fetch_update(Ordering::Relaxed, Ordering::Relaxed, pay).is_ok()
@@ -244,7 +243,7 @@ impl Backends {
                 _ => *entry = None,
             }
         }
-        // The slot of a removed backend may go to another one, which must not be avoided in its place.
+        // Forget the doubts about removed backends. Otherwise a new backend that reuses the slot would be avoided.
         self.update_doubts(|doubts| {
             doubts.retain(|(slot, _), address| is_same(in_service.get(slot), address));
         });
@@ -349,8 +348,8 @@ impl Backends {
         self.addresses.pick(demand.key, &others, false).ok().map(Ok)
     }
 
-    /// Chooses from the best class that has a backend, even if the request has to wait for room there:
-    /// healthy ones, hung ones, ejected ones that pass the health check, and last those that are down.
+    /// Chooses from the best non-empty class of backends, even if the request has to wait for capacity there. The
+    /// classes, best first, are: healthy, hung, ejected but passing the health check, and down.
     fn choose_in_doubt(
         &self,
         key: &str,
@@ -361,7 +360,8 @@ impl Backends {
         let pick = |also: &[BackendIndex], ejected| {
             self.addresses.pick(key, &[failed, full, &new[..], also].concat(), ejected)
         };
-        // A key waits for the first check of its own backend. Otherwise its session would move twice.
+        // A request with a key waits for the first health check of the backend that the key maps to. Otherwise its
+        // session would move twice.
         if self.addresses.chooser.uses_keys()
             && new.iter().any(|slot| !down.contains(slot))
             && let Ok(own) = self.addresses.pick(key, &[failed, full, &down[..], &hung[..]].concat(), false)
@@ -408,7 +408,8 @@ impl Backends {
         demand: &BackendDemand<'_>,
         has_left: &mut impl FnMut(&mut Context<'_>) -> bool,
     ) -> Result<Choice, Failure> {
-        // One deadline for all rounds: another request may take the place that this one was woken for.
+        // Use one deadline for all iterations, because another request may take the capacity that this request was
+        // woken for.
         let until = Instant::now() + self.dialer.settings.queue_timeout;
         loop {
             let mut freed = pin!(timeout_at(until, self.freed.notified()));
@@ -497,12 +498,12 @@ impl Backends {
         result
     }
 
-    /// Checks a backend until it may have requests: a new one after its first success, others after several
-    /// in a row.
+    /// Checks a backend until it may receive requests. A new backend needs one successful check; any other needs
+    /// several in a row.
     async fn readmit(self: Arc<Self>, slot: BackendIndex, backend: Arc<Backend>, mut has_failed: bool) {
         let needed = self.check.as_ref().filter(|_| has_failed).map_or(1, |check| check.successes);
         let (address, mut successes) = (&backend.address, 0);
-        // The task also ends when the backend was removed, which may never answer again.
+        // The task also ends if the backend is removed, because a removed backend may never answer again.
         while successes < needed
             && self.successor.get().is_none()
             && self.addresses.all().iter().any(|(_, other)| Arc::ptr_eq(other, address))
@@ -531,8 +532,8 @@ impl Backends {
     }
 }
 
-/// Returns whether two addresses belong to the same backend. One that was removed and added again is another
-/// backend, with an equal address in another allocation: see [`super::Chooser`].
+/// Returns whether two addresses belong to the same backend. A backend that was removed and added again counts as a
+/// different backend: its address is equal, but in another allocation. See [`super::Chooser`].
 fn is_same(known: Option<&Arc<str>>, address: &Arc<str>) -> bool {
     known.is_some_and(|known| Arc::ptr_eq(known, address))
 }
@@ -555,12 +556,12 @@ impl OpenRequest<'_> {
         &self.backend.address
     }
 
-    /// Leaves the time so far out of the latency, because the client was still sending.
+    /// Excludes the time so far from the latency, because the client was still sending.
     pub(super) fn restart_clock(&mut self) {
         self.began = Instant::now();
     }
 
-    /// Leaves the time from now on out of the latency: a long stream is not a slow answer.
+    /// Excludes the time from now on from the latency, so that a long stream does not count as a slow response.
     pub(super) fn stop_clock(&mut self) {
         self.latency = Some(self.began.elapsed());
     }
@@ -570,8 +571,8 @@ impl OpenRequest<'_> {
         self.backend.keep(stream);
     }
 
-    /// Ends a request that the backend has accepted and not answered, and keeps it from going there again.
-    /// After a timeout, other requests stay away for a while, too.
+    /// Ends a request that the backend accepted but did not answer, and excludes that backend from the request's
+    /// retries. After a timeout, other requests also avoid the backend for a while.
     pub(super) fn fail(&mut self, error: &io::Error, demand: &mut BackendDemand<'_>) {
         self.end(RequestOutcome::Failed);
         demand.failed.push(self.slot);

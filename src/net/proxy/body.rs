@@ -5,7 +5,7 @@ use std::ops::Range;
 /// The unread part of a body.
 #[derive(Clone, Debug)]
 pub enum Body {
-    /// This number of bytes.
+    /// A known number of bytes.
     Known(u64),
     /// Chunks, each with its length.
     Chunked(Chunks),
@@ -104,7 +104,7 @@ impl Body {
     }
 }
 
-/// How the framing of a body changes on its way.
+/// How the framing of a body changes when it is forwarded.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Recoding {
     /// The bytes pass as they are.
@@ -153,8 +153,8 @@ fn is_token(byte: u8) -> bool {
 }
 
 impl Chunks {
-    /// Skips framing from `at` on, and returns the range of the next data; `None` at the end of the bytes or
-    /// of the body.
+    /// Skips framing from `at` on, and returns the range of the next chunk data. Returns `None` at the end of `bytes`
+    /// or of the body.
     fn next_data(&mut self, bytes: &[u8], at: &mut usize) -> Result<Option<Range<usize>>, MalformedBody> {
         while *at < bytes.len() && self.state != ChunkState::Over {
             // Data is skipped as a whole; only the bytes between chunks are examined.
@@ -203,8 +203,8 @@ impl Chunks {
             (ChunkState::TrailerValue, b'\r') => ChunkState::TrailerEnd,
             (ChunkState::TrailerEnd, b'\n') => ChunkState::Trailer,
             (ChunkState::LastEnd, b'\n') => ChunkState::Over,
-            // Control characters are refused everywhere: a backend might take a bare line feed for the end of
-            // the line, and then find another end of the body.
+            // Control characters are refused everywhere, because a backend might treat a bare line feed as the end of
+            // the line, and then disagree with the proxy about where the body ends.
             (state @ (ChunkState::Extension | ChunkState::TrailerValue), b'\t' | b' '..=b'~' | 128..) => {
                 state
             }

@@ -43,7 +43,7 @@ impl Greeting<'_> {
 
 pub(super) struct Backend {
     pub(super) address: Arc<str>,
-    /// The number of health checks that it has failed in a row.
+    /// The number of consecutive health checks that the backend has failed.
     pub(super) failed_checks: AtomicU32,
     /// The idle connections, each with the time of its last use. The most recent one is reused first.
     idle: Mutex<Vec<(Stream, Instant)>>,
@@ -57,7 +57,7 @@ pub(super) fn is_blameless(error: &io::Error) -> bool {
 
 /// Returns the path of an address `unix:/path`.
 fn socket_path(address: &str) -> Option<&str> {
-    // A host may be named unix, too.
+    // An address such as `unix:80` is a host named "unix" with a port, not a path.
     address.strip_prefix("unix:").filter(|path| path.trim_end_matches('/').parse::<u16>().is_err())
 }
 
@@ -67,7 +67,7 @@ pub(super) fn authority(address: &str) -> &str {
     rest.split_once('@').map_or(rest, |(authority, _)| authority).trim_end_matches('/')
 }
 
-/// Returns where the connections to `ip:port` or `name:port@ip` go.
+/// Returns the socket address to connect to for `ip:port` or `name:port@ip`.
 fn socket_address(address: &str) -> Option<SocketAddr> {
     let Some((_, ip)) = address.split_once('@') else { return authority(address).parse().ok() };
     Some(SocketAddr::new(ip.parse().ok()?, authority(address).rsplit_once(':')?.1.parse().ok()?))

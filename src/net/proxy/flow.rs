@@ -90,7 +90,7 @@ pub(super) enum FlowError {
 /// timeout may be shorter than the proxy's.
 const STALL: Duration = Duration::from_secs(1);
 
-/// A body on its way, and the bytes of it that wait to be written.
+/// A body that is being forwarded, with the bytes that are waiting to be written.
 #[derive(Debug)]
 pub(super) struct Flow {
     waiting: StreamBuffer,
@@ -103,7 +103,7 @@ pub(super) struct Flow {
     passed: u64,
     /// The number of bytes of the body that were read, without the framing of chunks.
     data: u64,
-    /// Since when the receiver has taken nothing.
+    /// When the receiver stopped accepting bytes.
     blocked: Option<Instant>,
     has_stalled: bool,
 }
@@ -155,12 +155,12 @@ impl Flow {
         self.blocked.is_some()
     }
 
-    /// Returns whether the flow waits for the sender, or has waited for it until the receiver failed.
+    /// Returns whether the flow is waiting for the sender, or was waiting for the sender when the receiver failed.
     pub(super) fn is_starved(&self) -> bool {
         !self.has_received_all() && !self.is_blocked()
     }
 
-    /// Returns whether the receiver has ever taken nothing for [`STALL`].
+    /// Returns whether the receiver has ever accepted no bytes for as long as [`STALL`].
     pub(super) fn has_stalled(&self) -> bool {
         self.has_stalled
     }
@@ -170,14 +170,14 @@ impl Flow {
         self.passed
     }
 
-    /// Returns how many bytes of the body's data have been written. If chunks were cut, it may be a little
-    /// less.
+    /// Returns how many bytes of the body's data have been written. The count may be slightly too low if a chunk was
+    /// only partly written.
     pub(super) fn data_passed(&self) -> u64 {
         self.data.saturating_sub((self.waiting.len() - self.written) as u64)
     }
 
-    /// Moves bytes until an end blocks, or the body is over. Bytes after the body go to `surplus`. Once
-    /// ready, it keeps returning the same result.
+    /// Copies bytes until one side blocks or the body is complete. Bytes after the body go to `surplus`. After
+    /// returning `Ready`, this method keeps returning the same result.
     pub(super) fn poll(
         &mut self,
         from: &mut Stream,
@@ -267,8 +267,8 @@ impl Flow {
     }
 }
 
-/// Passes bytes in both directions until both ends have closed, beginning with `to_backend` and `to_client`.
-/// Counts in `passed` how many the client got, and returns whether the backend has ended before the client.
+/// Copies bytes in both directions until both sides have closed, starting with `to_backend` and `to_client`. Counts the
+/// bytes sent to the client in `passed`. Returns whether the backend closed before the client.
 pub(super) async fn tunnel(
     client: &mut Stream,
     backend: &mut Stream,
@@ -278,7 +278,7 @@ pub(super) async fn tunnel(
 ) -> bool {
     let (mut up, mut down) =
         (Flow::new(to_backend, Body::UntilClose), Flow::new(to_client, Body::UntilClose));
-    // Each end gets a reset, unless the other one has closed its direction in the regular way.
+    // Each side gets a TCP reset, unless the other side has shut down its direction cleanly.
     (client.resets, backend.resets) = (true, true);
     let (mut none, mut backend_ended_first) = (StreamBuffer::default(), false);
     alarm.restart();

@@ -18,8 +18,8 @@ use super::body::{Body, Recoding};
 
 /// Maximum size of a head in bytes.
 pub const HEAD_MAX: usize = 64 * 1024;
-/// Maximum number of header fields. Their array takes 32 KiB of stack, so the functions that have one are not
-/// inlined.
+/// Maximum number of header fields. An array of this many fields takes 32 KiB of stack, so the functions that declare
+/// one are not inlined.
 const FIELDS_MAX: usize = 1000;
 /// Maximum number of elements in `Connection`. Each is compared with each field.
 const OPTIONS_MAX: usize = 100;
@@ -109,7 +109,7 @@ impl Framing {
     /// Reads a field. Returns the reason as an error if the field is ambiguous.
     fn read(&mut self, name: &str, value: &[u8]) -> Result<(), &'static str> {
         let is = |other: &str| name.eq_ignore_ascii_case(other);
-        // The length rules out most fields without a comparison.
+        // Matching on the length of the name rules out most fields without a string comparison.
         match name.len() {
             2 if is("te") => self.plain = false,
             7 if is("upgrade") => {
@@ -188,7 +188,7 @@ fn host_of(authority: &[u8]) -> Option<&[u8]> {
     }
 }
 
-/// Returns whether each line of `head` ends in CR LF. Some servers take a bare line feed for an end, others
+/// Returns whether each line of `head` ends in CR LF. Some servers treat a bare line feed as a line ending, and others
 /// do not.
 #[expect(
     clippy::needless_bitwise_bool,
@@ -430,8 +430,8 @@ impl Peer {
         }
     }
 
-    /// Appends the forwarding fields and ends the head. In `X-Forwarded-For`, the client's own address
-    /// follows the addresses that it has sent, which are in `before`.
+    /// Appends the forwarding fields and ends the head. `before` holds the addresses that the client sent in
+    /// `X-Forwarded-For`; the client's own address is added after them.
     fn end_head(&self, before: &[u8], has_protocol: bool, out: &mut Vec<u8>) {
         append(out, &[b"X-Forwarded-For: ", before, self.address.as_bytes()]);
         if !has_protocol {
@@ -456,7 +456,7 @@ impl RequestHead {
     /// all of it.
     pub fn pass_on(&self, head: &[u8], peer: &Peer, collected: Option<u64>, out: &mut Vec<u8>) {
         if self.plain && collected.is_none() {
-            // The proxy's fields take the place of the empty line, and end with one.
+            // The proxy's fields replace the empty line at the end of the head, and `end_head` adds a new empty line.
             out.extend_from_slice(&head[..self.length - 2]);
             return peer.end_head(b"", false, out);
         }
@@ -483,7 +483,7 @@ impl RequestHead {
         }
         let mut room = [const { MaybeUninit::uninit() }; FIELDS_MAX];
         let mut parsed = httparse::Request::new(&mut []);
-        // These bytes have been accepted before.
+        // The result can be ignored, because these bytes have already been parsed successfully.
         let _ = parsed.parse_with_uninit_headers(&head[..self.length], &mut room);
         let fields = &*parsed.headers;
         let (mut before, mut has_protocol) = (Vec::new(), false);
@@ -542,7 +542,7 @@ impl ResponseHead {
         append(out, &[b"HTTP/1.1", status, b" ", reason.trim_ascii(), b"\r\n"]);
         let mut room = [const { MaybeUninit::uninit() }; FIELDS_MAX];
         let mut parsed = httparse::Response::new(&mut []);
-        // These bytes have been accepted before.
+        // The result can be ignored, because these bytes have already been parsed successfully.
         let _ = httparse::ParserConfig::default().parse_response_with_uninit_headers(
             &mut parsed,
             head,

@@ -1,8 +1,8 @@
 //! A client's connection: requests in, responses out, each through the backend that the balancer chooses.
 //!
-//! Only a backend's own failures count against it. A timeout is blamed on the end that the proxy was waiting
-//! for. A backend that gives up is not blamed while it waits for the client's bytes, or after the client has
-//! stalled the response.
+//! Only a backend's own failures count against it. A timeout is blamed on the side that the proxy was waiting for. A
+//! backend that gives up is not blamed if it was waiting for the client's bytes, or if the client had stalled the
+//! response.
 
 use std::future::poll_fn;
 use std::io::{self, Write};
@@ -28,12 +28,12 @@ use super::spool::Spool;
 use super::stream::{LARGE, SMALL, Stream, StreamBuffer};
 use super::{Counted, Failure, ProxyState};
 
-/// How long a client may go on sending after its last response, and how long it may pause meanwhile: as in
-/// nginx.
+/// How long a client may keep sending after its last response. `LINGER_PAUSE` is how long it may pause during that
+/// time. Both values are the same as in nginx.
 const LINGER: Duration = Duration::from_secs(30);
 const LINGER_PAUSE: Duration = Duration::from_secs(5);
-/// How often a request is retried after a backend has accepted it and not answered. The request itself may be
-/// the cause, and must not bring down all backends in turn.
+/// How many times a request is retried after a backend accepted it but did not answer. The request itself may be the
+/// cause, so it must not be allowed to bring down one backend after another.
 const RETRIES_MAX: u8 = 2;
 const RETRIES_AFTER_TIMEOUT: u8 = 1;
 /// The maximum number of bytes of a request line in the access log.
@@ -55,12 +55,12 @@ struct Conversation<'a> {
     /// Whether a request has begun that is not in the access log yet.
     is_unlogged: bool,
     progress: Progress,
-    /// Held until the first request has arrived.
+    /// Counts this client as a newcomer until its first request arrives.
     newcomer: Option<Counted<'a>>,
 }
 
 impl Drop for Conversation<'_> {
-    /// Logs the request that is cut because the proxy closes.
+    /// Logs a request that is interrupted because the proxy is closing.
     fn drop(&mut self) {
         if self.is_unlogged {
             let Progress { status, bytes, head_bytes, backend } = std::mem::take(&mut self.progress);
@@ -74,8 +74,8 @@ impl Drop for Conversation<'_> {
 enum Next {
     Request,
     Close,
-    /// The client may still be sending. If its connection were closed at once, its system could drop the
-    /// response.
+    /// The client may still be sending. If the connection were closed at once, the client's operating system could
+    /// discard the response.
     Linger,
     /// The response is incomplete, so the connection is dropped without a TLS `close_notify`.
     Drop,
@@ -168,7 +168,8 @@ impl Conversation<'_> {
         let _open = state.begin_request();
         (self.newcomer, self.is_unlogged, self.progress) = (None, true, Progress::default());
         let route = state.route_for(Some((&request, head)));
-        // Browsers send the cookies of longer paths first, and the proxy's own has the shortest.
+        // Take the last cookie of this name, because browsers send cookies with longer paths first, and the proxy's own
+        // cookie has the shortest path.
         let pinned = route
             .cookie
             .as_deref()
@@ -247,7 +248,7 @@ impl Conversation<'_> {
         }
     }
 
-    /// Waits for the first bytes of a request. Reads none if a new client needs the place of this connection.
+    /// Waits for the first bytes of a request. Returns 0 if this connection is evicted to make room for a new client.
     async fn idle(&mut self) -> io::Result<usize> {
         let state = self.state;
         tokio::select! {
@@ -276,7 +277,7 @@ impl Conversation<'_> {
         Ok(Upload { message, body, spool: None })
     }
 
-    /// Takes a request from the input, and reads its whole body. The backend gets it with a length.
+    /// Takes a request from the input, and reads its whole body. The backend gets the request with a `Content-Length`.
     async fn collect(&mut self, request: &RequestHead) -> Result<Upload, Failure> {
         let limit = self.state.settings().buffer_max.unwrap_or(u64::MAX);
         let too_large = || Failure::new(413, format!("the body has more than {limit} bytes"));
@@ -348,7 +349,8 @@ impl Conversation<'_> {
             let Attempt { open, up, reply, .. } = &mut attempt;
             let error = match silence {
                 Silence::Client(failure) => {
-                    // If the client has left after its whole request, the backend took at least that long.
+                    // Excuse the backend only if the request was incomplete. If the client left after sending all of
+                    // it, the backend took at least that long to answer.
                     if !up.has_received_all() {
                         open.excuse();
                     }
@@ -452,9 +454,9 @@ impl Conversation<'_> {
         }
     }
 
-    /// Forwards the bytes of a request that have arrived. Fails if the client has left or sent a malformed
-    /// body, but not if the backend stops reading: it may refuse a long body early, and then its response
-    /// counts.
+    /// Forwards the request bytes that have arrived. Fails if the client has disconnected or sent a malformed body.
+    /// Does not fail if the backend stops reading, because the backend may reject a long body early, and that response
+    /// must still be used.
     fn poll_upload(
         &mut self,
         up: &mut Flow,
@@ -478,8 +480,8 @@ impl Conversation<'_> {
         if has_left { Err(Failure::gone()) } else { Ok(()) }
     }
 
-    /// Returns whether the client has closed its connection after a whole request. Reading on is the only way
-    /// to notice that. The bound keeps its further requests from filling the memory.
+    /// Returns whether the client has closed its connection after a complete request. The only way to notice that is to
+    /// keep reading. Reading stops at `HEAD_MAX` bytes, so that further requests cannot fill the memory.
     fn has_left(&mut self, context: &mut Context<'_>) -> bool {
         while self.input.len() < HEAD_MAX {
             match self.client.poll_fill(&mut self.input, SMALL, context) {
@@ -515,16 +517,16 @@ impl Conversation<'_> {
             self.state.warn_of_chunks(&reply[..response.length], open.address());
         }
         let (mut body, recoding) = (response.body.clone(), response.recoding(request));
-        // Bytes after the response would be taken for the response to the next request, maybe of another
-        // client. Such a connection is not used again.
+        // A backend connection with bytes after the response is not reused. Those bytes would be mistaken for the
+        // response to the next request, possibly another client's.
         let mut surplus = StreamBuffer::default();
         let Ok(data) = recoding.apply(&mut body, &mut reply, response.length, &mut surplus) else {
             open.end(RequestOutcome::Failed);
             let reason = format!("{}: the body of the response is malformed", open.address());
             return Err(Failure::new(502, reason).at(open.address()));
         };
-        // If the response comes before the whole request was passed on, the client's next request cannot be
-        // found.
+        // If the response arrives before the whole request was forwarded, the start of the client's next request is
+        // unknown, so the connection is not kept.
         let keeps = request.keeps
             && up.is_over()
             && !self.state.is_closing.load(Ordering::Relaxed)
@@ -584,7 +586,7 @@ impl Conversation<'_> {
     ) -> Poll<Result<(), Cut>> {
         if let Poll::Ready(outcome) = down.poll(backend, &mut self.client, surplus, &mut self.alarm, context)
         {
-            // The last bytes of the request may be waiting, too.
+            // The last bytes of the request may also be waiting to be forwarded.
             let _ = up.poll(&mut self.client, backend, &mut self.input, &mut self.alarm, context);
             return Poll::Ready(outcome.map_err(|error| match error {
                 FlowError::To => Cut::Client,
@@ -592,7 +594,7 @@ impl Conversation<'_> {
                 FlowError::Malformed => Cut::Backend("has sent a malformed chunk"),
             }));
         }
-        // The client may still be sending its body, or leave while the backend has nothing to say.
+        // The client may still be sending its body, or may disconnect while the backend is silent.
         if self.poll_upload(up, backend, context).is_err() && !down.is_blocked() {
             return Poll::Ready(Err(Cut::Client));
         }
@@ -659,15 +661,16 @@ impl Conversation<'_> {
             text.len()
         );
         match self.send(&answer).await {
-            // A client that was too slow must not keep its connection by sending on.
+            // Do not linger, because a client that was too slow must not keep its connection open by continuing to
+            // send.
             Ok(()) if status == 408 => Next::Close,
             Ok(()) => Next::Linger,
             Err(_) => Next::Drop,
         }
     }
 
-    /// Ends the connection, with `close_notify` if it is encrypted. If `lingers` is set, then discards the
-    /// bytes that the client still sends.
+    /// Ends the connection, with `close_notify` if it is encrypted. If `lingers` is set, it then reads and discards
+    /// whatever the client still sends.
     async fn close(&mut self, lingers: bool) {
         if self.client.shutdown().await.is_ok() && lingers {
             self.alarm = Alarm::new(LINGER_PAUSE);

@@ -7,15 +7,15 @@
 //!              └──┴─ flow: passes the bytes on ◄───────────────────┘
 //! ```
 //!
-//! Heads are parsed with `httparse`, as in hyper. Hyper itself silently drops a second length header, where a
-//! proxy has to refuse the request. Bytes are forwarded unchanged wherever possible: that costs a third less
-//! CPU time than parsing and rebuilding each message.
+//! Heads are parsed with `httparse`, as in hyper. Hyper itself is not used, because it silently drops a second length
+//! header, whereas a proxy has to refuse such a request. Bytes are forwarded unchanged wherever possible, which costs a
+//! third less CPU time than parsing and rebuilding each message.
 
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
@@ -35,6 +35,7 @@ use self::stream::Stream;
 pub use self::tls::CertificateFiles;
 use self::tls::{Connector, Identity};
 use crate::descriptors::{MarkedDescriptor, OwnedSocket};
+use crate::system::locked;
 
 mod access;
 mod addresses;
@@ -57,9 +58,9 @@ mod tls;
 /// A backend's address is the same allocation for as long as the backend is in service, and a new one if it
 /// is added again.
 pub trait Chooser: Send + Sync {
-    /// Chooses a backend for a request of the client `key`, and returns its slot and its address `host:port`;
-    /// otherwise why there is none. With `ejected`, it also chooses among the backends that are ejected or
-    /// warm up.
+    /// Chooses a backend for a request from the client `key`. Returns the backend's slot and its `host:port` address,
+    /// or the reason why no backend is available. If `ejected` is set, backends that are ejected or warming up are
+    /// candidates too.
     fn pick(
         &self,
         key: &str,
@@ -107,17 +108,17 @@ pub struct ProxySettings {
     pub timeout: Duration,
     /// How long a backend may take to accept a connection.
     pub connect_timeout: Duration,
-    /// The maximum number of client connections. A further one replaces an idle one, or waits.
+    /// The maximum number of client connections. At the limit, a new client replaces an idle connection, or waits.
     pub connections_max: usize,
     /// The number of requests that a backend may have at once.
     pub requests_max: Option<u32>,
     /// How long a request waits for a backend when all have reached `requests_max`.
     pub queue_timeout: Duration,
-    /// The greatest length of a request's body, if bodies are collected before a backend gets them.
+    /// The maximum length of a request's body. Set only if bodies are buffered in full before a backend gets them.
     pub buffer_max: Option<u64>,
     /// The proxies in front of this one, whose forwarding headers are trusted.
     pub trusted_proxies: Option<TrustedProxies>,
-    /// The key of a request, if it is not the client's address.
+    /// Which part of a request is its balancing key. By default the key is the client's address.
     pub stickiness: Option<Stickiness>,
     /// The certificate for clients. Without one, connections are not encrypted.
     pub certificate: Option<CertificateFiles>,
@@ -204,13 +205,14 @@ impl Proxy {
         for &Listener { address, is_plain } in listeners {
             let has_twin =
                 |other: &Listener| other.address.is_ipv4() && other.address.port() == address.port();
-            // A listener must be created inside its runtime. It is done on this thread, so that the caller
-            // gets the error.
+            // A listener must be created inside its runtime. `block_on` does that on this thread, so that the caller
+            // gets any error.
             let listener = runtime.block_on(async { listen(address, listeners.iter().any(has_twin)) })?;
             addresses.push(listener.local_addr()?);
             accepting.push((OwnedSocket::new(listener), is_plain));
         }
-        // The accept loops run as tasks, because the runtime need not poll for I/O events between two tasks.
+        // The accept loops are spawned as tasks, because the runtime can switch between tasks without polling for I/O
+        // events.
         let start = |(listener, is_plain)| runtime.spawn(accept(listener, is_plain, Arc::clone(&state)));
         let accepting: Vec<_> = accepting.into_iter().map(start).collect();
         runtime.spawn(maintain(Arc::clone(&state)));
@@ -340,7 +342,7 @@ impl ProxyState {
         }
     }
 
-    /// Returns the route of a request, or without one that of a TCP connection.
+    /// Returns the route for a request. If `request` is `None`, returns the route for a TCP connection.
     fn route_for(&self, request: Option<(&RequestHead, &[u8])>) -> Arc<Route> {
         let routes = locked(&self.routes);
         let (others, last) = routes.split_at(routes.len() - 1);
@@ -359,7 +361,7 @@ impl ProxyState {
     /// Counts a request that got no response from a backend, and logs why.
     fn refused(&self, Failure { status, reason, .. }: &Failure, client: &str) {
         self.counters.refused.fetch_add(1, Ordering::Relaxed);
-        // Any client can cause these, and could fill the log with them.
+        // Log these statuses only at debug level, because any client can cause them and could flood the log.
         if matches!(status, ..500 | 505) {
             tracing::debug!(target: "coterie::proxy", "answered {status} to {client}: {reason}");
         } else {
@@ -367,8 +369,7 @@ impl ProxyState {
         }
     }
 
-    /// Warns once if the response to a chunked request comes from a server of WSGI, which knows only bodies
-    /// with a length.
+    /// Warns once if a chunked request was answered by a WSGI server, which supports only bodies with a known length.
     fn warn_of_chunks(&self, response: &[u8], backend: &str) {
         let is_wsgi = |server: &[u8]| server.starts_with(b"gunicorn") || server.starts_with(b"WSGIServer");
         if self.settings().buffer_max.is_none()
@@ -448,11 +449,6 @@ impl Failure {
     }
 }
 
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // The data behind these locks is consistent after each statement, so poisoning can be ignored.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Binds a listener. `has_twin` says whether another listener takes the IPv4 clients of this port.
 fn listen(address: SocketAddr, has_twin: bool) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
@@ -461,8 +457,8 @@ fn listen(address: SocketAddr, has_twin: bool) -> io::Result<TcpListener> {
     }
     // A proxy that is started again need not wait until its old connections have left TIME_WAIT.
     socket.set_reuseaddr(true)?;
-    // Connections inherit this. Otherwise Nagle's algorithm may delay the end of a response until the client
-    // has acknowledged its start.
+    // Accepted connections inherit this option. Without it, Nagle's algorithm may delay the end of a response until the
+    // client has acknowledged its start.
     socket.set_nodelay(true)?;
     let bound = socket.bind(address).and_then(|()| socket.listen(BACKLOG));
     bound.map_err(|error| io::Error::new(error.kind(), format!("cannot listen at {address}: {error}")))
@@ -489,7 +485,7 @@ async fn accept(listener: OwnedSocket<TcpListener>, is_plain: bool, state: Arc<P
             Ok((stream, peer)) => {
                 let mut permit = state.admission.try_admit();
                 if permit.is_none() {
-                    // This client waits here, and further ones in the backlog.
+                    // This client waits here for a permit, and further clients wait in the listen backlog.
                     let _mark = MarkedDescriptor::of(&stream);
                     permit = state.admission.make_room().await;
                 }
@@ -549,7 +545,7 @@ async fn serve(
 async fn read_preface(stream: &mut TcpStream) -> io::Result<Option<preface::Ends>> {
     let (mut bytes, mut block) = (Vec::new(), [0; 512]);
     loop {
-        // The bytes are only peeked at first, because those after the preface belong to TLS or HTTP.
+        // Peek before reading, because the bytes after the preface belong to TLS or HTTP.
         let (before, count) = (bytes.len(), stream.peek(&mut block).await?);
         if count == 0 {
             return Err(io::ErrorKind::UnexpectedEof.into());

@@ -1,4 +1,4 @@
-//! The PROXY protocol, versions 1 and 2: the address of the client, ahead of everything else on a connection.
+//! The PROXY protocol, versions 1 and 2, which sends the client's address ahead of all other bytes on a connection.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
@@ -70,15 +70,16 @@ fn read_binary(bytes: &[u8]) -> Result<Option<Preface>, MalformedPreface> {
     let ends = match (command & 15, family) {
         (1, 0x11) if data.len() >= 12 => Some(((four(0), port(8)).into(), (four(4), port(10)).into())),
         (1, 0x21) if data.len() >= 36 => Some(((six(0), port(32)).into(), (six(16), port(34)).into())),
-        // A health check of the other proxy, or another kind of address that the specification knows.
+        // Either a health check by the proxy in front (LOCAL), or another address family that the specification
+        // defines.
         (0, _) | (1, 0x00 | 0x12 | 0x22 | 0x31 | 0x32) => None,
         _ => return Err(MalformedPreface),
     };
     Ok(Some((length, ends)))
 }
 
-/// Returns a preface in version 1 or 2. Without `ends`, it is that of the proxy's own connection, such as a
-/// health check.
+/// Returns a preface in version 1 or 2. If `ends` is `None`, the preface describes a connection that the proxy makes
+/// for itself, such as a health check.
 pub fn write(version: u8, ends: Option<Ends>) -> Vec<u8> {
     let Some((client, server)) = ends else {
         return if version == 1 {

@@ -127,8 +127,8 @@ impl TrustedProxies {
         })
     }
 
-    /// Returns the client of a request that a trusted proxy has passed on: the last address in
-    /// `X-Forwarded-For` that is no trusted proxy itself. The client may have made up those before it.
+    /// Returns the client of a request that a trusted proxy has forwarded. This is the last address in
+    /// `X-Forwarded-For` that is not a trusted proxy. The client may have forged the addresses before that one.
     pub(super) fn client(&self, head: &[u8]) -> Option<String> {
         let hops: Vec<&[u8]> = values(head, "x-forwarded-for").flat_map(words).collect();
         let mut client = None;

@@ -104,8 +104,8 @@ impl Stream {
         stream.get_ref().1.alpn_protocol()
     }
 
-    /// Returns whether an idle connection is still open, and nothing has arrived on it. Otherwise it must not
-    /// be used again, because this may have taken a byte from it.
+    /// Returns whether an idle connection is still open and has received nothing. If this returns false, the connection
+    /// must not be reused, because the check may have consumed a byte.
     pub(super) fn is_quiet(&self) -> bool {
         let read = match &self.socket {
             Socket::Plain(stream) => stream.try_read(&mut [0]),
@@ -146,7 +146,8 @@ impl Drop for Stream {
         let tcp = match &self.socket {
             Socket::Plain(stream) if self.resets => &**stream,
             Socket::Secure { stream, .. } if self.resets => stream.get_ref().0,
-            // Closing a socket with unread bytes would discard its unsent bytes.
+            // Shut down the sending side first, because closing a socket that has unread bytes would discard its unsent
+            // bytes.
             Socket::Plain(stream) if self.is_ending => {
                 return drop(SockRef::from(&**stream).shutdown(std::net::Shutdown::Write));
             }
@@ -164,7 +165,7 @@ pub(super) const LARGE: usize = 64 * 1024;
 const SPARE_MAX: usize = 64;
 
 thread_local! {
-    /// Unused buffers, small and large. The last one used comes first, because it is still in the CPU's
+    /// Unused buffers, small and large. The most recently used buffer is reused first, because it is still in the CPU's
     /// cache.
     static SPARE: RefCell<[Vec<Vec<u8>>; 2]> = RefCell::default();
 }
@@ -190,7 +191,7 @@ impl StreamBuffer {
 impl Drop for StreamBuffer {
     fn drop(&mut self) {
         let room = self.0.capacity();
-        // A large buffer doubles if it is full and gets the framing of a chunk.
+        // A large buffer doubles its capacity if chunk framing is added to it when it is full.
         if room == SMALL || room == LARGE || room == 2 * LARGE {
             self.0.clear();
             // This fails only while the thread ends.

@@ -86,7 +86,7 @@ pub(super) async fn serve(
     Ok(())
 }
 
-/// Logs a connection when it is dropped, and so also one that is cut because the proxy closes.
+/// Writes a connection's log line when dropped, so that connections cut off by a closing proxy are logged too.
 struct LogLine<'a> {
     state: &'a ProxyState,
     client: &'a str,

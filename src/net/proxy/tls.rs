@@ -1,5 +1,5 @@
-//! Encrypted connections: the proxy's certificate for clients, and the authorities that sign those of
-//! backends.
+//! Encrypted connections: the certificate that the proxy shows to clients, and the authorities that sign the backends'
+//! certificates.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -112,7 +112,7 @@ impl Identity {
         if changed == current.0 {
             return;
         }
-        // Noted also if the files are unusable, so that the warning comes once for each change.
+        // Record the change even if the files are unusable, so that the warning is logged only once per change.
         current.0 = changed;
         match files.config() {
             Ok(config) => {
@@ -222,8 +222,8 @@ pub(super) fn refuses_protocol(error: &io::Error) -> bool {
     matches!(cause, Some(rustls::Error::AlertReceived(AlertDescription::NoApplicationProtocol)))
 }
 
-/// Returns a file, or those files of a directory that OpenSSL would read: `openssl rehash` names them like
-/// `1a2b3c4d.0`.
+/// Returns `path` itself if it is a file. For a directory, returns the files that OpenSSL would read, which
+/// `openssl rehash` gives names like `1a2b3c4d.0`.
 fn authority_files(path: &Path) -> Vec<PathBuf> {
     let Ok(entries) = std::fs::read_dir(path) else { return vec![path.to_owned()] };
     let is_hashed = |file: &PathBuf| {

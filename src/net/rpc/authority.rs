@@ -66,7 +66,8 @@ impl Authority {
         &self.key
     }
 
-    /// Issues a certificate with this name, for these host names or addresses. A client needs none of them.
+    /// Issues a certificate with the common name `name`, valid for the host names or addresses in `names`. For a
+    /// client, `names` may be empty.
     pub fn issue(&self, name: &str, names: &[String]) -> Result<IssuedCertificate, AuthorityError> {
         if let Some(wrong) = names.iter().find(|name| !is_host(name)) {
             let hint =

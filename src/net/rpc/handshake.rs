@@ -75,7 +75,8 @@ impl Agreement {
     }
 }
 
-/// The name and the address of a member, which help to find it, and to tell it from a copy of its directory.
+/// A member's name and address. They help to find the member, and to distinguish it from a process that runs on a copy
+/// of its directory.
 #[derive(Clone, Debug, PartialEq, Eq, Wire)]
 pub struct KnownMember {
     /// The member's id.
@@ -84,8 +85,8 @@ pub struct KnownMember {
     pub name: String,
     /// The address at which the member listens.
     pub address: String,
-    /// The number of times that the member had been started when it gave this information. The entry with the
-    /// greater number is the newer.
+    /// How many times the member had been started when it announced this entry. Of two entries, the one with the higher
+    /// count is newer.
     pub life: u64,
 }
 
@@ -183,11 +184,11 @@ impl HandshakeError {
     }
 }
 
-/// The first bytes of each part of a handshake. They belong to no version, because older and newer builds
-/// must both understand them.
+/// The first bytes of each handshake message. They are the same in all versions, because both older and newer builds
+/// must understand them.
 const MAGIC: &[u8; 8] = b"coterie\x01";
-/// The first bytes of the answer of a TLS server to a client without TLS: the type of an alert, and the first
-/// half of any version (RFC 8446, section 5.1).
+/// The first bytes that a TLS server sends in reply to a client without TLS: the record type of an alert, and the first
+/// byte of the version, which is always 3 (RFC 8446, section 5.1).
 const TLS_ALERT: &[u8] = &[21, 3];
 /// The greatest length of a part of a handshake, in bytes.
 const PART_MAX: usize = 256 << 10;
@@ -244,8 +245,7 @@ pub trait Channel: AsyncRead + AsyncWrite + Unpin {
     /// connection's encryption.
     fn binding(&self) -> io::Result<Option<[u8; 32]>>;
 
-    /// Returns a checksum of the addresses of both ends, which is the same at the other end of the same TCP
-    /// connection.
+    /// Returns a checksum of the connection's two addresses. Both ends of one TCP connection compute the same value.
     fn route(&self) -> Option<u32> {
         None
     }
@@ -275,8 +275,8 @@ pub async fn dial_in<S: Channel>(
         let binding = stream.binding()?;
         let said = &transcript(&ours, &theirs, binding.as_ref());
         let refusal = opening.refusal(&hello.cluster, version, secret);
-        // The proof is sent even when this end refuses, so that the other end can tell the reason for its
-        // refusal, too.
+        // Send the proof even when this end refuses, so that the other end can also determine the reason for the
+        // refusal.
         let proof = secret.map_or_else(Bytes::new, |secret| secret.prove(DIALS, said));
         send(stream, &HandshakeVerdict { proof, refusal: refusal.clone() }.to_bytes()).await?;
         if let Some(refusal) = refusal {
@@ -288,8 +288,8 @@ pub async fn dial_in<S: Channel>(
         match verdict.refusal {
             None if is_proved => Ok(opening.agree(version, route)),
             None => Err(HandshakeError::Here(HandshakeRefusal::Secret)),
-            // This refusal stops a new member, so it must carry a proof. Without a channel binding it never
-            // has one, and is accepted as it is.
+            // This refusal stops a new member, so it must carry a proof. On a connection without a channel binding, a
+            // refusal never carries a proof, so it is accepted unverified.
             Some(HandshakeRefusal::NameTaken { .. }) if binding.is_some() && !is_proved => {
                 Err(HandshakeError::Here(HandshakeRefusal::Secret))
             }
@@ -299,9 +299,9 @@ pub async fn dial_in<S: Channel>(
     in_time(HANDSHAKE_TIMEOUT, handshake).await
 }
 
-/// Performs the handshake of the end that was dialled, within `timeout`. `judge` is called once the other end
-/// has proved the secret, with its hello and the newest version that both ends know, and may return a reason
-/// to refuse it.
+/// Performs the accepting end's handshake within `timeout`. Once the other end has proved that it knows the secret,
+/// `judge` is called with that end's hello and the newest version that both ends know. `judge` may return a reason to
+/// refuse the connection.
 pub async fn accept<S: Channel>(
     timeout: Duration,
     stream: &mut S,
@@ -313,14 +313,15 @@ pub async fn accept<S: Channel>(
     in_time(timeout, async {
         let theirs = receive(stream).await?;
         let opening: WireHello = decode(theirs.clone())?;
-        // A client with a named secret proves that secret, which this end derives from the cluster's.
+        // A client with a named secret proves that it knows that secret. This end derives the named secret from the
+        // cluster's secret.
         let mut accepted = secret.map(Secret::accepted).unwrap_or_default();
         if let Some(user) = opening.hello.user() {
             accepted = accepted.iter().map(|secret| Secret::new(secret.named(user).as_bytes())).collect();
         }
         let hello_refusal = opening.refusal(&hello.cluster, version, secret);
-        // An end that is refused for its hello alone does not learn the members and their addresses. An end
-        // with a wrong secret does, because its proof arrives only later.
+        // An end that is refused because of its hello does not learn the members and their addresses. An end with a
+        // wrong secret does learn them, because its proof arrives only later.
         let shown = if hello_refusal.is_some() { hello.anonymous() } else { hello.clone() };
         let route = stream.route();
         let ours = WireHello::new(&shown, version, secret, route)?.to_bytes();
@@ -330,13 +331,12 @@ pub async fn accept<S: Channel>(
         let their_verdict: HandshakeVerdict = decode(receive(stream).await?)?;
         let proved = accepted.iter().find(|secret| secret.verify(DIALS, said, &their_verdict.proof));
         let unproved = secret.filter(|_| proved.is_none());
-        // `judge` comes last: its reasons, such as a name that is taken, are only for ends that know the
-        // secret.
+        // Call `judge` last, because only ends that know the secret may see its reasons, such as that a name is taken.
         let refusal = hello_refusal
             .or_else(|| unproved.map(|_| HandshakeRefusal::Secret))
             .or_else(|| judge(&opening.hello, version.min(opening.version_max)));
-        // An end without the secret gets no proof, against which it could test guesses. A refusal carries a
-        // proof only with a channel binding: in plain text, a relay could remove the refusal and keep the
+        // An end without the secret gets no proof, because it could use the proof to test guesses. A refusal carries a
+        // proof only if there is a channel binding, because in plain text a relay could remove the refusal and keep the
         // proof.
         let proof = match proved {
             Some(secret) if refusal.is_none() || binding.is_some() => secret.prove(ACCEPTS, said),
@@ -431,7 +431,7 @@ async fn send(stream: &mut (impl AsyncWrite + Unpin), part: &[u8]) -> Result<(),
     crc32c::crc32c(part).encode(&mut bytes);
     bytes.extend_from_slice(part);
     stream.write_all(&bytes).await?;
-    // TLS may keep the bytes in its buffer, while the other end waits for them.
+    // Flush, because TLS may hold the bytes in its buffer while the other end waits for them.
     stream.flush().await?;
     Ok(())
 }
@@ -455,7 +455,7 @@ async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, Handsha
         });
     }
     let (length, checksum) = (stream.read_u32_le().await? as usize, stream.read_u32_le().await?);
-    // The other end is not authenticated yet, so the memory that it can claim is limited.
+    // The other end is not authenticated yet, so limit how much memory it can make this end allocate.
     if length > PART_MAX {
         return Err(HandshakeError::Garbage("its handshake is too long"));
     }

@@ -14,10 +14,10 @@
 //! direction may fail alone, as in real networks, and the end of either connection is evidence about the
 //! peer's process.
 //!
-//! **Unknown connections.** A connection that does not prove in time, and in few bytes, that it belongs to
-//! the cluster is refused and counted ([`Counters`]), and costs nothing else. With TLS ([`Tls`]), both ends
-//! prove this by certificates, and by a secret as well if there is one. A secret alone gives TLS, too
-//! ([`SecretTls`]).
+//! **Unknown connections.** A connection must prove that it belongs to the cluster, within a time limit and a small
+//! number of bytes. Otherwise it is refused and counted ([`Counters`]), and uses no further resources. With TLS
+//! ([`Tls`]), both ends give this proof with certificates, and also with a secret if there is one. TLS also works with
+//! a secret alone ([`SecretTls`]).
 
 mod authority;
 mod counters;
@@ -64,7 +64,7 @@ pub const HANDSHAKES_MAX: usize = 256;
 
 /// A frame with a replica's message, between peers.
 pub const MESSAGE: u8 = 1;
-/// A keep-alive frame, which may carry a grace ([`ping`]). The receiver of a large frame also sends pings,
+/// A keep-alive frame, which may carry a grace period ([`ping`]). The receiver of a large frame also sends pings,
 /// because the sender may otherwise get no reply until the whole frame has arrived.
 pub const PING: u8 = 2;
 /// A frame with the members that a peer knows ([`KnownMember`]).
@@ -72,7 +72,7 @@ pub const ADDRESS_BOOK: u8 = 3;
 /// A frame with a part of a large frame. The payloads of all parts together are the large frame. Other frames
 /// may come between them.
 const PART: u8 = 4;
-/// A frame with the quota under which the sender's log began, between peers. From version 5 on.
+/// A frame between peers that carries the quota under which the sender's log began. Used from protocol version 5 on.
 pub const INITIAL_QUOTA: u8 = 5;
 
 /// The interval at which the end that has dialled sends a ping.
@@ -82,9 +82,9 @@ pub const PROGRESS_EVERY: Duration = Duration::from_millis(50);
 /// The time without any received byte after which a connection counts as lost.
 pub const SILENCE_MAX: Duration = Duration::from_secs(20);
 
-/// Writes a ping. `grace` is the time that clients need to reconnect after their connection has ended. A
-/// client sends it to request that time, and a member to grant it, or to ask the leader to wait that long if
-/// the member dies. Releases before 0.4.0 send no grace, and ignore it.
+/// Writes a ping. `grace` is the time that clients need to reconnect after their connection has ended. A client sends
+/// `grace` to request that time. A member sends it to grant the time, or to ask the leader to wait that long if the
+/// member dies. Releases before 0.4.0 neither send nor read `grace`.
 pub fn ping(version: u16, grace: Option<Duration>, out: &mut Vec<u8>) {
     frame::write_in(version, PING, 0, out, |payload| {
         if let Some(grace) = grace {

@@ -1,7 +1,8 @@
 //! Reads the owner and other fields of X.509 certificates.
 //!
-//! Alternative names distinguish members from clients, but they never name a user. A client whose certificate
-//! has no common name has permissions and leases under the empty name, and a new name would take those away.
+//! Subject alternative names distinguish members from clients, but they are never used as a user name. A client whose
+//! certificate has no common name holds its permissions and leases under the empty name, and would lose them if it were
+//! given another name.
 
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
@@ -23,8 +24,8 @@ const FAR_FUTURE: i64 = 67_090_118_400;
 pub enum CertificateOwner {
     /// The common name. It is empty for all certificates that earlier releases have issued.
     Named(String),
-    /// The encoded subject and alternative names of a certificate without a common name, or the whole of one
-    /// that cannot be parsed.
+    /// For a certificate without a common name, its encoded subject and alternative names. For a certificate that
+    /// cannot be parsed, all of its bytes.
     Unnamed(Vec<u8>),
 }
 
@@ -75,8 +76,8 @@ pub struct CertificateSummary {
 }
 
 impl CertificateSummary {
-    /// Reads the certificates in a text of PEM, without verifying them. Skips damaged ones, and everything
-    /// else.
+    /// Reads the certificates in PEM text, without verifying them. Skips damaged certificates and anything that is not
+    /// a certificate.
     pub fn all_in(pem: &[u8]) -> Vec<Self> {
         let summary = |der: CertificateDer<'_>| {
             let certificate = parse(&der)?;
@@ -95,7 +96,8 @@ pub(super) fn host_of(address: &str) -> &str {
 
 /// Returns whom a certificate was issued to (RFC 5280, section 4.1).
 pub(super) fn owner_of(der: &[u8]) -> CertificateOwner {
-    // The verifier may accept certificates that this parser rejects. Two of them must not share an owner.
+    // The verifier may accept certificates that this parser rejects. Use the whole certificate as the owner, so that
+    // two such certificates never share an owner.
     let Some(certificate) = parse(der) else { return CertificateOwner::Unnamed(der.to_vec()) };
     let subject = certificate.subject();
     // Earlier releases used the first host as the common name, which is the same for many certificates.
@@ -117,7 +119,7 @@ pub(super) fn is_version_1(der: &[u8]) -> bool {
     parse(der).is_some_and(|certificate| certificate.version() == X509Version::V1)
 }
 
-/// Returns whether a certificate allows client authentication. One without extended key usages does.
+/// Returns whether a certificate allows client authentication. A certificate without extended key usages allows it.
 pub(super) fn allows_clients(der: &[u8]) -> bool {
     parse(der)
         .is_none_or(|it| !matches!(it.extended_key_usage(), Ok(Some(usages)) if !usages.value.client_auth))
@@ -142,8 +144,9 @@ pub(super) fn parse_list(der: &[u8]) -> Option<CertificateRevocationList<'_>> {
     encoded(list.issuer()).is_some().then_some(list)
 }
 
-/// Returns a name without its tag and length, as rustls keeps those of authorities. Returns `None` if a part
-/// of the name is malformed: the parser silently stops there, and the parts before it may name somebody else.
+/// Returns a distinguished name without its DER tag and length, which is how rustls stores the names of authorities.
+/// Returns `None` if a component of the name is malformed, because the parser silently stops there, and the earlier
+/// components may name somebody else.
 pub(super) fn encoded<'a>(name: &X509Name<'a>) -> Option<&'a [u8]> {
     Any::from_der(name.as_raw()).ok().map(|(_, sequence)| sequence.data)
 }
@@ -186,7 +189,7 @@ mod tests {
         params.distinguished_name.push(DnType::OrganizationName, "last");
         let mut der =
             params.self_signed(&KeyPair::generate().expect("a key")).expect("signed").der().to_vec();
-        // The tag of the set around the subject's last attribute.
+        // Find the tag of the ASN.1 set that encloses the subject's last attribute.
         let set = der.windows(4).rposition(|text| text == b"last").expect("the subject") - 11;
         assert_eq!((name_in(&der).as_str(), der[set]), ("ann", 0x31));
         der[set] = 0x04;

@@ -1,9 +1,8 @@
 //! The queue of the bytes that wait to be sent on a connection.
 //!
-//! Small messages overtake large ones. A client's commands keep their order, but its reads and lease renewals
-//! pass them. Log entries keep their order, but heartbeats and votes pass them. A large message is sent in
-//! parts if the other end has said in the handshake that it can read parts. Releases before 0.3.0 receive
-//! large messages whole.
+//! Small messages overtake large ones. A client's commands keep their order, but its reads and lease renewals overtake
+//! them. Log entries keep their order, but heartbeats and votes overtake them. A large message is sent in parts if the
+//! other end has said in the handshake that it can read parts. Releases before 0.3.0 receive large messages whole.
 
 use std::collections::VecDeque;
 use std::sync::Mutex;
@@ -121,8 +120,8 @@ impl OutgoingBytes {
         (queue.bulk_bytes, queue.large_bytes) = (0, 0);
     }
 
-    /// Writes queued bytes to `out` until the queue is closed or the connection fails. If `parts` is given,
-    /// large messages are sent in parts, in frames of this version, so that urgent messages pass them.
+    /// Writes queued bytes to `out` until the queue is closed or the connection fails. If `parts` is set, large
+    /// messages are split into frames of that protocol version, so that urgent messages can overtake them.
     pub async fn run(
         &self,
         out: &mut (impl AsyncWrite + Unpin),
@@ -140,7 +139,7 @@ impl OutgoingBytes {
             let closed = self.take(&mut bytes, parts, &mut large);
             if !bytes.is_empty() {
                 out.write_all(&bytes).await?;
-                // TLS may keep the last bytes in its buffer otherwise.
+                // Without a flush, TLS may keep the last bytes in its buffer.
                 out.flush().await?;
                 Counters::add(&counters.bytes_sent, bytes.len());
             } else if closed {
@@ -164,7 +163,8 @@ impl OutgoingBytes {
             && let Some(mut block) = queue.bulk.pop_front()
         {
             queue.bulk_bytes -= block.len();
-            // A block is full at `BLOCK_BYTES`, so only a message of more than a part can make it this long.
+            // A block takes no more messages once it reaches `BLOCK_BYTES`, so it gets this long only if it holds a
+            // message larger than `PART_BYTES`.
             if parts.is_some() && block.len() >= BLOCK_BYTES + PART_BYTES {
                 *large = LargeBlock { block, sent: 0 };
             } else {

@@ -1,9 +1,8 @@
 //! The dialling end's choice between plain text, TLS with certificates, and TLS with a shared secret.
 //!
-//! A client may try TLS and then plain text, so that the same call of `connect` still reaches members of
-//! earlier releases that run with `insecure=True`. The proofs do not cover the dialed address. So any member
-//! that accepts plain text, and has the same secret and cluster name, can give the proof for a plain
-//! connection.
+//! A client may try TLS and then fall back to plain text, so that the same `connect` call still reaches members of
+//! earlier releases that run with `insecure=True`. The proofs do not cover the dialled address. So the proof for a
+//! plain connection can come from any member that accepts plain text and has the same secret and cluster name.
 
 use std::io::ErrorKind;
 use std::net::IpAddr;
@@ -25,8 +24,9 @@ pub enum Protection<'a> {
 impl<'a> Protection<'a> {
     /// Returns the protection that a client tries first, and the fallback if the member does not offer it.
     ///
-    /// The members decide whether plain text is allowed. An attacker who disrupts TLS gains nothing from the
-    /// fallback: it needs the member's proof in plain text, which a member that requires TLS never gives.
+    /// The members decide whether plain text is allowed. An attacker who disrupts TLS gains nothing from the fallback,
+    /// because a plain connection needs the member's proof, and a member that requires TLS never sends a proof in plain
+    /// text.
     pub fn of_client(
         address: &str,
         tls: Option<&'a Tls>,
@@ -59,8 +59,8 @@ impl<'a> Protection<'a> {
         match (self.with_each_secret(&dial).await, fallback) {
             (Err(first), Some(fallback)) if self.may_be_unknown(&first) => {
                 match fallback.with_each_secret(&dial).await {
-                    // The fallback is not offered either, or it needs the certificate that was just refused.
-                    // The first error says more.
+                    // The member does not offer the fallback either, or the fallback needs the certificate that was
+                    // just refused. Return the first error, which is more informative.
                     Err(HandshakeError::Encrypted) => Err(first),
                     Err(HandshakeError::NoCertificate) if matches!(self, Self::Certificates(..)) => {
                         Err(first)

@@ -22,7 +22,7 @@ pub struct Secret {
     user: Option<String>,
     /// Further secrets that are accepted while the cluster's secret is being rotated.
     others: Vec<Self>,
-    /// The file that is read again for each connection, with the last valid secret that it had.
+    /// The path of the secret's file, which is read again for each connection, and the last valid secret read from it.
     file: Option<Arc<(PathBuf, Mutex<Self>)>>,
 }
 
@@ -35,7 +35,8 @@ pub struct SecretFileError(String);
 /// several lines.
 const ALSO: &[u8] = b"\nalso-accept:";
 
-/// The beginning of a named secret, `coterie-user:NAME:DIGITS`, and of the name in the hello of its client.
+/// The prefix of a named secret, which has the form `coterie-user:NAME:DIGITS`. A client with such a secret also puts
+/// this prefix before the name in its hello.
 pub(super) const USER: &str = "coterie-user:";
 
 /// The length of a proof, in bytes.
@@ -91,7 +92,8 @@ impl Secret {
         if contents.trim_ascii_start().starts_with(&ALSO[1..]) {
             return Err(file_error(&"the secret to use must come before `also-accept:`"));
         }
-        // A mistyped line would become part of the secret, and lock everybody out.
+        // Reject a mistyped `also-accept:` line, which would otherwise become part of the secret and lock everybody
+        // out.
         let is_mistyped = |line: &[u8]| {
             let letters = line.iter().filter(|byte| byte.is_ascii_alphabetic()).map(u8::to_ascii_lowercase);
             letters.take(6).eq(*b"alsoac") && !line.starts_with(&ALSO[1..])
@@ -144,8 +146,8 @@ impl Secret {
     }
 }
 
-/// Returns the message of a proof: each piece after its length, so that no bytes can be moved from one piece
-/// to the next.
+/// Returns the message that a proof authenticates. Each piece is prefixed with its length, so that no bytes can be
+/// moved from one piece to the next.
 fn message(part: &str, transcript: &[&[u8]]) -> Vec<u8> {
     let mut message = Vec::new();
     for piece in std::iter::once(part.as_bytes()).chain(transcript.iter().copied()) {

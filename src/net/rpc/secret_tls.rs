@@ -1,9 +1,9 @@
 //! TLS 1.3 for ends that share only a secret.
 //!
-//! The accepting end presents a throwaway certificate, and the dialling end takes any. So TLS alone
-//! authenticates nobody. The proofs of the secret do, and they cover the session's exporter value
-//! (`tls-exporter`, RFC 9266). A relay that decrypts has a session with each end, whose values differ, so
-//! neither end accepts the other's proof.
+//! The accepting end presents a throwaway certificate, and the dialling end accepts any certificate, so TLS alone
+//! authenticates nobody. Authentication comes from the proofs of the secret, which cover the session's exporter value
+//! (`tls-exporter`, RFC 9266). A decrypting relay has a separate session with each end. The two exporter values differ,
+//! so neither end accepts the other's proof.
 //!
 //! TLS with a pre-shared key is not used, because it would need the user's name before the handshake, to
 //! derive a named secret. Each session has one exchange of proofs, and sessions are never resumed.

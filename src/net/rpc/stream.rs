@@ -34,8 +34,8 @@ pub type Sending = Box<dyn AsyncWrite + Send + Unpin>;
 /// The time for which sent bytes may stay unacknowledged before TCP gives up the connection.
 #[cfg(target_os = "linux")]
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
-/// The greatest number of bytes that the kernel keeps for a connection without having sent them. The rest
-/// waits in this process, where urgent messages pass it.
+/// The maximum number of unsent bytes that the kernel buffers for a connection. The rest wait in this process, where
+/// urgent messages can overtake them.
 #[cfg(target_os = "linux")]
 const UNSENT_MAX: u32 = 64 << 10;
 
@@ -178,7 +178,7 @@ pub enum StreamEnd {
     /// The received bytes are not a valid frame.
     #[error(transparent)]
     Bad(#[from] BadFrame),
-    /// A frame is valid, but not its kind or its payload.
+    /// A frame is well formed, but its kind or its payload is invalid.
     #[error(transparent)]
     Malformed(#[from] Malformed),
     /// Nothing was received for too long.
@@ -187,8 +187,8 @@ pub enum StreamEnd {
 }
 
 impl StreamEnd {
-    /// Whether the other end has closed the connection. A timeout does not say that: the other end may be cut
-    /// off.
+    /// Whether the other end has closed the connection. A timeout does not count, because the other end may only be
+    /// unreachable.
     pub fn is_by_other_end(&self) -> bool {
         use io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
         match self {
@@ -223,8 +223,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Returns the next frame, if it was received completely.
     pub fn take(&mut self) -> Result<Option<Frame>, BadFrame> {
         loop {
-            // Frames that the parts have completed come first: they were sent before the rest of the buffer.
-            // This also checks their length against the limit, which bounds `parts`.
+            // Return frames reassembled from parts first, because they were sent before the rest of the buffer.
+            // `frame::take` also checks their length against the limit, which bounds the size of `parts`.
             let whole = frame::take(&mut self.parts, self.payload_max)?;
             let taken =
                 if whole.is_some() { whole } else { frame::take(&mut self.buffer, self.payload_max)? };

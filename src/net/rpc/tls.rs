@@ -67,7 +67,7 @@ impl Tls {
     /// authority), its private key, and the authority that must have signed the certificates of the other
     /// ends.
     pub fn new(certificate: &Pem, key: &Pem, authority: &Pem) -> Result<Self, TlsError> {
-        // The program may change its working directory.
+        // Make the paths absolute, because the program may change its working directory.
         let sources = [certificate, key, authority].map(|source| match source {
             Pem::File(path) => Pem::File(std::path::absolute(path).unwrap_or_else(|_| path.clone())),
             Pem::Bytes(_) => source.clone(),
@@ -94,7 +94,7 @@ impl Tls {
     /// Returns whether the revocation lists name the certificate of an open connection, or one in its chain.
     pub fn is_revoked(&self, certificate: &PresentedCertificate) -> bool {
         let PresentedCertificate { leaf, intermediates, verified_at, .. } = certificate;
-        // Verified as of the handshake, because the expiry of a certificate would hide its revocation.
+        // Verify the certificate as of the time of the handshake, because an expiry since then would hide a revocation.
         let verified = self.loaded().verifier.verify_client_cert(leaf, intermediates, *verified_at);
         matches!(verified, Err(rustls::Error::InvalidCertificate(CertificateError::Revoked)))
     }
@@ -109,12 +109,12 @@ impl Tls {
         locked(&self.loaded)
     }
 
-    /// Loads the files if they have changed, and returns whether they have. After an error, such as for a new
-    /// certificate whose key is not there yet, the earlier ones stay in use.
+    /// Loads the files if they have changed, and returns whether they have. After an error, such as a new certificate
+    /// whose key is not there yet, the previously loaded files stay in use.
     pub fn reload(&self) -> Result<bool, TlsError> {
         let contents = Self::read(&self.sources)?;
         let mut loaded = self.loaded();
-        // The contents are compared, not the times of the files, which a copy may preserve.
+        // Compare contents rather than modification times, because copying a file may preserve its time.
         let has_changed = *loaded.contents != contents;
         if has_changed {
             *loaded = LoadedTls { generation: loaded.generation + 1, ..Self::load(&self.sources, contents)? };
@@ -123,7 +123,8 @@ impl Tls {
     }
 
     fn current(&self) -> LoadedTls {
-        // Members report the error, and clients learn of it when the earlier certificate is refused.
+        // The error can be ignored here. Members report it elsewhere, and clients notice it when their previous
+        // certificate is refused.
         let _ = self.reload();
         self.loaded().clone()
     }
@@ -261,11 +262,12 @@ impl Pem {
         let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(bytes).collect();
         let lists = lists
             .map_err(|_| self.unreadable(PARTS[2], &"has a revocation list that is damaged or cut off"))?;
-        // The verifier would go by the first list of an issuer, and silently ignore the newer one.
+        // Reject two lists from one issuer, because the verifier would use the first and silently ignore the newer
+        // list.
         let issuers: BTreeSet<_> =
             lists.iter().map(|list| names::encoded(&names::parse_list(list)?.tbs_cert_list.issuer)).collect();
-        // The verifier would also check a list with the key of any authority of that name, and on a mismatch
-        // refuse all certificates of that authority.
+        // Also reject a list if two authorities share its issuer's name. The verifier would check the list with either
+        // authority's key, and on a mismatch would refuse all certificates of that authority.
         let has_namesakes = |issuer: Option<&[u8]>| {
             let named = roots.roots.iter().filter(|root| Some(&*root.subject) == issuer);
             named.map(|root| &*root.subject_public_key_info).collect::<BTreeSet<_>>().len() > 1
@@ -321,8 +323,8 @@ impl Pem {
     }
 }
 
-/// Puts a line break between sections of PEM that `cat` has joined without one. The parser would skip the
-/// second.
+/// Inserts a line break between PEM sections that `cat` has joined without one. Otherwise the parser would skip the
+/// second section.
 fn separated(mut pem: Vec<u8>) -> Vec<u8> {
     let joined = b"----------BEGIN";
     while let Some(start) = pem.windows(joined.len()).position(|window| window == joined) {
@@ -373,7 +375,7 @@ fn defect(error: &CertificateError) -> String {
         Error::NotValidForName | Error::NotValidForNameContext { .. } => {
             return format!("must name its host among its alternative names ({error})");
         }
-        // rustls passes these errors of webpki on without a type of its own.
+        // rustls has no variants for these webpki errors, so they are matched by their text.
         Error::Other(other) => match other.to_string().as_str() {
             "UnsupportedCertVersion" => VERSION_1,
             "CaUsedAsEndEntity" => "is that of an authority (CA:TRUE): use one that the authority has signed",

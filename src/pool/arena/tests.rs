@@ -202,7 +202,7 @@ proptest! {
                     held[party].swap_remove(at);
                 }
                 7..9 if !held[party].is_empty() => {
-                    // From a worker to the pool, or from the pool to a worker.
+                    // Send an extent from a worker to the pool, or from the pool to a worker.
                     let at = random.below(held[party].len() as u64) as usize;
                     let (extent, length, mark) = held[party].swap_remove(at);
                     let to = if party == 0 { 1 + random.below(workers as u64) as usize } else { 0 };

@@ -1,5 +1,5 @@
-//! Hands the result of an observed call directly to a thread that waits for it. That saves two wake-ups: the
-//! dispatcher's, and that of the waiting thread.
+//! Delivers the result of an observed call directly to a thread that waits for it. This saves two wake-ups: one of the
+//! dispatcher and one of the waiting thread.
 //!
 //! The result stays in its job's store until the thread has accepted a copy. So if the thread is interrupted,
 //! the host still gets the result in the usual way.
@@ -11,8 +11,8 @@ use crate::message::{BodyKind, split};
 use crate::scheduler::JobId;
 use crate::store::ResultRun;
 
-/// A thread's wait for the only unfinished call of a job. When it is dropped, the host is told of the result,
-/// unless the result was removed.
+/// A thread's wait for the only unfinished call of a job. Dropping this value notifies the host of the result, unless
+/// the result was removed.
 pub struct DirectWait<'a> {
     pool: &'a Pool,
     job: JobId,
@@ -70,7 +70,7 @@ impl Drop for DirectWait<'_> {
 }
 
 impl LockedPool {
-    /// Returns whether the next result of some worker is that of the call.
+    /// Returns whether `call` is the next item whose result some worker will deliver.
     fn is_next(&self, job: JobId, call: u64) -> bool {
         (0..self.processes.len())
             .filter_map(|worker| self.scheduler.front(worker))
@@ -88,8 +88,8 @@ impl LockedPool {
     }
 }
 
-/// Returns whether this is a single result that owns nothing and is decoded without any code of the user, so
-/// that decoding it twice does no harm.
+/// Returns whether `run` is a single result that owns no resources and can be decoded without running user code.
+/// Decoding such a result twice is harmless.
 pub(super) fn is_plain(run: &ResultRun) -> bool {
     use BodyKind::{Bytes, Float, Int, Nested, None, Str};
     let is_by_value = |kind| matches!(kind, None | Int | Float | Str | Bytes | Nested);

@@ -62,9 +62,9 @@ impl Pool {
         Some(job)
     }
 
-    /// Adds items to a job and hands out as many as possible. Returns the index of the first. `sealed`: no
-    /// more items will come. `waits`: the caller will wait for the items, so no other thread needs to watch
-    /// for them.
+    /// Adds items to a job and assigns as many as possible to workers. Returns the index of the first item. `sealed`
+    /// means that no more items will come. `waits` means that the caller will wait for the items, so no other thread
+    /// needs to watch for them.
     pub fn offer(&self, job: JobId, function: u32, offer: ItemOffer, sealed: bool, waits: bool) -> u64 {
         let ItemOffer { bytes, starts, kept } = offer;
         let core = &mut *self.lock();
@@ -100,14 +100,14 @@ impl Pool {
         first
     }
 
-    /// Adds an item that is not handed out: one that cannot be encoded, with its outcome, or a single call that was
-    /// withdrawn while it waited for room. Returns the item's index.
+    /// Adds an item that no worker will run, and returns its index. This is either an item that cannot be encoded,
+    /// which comes with its `outcome`, or a single call that was withdrawn while it waited for room.
     pub fn offer_finished(&self, job: JobId, outcome: Option<(BodyKind, &[u8])>) -> u64 {
         let mut core = self.lock();
         let Some(items) = core.rings.items.get_mut(&job) else {
             return outcome.map_or(0, |(kind, body)| self.refuse(&mut core, &single(0, kind, body).bytes));
         };
-        // The item takes an index in both the store and the scheduler, so that later items keep theirs.
+        // The item takes an index in both the store and the scheduler, so that the indices of later items do not shift.
         let index = items.skip();
         core.scheduler.offer_finished(job);
         core.entered(job);
@@ -127,7 +127,7 @@ impl Pool {
         0
     }
 
-    /// Keeps each chunk together that is offered to the job from now on: one worker runs all of its items.
+    /// From now on, keeps each chunk offered to the job together, so that one worker runs all of the chunk's items.
     pub fn keep_together(&self, job: JobId) {
         self.lock().scheduler.keep_together(job);
     }
@@ -141,8 +141,8 @@ impl Pool {
     /// its index, and the call must wait until the host is told of [`PoolNotice::Room`].
     pub fn enter(&self, job: JobId) -> Option<u64> {
         let mut core = self.lock();
-        // Stricter than `has_room`: the caller, which may be an event loop, encodes only when workers may run
-        // out of work. Otherwise the dispatcher does it.
+        // This check is stricter than `has_room`. The caller may be an event loop, so it encodes the call only when
+        // workers may run out of work. Otherwise the dispatcher encodes it.
         let (count, has_room) = (core.rings.items.get(&job)?.count(), core.load.is_short());
         let index = core.jobs.get_mut(&job)?.backlog.enter(count, has_room);
         if index.is_some() {
@@ -158,8 +158,8 @@ impl Pool {
         !core.backlogged.contains(&job) && core.has_room(job)
     }
 
-    /// Registers that the rest of a job's items waits until the host is told of [`PoolNotice::Room`]. Returns the
-    /// position of the rest in the order of entry.
+    /// Registers that a job's remaining items must wait until the host is told of [`PoolNotice::Room`]. Returns their
+    /// position in the order in which offers enter the pool.
     pub fn wait_for_room(&self, job: JobId) -> Option<u64> {
         let mut core = self.lock();
         let count = core.rings.items.get(&job)?.count();
@@ -168,8 +168,8 @@ impl Pool {
         Some(position)
     }
 
-    /// Returns the job's number of items if its next waiting offer may enter, or else `None`. To be called
-    /// after the host was told of [`PoolNotice::Room`].
+    /// Returns the number of items in the job if its next waiting offer may enter the pool, and `None` otherwise. Call
+    /// this after the host was told of [`PoolNotice::Room`].
     pub fn next_waiting(&self, job: JobId) -> Option<u64> {
         let mut core = self.lock();
         let has_room = core.has_room(job);
@@ -217,7 +217,7 @@ impl Pool {
         let mut core = self.lock();
         self.pump(&mut core);
         let runs = core.jobs.get_mut(&job)?.fetch(None);
-        // Two windows, so that workers have work while the caller decodes these results.
+        // Ask for two windows of items, so that workers have work while the caller decodes these results.
         let wanted = (2 * core.scheduler.window(job)).saturating_sub(core.scheduler.unfinished(job));
         Some((runs, core.is_over(job), wanted))
     }
@@ -238,7 +238,7 @@ impl Pool {
         // Items are taken back from the rings first, or workers would still run them.
         core.scheduler.cancel(job, &mut core.rings);
         match core.jobs.get_mut(&job).filter(|_| core.scheduler.runs_chunk(job)) {
-            // The chunk needs its items, so the job is dropped only when it is over.
+            // A running chunk still needs its items, so the job is dropped only once it is over.
             Some(state) => {
                 (state.sealed, state.abandoned, state.backlog) = (true, true, Backlog::default());
                 core.backlogged.remove(&job);

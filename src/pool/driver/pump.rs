@@ -1,4 +1,4 @@
-//! Reads results from the rings, reports them to the scheduler, and hands out items.
+//! Reads results from the rings, reports them to the scheduler, and assigns items to workers.
 
 use std::collections::VecDeque;
 
@@ -19,7 +19,7 @@ impl Pool {
         self.pump(&mut self.lock());
     }
 
-    /// Reads results, reports them to the scheduler, and hands out items.
+    /// Reads results, reports them to the scheduler, and assigns items to workers.
     pub(super) fn pump(&self, core: &mut LockedPool) {
         let now = system::now();
         let mut arrived = false;
@@ -60,7 +60,7 @@ impl LockedPool {
             self.rings.lanes[worker].release();
             self.scheduler.measure(worker, now);
         }
-        // Read after the results, so that the count includes the claim of each result that was read.
+        // Read the claim count after the results, so that it includes the claim of each result that was read.
         let claimed = self.rings.lanes[worker].claimed();
         self.scheduler.claimed(worker, claimed, now);
         if self.rings.lanes[worker].is_ready() {
@@ -115,8 +115,8 @@ impl LockedPool {
         true
     }
 
-    /// Takes over the arena extents that these results of a worker refer to. Returns `None` if one is not the
-    /// worker's.
+    /// Takes over the arena extents that a worker's results refer to. Returns `None` if an extent does not belong to
+    /// that worker.
     fn adopt(&self, worker: usize, mut bytes: &[u8]) -> Option<VecDeque<OwnedExtent>> {
         let mut extents = VecDeque::new();
         while !bytes.is_empty() {
@@ -138,7 +138,7 @@ impl LockedPool {
         if self.failure.is_none() {
             self.scheduler.poll(now, &mut self.rings);
         }
-        // The scheduler sees only the rings, so its kills are carried out here.
+        // The scheduler has access only to the rings, so the kills that it requests are carried out here.
         for worker in std::mem::take(&mut self.rings.overdue) {
             self.kill(worker);
         }

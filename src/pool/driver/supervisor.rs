@@ -37,15 +37,15 @@ impl MemoryTrimmer {
         if self.due.is_some_and(|due| now >= due) {
             self.due = None;
             if arena.changes() != self.trimmed {
-                // Read before the trim, so that an extent that is freed during it causes another one.
+                // Read the change count before trimming, so that an extent freed during the trim causes another trim.
                 self.trimmed = arena.changes();
                 arena.trim();
             }
         }
         if self.due.is_none() && arena.changes() == self.trimmed && arena.used() == 0 {
             pool.arena_is_idle();
-            // A thread may have used the arena just before the flag was cleared, and so without waking the
-            // supervisor.
+            // Check again, because a thread may have used the arena just before the flag was cleared, which would not
+            // have woken the supervisor.
             if arena.changes() == self.trimmed {
                 return Instant::NEVER;
             }
@@ -91,9 +91,9 @@ impl Pool {
     /// Waits until the pool's two threads have ended. To be called after the pool has stopped; a thread does
     /// not wait for itself.
     pub fn join_threads(&self) {
-        // A second caller must wait as long as the first, which has the handles, because it may be about to
-        // end the interpreter. The pool's own threads must not wait, because the first caller may be waiting
-        // for them.
+        // The first caller takes the join handles. A second caller must still wait just as long, because it may be
+        // about to shut down the interpreter. The pool's own threads must not wait, because the first caller may be
+        // waiting for them.
         let _turn =
             (!IS_POOL_THREAD.get()).then(|| self.joining.lock().unwrap_or_else(PoisonError::into_inner));
         let threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
@@ -130,7 +130,7 @@ impl Pool {
 
     fn supervise(&self) {
         system::block_signals();
-        // Done in this thread, so that the thread that creates the pool need not wait for the workers to be
+        // Identify the workers on this thread, so that the thread that creates the pool need not wait for them to be
         // forked.
         self.identify_workers();
         let mut trimmer = MemoryTrimmer::default();
@@ -153,8 +153,8 @@ impl Pool {
             let size = self.lock().size;
             // An error is recorded as the pool's failure.
             let _ = self.populate(size);
-            // Checked in every round, because the last worker may have ended before this thread learnt that
-            // the pool is ending.
+            // Check this in every round, because the last worker may have exited before this thread learnt that the
+            // pool is ending.
             if !is_dismissed && self.lock().is_ending() {
                 is_dismissed = true;
                 self.host.dismiss();

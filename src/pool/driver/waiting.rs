@@ -53,14 +53,15 @@ impl Pool {
             let mut core = self.lock();
             self.pump(&mut core);
             let notices = std::mem::take(&mut core.notices);
-            // The last notices are delivered first: they fail the futures and callbacks that still wait.
+            // Exit only after the last notices are delivered, because they fail the futures and callbacks that are
+            // still waiting.
             if notices.is_empty() && core.state == PoolState::Stopped {
                 return;
             }
             // A helper watches the deadline itself, and wakes the dispatcher when it gives up its role.
             let until = if self.has_helper.load(Ordering::SeqCst) { Instant::NEVER } else { core.deadline };
             self.dispatcher_until.store(until.as_nanos(), Ordering::SeqCst);
-            // The host runs Python code, which may call the pool.
+            // Release the lock, because the host runs Python code, which may call the pool.
             drop(core);
             if notices.is_empty() {
                 self.memory.sleep(Sleeper::Dispatcher, bell, until);
@@ -81,7 +82,7 @@ impl Pool {
         let mut role = HelperRole { pool: self, helps: false, bell_read: 0 };
         let mut checked = system::now();
         loop {
-            // Try in each round, because the previous helper may have left meanwhile.
+            // Try to become the helper in each round, because the previous helper may have left meanwhile.
             role.help();
             // Read the bell before the rings: a result that arrives after the rings were read changes the
             // bell, and the sleep below ends at once.
@@ -187,7 +188,7 @@ impl LockedPool {
     /// arrived.
     pub(super) fn outcome(&self, has_arrived: bool) -> Option<WaitEnd> {
         if has_arrived {
-            // A job that `terminate` dropped is "over" too; jobs that were finished before keep their
+            // A job that `terminate` dropped also counts as "over". Jobs that finished before `terminate` keep their
             // results.
             return Some(WaitEnd::Over);
         }

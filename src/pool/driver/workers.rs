@@ -66,8 +66,8 @@ impl Pool {
         Some(unfinished).filter(|&count| count > core.size)
     }
 
-    /// Marks one of the first `size` workers that is missing as being started. Returns its number, or `None` if
-    /// no worker is to be started.
+    /// Picks a missing worker among the first `size` and marks it as being started. Returns its index, or `None` if no
+    /// worker should be started.
     pub(super) fn claim_absent(&self, size: usize) -> Option<usize> {
         let mut core = self.lock();
         if core.failure.is_some() || core.is_ending() {
@@ -95,7 +95,7 @@ impl Pool {
         core.processes[worker] = Some(WorkerProcess { id, handle, ended, ..WorkerProcess::default() });
         core.scheduler.start(worker, system::now());
         self.pump(&mut core);
-        // The new worker may have moved the deadline forward, and the supervisor must begin to watch it.
+        // The new worker may have made the deadline earlier, and the supervisor must begin to watch the worker.
         self.wake_dispatcher_if_due(&core, false);
         self.bell.ring();
     }
@@ -162,8 +162,8 @@ impl Pool {
 }
 
 impl LockedPool {
-    /// Returns the number of the worker's claim, if it runs `item` of the job, or any item when `item` is
-    /// `None`.
+    /// Returns the index of the worker's current claim if the worker is running `item` of the job. If `item` is `None`,
+    /// any item of the job matches.
     fn runs(&self, worker: usize, job: JobId, item: Option<u64>) -> Option<u64> {
         let (running_job, index, claim) = self.scheduler.running(worker)?;
         (running_job == job && item.is_none_or(|item| item == index)).then_some(claim)
@@ -207,8 +207,8 @@ impl LockedPool {
             self.read_worker(worker, now);
         }
         let Some(process) = self.processes[worker].take() else { return };
-        // An exit code, unlike a signal, means that the worker's own start has failed, as when a script lacks
-        // its `__main__` guard.
+        // If a worker exits with an error code, and not by a signal, before it is ready, then its own startup has
+        // failed. This happens, for example, when a script lacks its `__main__` guard.
         let failed_start = status.filter(|&status| status > 0 && !self.rings.lanes[worker].is_ready());
         if let Some(code) = failed_start.filter(|_| process.id != 0) {
             // Every replacement would fail in the same way.

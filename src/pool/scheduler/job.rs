@@ -1,4 +1,4 @@
-//! The items of a job that are to be handed out, and how long an item takes.
+//! A job's items that are not yet assigned to workers, and an estimate of how long an item takes.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
@@ -14,7 +14,7 @@ pub(super) struct PoolJob {
     pub(super) finished: u64,
     /// Whether more items will be offered, so that the waiting items are not the last ones.
     pub(super) expects_more: bool,
-    /// How often the worker of an item has died, for items that are retried.
+    /// For each item that is being retried, how many times its worker has died.
     pub(super) tries: BTreeMap<u64, u32>,
     /// Items to hand out, in order. Items that were taken back return to their old position.
     pending: VecDeque<Range<u64>>,
@@ -43,7 +43,8 @@ impl PoolJob {
         if self.together_from.is_some_and(|from| index >= from) { self.chunk } else { 1 }
     }
 
-    /// Returns the end of the items that may be handed out: a chunk that stays together waits until it is complete.
+    /// Returns the index after the last item that may be assigned. A chunk that is kept together is held back until it
+    /// is complete.
     fn complete(&self, together: u64) -> u64 {
         if self.expects_more { self.offered - self.offered % together } else { self.offered }
     }
@@ -137,8 +138,8 @@ impl PoolJob {
         self.turns.get(self.turns.partition_point(|&(_, end)| end <= index)).copied()
     }
 
-    /// Returns the next consecutive items: at most `most` of one turn, and the rest of the last one's chunk if
-    /// that stays together.
+    /// Returns the next range of consecutive items. It has at most `most` items from one turn, and is extended to the
+    /// end of the last item's chunk if that chunk is kept together.
     pub(super) fn peek(&self, most: u64) -> Option<Range<u64>> {
         let Range { start, end } = *self.pending.front()?;
         let together = self.together(start);

@@ -298,8 +298,8 @@ fn the_last_runs_are_shared_among_the_workers() {
     let mut pool = TestPool::new(settings(2));
     pool.submit(1, 41);
     pool.run(0, Duration::from_micros(1));
-    // 40 items are left, one of them with the other worker. A thousand would last a millisecond, but only a
-    // quarter of those left is handed over.
+    // 40 items are left, and the other worker has one of them. A full run of one millisecond would have a thousand
+    // items, but only a quarter of the remaining items is handed over.
     assert_eq!(pool.rings.waiting(0).len(), 10);
 }
 
@@ -436,7 +436,7 @@ fn a_worker_that_begins_nothing_loses_its_chunk_but_keeps_its_budget() {
 
 #[test]
 fn items_begin_in_the_order_of_their_offers() {
-    // Short items are handed over ahead, and taken back behind a long one.
+    // Short items are queued at the worker in advance, and are taken back when they are stuck behind a long item.
     for long_every in [1, 7, 1000] {
         let (mut pool, mut offered) = (TestPool::new(settings(1)), Vec::new());
         (1..=3).for_each(|job| pool.scheduler.open(job, 1));
@@ -564,9 +564,8 @@ proptest! {
         prop_assert_eq!(ended, expected);
     }
 
-    /// Items take times that vary widely and are not known beforehand. No item waits behind a long one, and
-    /// all of them take no longer than if each worker had drawn one item after another, plus a short delay
-    /// per worker.
+    /// Item durations vary widely and are not known in advance. No item waits behind a long item. The total time is no
+    /// longer than if each worker had fetched one item at a time, plus a short delay per worker.
     #[test]
     fn items_are_taken_back_from_a_slow_worker(
         durations in proptest::collection::vec(

@@ -1,4 +1,4 @@
-//! The scheduler's records of one worker.
+//! The scheduler's state for one worker.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -42,7 +42,7 @@ pub(super) struct PoolWorker {
     pub(super) is_ready: bool,
     /// Items that the worker was handed and has not finished, in order.
     pub(super) pieces: VecDeque<HandedItems>,
-    /// Numbers of items since the worker started: handed over, claimed, finished.
+    /// This field and the next two count the items handed over, claimed and finished since the worker started.
     handed: u64,
     claims: u64,
     pub(super) finished: u64,
@@ -77,8 +77,8 @@ impl PoolWorker {
         self.budget.is_some()
     }
 
-    /// Returns how many of the `unclaimed` items another worker may run: all but the rest of a chunk that
-    /// stays together and was begun.
+    /// Returns how many of the `unclaimed` items another worker may run. This excludes the rest of a started chunk that
+    /// is kept together.
     pub(super) fn spare(&self, unclaimed: u64) -> u64 {
         let mut spare = unclaimed.min(self.open());
         if spare == self.handed {
@@ -104,7 +104,7 @@ impl PoolWorker {
     }
 
     pub(super) fn may_take(&self, now: Instant, slice: Duration) -> bool {
-        // More items would only wait behind a slow one, and be taken back.
+        // Further items would only wait behind the slow item, and then be taken back.
         let is_slow = self.open() > 0 && now - self.since >= slice;
         self.stage == WorkerStage::Working && !is_slow && self.rest.is_none()
     }
@@ -121,7 +121,7 @@ impl PoolWorker {
         self.claims = self.claims.max(claims.min(self.handed));
     }
 
-    /// Registers that the worker is to run these items, and that there was room for the first `count`.
+    /// Registers that `items` are assigned to the worker, and that the first `count` of them fit into its ring.
     pub(super) fn hand(&mut self, items: HandedItems, count: u64, chunk: u64, now: Instant) {
         if count == 0 {
             return;
@@ -144,8 +144,8 @@ impl PoolWorker {
         self.pieces.push_back(piece);
     }
 
-    /// Returns the part of a run that the worker's budget allows. With a budget, no run reaches from one
-    /// chunk into the next.
+    /// Returns the part of a run that the worker's budget allows. If the worker has a budget, a run never crosses a
+    /// chunk boundary.
     pub(super) fn within_budget(&self, job: JobId, run: Range<u64>, chunk: u64) -> Option<Range<u64>> {
         let Some(budget) = self.budget else { return Some(run) };
         if budget == 0 && self.chunk != Some((job, run.start / chunk)) {

@@ -41,7 +41,7 @@ pub fn release(memory: NonNull<u8>, length: usize) {
     unsafe { libc::madvise(memory.as_ptr().cast(), length, libc::MADV_FREE) };
 }
 
-/// A process, by its id. It is not reaped before the pool has seen its end, so that the id cannot mean
+/// A process, identified by its id. It is not reaped until the pool has seen it exit, so the id cannot be reused for
 /// another process.
 #[derive(Debug)]
 pub struct Process(i32);
@@ -114,7 +114,7 @@ fn add(queue: &OwnedFd, filter: EventFilter) -> Result<(), Errno> {
 }
 
 fn events(queue: &OwnedFd, most: usize, deadline: Instant) -> Vec<Event> {
-    // Limited to half a year: the system may refuse a longer time.
+    // Cap the timeout at about half a year, because the system may reject a longer one.
     let timeout =
         (deadline != Instant::NEVER).then(|| deadline.since(now()).min(Duration::from_secs(1 << 24)));
     let mut events = Vec::with_capacity(most);

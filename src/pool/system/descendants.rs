@@ -2,21 +2,22 @@
 
 use super::{Signal, send_signal};
 
-/// The most rounds of stopping new descendants. A program may start others as fast as they are stopped.
+/// The maximum number of rounds of stopping new descendants. A limit is needed because a program may start processes as
+/// fast as they are stopped.
 const ROUNDS: usize = 32;
 
 /// Kills all descendants of the process `root`, which must be stopped and not reaped yet.
 ///
-/// Workers are in the program's process group, so no signal to a group reaches exactly these processes. They
-/// are all stopped before the first is killed: a running one could start another, and the children of a dead
-/// one get a new parent.
+/// Workers are in the main program's process group, so a signal to a group cannot reach only these descendants. All
+/// descendants are stopped before the first is killed, because a running process could start another, and the children
+/// of a dead process get a new parent.
 pub fn kill_descendants(root: i32) {
     let mut family = vec![root];
     for _ in 0..ROUNDS {
         let known = family.len();
         for child in children(&family) {
             if !family.contains(&child) {
-                // The id still means the process that was listed: its parent is stopped and cannot reap it.
+                // The id still refers to the process that was listed, because its parent is stopped and cannot reap it.
                 send_signal(child, Signal::STOP);
                 family.push(child);
             }

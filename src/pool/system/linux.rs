@@ -33,7 +33,7 @@ pub(super) fn map(length: usize, file: Option<BorrowedFd<'_>>) -> io::Result<Non
     // SAFETY: the kernel chooses an address that is not in use.
     let start = unsafe { mm::mmap_anonymous(ptr::null_mut(), reserved, ProtFlags::empty(), flags) }?;
     let skipped = start.addr().next_multiple_of(HUGE_PAGE) - start.addr();
-    // SAFETY: inside the reservation, which is ours.
+    // SAFETY: the range is inside the address space that this function has just reserved.
     non_null(unsafe {
         let base = start.byte_add(skipped);
         match file {
@@ -106,7 +106,7 @@ fn control_groups() -> Vec<u64> {
     let own = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let mut limits = Vec::new();
     for line in own.lines() {
-        // A line has a hierarchy, controllers and a path. Version 2 has no controllers.
+        // Each line holds a hierarchy id, controllers and a path. In cgroup v2 the list of controllers is empty.
         let mut parts = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
         let (root, file) = match controllers {
@@ -206,14 +206,15 @@ fn wake(word: &AtomicU32, set: NonZeroU32, most: u32) -> bool {
     futex::wake_bitset(word, BETWEEN_PROCESSES, most, set).is_ok_and(|woken| woken > 0)
 }
 
-/// A process, by a descriptor that becomes readable when the process ends in any way; or by its id, where the
-/// kernel has no such descriptors (before 5.3), or a sandbox or a limit refuses them.
+/// A handle to a process. This is normally a descriptor (pidfd) that becomes readable when the process ends in any way.
+/// It is the process id instead if the kernel has no such descriptors (before 5.3), or if a sandbox or a limit prevents
+/// opening one.
 #[derive(Debug)]
 pub enum Process {
     /// The process descriptor.
     File(OwnedFd),
-    /// The process id; 0 once the process has ended. The process is not reaped before the pool has seen its
-    /// end, so that the id cannot mean another process.
+    /// The process id; 0 once the process has ended. The process is not reaped until the pool has seen it exit, so the
+    /// id cannot be reused for another process.
     Number(i32),
 }
 

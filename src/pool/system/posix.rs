@@ -1,12 +1,11 @@
 //! The fallback for systems without anonymous memory files and futexes: POSIX shared memory, whose name is
 //! removed at once, and pipes.
 //!
-//! Each sleeper has a pipe of its own, and a flag in shared memory that says that it sleeps. A thread that
-//! wakes a sleeper changes the word first, then reads the flag, then writes a byte to the pipe. The sleeper
-//! sets the flag first, then reads the word, then waits for a byte. All of this is sequentially consistent,
-//! so at least one of them sees what the other wrote. Only the sleeper clears its flag: if a process is
-//! killed between reading the flag and writing the byte, others still write one. A surplus byte causes one
-//! spurious wake-up.
+//! Each sleeper has its own pipe, and a flag in shared memory that says whether it is asleep. A waking thread changes
+//! the word, then reads the flag, then writes a byte to the pipe. The sleeper sets the flag, then reads the word, then
+//! waits for a byte. All of this is sequentially consistent, so at least one side sees what the other wrote. Only the
+//! sleeper clears its flag. So if a waking process is killed between reading the flag and writing the byte, later
+//! wakers still write a byte. A surplus byte causes one spurious wake-up.
 
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
@@ -129,7 +128,7 @@ impl Sleepers {
     pub fn open(files: &[RawFd], worker: usize) -> io::Result<Self> {
         let &[helper, dispatcher, read] = files else { return Err(io::ErrorKind::InvalidInput.into()) };
         let writing = |file| Ok::<_, io::Error>(Pipe { read: None, write: Some(duplicate(file)?) });
-        // Empty pipes stand for the workers before this one, so that `pipe` finds it by its number.
+        // Add empty placeholders for the earlier workers, so that `pipe` finds this worker's pipe at its index.
         let mut workers: Vec<Pipe> = (0..worker).map(|_| Pipe::default()).collect();
         workers.push(Pipe { read: Some(duplicate(read)?), write: None });
         Ok(Self { helper: writing(helper)?, dispatcher: writing(dispatcher)?, workers })
@@ -185,13 +184,13 @@ struct SleepingThreads {
     changed: Condvar,
 }
 
-/// Replaced in the child of a fork, where a thread that no longer exists may have taken the lock.
+/// This pointer is replaced in the child of a fork, because the lock may be held by a thread that does not exist there.
 static SLEEPING: AtomicPtr<SleepingThreads> = AtomicPtr::new(ptr::null_mut());
 
 fn sleeping_threads() -> &'static SleepingThreads {
     let mut current = SLEEPING.load(Ordering::Acquire);
     if current.is_null() {
-        // If another thread is faster, these few bytes are leaked.
+        // If another thread wins the race, this small allocation is leaked.
         let new = Box::into_raw(Box::default());
         current =
             SLEEPING.compare_exchange(current, new, Ordering::AcqRel, Ordering::Acquire).err().unwrap_or(new);
@@ -204,7 +203,7 @@ fn sleeping_threads() -> &'static SleepingThreads {
 pub fn wait_here(word: &AtomicU32, expected: u32, deadline: Instant) -> WaitResult {
     let threads = sleeping_threads();
     let guard = threads.lock.lock().unwrap_or_else(PoisonError::into_inner);
-    // Checked under the lock, which `wake_here` takes after the word has changed: no wake-up is lost.
+    // Check the word under the lock. `wake_here` takes the lock after the word has changed, so no wake-up is lost.
     if word.load(Ordering::SeqCst) != expected {
         return WaitResult::Woken;
     }
@@ -227,7 +226,7 @@ pub fn wake_here(_word: &AtomicU32) {
     threads.changed.notify_all();
 }
 
-/// Wakes all threads that sleep in [`wait_here`]. Threads of other processes are not woken: they need a
+/// Wakes all threads that sleep in [`wait_here`]. Threads of other processes are not woken, so they must wait with a
 /// deadline.
 pub fn wake_one(word: &AtomicU32) {
     wake_here(word);
@@ -235,7 +234,7 @@ pub fn wake_one(word: &AtomicU32) {
 
 /// Forgets the threads that sleep in [`wait_here`]: the child of a fork has none of them.
 pub fn wake_nobody_here() {
-    // The old value is leaked: its lock may be taken forever.
+    // Leak the old value, because its lock may stay held forever.
     SLEEPING.store(ptr::null_mut(), Ordering::Release);
 }
 

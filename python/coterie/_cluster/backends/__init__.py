@@ -1,1 +1,1 @@
-"""Cores of a client for the backends other than Coterie's members: etcd, Redis, ZooKeeper and locked files."""
+"""Client cores for backends other than Coterie's own members: etcd, Redis, ZooKeeper and locked files."""

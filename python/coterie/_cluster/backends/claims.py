@@ -15,7 +15,7 @@ from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, Value
 from coterie.exceptions import CoterieError, UnavailableError
 
-# Seconds that a caller whose time is over may spend on giving up its claim.
+# Seconds that a caller may spend on withdrawing its claim after its timeout has expired.
 _LEAVE_TIMEOUT = 0.5
 
 
@@ -62,7 +62,7 @@ class Claims(Server):
         answered = False
         try:
             while True:
-                # Do not wait for answers beyond the caller's time.
+                # Do not wait for an answer beyond the caller's deadline.
                 limit = min(timeout, max(0.0, until - now())) if wait else timeout
                 try:
                     answered = False
@@ -74,8 +74,8 @@ class Claims(Server):
                         # The wait cannot be interrupted, so it ends from time to time to check `stop`.
                         claim.wait(until if stop is None else min(until, now() + STOP_EVERY))
                 except UnavailableError:
-                    # A caller that waits tries again through an outage. For one that does not, None would
-                    # wrongly say that the lock is held.
+                    # A caller that is willing to wait retries through an outage. A caller with `wait=0` gets the error,
+                    # because returning None would wrongly say that someone else holds the lock.
                     if wait == 0:
                         raise
                 if should_stop(until, stop):
@@ -84,8 +84,8 @@ class Claims(Server):
             # An interrupted caller must not wait for a server that may not answer.
             self.cleanups.add(claim.withdraw)
             raise
-        # If the server answers, leave at once, so that the claim does not block others after this call has
-        # returned.
+        # If the server is reachable, withdraw the claim at once, so that it does not block other clients after this
+        # call has returned.
         if answered:
             with contextlib.suppress(CoterieError):
                 claim.withdraw(_LEAVE_TIMEOUT)
@@ -94,6 +94,6 @@ class Claims(Server):
         return None
 
     def close(self) -> None:
-        # First, because a closed client sends no requests.
+        # Release the locks first, because a closed client sends no requests.
         self.renewals.release_all()
         super().close()

@@ -1,4 +1,4 @@
-"""The base of the backends: cores of a client for etcd, Redis, ZooKeeper and files."""
+"""The base class of backends, which are the client cores for etcd, Redis, ZooKeeper and files."""
 
 from __future__ import annotations
 
@@ -26,12 +26,12 @@ def now() -> float:
 
 
 def should_stop(until: float, stop: threading.Event | None) -> bool:
-    """Return whether a caller must stop waiting for a lock: its time is over, or `stop` is set."""
+    """Return whether a caller must stop waiting for a lock: its deadline has passed, or `stop` is set."""
     return now() >= until or (stop is not None and stop.is_set())
 
 
 def key_range(start: Key, end: Key | None, *, prefix: bool) -> tuple[bytes, bytes | None]:
-    """Return the first key of a range, and the first key after it; None if the range has no end."""
+    """Return a range's inclusive start key and exclusive end key. The end is None if the range is unbounded."""
     low = encoded(start)
     if prefix:
         return low, prefix_end(low)
@@ -70,7 +70,7 @@ class Backend(StoppableCore):
         return LeaderWatch(self, name)
 
     def range(self, *arguments: object) -> RangeReply:
-        """Answer only the request for the present revision, with 0: a backend without keys has none."""
+        """Answer only the request for the current revision, which is always 0 in a backend without keys."""
         if arguments[:-1] != PRESENT:
             self.refuse("range")
         return [], False, 0, 0
@@ -79,7 +79,7 @@ class Backend(StoppableCore):
         self.refuse("keys that expire")
 
     def elects(self, purpose: str) -> bool:
-        """Return whether `purpose` is an election and not a lock; refuse others."""
+        """Return True if `purpose` is an election and False if it is a lock. Refuse any other purpose."""
         if purpose == "lease":
             self.refuse("leases that outlast outages")
         if purpose not in ("lock", "election"):

@@ -39,12 +39,13 @@ _HEAD = 8
 _SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - the name is the point
 # Seconds between checks whether a lock's file still exists, while a caller waits for the lock's loss.
 _POLL_INTERVAL = 0.5
-# File systems allow names of 255 bytes. This leaves room for the ending.
+# File systems allow names of 255 bytes. This limit leaves room for the file extension.
 _NAME_MAX = 200
-# Seconds after its opening during which a file in shared memory serves further acquisitions. Opening takes most of an
-# acquisition's time, but that pause also gives waiting processes a chance against one that locks in a loop.
+# Seconds after opening during which a file in shared memory is reused for further acquisitions. Reuse saves time,
+# because opening the file is most of the cost of an acquisition. But the delay of reopening also gives waiting
+# processes a chance against a process that locks in a loop.
 _REUSE_FOR = 0.005
-# The greatest number of unlocked files that a process keeps open.
+# The maximum number of unlocked files that a process keeps open.
 _IDLE_MAX = 16
 
 
@@ -69,10 +70,10 @@ class _File:
         _OPEN.add(self)
 
     def _map_bell(self) -> Bell:
-        """Map the file's first bytes, through another descriptor than the one that locks the file.
+        """Map the file's first bytes, using a separate descriptor from the one that locks the file.
 
-        A forked child closes its copy of the descriptor, but keeps the mapping. Through the same descriptor,
-        that would keep the lock after its holder has died.
+        A forked child closes its copy of the descriptor, but keeps the mapping. A mapping of the locking descriptor
+        would keep the file locked after its holder has died.
         """
         try:
             other = os.open(self.path, os.O_RDWR | os.O_CLOEXEC)
@@ -84,7 +85,7 @@ class _File:
             os.close(other)
 
     def nap(self, rung: int, seconds: float) -> None:
-        """Wait until the bell has rung more often than `rung`, for at most `seconds`."""
+        """Wait for at most `seconds` until the bell (the file's futex) has rung more than `rung` times."""
         monkey = sys.modules.get("gevent.monkey")
         if monkey is not None and monkey.is_module_patched("time"):
             # Waiting for the bell would stop all greenlets, also the one that holds the lock.
@@ -101,7 +102,7 @@ class _File:
         return True
 
     def is_only_probed(self) -> bool:
-        """Return whether nobody holds the file. If `lock` has failed, somebody has only asked for the leader."""
+        """Return whether nobody holds the lock. If so, a failed `lock` call only collided with a leader query."""
         try:
             fcntl.flock(self.descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         except BlockingIOError:
@@ -118,16 +119,19 @@ class _File:
         return status.st_size if os.path.samestat(status, self._status) else None
 
     def stamp(self, value: bytes, size: int) -> int:
-        """Write the next token and the holder's value to the locked file of this size, and return the token."""
+        """Write the next token and the holder's value to the locked file, and return the token.
+
+        `size` is the file's current size.
+        """
         token = _read(self.descriptor, size)[0] + 1
         written = b"%d %b" % (token, value)
-        # A single write before the file is shortened, so that readers always see a token and a value.
+        # Write both in one call, and only then truncate the file, so that readers always see a token and a value.
         os.pwrite(self.descriptor, written, _HEAD)
         if size > _HEAD + len(written):
             os.ftruncate(self.descriptor, _HEAD + len(written))
         # Tokens must keep growing even after a power loss.
         sync(self.descriptor)
-        if token == 1:  # the file is new, and so is its name
+        if token == 1:  # the file is new, so sync its directory entry too
             sync_directory(self.path.parent)
         return token
 
@@ -151,7 +155,8 @@ class _FileHold:
 
     def __init__(self, file: _File, token: int, client: object) -> None:
         self.key, self.token, self._file = file.key, token, file
-        # Locked until the release. A `threading.Event` would take a fifth of an acquisition's time.
+        # This latch stays locked until the file lock is released. A `threading.Event` would take a fifth of an
+        # acquisition's time.
         self._latch = threading.Lock()
         self._latch.acquire()
         _HELD[self] = client
@@ -169,7 +174,8 @@ class _FileHold:
 
     def release(self, _timeout: float) -> bool | None:
         was_held = not self.is_lost()
-        # In one step, so that only one of two threads goes on: the file may soon serve another acquisition.
+        # Check and remove in one step, so that only one of two releasing threads continues. This matters because the
+        # file may soon be reused for another acquisition.
         if _HELD.pop(self, None) is None:
             return None
         # Closing alone would not unlock the file while a forked child process still has its copy open.
@@ -210,7 +216,7 @@ def _close_idle() -> None:
 def _close_in_child() -> None:
     """Close the child's copies of the files, which would keep a lock after its holder has died."""
     for file in [*_OPEN]:
-        # Without unlocking: parent and child share the lock, so that would take it from the parent.
+        # Close without unlocking. Parent and child share the lock, so unlocking would take it from the parent.
         file.close()
     _IDLE.clear()
     _HELD.clear()
@@ -235,10 +241,11 @@ class FilesCore(Backend):
             self._directory = Path(unquote(parts.path))
         else:
             raise ConfigError(f"{url!r} must name a directory on this machine, such as file:///run/lock/app")
-        # On a disk, the sync takes much longer than the opening, and an open file would keep its file system busy.
+        # Files on a disk are not reused, because syncing takes much longer than opening, and an open file would keep
+        # its file system busy.
         self._reuse_for = _REUSE_FOR if parts.scheme == "shm" else 0.0
         self._closed = False
-        # For each election that had no leader when it was last probed: `_state` of its file then.
+        # For each election that had no leader when it was last probed, the `_state` of its file at that time.
         self._vacant: dict[Path, tuple[int, ...]] = {}
 
     def acquire(
@@ -260,7 +267,7 @@ class FilesCore(Backend):
             until = inf if wait is None else now() + wait
             make_directories(self._directory)
             return self._wait(path, value, until, stop, timeout if elects else None)
-        except UnavailableError:  # which is an OSError, too
+        except UnavailableError:  # it is a subclass of `OSError`, but must not be wrapped
             raise
         except OSError as error:
             raise StorageError(f"{path}: {error.strerror}", path=str(path)) from error
@@ -270,7 +277,8 @@ class FilesCore(Backend):
         if self._closed or (file := _take_idle(path)) is None:
             return None
         try:
-            # The bell of a file that somebody has emptied is no longer in memory, and ringing it would end the process.
+            # Check the size, because if somebody has truncated the file, the bell's mapped memory is gone, and ringing
+            # the bell would crash the process.
             if file.lock() and (size := file.size()) is not None and size >= _HEAD:
                 return _FileHold(file, file.stamp(value, size), self)
         except BaseException:
@@ -282,16 +290,17 @@ class FilesCore(Backend):
     def _wait(
         self, path: Path, value: bytes, until: float, stop: threading.Event | None, probes: float | None
     ) -> _FileHold | None:
-        """Lock a file. A candidate waits up to `probes` more seconds for processes that only ask for the leader."""
+        """Lock a file. A candidate waits up to `probes` extra seconds if only leader queries are blocking it."""
         file, is_probed = _File(path, self._reuse_for), False
         try:
             while not self._closed:
                 # Read the count before trying the lock, so that the wait below cannot miss a release.
                 rung = file.bell.count()
                 is_locked = file.lock()
-                # After the attempt, because the file may be deleted at any moment before it.
+                # Check the file after the lock attempt, because it may be deleted at any moment before the attempt.
                 if (size := file.size()) is None:  # it was deleted, and others lock a new file
-                    # Open first: if that fails, the handler below must not close the old file twice.
+                    # Open the new file before closing the old one. Otherwise, if opening failed, the handler below
+                    # would close the old file twice.
                     stale, file = file, _File(path, self._reuse_for)
                     stale.close()
                     continue
@@ -322,8 +331,8 @@ class FilesCore(Backend):
         path = _path(self._directory, encoded(name), True)
         try:
             with path.open("rb") as file:
-                # A probe keeps candidates out for a moment, and those of earlier releases then give up. Each new leader
-                # changes the file, so one probe is enough until then.
+                # Avoid repeated probes: a probe briefly keeps candidates out, and candidates that run earlier releases
+                # then give up. Each new leader changes the file, so one probe is enough until the file changes.
                 if self._vacant.get(path) == _state(file.fileno()):
                     return None
                 try:
@@ -370,7 +379,7 @@ def _read(descriptor: int, size: int) -> tuple[int, bytes]:
 
 @functools.lru_cache(maxsize=128)
 def _path(directory: Path, name: bytes, elects: bool) -> Path:
-    """Return the file of a lock, which has the quoted name, or for a long name its beginning and a hash."""
+    """Return the path of a lock's file. The file name is the quoted lock name, or a prefix and a hash if long."""
     quoted, ending = quote(name, safe=""), "election" if elects else "lock"
     if len(quoted) <= _NAME_MAX:
         return directory / f"{quoted}.{ending}"

@@ -30,7 +30,7 @@ class Keys(Backend):
         """Run a transaction, without the limits that `transaction` checks."""
 
     def _names(self, low: bytes, high: bytes | None, timeout: float) -> list[bytes]:
-        """Return the keys from `low` on and before `high`."""
+        """Return the keys from `low` (inclusive) to `high` (exclusive)."""
         entries = self.range(low, high, False, 0, False, True, False, None, timeout)[0]
         return [entry[0] for entry in entries]
 
@@ -43,7 +43,7 @@ class Keys(Backend):
         return revision
 
     def put_many(self, items: Sequence[tuple[Key, Value]], timeout: float) -> list[int]:
-        """Set many keys in transactions of limited size, which each may take `timeout`; return the revisions."""
+        """Set many keys in transactions of limited size, and return the revisions. `timeout` is per transaction."""
         # A transaction may not set a key twice, so only its last value is sent.
         latest = {encoded(key): value_bytes(value) for key, value in items}
         revisions, some, size = list[int](), list[Step](), 0
@@ -71,10 +71,10 @@ class Keys(Backend):
         return results, [revision]
 
     def delete(self, key: Key, prefix: bool, timeout: float) -> int:
-        """Delete a key, or all keys with a prefix, and return their number.
+        """Delete a key, or all keys with a prefix, and return the number of deleted keys.
 
-        If they are too many for one transaction, the keys that exist now are deleted in several, which each may
-        take `timeout`.
+        If there are too many keys for one transaction, the keys that currently exist are deleted in several
+        transactions. `timeout` applies to each transaction.
         """
         name = encoded(key)
         try:
@@ -86,7 +86,7 @@ class Keys(Backend):
         return count
 
     def _delete_each(self, names: Sequence[bytes], timeout: float) -> int:
-        """Delete keys in several transactions, which each may take `timeout`, and return their number."""
+        """Delete keys in several transactions, and return how many were deleted. `timeout` is per transaction."""
         steps: list[Step] = [("delete", each, False) for each in names]
         pieces = [steps[at : at + self.puts_at_once] for at in range(0, len(steps), self.puts_at_once)]
         return sum(sum(self._in_pieces(piece, timeout)[0]) for piece in pieces)

@@ -11,7 +11,7 @@ from coterie._cluster.client.values import Entry, Key, RawEntry
 
 
 class Ticket(Claim):
-    """A claim to be a waiter in a queue."""
+    """A claim that joins a lock's queue as a waiter."""
 
     def __init__(self, core: Queues, queue: bytes, value: bytes, ttl: float) -> None:
         self.core, self.queue, self.value, self.ttl = core, queue, value, ttl
@@ -21,9 +21,9 @@ class Ticket(Claim):
 
     @abstractmethod
     def take(self, timeout: float) -> tuple[RenewedHold, list[Entry] | None]:
-        """Join the queue, and return the new waiter with all waiters, in order; None: they are not known.
+        """Join the queue. Return the new waiter, and all waiters in order (or None if they are not known).
 
-        If an earlier request got no answer, this returns the waiter that it may have added.
+        If an earlier request got no answer but added a waiter, that waiter is returned.
         """
 
     @abstractmethod

@@ -16,7 +16,7 @@ from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, RawEntry, RawEvent, Value
 from coterie.exceptions import CompactedError, ConfigError, RequestError
 
-#: A key with its record after the change and before the change. A missing record is empty.
+#: A key, its record after the change, and its record before the change. A missing record is empty bytes.
 Change = tuple[bytes, bytes, bytes]
 #: A checked condition: the property, the operator, the key, and the expected value.
 Condition = tuple[str, str, bytes, bytes | int]
@@ -71,7 +71,7 @@ class Changes(Protocol):
 
 
 class RecordWatch(BackendWatch):
-    """A watch of the keys from `low` on and before `high`."""
+    """A watch of the keys from `low` (inclusive) to `high` (exclusive)."""
 
     def __init__(self, keys: Changes, low: bytes, high: bytes | None, start: int, *, previous: bool) -> None:
         self._keys, self._low, self._high, self._previous = keys, low, high, previous
@@ -91,7 +91,7 @@ class RecordWatch(BackendWatch):
                         revision=revision,
                     )
                 self.next_revision += 1
-                # By key within a revision, as Coterie's members send them.
+                # Sort the events of a revision by key, as Coterie's members do.
                 events += sorted(self._events(revision, changes), key=lambda event: event[1][0])
             if events or left <= 0:
                 return events

@@ -14,12 +14,12 @@ from typing import Protocol
 from coterie._cluster.backends.core import now
 from coterie.exceptions import CoterieError, OverloadedError, UnavailableError, UnknownOutcomeError
 
-#: The part of a lock's time to live that is not relied on, because clocks run at different speeds.
+#: The fraction of a lock's time to live that is not relied on, because clocks run at different speeds.
 DRIFT = 0.01
 #: Seconds that releasing a lock may take when the client closes or gives up.
 CLOSE_TIMEOUT = 2.0
-# Many locks are renewed by several threads, so that none expires because a slow network delays each request: one more
-# thread for each `_LOCKS_PER_HELPER` locks, up to `_HELPERS_MAX`.
+# If many locks are due, several threads renew them, so that no lock expires because a slow network delays each request.
+# There is one helper thread for every `_LOCKS_PER_HELPER` locks, and at most `_HELPERS_MAX`.
 _LOCKS_PER_HELPER, _HELPERS_MAX = 2, 20
 # Seconds between two attempts of a cleanup that an outage has prevented.
 _RETRY_EVERY = 0.5
@@ -35,7 +35,7 @@ class Renewer(Protocol):
 
 
 class RenewedHold(ABC):
-    """A `Hold` that expires `ttl` seconds after `asked`, when its last renewal was requested."""
+    """A `Hold` that expires `ttl` seconds after its last renewal was requested (the time `asked`)."""
 
     lease = 0
 
@@ -56,7 +56,7 @@ class RenewedHold(ABC):
         """Free the lock on the server, and return whether this acquisition still held it there."""
 
     def holds_until(self, until: float) -> None:
-        """Set when the lock expires. A time in the past means that it is lost. A lost lock stays lost."""
+        """Set the lock's expiry time. A time in the past marks the lock as lost, and a lost lock stays lost."""
         with self._news:
             # A late answer to a renewal must not revive the lock: the program may already know of the loss.
             if now() < self._until:
@@ -100,9 +100,10 @@ class RenewedHold(ABC):
         was_lost = self.is_lost()
         if not self.core.renewals.discard(self):
             return False  # it was lost, and is being freed already
-        # Before the request: once the server has it, another client may hold the lock.
+        # Mark the lock as no longer held before sending the request, because another client may hold the lock as soon
+        # as the server receives the request.
         self.holds_until(0.0)
-        # The likely cause is an outage, for which the caller need not wait.
+        # A lost lock probably means an outage, so free the lock in the background instead of making the caller wait.
         if was_lost:
             self.free_later()
             return False
@@ -117,7 +118,7 @@ class RenewedHold(ABC):
 
 
 class Background:
-    """A thread that runs as long as it has something to do, and as long as somebody refers to the client."""
+    """A thread that runs while it has work to do and the client is still referenced."""
 
     def __init__(self) -> None:
         self._begin()
@@ -131,7 +132,7 @@ class Background:
         self._thread: threading.Thread | None = None
 
     def _check_process(self) -> None:
-        """Begin anew in a forked child process, which has neither its parent's threads nor its locks."""
+        """Reset the state in a forked child process, which has neither its parent's threads nor its locks."""
         if os.getpid() != self._process:
             self._begin()
 
@@ -140,7 +141,7 @@ class Background:
         raise NotImplementedError
 
     def _ensure_thread(self) -> bool:
-        """Start the thread if it does not run, and return whether it was started. The caller has the lock."""
+        """Start the thread unless it is running, and return whether it was started. The caller holds `_lock`."""
         if self._thread is not None:
             return False
         name, reference = f"coterie-{type(self).__name__.lower()}", weakref.ref(self)
@@ -154,10 +155,10 @@ class Background:
 def _work_all(reference: weakref.ref[Background], news: threading.Event, pause: float) -> None:
     news.wait(pause)
     while (background := reference()) is not None:
-        # Before the work, so that a notification during it ends the wait below.
+        # Clear the event before the work, so that a notification during the work ends the wait below.
         news.clear()
         seconds = background.work()
-        del background  # so that a client to which nobody refers disappears, and its locks expire
+        del background  # so that an unreferenced client is freed, and its locks expire
         if seconds is None:
             return
         news.wait(seconds)
@@ -166,8 +167,8 @@ def _work_all(reference: weakref.ref[Background], news: threading.Event, pause: 
 class Renewals(Background):
     """Renews locks."""
 
-    # A client that is dropped right after it has acquired a lock must not be in use by this thread just then, because
-    # it would stay until the next garbage collection.
+    # The thread starts after a pause, because a client may be dropped right after it acquires a lock. If this thread
+    # were using the client at that moment, the client would survive until the next garbage collection.
     _pause = 0.05
 
     def _begin(self) -> None:
@@ -185,7 +186,7 @@ class Renewals(Background):
                 self._news.set()
 
     def discard(self, hold: RenewedHold) -> bool:
-        """Stop renewing a lock, and return whether it was renewed until now."""
+        """Stop renewing a lock, and return whether it was still being renewed."""
         with self._lock:
             known = hold in self._held
             self._held.discard(hold)
@@ -194,9 +195,10 @@ class Renewals(Background):
     def work(self) -> float | None:
         with self._lock:
             due = [hold for hold in self._held if hold.renew_at <= now()]
-            # While a lock with a long time to live is renewed through an outage, one with a short time must not expire.
+            # Limit each renewal by the shortest time to live, so that a short-lived lock does not expire while the
+            # renewal of a long-lived lock is retried through an outage.
             limit = min((hold.ttl for hold in self._held), default=0.0) / 3
-        # The most urgent lock is last, where `_renew_all` begins.
+        # Put the most urgent lock last, because `_renew_all` takes locks from the end.
         due.sort(key=lambda hold: hold.renew_at, reverse=True)
         helpers = [
             threading.Thread(target=self._renew_all, args=(due, limit), daemon=True)
@@ -209,15 +211,16 @@ class Renewals(Background):
             helper.join()
         with self._lock:
             if not self._held and now() >= self._wakes_at:
-                # Under the lock, so that `add` either has its lock seen above or starts a new thread.
+                # This is done under `_lock`, so that a concurrent `add` either is seen by the check above or starts a
+                # new thread.
                 self._thread = None
                 return None
-            # Without locks, wait for the next one until the last one would have been renewed.
+            # If no locks are held, keep waiting for a new lock until the last one would have been due for renewal.
             self._wakes_at = min((hold.renew_at for hold in self._held), default=self._wakes_at)
             return max(0.0, self._wakes_at - now())
 
     def _renew_all(self, due: list[RenewedHold], limit: float) -> None:
-        """Renew locks from the end of a list, which several threads empty together."""
+        """Pop locks from the end of `due` and renew them. Several threads share the list."""
         while due:
             try:
                 hold = due.pop()
@@ -240,7 +243,7 @@ class Renewals(Background):
             try:
                 hold.release(CLOSE_TIMEOUT)
             except CoterieError:
-                # Waiting for each of the others would delay the close.
+                # Give up, because waiting for each of the remaining locks would delay closing.
                 break
         self._held.clear()
 
@@ -262,7 +265,7 @@ class Cleanups(Background):
         self._pending: list[tuple[Callable[[float], object], float]] = []
 
     def add(self, cleanup: Callable[[float], object], until: float = inf) -> None:
-        """Call `cleanup(timeout)` until the server answers. After the time `until` that is pointless."""
+        """Retry `cleanup(timeout)` until the server answers, but not after the time `until`."""
         self._check_process()
         with self._lock:
             self._pending.append((cleanup, until))
@@ -276,7 +279,7 @@ class Cleanups(Background):
                 return None
             first = self._pending[0]
         try:
-            # Without the lock, so that `add` does not wait for a server.
+            # Run the cleanup without holding the lock, so that `add` does not wait for a server.
             first[0](CLOSE_TIMEOUT)
         except (UnavailableError, UnknownOutcomeError, OverloadedError):
             return _RETRY_EVERY

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 SILENT = "the connection is open, but silent"
 #: Seconds between two attempts to reach a server that does not answer.
 PAUSE = 0.05
-#: A request of more bytes than this may take long on a slow line.
+#: A request of more bytes than this may take long on a slow connection.
 LARGE = 100_000
 # A request gets at least this time, in seconds, even if its caller has less left.
 _TIMEOUT_MIN = 0.05
@@ -68,13 +68,13 @@ class Server(Backend):
         repeatable: bool = True,
         size: int = 0,
     ) -> _T:
-        """Return the result of `call(seconds)`, repeated until a server answers, for at most `timeout` seconds.
+        """Return the result of `call(seconds)`, retrying until a server answers or `timeout` seconds have passed.
 
-        The first attempt gets a third of the time, so that a connection that has gone silent is replaced while
-        there is time for another attempt. A request whose `size` in bytes is large gets all the time, because it
-        would take as long the second time; the caller tries the connection by a small request before it. If a
-        request `changes` something and may have been received, the outcome of a timeout is unknown. A request that
-        is not `repeatable` is only repeated if it was not sent.
+        The first attempt gets a third of the time, so that a connection that has gone silent is replaced while there is
+        time for another attempt. A request whose `size` in bytes is large gets all the time, because a retry would take
+        just as long; the caller tests the connection with a small request first. If a request `changes` something and
+        may have been received, its outcome after a timeout is unknown. A request that is not `repeatable` is retried
+        only if it was not sent.
         """
         until, limit, sent = now() + timeout, timeout, False
         if repeatable and size <= LARGE:
@@ -85,7 +85,7 @@ class Server(Backend):
                 answer = call(max(_TIMEOUT_MIN, min(limit, until - now())))
             except NoAnswer as error:
                 self._failed(error)
-                # A refused certificate can look like an outage, which no repetition would end.
+                # A refused certificate can look like an outage, but retrying would never help.
                 self._check_certificate(min(1.0, until - now()))
                 # One attempt that may have arrived makes the outcome unknown, even if later ones are refused.
                 sent = sent or error.sent

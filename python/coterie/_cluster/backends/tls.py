@@ -24,13 +24,13 @@ def tls_files(tls: object) -> tuple[str, ...]:
             "tls= must be the paths of three files: the certificate, its key, and the authority. The client libraries of other engines do not accept bytes"
         )
     files = tuple(map(os.fspath, tls))
-    # So that wrong files are refused by `connect`, and not at the first request.
+    # Load the files here, so that `connect` rejects bad files instead of the first request.
     tls_context(files)
     return files
 
 
 def tls_context(files: Sequence[str]) -> ssl.SSLContext:
-    """Return the settings for a connection with these files; raise `ConfigError` if they do not fit together."""
+    """Return an SSL context for these files. Raise `ConfigError` if the files do not match."""
     import ssl  # noqa: PLC0415 - slow to import
 
     try:
@@ -38,7 +38,7 @@ def tls_context(files: Sequence[str]) -> ssl.SSLContext:
             Path(file).open("rb").close()
         context = ssl.create_default_context(cafile=files[2] if files else None)
         if files:
-            # Without a password, OpenSSL would ask for one at the terminal.
+            # Pass an empty password, because OpenSSL would otherwise prompt for one at the terminal.
             context.load_cert_chain(files[0], files[1], password="")
     except OSError as error:
         raise ConfigError(
@@ -65,8 +65,8 @@ def refused_certificate(error: BaseException | None) -> bool:
 def hidden_refusal(host: str, files: Sequence[str], limit: float) -> str | None:
     """Return why a server refuses this client's certificate; None if it does not say so within `limit` seconds.
 
-    With TLS 1.3, a server checks the certificate after the client's handshake has ended. A client that writes at
-    once finds a closed connection, and its library does not read the reason any more.
+    With TLS 1.3, the server checks the certificate after the client's handshake has ended. A client that writes
+    immediately finds the connection closed, and its library never reads the reason.
     """
     where = urlsplit(f"//{host}")
     try:
@@ -76,6 +76,7 @@ def hidden_refusal(host: str, files: Sequence[str], limit: float) -> str | None:
         ):
             encrypted.recv(1)
     except OSError as error:
-        if "alert" in str(error) and is_refusal(str(error)):  # else it is this client that refuses
+        # Without an alert, it is the client that refused.
+        if "alert" in str(error) and is_refusal(str(error)):
             return str(error)
     return None

@@ -1,4 +1,4 @@
-"""Checks of arguments, where they are given: each error names the argument, its value and what is expected."""
+"""Checks arguments as soon as they are passed. Each error names the argument, its value and what is expected."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from coterie.exceptions import ConfigError, RequestError
 
 #: The content of a file, or its path.
 File = str | os.PathLike[str] | bytes
-#: The core checks this, too, but cannot name the source of a secret.
+#: The minimum length of a secret. The core checks it too, but its error cannot name the source of the secret.
 SECRET_BYTES_MIN = 16
 
 
@@ -70,7 +70,7 @@ def request_timeout(timeout: float | None, default: float) -> float:
 
 
 def wait_timeout(timeout: float | None) -> float | None:
-    """Return the seconds to wait for an event; None: no limit. As elsewhere in Python, less than 0 is 0."""
+    """Return the seconds to wait for an event, or None for no limit. As usual in Python, negative means 0."""
     if timeout is None:
         return None
     number = float_or_nan(timeout)
@@ -116,7 +116,8 @@ def checked_name(name: Key, kind: str = "name") -> Key:
     """Return the name of a lock or an election, or a key."""
     if isinstance(name, (str, bytes)):
         return name
-    raise TypeError(f"a {kind} must be str or bytes, not {type(name).__name__}")  # as the compiled code says
+    # The same message as in the compiled code.
+    raise TypeError(f"a {kind} must be str or bytes, not {type(name).__name__}")
 
 
 def directory_path(name: str, value: str | os.PathLike[str]) -> str:

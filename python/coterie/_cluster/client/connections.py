@@ -15,12 +15,15 @@ _T = TypeVar("_T")
 _KEPT_MAX = 16
 
 _connections: weakref.WeakSet[Connection[Any]] = weakref.WeakSet()
-# The unpickled clients of this process, by the token of their origin. Never the original, which a copy must not close.
+# The unpickled clients of this process, by the token of their origin. The original client is never stored here, because
+# closing a copy must not close the original.
 _clients: weakref.WeakValueDictionary[bytes, PortableClient] = weakref.WeakValueDictionary()
 _unpickled: dict[bytes, PortableClient] = {}
-#: Guards the opening of clients, cores and shared objects. A list, because a forked child needs another lock.
+#: Guards the opening of clients, cores and shared objects. The lock is in a list, so that a forked child can replace
+#: it.
 opening = [threading.RLock()]
-# The cores of the parent process. Dropping them could close descriptors whose numbers are in use again.
+# The cores inherited from the parent process. They are kept, because dropping them could close descriptors whose
+# numbers have been reused.
 _inherited: list[object] = []
 
 
@@ -40,7 +43,7 @@ _C = TypeVar("_C", bound=PortableClient)
 
 @dataclass(frozen=True)
 class Origin:
-    """How a client was made. All of its pickles have the same token, and so share one client in each process."""
+    """How a client was created. All pickles of a client share a token, and so one client in each process."""
 
     kind: type[PortableClient]
     url: str = field(repr=False)
@@ -52,7 +55,10 @@ class Origin:
         return kind._of(self, is_unpickled=is_unpickled)  # noqa: SLF001 - the one way to this constructor
 
     def client(self) -> PortableClient:
-        """Return the unpickled client of this process. A new one connects at its first use, where errors reach the task."""
+        """Return this process's unpickled client.
+
+        A new client connects on first use, so that connection errors reach the task.
+        """
         with opening[0]:
             client = _clients.get(self.token)
             if client is None or not connection_of(client).is_usable():
@@ -61,7 +67,7 @@ class Origin:
             return client
 
     def kv(self) -> object:
-        """Return the keys of that client."""
+        """Return the key-value store of this process's unpickled client."""
         return self.client().kv
 
     def __deepcopy__(self, _memo: object) -> Origin:
@@ -69,7 +75,7 @@ class Origin:
 
 
 def keep(kept: dict[bytes, _T], token: bytes, value: _T) -> None:
-    """Keep a value for later tasks, in place of the oldest one if there are too many."""
+    """Cache a value for later tasks, and evict the oldest value if there are too many."""
     kept[token] = value
     for oldest in [*kept][:-_KEPT_MAX]:
         kept.pop(oldest, None)
@@ -94,7 +100,7 @@ _Core = TypeVar("_Core", bound=_Closable)
 class Connection(Generic[_Core]):
     """A proxy for the core of a client, which opens a core in each process that uses it."""
 
-    # The dictionary holds nothing but the methods of the core, so that only their first use comes to `__getattr__`.
+    # `__dict__` only caches the core's methods, so that `__getattr__` runs only on the first use of each method.
     __slots__ = (
         "__dict__",
         "__weakref__",

@@ -29,14 +29,14 @@ Step = tuple[str, Key, Value | bool]
 #: Whether the conditions held, the result of each step, and the revision. The type of a result depends on its step: None
 #: for ``put``, a list of entries for ``get``, and the number of keys for ``delete``.
 TransactionReply = tuple[bool, list[Any], int]
-#: The entries, whether there are more, the number of all keys in the range, and the revision.
+#: The entries, whether there are more, the total number of keys in the range, and the revision.
 RangeReply = tuple[list[RawEntry], bool, int, int]
 #: The outcome of a request for a queue's item, like `WorkOffer` in `store/messages.rs`.
 OfferKind = Literal["taken", "exhausted", "empty", "expired"]
 
 #: The arguments of the smallest range request. Its reply contains the current revision.
 PRESENT = ("", None, True, 1, False, True, False, None)
-#: The greatest number of conditions, and of steps in each branch, of a transaction.
+#: The maximum number of conditions in a transaction, and of steps in each of its branches.
 STEPS_MAX = 128
 #: The errors of requests that may succeed if they are retried later.
 OUTAGES = (OverloadedError, UnavailableError, UnknownOutcomeError)
@@ -49,7 +49,8 @@ class Capabilities(NamedTuple):
     scheme: str
     #: Whether keys can have leases, as queues, barriers and services need.
     has_leases: bool = False
-    #: Whether Coterie's members serve it. Only they have roles, and keep each lock request in a key with a label.
+    #: Whether the core talks to Coterie's own members. Only members have roles, and only they keep each lock request in
+    #: a key with a label.
     has_members: bool = False
     #: Whether its store is in this process's memory. Such a store has the latest format, and other processes cannot reach it.
     is_in_memory: bool = False
@@ -130,16 +131,16 @@ class Core(Protocol):
         timeout: float,
         /,
     ) -> RangeReply:
-        """Read the keys from `start` on and before `end`, or those with the prefix `start`. The limit 0 means no limit."""
+        """Read the keys from `start` to `end` (exclusive), or with the prefix `start`. A limit of 0 means no limit."""
 
     def put(self, key: Key, value: Value, lease: int, timeout: float, /) -> int:
-        """Set a key, which is deleted with its lease unless that is 0, and return the revision."""
+        """Set a key, and return the revision. Unless `lease` is 0, the key is deleted when that lease ends."""
 
     def put_many(self, items: Sequence[tuple[Key, Value]], timeout: float, /) -> list[int]:
         """Set many keys, not atomically, and return the revisions."""
 
     def delete(self, key: Key, prefix: bool, timeout: float, /) -> int:
-        """Delete a key, or all keys with a prefix, and return their number."""
+        """Delete a key, or all keys with a prefix, and return the number of deleted keys."""
 
     def compare_and_swap(
         self, key: Key, expected: Value | None, revision: int | None, value: Value | None, timeout: float, /
@@ -182,7 +183,7 @@ class Core(Protocol):
         """Return the entry of the key that an election's leader holds; None if there is no leader."""
 
     def watch_queue(self, name: Key, start: int | None, /) -> WatchCore:
-        """Return a watch that has an event at least at each change of an election's leader."""
+        """Return a watch that has an event whenever an election's leader changes, and possibly at other times."""
 
     # Work queues
 
@@ -208,10 +209,10 @@ class Core(Protocol):
         """Return the status of the store."""
 
     def report(self, first: int, timeout: float, /) -> str:
-        """Return that member's health report as JSON, with its log from the record with this number on."""
+        """Return the connected member's health report as JSON, with its log starting at record number `first`."""
 
     def backup(self, path: str | os.PathLike[str], timeout: float, /) -> tuple[int, int, int]:
-        """Write all keys to a file. Return their revision, and the numbers of keys and bytes."""
+        """Write all keys to a file. Return the backup's revision, its key count and its byte count."""
 
     def disarm(self, timeout: float, /) -> object:
         """Clear the out-of-space alarm."""

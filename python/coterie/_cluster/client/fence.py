@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 @public("coterie")
 class Fence:
-    """Rejects requests from earlier holders of a lock. The resource that the lock guards uses it.
+    """Rejects requests from earlier holders of a lock. It is used by the resource that the lock guards.
 
     A lock alone cannot keep two holders apart: a process may be paused just after it has checked that it
     holds the lock, for longer than its lease lives, and then continue as if nothing had happened. Each holder
@@ -27,8 +27,9 @@ class Fence:
     Parameters
     ----------
     kv, key
-        The key that stores the greatest token, so that all processes that serve the resource share it.
-        Without them the token is kept in this object, which is enough for a resource that one process owns.
+        The store and the key that hold the greatest token, so that all processes that serve the resource share that
+        token. Without these arguments, the token is kept in this object, which is enough for a resource that one
+        process owns.
 
     Notes
     -----
@@ -86,7 +87,7 @@ class Fence:
         """Record a token, and return whether no greater token was seen."""
         whole_number("token", token)
         with self._lock:
-            # Tokens only grow, so one that is older than the local copy needs no request.
+            # Tokens only grow, so a token that is older than the local copy is rejected without a request.
             if token < max(self._latest, 1):
                 return False
             if self._kv is not None and self._key is not None:

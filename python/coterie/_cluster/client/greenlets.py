@@ -10,26 +10,27 @@ from typing import cast
 from coterie import _coterie
 from coterie._cluster.client.cores import Core
 
-# Each waiting greenlet occupies a thread, and a greenlet that holds a lock needs a free one to release it.
+# The thread pool is large because each waiting greenlet occupies a thread, and a greenlet that holds a lock needs a
+# free thread to release the lock.
 _THREADS = 1000
 _COMPILED = (_coterie.ClientCore, _coterie.ClientHold, _coterie.ClientQueue, _coterie.ClientWatch)
 
 
 def beside_greenlets(core: Core) -> Core:
-    """Return the core as it is; or, under gevent's patch, a wrapper that makes its calls in threads."""
-    # No import: a program that has applied the patch has loaded this module already.
+    """Return `core`, or under gevent's monkey patch a wrapper that runs the core's calls in threads."""
+    # The module is looked up, not imported, because a program that has applied the patch has already loaded it.
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None or not monkey.is_module_patched("threading"):
         return core
     if not isinstance(core, _coterie.ClientCore):
-        return core  # written in Python, where gevent's patch works
+        return core  # this core is written in Python, so gevent's patch covers it
     from gevent.threadpool import ThreadPool  # type: ignore[import-not-found,import-untyped,unused-ignore]  # noqa: PLC0415
 
     return cast("Core", _Waiting(core, ThreadPool(_THREADS).apply))
 
 
 class _Waiting:
-    """Has the attributes of a compiled object, and calls its methods in the threads of a pool."""
+    """A proxy for a compiled object, which calls the object's methods in a thread pool."""
 
     def __init__(self, inner: object, apply: Callable[..., tuple[object, BaseException | None]]) -> None:
         self._inner, self._apply = inner, apply
@@ -50,7 +51,7 @@ class _Waiting:
 
 
 def _outcome(call: Callable[[], object]) -> tuple[object, BaseException | None]:
-    """Return the result and the exception of a call, because gevent would print the exceptions of its threads."""
+    """Return a call's result and exception as a pair, because gevent prints exceptions raised in its threads."""
     try:
         return call(), None
     except BaseException as error:  # noqa: BLE001 - the greenlet raises it

@@ -15,7 +15,7 @@ from coterie._cluster.client.values import Entry, LockInfo, LockKind
 PLACES = b"\0queue/"
 #: Each `client.lease()` holds a lock whose name has this prefix.
 LEASES = b"coterie/lease/"
-#: For each purpose in a key: its kind, and the purposes for which it waits.
+#: Maps each purpose that appears in a lock's key to its kind of lock, and to the purposes that it waits for.
 PURPOSES: dict[str, tuple[LockKind, tuple[str, ...]]] = {
     "lock": ("lock", ("lock", "any")),
     "any": ("lock", ("lock", "election", "any")),
@@ -31,10 +31,11 @@ _LABEL = re.compile(rb"(\d{1,10}\.\d+) (\d{1,10}) (.*)")
 
 
 class Labels:
-    """Makes the labels of one client's lock requests, which contain the time, the process and the host.
+    """Creates the labels of one client's lock requests. A label contains the time, the process id and the host.
 
-    Members in format 1 have one command for both locks and elections, and the core falls back to it. They treat a request
-    with a value as an election, which would not exclude other locks after an upgrade. So they get no labels.
+    Members in format 1 have one command for both locks and elections, and the core falls back to that command. Such
+    members treat a request with a value as an election, which would not exclude other locks after an upgrade. So
+    requests to them carry no label.
     """
 
     def __init__(self) -> None:
@@ -47,7 +48,7 @@ class Labels:
 
     def is_valid(self, key: bytes, label: bytes) -> bool:
         """Return whether the lock with this key, granted for a request with this label, may be used."""
-        # Other threads set the attribute too, so the result must not depend on it.
+        # Other threads also set `_are_understood`, so the result uses a local variable instead.
         self._are_understood = is_lock = key.startswith(_LABELED)
         return is_lock or not label
 

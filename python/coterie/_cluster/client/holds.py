@@ -29,7 +29,7 @@ class Holds(Generic[_H]):
     """
 
     def __init__(self) -> None:
-        # By owner and token, the latest one last.
+        # The acquisitions, keyed by owner and token, from oldest to newest.
         self._held: dict[tuple[object, int], _H] = {}
         self._latest: _H | None = None
 
@@ -50,7 +50,7 @@ class Holds(Generic[_H]):
         return keys[-1] if keys else None
 
     def of(self, owner: object) -> _H | None:
-        """Return the unreleased acquisition of `owner`, or else the last one, because any owner may release a lock."""
+        """Return the unreleased acquisition of `owner`, or else the newest one, since any owner may release a lock."""
         while (key := self._find(owner)) is not None:
             if (hold := self._held.get(key)) is not None:  # None: another thread has just released it
                 return hold

@@ -29,7 +29,7 @@ def pairs_of(items: Mapping[Any, Value] | Iterable[tuple[Key, Value]]) -> list[t
 
 
 def chosen_keys(key: Key | None, prefix: Key | bool) -> tuple[Key, bool]:
-    """Return a key and False, or a prefix and True. Release 0.1 had a boolean `prefix`, still accepted."""
+    """Return ``(key, False)`` or ``(prefix, True)``. A boolean `prefix`, as in release 0.1, is also accepted."""
     if isinstance(prefix, bool):
         if key is None:
             raise ConfigError("pass key= or prefix=")

@@ -35,7 +35,7 @@ class _Request(Generic[_P, _T]):
 
     def __get__(self, core: _Requests, _owner: object) -> Callable[_P, Awaitable[_T]]:
         request = core.awaitable(self._name)
-        setattr(core, self._name, request)  # so that the next access does not come here
+        setattr(core, self._name, request)  # cache it, so that the next access bypasses this descriptor
         return request
 
 
@@ -130,21 +130,22 @@ class ClientCore(_Requests):
         *,
         purpose: str = "lock",
     ) -> _CompiledHold | None:
-        """Acquire a lock, or return None after `wait` seconds. A canceled task has left the lock's queue."""
+        """Acquire a lock, or return None after `wait` seconds. Canceling the task removes it from the lock's queue."""
         to = self.expect()
         future = to[1]
         queueing = self.compiled.acquire(name, value, ttl, wait, (timeout, *to), purpose=purpose)
         try:
             if wait is not None and wait > 0:
-                # Unlike `wait_for`, this leaves the future alone when the time is up. If it is too late to
-                # leave the queue, the result is on its way, and must not be dropped.
+                # Unlike `wait_for`, `asyncio.wait` does not cancel the future on timeout. If it is too late to leave
+                # the queue, the result is in flight and must not be dropped.
                 done, _ = await asyncio.wait([future], timeout=wait)
                 if not done and queueing.cancel():
                     return None
             hold: _coterie.ClientHold | None = await future
         except asyncio.CancelledError:
             queueing.cancel()
-            future.cancel()  # or it would keep a lock that is on its way, as long as the exception lives
+            # Otherwise the future would keep a lock whose grant is in flight, for as long as the exception lives.
+            future.cancel()
             if future.done() and not future.cancelled() and future.exception() is None:
                 # The lock was granted just before the cancellation.
                 hold = future.result()
@@ -259,13 +260,13 @@ class BackendCore(_Requests):
         return _in_thread(self._backend.close)
 
     async def _change(self, method: Callable[..., object], *arguments: object) -> object:
-        """Make a change after all abandoned ones have ended, so that none of them overwrites it."""
+        """Make a change, but only after all abandoned changes have ended, so that they cannot overwrite it."""
         while self._abandoned:
             await asyncio.wait(self._abandoned)
         change = _in_thread(method, *arguments)
         try:
-            # The thread cannot be stopped, so its future must survive a cancellation to tell when it has
-            # ended.
+            # The thread cannot be stopped. Shield its future from cancellation, so that the future still reports when
+            # the thread has ended.
             return await asyncio.shield(change)
         except asyncio.CancelledError:
             if not change.done():
@@ -307,7 +308,7 @@ class BackendCore(_Requests):
             hold = await asyncio.shield(acquiring)
         except asyncio.CancelledError:
             stop.set()
-            # The thread may have looked at `stop` just before it was set, and still return the lock.
+            # The thread may have checked `stop` just before `stop` was set, and so may still return the lock.
             acquiring.add_done_callback(give_back)
             raise
         return None if hold is None else _BackendHold(hold)
@@ -348,7 +349,8 @@ class _BackendWatch:
         self._begin, self._start = begin, start
         self._watch: cores.WatchCore | None = None
         self._is_closed = False
-        # A canceled task leaves its thread behind, which must not begin a second watch beside the next task's.
+        # A canceled task leaves its thread running. This lock keeps that thread from starting a second watch alongside
+        # the next task's watch.
         self._beginning = threading.Lock()
         # The future of a batch that was requested and not yet read.
         self._late: asyncio.Future[_Batch] | None = None
@@ -365,7 +367,7 @@ class _BackendWatch:
         with self._beginning:
             if self._watch is None:
                 self._watch = self._begin()
-        # `close` may have come meanwhile, and found no watch.
+        # `close` may have been called in the meantime, when there was no watch to close yet.
         if self._is_closed:
             self._watch.close()
 

@@ -100,14 +100,14 @@ class KeyValue(keyvalue.KeyValue):
         return isinstance(key, (str, bytes)) and self.get(key) is not None
 
     def __iter__(self) -> Iterator[bytes]:
-        # All keys as of one revision, so that the loop's body may change the store.
+        # Read all keys as of one revision, so that the body of the caller's loop may change the store.
         return iter([entry.key for entry in self.range(keys_only=True)])
 
     def __len__(self) -> int:
         return self.count()
 
     def __bool__(self) -> bool:
-        return True  # as for any object: finding out whether the store is empty would take a request
+        return True  # always true, because checking whether the store is empty would take a request
 
 
 MutableMapping.register(KeyValue)

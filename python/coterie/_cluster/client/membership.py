@@ -40,7 +40,7 @@ def leads_other_voters(known: Sequence[MemberInfo], member_id: MemberName) -> bo
 
 
 def name_leader(refusal: NotLeaderError, known: Sequence[MemberInfo]) -> None:
-    """Add the leader to the message for a client that has not reached it."""
+    """Add the leader's name and address to the error of a client that could not reach the leader."""
     if leader := next((member for member in known if member.id == refusal.leader), None):
         cause = f"{refusal}, and this client does not reach the leader {leader.name} at {leader.address}"
         refusal.args = (f"{cause}: if you use a forwarded port, forward it to {leader.name}",)
@@ -60,7 +60,7 @@ class Retries:
 
     def are_over(self, refusal: RequestError | ConfigError) -> bool:
         """Return whether to give up: the refusal is permanent, or the time for such retries has passed."""
-        # The exact types, because the other subclasses, such as `AuthError`, do not go away by waiting.
+        # Compare exact types, because other subclasses, such as `AuthError`, are not resolved by waiting.
         if type(refusal) not in (NotLeaderError, RequestError, ConfigError):
             return True
         # The member that was asked may not have heard of a name that was added a moment ago.

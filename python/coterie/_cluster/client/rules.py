@@ -12,7 +12,7 @@ from coterie._cluster.client.values import Key
 from coterie.exceptions import ConfigError
 
 ROLES_KEY = b"\0queue/roles"
-#: As the number of the first log record to report, this asks a member for no records.
+#: Passing this as the number of the first log record asks a member for a report without records.
 NO_RECORDS = (1 << 64) - 1
 #: Part of the error message from a member whose release has no reports.
 NO_REPORT = "does not understand the request"
@@ -23,7 +23,7 @@ Prefixes = Key | Iterable[Key]
 Rule = tuple[str, str, bytes]
 
 _RIGHTS = {"r": "read", "w": "write", "l": "lock", "a": "administer"}
-# As for the common name of a certificate.
+# The same length limit as for the common name of a certificate.
 _NAME_MAX = 64
 
 
@@ -90,7 +90,10 @@ class Rules:
         }
 
     def remove(self, user: str, rules: set[Rule] | None) -> None:
-        """Remove these rules of a user, or all for None. Refuse if the user would keep such a right."""
+        """Remove these rules of a user, or all the user's rules if `rules` is None.
+
+        Refuse if a remaining rule would still grant a removed right.
+        """
         own = {rule for rule in self.rules if rule[0] == user}
         if not own:
             raise ConfigError(f"{user!r} has no rights: the users are {sorted(self.by_user())}")

@@ -76,8 +76,8 @@ class Conditional(Steps):
         key
             The key to check.
         value, version, create_revision, mod_revision
-            The expected property: give exactly one of them, or `exists`. A key that does not exist has
-            version 0 and revisions 0, and its value compares equal to no value.
+            The expected property: give exactly one of these, or `exists`. A key that does not exist has version 0 and
+            revisions 0, and is not equal to any value.
         exists
             Whether the key must exist.
         comparison

@@ -1,4 +1,4 @@
-"""How the client for event loops waits. `threads` has the same names for the client for threads."""
+"""Waiting primitives for the asyncio client. `threads` defines the same names for the threaded client."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ OPERATORS_WAIT: Final = False
 
 
 def is_shutdown(error: BaseException) -> bool:
-    """Return whether an exception says that the caller is to stop, and not that its work has failed."""
+    """Return whether an exception tells the caller to stop, rather than reporting that its work has failed."""
     if isinstance(error, asyncio.CancelledError) and (task := owner()) is not None:
-        return bool(task.cancelling())  # otherwise it comes from another task that this one has awaited
+        return bool(task.cancelling())  # if false, the error came from another task that this task awaited
     return threads.is_shutdown(error)
 
 
@@ -43,14 +43,18 @@ def has_loop_ended(core: Core) -> bool:
 
 
 def at_loop_end(method: weakref.WeakMethod[Callable[[], Awaitable[None]]]) -> object:
-    """Await a method when the running event loop shuts down, if the caller has kept the result. None if no loop runs."""
+    """Arrange for `method` to be awaited when the running event loop shuts down.
+
+    The caller must keep the returned object alive until then. The result is None if no loop is running.
+    """
     try:
         asyncio.get_running_loop()
     except RuntimeError:
         return None
     process = os.getpid()
 
-    # Not a task: `asyncio.run` closes generators only after all tasks have ended, which may use the client until then.
+    # The hook is a generator, not a task, because `asyncio.run` closes generators only after all tasks have ended.
+    # Those tasks may use the client until then.
     async def hook() -> AsyncIterator[None]:
         try:
             yield
@@ -72,7 +76,7 @@ class Scopes:
     """The tasks inside an ``async with`` of a lock. They are canceled when the lock is lost."""
 
     def __init__(self) -> None:
-        # The inner scope last: a task may hold several permits of a semaphore.
+        # Each task's scopes, innermost last. A task has several if it holds several permits of a semaphore.
         self._by_task: dict[object, list[_Scope]] = {}
 
     def enter(self, hold: Hold) -> None:
@@ -111,7 +115,7 @@ class _Scope:
 
     def close(self, kind: type[BaseException] | None) -> bool:
         """Stop watching the lock, and return whether this object alone has canceled the task."""
-        # First, so that a loss from now on cancels nothing outside of the block.
+        # Remove the callback first, so that a later loss of the lock cancels nothing outside the block.
         self._lost.remove_done_callback(self._lose)
         self._lost.cancel()
         if not self._cancelled:
@@ -136,7 +140,7 @@ class Condition:
     def notify(self) -> None:
         """Wake the task that has waited longest."""
         while self._waiting:
-            # A canceled task stays here until it runs again.
+            # Skip canceled tasks, whose futures stay in `_waiting` until the tasks run again.
             if not (future := self._waiting.popitem(last=False)[0]).done():
                 return future.set_result(None)
         return None
@@ -167,20 +171,20 @@ class Condition:
 
 
 class Reply(Generic[_T]):
-    """A value that another task gives once."""
+    """A value that another task delivers once."""
 
     def __init__(self) -> None:
         self._future: asyncio.Future[_T] = asyncio.get_running_loop().create_future()
 
     def give(self, value: _T) -> None:
         """Give the value to the task that waits for it."""
-        # The caller may have run out of time or been canceled, or have got the value already.
+        # The future is already done if the caller has timed out, was canceled, or already has the value.
         if not self._future.done():
             self._future.set_result(value)
 
     async def take(self, timeout: float) -> _T:
         """Wait for the value, and return it; raise `TimeoutError` after `timeout` seconds."""
-        # Cheaper than `asyncio.timeout`, because there are thousands of these.
+        # A timer is cheaper than `asyncio.timeout`, which matters because there are thousands of replies.
         timer = self._future.get_loop().call_later(timeout, self._give_up)
         try:
             return await self._future
@@ -192,14 +196,14 @@ class Reply(Generic[_T]):
             self._future.set_exception(TimeoutError())
 
 
-# Event loops refer to their tasks weakly.
+# Keeps the tasks alive, because event loops hold only weak references to them.
 _spawned: set[asyncio.Task[None]] = set()
 
 
 def spawn(
     function: Callable[[*_Ts], Awaitable[None]], *arguments: *_Ts, end: Callable[[], None] | None = None
 ) -> None:
-    """Run a function in a background task. Call `end` when it has returned, or was canceled with the loop.
+    """Run a function in a background task. Call `end` once the task has finished or was canceled with the loop.
 
     Coterie's errors in the task are dropped, because the client may be closed at any time.
     """
@@ -212,7 +216,7 @@ def spawn(
     _spawned.add(task)
     task.add_done_callback(_spawned.discard)
     if end is not None:
-        # A callback and not a `finally` in `run`, which is skipped if the task is canceled before it begins.
+        # Use a callback, because a `finally` in `run` would be skipped if the task is canceled before it starts.
         task.add_done_callback(lambda _: end())
 
 
@@ -229,7 +233,10 @@ def try_spawn(
 def run_later(
     delay: float, function: Callable[[], Awaitable[None]], _is_progressing: Callable[[], bool]
 ) -> Callable[[], None]:
-    """Run a function in a task after `delay` seconds, or earlier if the loop ends. Return a function that ends the delay."""
+    """Run a function in a task after `delay` seconds, or earlier if the event loop ends.
+
+    Return a callable that cuts the delay short.
+    """
     reply = Reply[None]()
 
     async def run() -> None:
@@ -237,7 +244,7 @@ def run_later(
             await reply.take(delay)
         try:
             await function()
-        except asyncio.CancelledError:  # the loop ends, and waits for this task
+        except asyncio.CancelledError:  # the loop is shutting down, and waits for this task
             await function()
 
     spawn(run)

@@ -1,4 +1,4 @@
-"""How the client for threads waits. `tasks` has the same names for the client for event loops."""
+"""Waiting primitives for the threaded client. `tasks` defines the same names for the asyncio client."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ _JOIN_TIMEOUT = 1.0
 
 
 def adapt_core(core: Core, _timeout: float) -> Core:
-    """Return a core whose methods block only their caller, also if that is a greenlet."""
+    """Return a core whose methods block only their caller, even if the caller is a greenlet."""
     return beside_greenlets(core)
 
 
@@ -56,16 +56,16 @@ def first_revision(core: Core, start: int | None, timeout: float) -> int:
 
 
 def is_shutdown(error: BaseException) -> bool:
-    """Return whether an exception says that the caller is to stop, and not that its work has failed."""
+    """Return whether an exception tells the caller to stop, rather than reporting that its work has failed."""
     if isinstance(error, SystemExit):
         return error.code in (None, 0, 130, 143)  # success, or what shells report for SIGINT and SIGTERM
-    # By name, so that neither asyncio nor greenlet is imported.
+    # Compare class names, so that neither asyncio nor greenlet has to be imported.
     stops = "KeyboardInterrupt", "GeneratorExit", "CancelledError", "GreenletExit"
     return not isinstance(error, Exception) and any(kind.__name__ in stops for kind in type(error).__mro__)
 
 
 class Scopes:
-    """Does nothing: threads cannot be canceled, so a ``with`` of a lock goes on when the lock is lost."""
+    """Does nothing: threads cannot be canceled, so a lock's ``with`` block continues when the lock is lost."""
 
     def enter(self, _hold: Hold) -> None:
         """Do nothing."""
@@ -76,7 +76,7 @@ class Scopes:
 
 
 class Reply(Generic[_T]):
-    """A value that another thread gives once."""
+    """A value that another thread delivers once."""
 
     def __init__(self) -> None:
         self._queue: SimpleQueue[_T] = SimpleQueue()
@@ -99,7 +99,9 @@ _is_exiting = [False]
 
 
 def spawn(function: Callable[[*_Ts], None], *arguments: *_Ts, end: Callable[[], None] | None = None) -> None:
-    """Run a function in a background thread. If it may wait long, `end` makes it return when the program exits.
+    """Run a function in a background thread.
+
+    If the function may block for long, pass `end`, which is called at program exit and must make the function return.
 
     Coterie's errors in the thread are dropped, because the client may be closed at any time.
     """
@@ -114,7 +116,8 @@ def spawn(function: Callable[[*_Ts], None], *arguments: *_Ts, end: Callable[[], 
     if _is_exiting[0]:
         raise RuntimeError("the program ends: a new thread would never begin")
     thread = Thread(target=run, name="coterie-follower", daemon=True)
-    # Before the start, or a thread that ends at once would remove its entry before it is there.
+    # Register the thread before starting it. Otherwise a thread that ends at once would try to remove its entry before
+    # the entry exists.
     _spawned[thread] = end
     thread.start()
 
@@ -132,9 +135,11 @@ def try_spawn(
 def run_later(
     delay: float, function: Callable[[], None], is_progressing: Callable[[], bool]
 ) -> Callable[[], None]:
-    """Run a function in a thread after `delay` seconds, or earlier if the program ends. Return a function that ends the delay.
+    """Run a function in a thread after `delay` seconds, or earlier if the program exits.
 
-    The end of the program waits for the function as long as it is progressing.
+    Return a callable that cuts the delay short.
+
+    At exit, the program waits for the function as long as `is_progressing` returns true.
     """
     reply = Reply[None]()
 
@@ -149,7 +154,7 @@ def run_later(
 
 
 class _EndOfDelay:
-    """Ends the delay of a thread of `run_later` when it is called."""
+    """A callable that cuts short the delay of a thread started by `run_later`."""
 
     def __init__(self, reply: Reply[None], is_progressing: Callable[[], bool]) -> None:
         self._reply, self.is_progressing = reply, is_progressing
@@ -160,7 +165,7 @@ class _EndOfDelay:
 
 @functools.cache
 def _register_end_of_delays() -> None:
-    # At the first use, so that it runs before the function that closes the members of this process.
+    # Register on first use, so that this handler runs before the one that closes the members of this process.
     atexit.register(_end_delays)
 
 
@@ -175,8 +180,8 @@ def _end_delays() -> None:
 
 def _end_spawned() -> None:
     _is_exiting[0] = True
-    # Python would end these threads inside compiled code, which aborts the process.
-    # The latest first, because it may need the events that an earlier one reads.
+    # End the threads here, because Python would end them inside compiled code, which aborts the process. The newest
+    # thread is ended first, because it may need the events that an older thread reads.
     for thread, end in reversed([*_spawned.items()]):
         if end is not None:
             end()
@@ -184,8 +189,9 @@ def _end_spawned() -> None:
 
 
 def _join(thread: Thread) -> None:
-    with contextlib.suppress(RuntimeError):  # another thread is about to start it, or has failed to
-        # With a limit, because a request to a cluster that does not answer must not delay the exit for long.
+    # Another thread is about to start this thread, or has failed to start it.
+    with contextlib.suppress(RuntimeError):
+        # The wait is limited, because a request to an unresponsive cluster must not delay the exit for long.
         thread.join(_JOIN_TIMEOUT)
 
 

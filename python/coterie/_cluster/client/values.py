@@ -99,10 +99,10 @@ class Event(NamedTuple):
     kind : {"put", "delete"}
         Whether the key was set or deleted.
     entry : Entry
-        The key after the change. After a deletion: only the key, and the revision of the deletion as
-        `mod_revision`.
+        The key's entry after the change. After a deletion, the entry has only the key, and the revision of the deletion
+        as `mod_revision`.
     previous : Entry or None
-        The key before the change, if the watch was created with `previous` and the history still has that
+        The key's entry before the change, if the watch was created with `previous` and the history still has that
         entry.
 
     Examples
@@ -220,8 +220,8 @@ class MemberInfo(NamedTuple):
     address : str
         ``host:port`` where the member listens; empty if it serves only its own process.
     vote : int or None
-        A voter's priority in elections: a greater one waits less before it campaigns, and 0 never does. None
-        for an observer, which has no vote.
+        A voter's priority in elections. A voter with a higher priority waits less before it campaigns, and a voter with
+        priority 0 never campaigns. None for an observer, which has no vote.
     leads : bool
         Whether the member is the leader, as known to the member to which the client is connected.
 
@@ -258,8 +258,8 @@ class Status(NamedTuple):
     leader : int or None
         The id of the leader; None if the member knows of none.
     applied, committed, last : int
-        Indexes in the member's log: of the last entry applied to its store, the last entry known to be
-        committed, and the last entry.
+        Indexes in the member's log: the last entry applied to its store, the last entry known to be committed, and the
+        last entry in the log.
     pending : int
         The number of requests that wait at the member.
     revision : int
@@ -267,7 +267,8 @@ class Status(NamedTuple):
     compacted : int
         The history before this revision was discarded.
     keys, leases, bytes : int
-        The number of keys (with those of locks and elections) and of leases in the store, and its size in bytes.
+        The number of keys in the store (including the keys of locks and elections), the number of leases, and the
+        store's size in bytes.
     alarm : bool
         Whether the store has reached its quota, so that it refuses new data until `disarm`.
 

@@ -1,1 +1,1 @@
-"""`connect` and `Client`, which joins a backend, the keys and locks of `client`, and the recipes."""
+"""`connect` and `Client`. A `Client` combines a backend, the keys and locks of `client`, and the recipes."""

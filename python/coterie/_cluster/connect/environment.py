@@ -17,20 +17,23 @@ _SHARED_MEMORY = "/dev/shm"  # noqa: S108 - only for a file without a name
 
 
 class DefaultSeconds(float):
-    """The default of a parameter. The environment overrides it, but not the same number from a caller."""
+    """Marks a number as a parameter's default. The environment overrides a default, but not a caller's value."""
 
 
 class DefaultText(str):
-    """The default of a parameter. The environment overrides it, but not the same string from a caller."""
+    """Marks a string as a parameter's default. The environment overrides a default, but not a caller's value."""
 
     __slots__ = ()
 
 
 @dataclass(frozen=True)
 class SecretLines:
-    """A variable with lines ``also-accept:``, as a file in memory, because the core reads such lines only from files."""
+    """The value of a secret variable that has ``also-accept:`` lines, presented as an in-memory file.
 
-    # The text and not the path, so that a pickle is valid in another process.
+    The core reads such lines only from files.
+    """
+
+    # The text is stored instead of the path, so that a pickle is valid in another process.
     text: bytes = field(repr=False)
 
     def __fspath__(self) -> str:
@@ -39,8 +42,8 @@ class SecretLines:
 
 @functools.cache
 def _file_in_memory(text: bytes) -> str:
-    # The file has no name, and stays open, because the core reads it again for each connection.
-    # Not `os.memfd_create`, which some builds of Python lack.
+    # The file has no name, and stays open because the core rereads it for each connection. `os.memfd_create` is not
+    # used, because some builds of Python lack it.
     import tempfile  # noqa: PLC0415 - slow to import, and few runs need it
 
     with tempfile.TemporaryFile(dir=_SHARED_MEMORY) as file:
@@ -84,7 +87,7 @@ def completed(url: str, **options: object) -> dict[str, Any]:
 
 
 def _seconds(name: str) -> float | None:
-    """Return the number in a variable; False for a grace of ``none``."""
+    """Return the seconds in ``COTERIE_<name>``, or False if ``COTERIE_GRACE`` is ``none``."""
     if (value := variable(name)) is None:
         return None
     if name == "GRACE" and value.lower() == "none":
@@ -98,13 +101,13 @@ def _seconds(name: str) -> float | None:
 
 
 def secret_in(name: str) -> bytes | str | SecretLines | None:
-    """Return the secret in an environment variable, or the path in the variable of that name with ``_FILE``."""
+    """Return the secret in the environment variable `name`, or else the path in ``<name>_FILE``."""
     secret, path = os.environ.get(name), os.environ.get(f"{name}_FILE")
     if secret and path:
         raise ConfigError(f"{name} and {name}_FILE are both set; unset one of them")
     if not secret:
         return path or None
-    value = os.fsencode(secret).strip()  # as in a file
+    value = os.fsencode(secret).strip()  # strip whitespace, as for a secret in a file
     secrets = [each.strip() for each in value.split(b"\nalso-accept:")]
     # A mistyped line would become part of the secret, and lock everybody out.
     if any(re.search(rb"(?i)also.?accept", each) for each in secrets):

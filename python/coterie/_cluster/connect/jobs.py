@@ -17,7 +17,7 @@ from coterie._cluster.recipes.backlog import Layout, StoredItem
 
 JobStatus = Literal["waiting", "running", "done", "failed", "canceled", "unknown"]
 
-#: The client of `coterie worker`, for all `Tasks` that were given none.
+#: The client of `coterie worker`, used by every `Tasks` object that has no client of its own.
 worker_client: list[Client] = []
 #: The module that `coterie worker` has imported. Processes that are not forked import it, too.
 worker_modules: list[str] = []
@@ -37,7 +37,7 @@ class TaskSpec:
             self.encoded((), {})
 
     def encoded(self, args: tuple[object, ...], kwargs: dict[str, object]) -> bytes:
-        """Return the value of the item for a job with these arguments."""
+        """Return the value of the queue item for a job with these arguments."""
         try:
             self._signature.bind(*args, **kwargs)
             return to_json({"task": self.name, "args": args, "kwargs": kwargs})

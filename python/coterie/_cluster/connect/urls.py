@@ -39,7 +39,7 @@ _BACKENDS |= {"etcds": _ETCD, "rediss": _REDIS, "zookeepers": _ZOOKEEPER}
 _ENCRYPTED = ("coterie", "etcds", "rediss", "zookeepers")
 
 
-# All objects of a client or a member refer to one of these, so pickling any of them raises the same error.
+# Every object of a client or a member refers to one of these types, so pickling any such object raises the same error.
 for _kind in (_coterie.ClientCore, _coterie.ClientHold, _coterie.ClientWatch, _coterie.MemberCore):
     copyreg.pickle(_kind, refuse_pickling)
 
@@ -65,7 +65,8 @@ def open_core(
     cluster, secret, tls = text("cluster", cluster), secret_source(secret), certificates(tls)
     scheme, colon, rest = str(url).partition(":")
     if rest.startswith("//") and scheme in _BACKENDS:
-        # Ignoring these would let the user believe that they protect the connection.
+        # Reject `secret` and `cluster`, because ignoring them would let the user believe that they protect the
+        # connection.
         if secret is not None or cluster != "coterie":
             raise ConfigError(
                 f"secret= and cluster= cannot be used with {scheme}://; put credentials into the address"
@@ -112,7 +113,7 @@ def capabilities_of(url: str) -> Capabilities:
 
 
 def leaves_machine(url: str) -> bool:
-    """Return whether `url` names a member by another host than localhost or a loopback address. Resolves no name."""
+    """Return whether `url` names a host other than localhost or a loopback address, without resolving names."""
     return str(url).startswith("coterie://") and not all(map(_LOOPBACK.fullmatch, member_addresses(url)))
 
 

@@ -29,7 +29,8 @@ from coterie._cluster.member.member import Member, runtime_of
 from coterie._cluster.member.runtime import MemberStatus
 from coterie.exceptions import ConfigError, CoterieError, StoppedError, UnavailableError
 
-# Seconds to wait for a child process after SIGTERM. A member waits while its clients move, and a thousand take seconds.
+# Seconds to wait for a child process after SIGTERM. A stopping member waits for its clients to move, which takes
+# seconds for a thousand clients.
 _STOP_TIMEOUT = 30.0
 # Seconds to wait for an answer of a child process. The first answer includes the start of an interpreter.
 _ANSWER_TIMEOUT = 30.0
@@ -415,7 +416,7 @@ class _Child:
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
         )
         self.pid = self._process.pid
-        # Through the pipe, because other users can read a command line, and the settings contain the secret.
+        # The settings go through the pipe, because they contain the secret, and other users can read a command line.
         self._send(json.dumps(settings, default=_encode_setting))
 
     def status(self) -> MemberStatus:
@@ -475,7 +476,7 @@ class _Child:
             raise UnavailableError(f"a member's process gave no answer within {_ANSWER_TIMEOUT:g} s")
         reply = json.loads(answer)
         if "error" in reply:
-            # The same exception as a member in this process would raise.
+            # Raise the same exception that a member in this process would raise.
             kind = getattr(exceptions, reply["error"], None) or getattr(
                 builtins, reply["error"], CoterieError
             )

@@ -18,7 +18,8 @@ def listen_address(
     name: str, peers: Mapping[str, str], advertise: str | None, cluster: Sequence[str], data_dir: Path
 ) -> str:
     """Return the default of `listen`. `cluster` has the addresses of the cluster that the member joins, if any."""
-    # With `advertise`, the entry in `peers` is that of a forwarded port, and may belong to another machine.
+    # With `advertise`, the member's entry in `peers` is the address of a forwarded port, which may be on another
+    # machine.
     if name in peers and advertise is None:
         return peers[name]
     if not cluster:

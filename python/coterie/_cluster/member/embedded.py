@@ -24,7 +24,7 @@ _log = logging.getLogger("coterie.node")
 
 # Seconds between two attempts to take the directory's lock. A blocking `flock` would stop all of gevent's greenlets.
 _POLL_INTERVAL = 0.05
-# Seconds before a member that has failed is started again: at first, and at most.
+# The initial and the maximum delay, in seconds, before a failed member is restarted.
 _RESTART_DELAY, _RESTART_DELAY_MAX = 0.2, 30.0
 
 _hosts: set[Host] = set()
@@ -86,7 +86,8 @@ def open_embedded(
     except BaseException:
         host.stop()
         raise
-    # A forked child stands by from its first request, so that other children of the program get no thread.
+    # A forked child starts its standby thread only at its first request, so that children that never use the client get
+    # no thread.
     connection_of(client).on_open = host.stand_by
     return client
 
@@ -101,7 +102,7 @@ def _url(name: str, options: dict[str, Any]) -> str:
     local = {"0.0.0.0": "127.0.0.1", "[::]": "[::1]"}.get(host, host)  # noqa: S104 - only a comparison
     own = options.get("advertise") or peers.get(name) or f"{local}:{port}"
     joined = member_addresses(options["join"]) if options.get("join") else []
-    # A member that joins without an address chooses one that is not known here.
+    # A member that joins without `listen` or `advertise` chooses its own address, which is not known here.
     is_known = not joined or options.get("listen") or options.get("advertise")
     return "coterie://" + ",".join(dict.fromkeys([*([own] if is_known else []), *peers.values(), *joined]))
 
@@ -123,7 +124,7 @@ class Host:
     def leave_parent(self) -> None:
         """In a forked child, let go of the parent's lock and member without closing the member."""
         if self._lock is not None:
-            os.close(self._lock)  # or the lock would outlive the parent
+            os.close(self._lock)  # otherwise the lock would outlive the parent
         _inherited.append(self._member)
         self._reset()
 
@@ -135,7 +136,8 @@ class Host:
             try:
                 self._take_over()
             except ConfigError:
-                # A killed process may lose this lock a moment before its port and the member's own lock.
+                # Retry once, because a killed process may release this lock a moment before it releases its port and
+                # the member's own lock.
                 time.sleep(_RESTART_DELAY)
                 self._take_over()
         except BaseException:
@@ -144,7 +146,7 @@ class Host:
         self.stand_by()
 
     def stand_by(self) -> None:
-        """Start the thread of this process, unless it runs or was stopped."""
+        """Start this process's standby thread, unless it is running or was stopped."""
         with self._starting:
             if self._thread is None and not self._stopping.is_set():
                 self._thread = threading.Thread(target=self._supervise, name="coterie-standby", daemon=True)
@@ -189,7 +191,8 @@ class Host:
             self._member.close()
         lock, self._lock, self._member = self._lock, None, None
         if lock is not None:
-            # Closing would not be enough while a child that native code has forked has a copy.
+            # Unlock explicitly. Closing is not enough if a child that native code forked still has a copy of the
+            # descriptor.
             fcntl.flock(lock, fcntl.LOCK_UN)
             os.close(lock)
 

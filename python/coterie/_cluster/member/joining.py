@@ -1,4 +1,4 @@
-"""Adds a member to a running cluster, perhaps in place of a member of the same name that has lost its data."""
+"""Adds a member to a running cluster. It may replace a member of the same name that has lost its data."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ _T = TypeVar("_T")
 
 _log = logging.getLogger("coterie.node")
 
-#: The file that a data directory has until its member has joined. Without it, each start would undo a `demote` or a
-#: `remove`.
+#: A marker file that stays in a data directory until the member has joined. Without this marker, every restart would
+#: join again, and so undo a `demote` or a `remove`.
 MARKER = "joining"
 # Seconds between two attempts.
 _RETRY_INTERVAL = 0.2
@@ -32,19 +32,23 @@ _RETRY_INTERVAL = 0.2
 _ANSWER_TIMEOUT = 2.0
 # Seconds between two checks whether an empty member has met a cluster.
 _POLL_INTERVAL = 0.05
-# Seconds for which a member with only `peers` and a new name waits for `members.add`, before it adds itself.
+# Seconds that a member waits for `members.add` before it adds itself, if it has a new name and was started with only
+# `peers`.
 _ADD_TIMEOUT = 10.0
 
 
 def may_form(name: str, peers: Mapping[str, str], join: str | None) -> bool:
-    """Return whether a member forms a cluster if all its peers are empty. With `join`, it does so only if the URL names exactly its peers."""
+    """Return whether the member may form a new cluster if all its peers are empty.
+
+    With `join`, it may do so only if the URL names exactly its peers.
+    """
     if join is None:
         return True
     return name in peers and len(peers) > 1 and set(member_addresses(join)) == set(peers.values())
 
 
 def refuse_copy(data_dir: Path, listen: str, dialer: Dialer) -> None:
-    """Raise `ConfigError` if the member of this directory runs at its last address, with another copy of it."""
+    """Raise `ConfigError` if this directory is a copy, and the original member is running at its last address."""
     try:
         identity = json.loads((data_dir / "member.json").read_bytes())
         own = identity["member_id"]
@@ -69,7 +73,7 @@ def _is_locked(data_dir: Path) -> bool:
     try:
         with (data_dir / "LOCK").open("rb") as lock:
             fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            # Closing would not be enough if another thread has forked meanwhile.
+            # Unlock explicitly, because closing is not enough if another thread has forked in the meantime.
             fcntl.flock(lock, fcntl.LOCK_UN)
     except OSError as error:
         return isinstance(error, BlockingIOError)
@@ -122,8 +126,9 @@ def _members_at(address: str, dialer: Dialer) -> list[MemberInfo] | None:
 class Joining:
     """A thread that removes an old member with the same name, adds the member and promotes it.
 
-    Each attempt starts from the cluster's current membership, so a restart or an unknown outcome at any step does no harm.
-    If the member `forms` a cluster with empty peers, the thread first waits until it meets one that is not empty.
+    Each attempt starts from the cluster's current membership, so a restart or an unknown outcome at any step does no
+    harm. With `forms`, the member may form a new cluster with empty peers, so the thread first waits until the member
+    meets a peer that is not empty.
     """
 
     def __init__(
@@ -146,7 +151,7 @@ class Joining:
         self._client: Client | None = None
         self._stopping, self._connecting = threading.Event(), threading.Lock()
         self._thread = threading.Thread(target=self._run, name="coterie-join", daemon=True)
-        #: Why the member has not joined yet; empty once it has, and as long as it need not.
+        #: Why the member has not joined yet. It is empty if the member has joined, or does not need to join.
         self.obstacle = "it has only just started" if self._marker.exists() else ""
         #: Whether the last attempt has reached a majority.
         self.has_majority = False
@@ -170,7 +175,8 @@ class Joining:
     def _run(self) -> None:
         try:
             if self._meets_cluster():
-                # The peers may all be empty, too, while the cluster consists of members that joined later.
+                # Also use the address at which the member met the cluster. All its peers may be empty too, while the
+                # cluster consists of members that joined later.
                 if (met := self._member.status()["met_address"]) and met not in member_addresses(self._url):
                     self._url += f",{met}"
                 with self._connecting:
@@ -185,7 +191,7 @@ class Joining:
             self._disconnect()
 
     def _meets_cluster(self) -> bool:
-        """Wait until the member must join a cluster, or belongs to one without joining. Return whether it must join."""
+        """Wait until it is known whether the member must join a cluster, and return whether it must."""
         while not self._marker.exists():
             # An initial member meets the new cluster a moment before it gets the log, so check again after a pause.
             has_met_cluster = self._member.status()["has_met_cluster"]
@@ -196,7 +202,7 @@ class Joining:
         return True
 
     def _was_added(self) -> bool:
-        """Return whether the member belongs to a cluster without any step of this thread."""
+        """Return whether the member became part of a cluster without any action by this thread."""
         return not self._marker.exists() and bool(self._member.status()["members"])
 
     def _keep_trying(self, client: Client) -> None:
@@ -207,7 +213,8 @@ class Joining:
             try:
                 has_joined = self._attempt(client)
             except CoterieError as error:
-                # A member that has only `peers` may lack the right to add itself, and an administrator may still do so.
+                # An `AuthError` is not fatal for a member that was started with only `peers`. Such a member may lack
+                # the right to add itself, but an administrator may still add it.
                 if error is self.failure or (self._was_asked and isinstance(error, AuthError)):
                     raise
                 if self._was_added():
@@ -226,13 +233,17 @@ class Joining:
                 return
 
     def _attempt(self, client: Client) -> bool:
-        """Take the remaining steps. Do nothing and return False if another client has added the member, or still may."""
+        """Take the remaining steps of joining.
+
+        Do nothing and return False if another client has added the member, or may still add it.
+        """
         member, members = self._member, client.members
         # Each address is asked separately, because a client may stay with an empty member.
         answers = (_members_at(address, self._dialer) for address in member_addresses(self._url))
         self.has_met_cluster = self.has_met_cluster or any(answers)
         try:
-            # Needs a majority, so the list that follows is not that of a member which is cut off.
+            # This request needs a majority, which ensures that the member list below does not come from an isolated
+            # member.
             client.status()
         except CoterieError as error:
             self.has_majority = False

@@ -32,7 +32,8 @@ def read(member: Member) -> Measurements | None:
         status, report = runtime.status(), _report(member)
     except CoterieError:
         return None
-    # These need a majority. Without one, the member's own measurements are needed all the more.
+    # These requests need a majority. Without a majority, still return the member's own measurements, which then matter
+    # even more.
     with contextlib.suppress(CoterieError):
         store = reports.store_status(runtime.client, _TIMEOUT)
         archive = reports.archive_state(runtime.client, _TIMEOUT)
@@ -81,7 +82,8 @@ def why_not_ready(member: Member) -> str:
                 return f"{member.name}: {refusal}"
         if was_removed(member):
             return f"{member.name}: it was removed from the cluster"
-        # Without a leader, the cluster may need the very members that wait for this one to be ready.
+        # Without a leader, the member counts as ready, because the cluster may need the members that are waiting for
+        # this one to be ready.
         if runtime.last_status()["leader"] is not None:
             return f"{member.name}: it is catching up with the leader"
     return f"{member.name}: it is joining" if joining and joining.obstacle and joining.has_majority else ""
@@ -93,8 +95,8 @@ def was_removed(member: Member) -> bool:
     with contextlib.suppress(CoterieError):
         status, report = runtime.status(), _report(member)
         others = {each["id"]: each["address"] for each in status["members"] if each["id"] != status["id"]}
-        # A removed member is not notified, so it must ask as a client does. A replaced one may still get the heartbeats
-        # that are meant for its successor, but the leader refuses its connection.
+        # A removed member is not notified, so it must ask the cluster as a client would. A replaced member may still
+        # receive heartbeats that are meant for its successor, but the leader refuses its connection.
         has_leader = status["role"] == "leader" or any(
             each["id"] == status["leader"] and each["connected"] and each["silent_for"] < _TIMEOUT
             for each in report.get("peers", ())
@@ -107,7 +109,7 @@ def was_removed(member: Member) -> bool:
             with contextlib.suppress(AuthError), connect(url, **options) as client:
                 client.status()  # needs a majority, so the list that follows is current
                 current = {each.id for each in client.members}
-                # Without a common member, another cluster has these addresses now.
+                # If the two lists share no member, a different cluster has taken over these addresses.
                 return status["id"] not in current and not current.isdisjoint(others)
     return False
 

@@ -53,9 +53,10 @@ class Member(Client):
         member's address changes, the member tells the others.
     peers : mapping of str to str, optional
         The names and addresses of all initial members, including this one. A member with an empty directory forms the
-        cluster if all of them are empty, and otherwise joins it. After that, the replicated log holds the membership,
-        and `peers` only helps to find members whose addresses have changed. If all addresses change, restart the
-        members with the new addresses in `peers`. Without `peers` or `join`, a new member forms a cluster of its own.
+        cluster if all initial members are empty, and otherwise joins the existing cluster. After that, the replicated
+        log holds the membership, and `peers` only helps to find members whose addresses have changed. If all addresses
+        change, restart the members with the new addresses in `peers`. Without `peers` or `join`, a new member forms a
+        cluster of its own.
     join : str, optional
         The URL of a running cluster, ``coterie://host:port,…``, to which a new member adds itself. The member catches
         up and takes its `role`, and `wait_for_leader` waits for that.
@@ -100,8 +101,8 @@ class Member(Client):
         but must run at the same speed to within a tenth.
     grace : float or None, default 0.03
         Seconds that a client keeps its locks and leaderships after it has closed all its connections. For a distant
-        client or a busy machine, it grows to 16 round trips, but to at most 3 seconds. With None, locks are released
-        only when their time to live has passed.
+        client or a busy machine, this period grows to 16 round trips, up to a maximum of 3 seconds. With None, locks
+        are released only when their time to live has passed.
     history : float or None, default 3600.0
         Seconds for which old revisions stay readable. They are discarded earlier if they exceed an eighth of `quota`.
         With None, revisions stay until a client compacts them.
@@ -112,8 +113,9 @@ class Member(Client):
         The size of each file of the write-ahead log, in bytes. Files are preallocated, so choose a small value for a
         small disk.
     snapshot_entries : int, default 100,000
-        The number of writes after which the member takes a snapshot and deletes the older log. It takes the snapshot
-        earlier if the writes reach 32 MiB. After a larger snapshot, it waits until the log is as large as that snapshot.
+        The number of writes after which the member takes a snapshot and deletes the older log. The member takes the
+        snapshot earlier if the writes reach 32 MiB. After a snapshot that is larger than that, the member waits until
+        the log is as large as that snapshot.
     format_version : int, optional
         The newest version of the network and file formats that this member writes; by default the version of this
         release. During a rolling upgrade, set it to the version of the old release to keep a downgrade possible.
@@ -218,9 +220,10 @@ class Member(Client):
         directory = Path(directory_path("data_dir", data_dir)).absolute()
         listen = _listen(name, listen, advertise, peers, join, directory)
         if join is not None and name not in peers:
-            peers = {}  # they describe the cluster's first start, without this member
+            peers = {}  # `peers` describes the cluster's first start, without this member
         forms = may_form(name, peers, join)
-        # Read the environment only if the member could not start otherwise, so that it changes no working program.
+        # Read the environment only if the member could not start otherwise, so that the variable never changes the
+        # behavior of a working program.
         if secret is None and tls is None and not insecure and defaults.is_off_loopback(listen):
             secret = secret_in("COTERIE_SECRET")
         spans = {
@@ -385,7 +388,7 @@ class Member(Client):
     def close(self) -> None:
         """Shut the member down cleanly. It transfers its leadership, releases its locks, and writes all data.
 
-        It waits for its clients to move to the leader, at most two seconds for each. Closing twice is allowed.
+        The member waits for its clients to move to the leader, for at most two seconds each. Closing twice is allowed.
         """
         self._runtime.stop_joining()
         # The client is closed before the member, because releasing its locks needs a running member.
@@ -429,7 +432,7 @@ def _listen(
 
 
 def ask_leader(members: Members, change: str, *arguments: object) -> None:
-    """Send a change of the membership, with its arguments as the core takes them."""
+    """Send a membership change to the leader. The arguments are in the form that the core expects."""
     members._ask_leader(change, *arguments)  # noqa: SLF001 - the one way into this public class
 
 

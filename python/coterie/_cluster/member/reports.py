@@ -148,7 +148,10 @@ def report(core: ClientCore, timeout: float, first_record: int = NO_RECORDS) -> 
 
 
 def is_full(size: int, quota: int | None, *, alarm: bool) -> bool:
-    """Return whether a store refuses new data. After a restore or with a lower quota, only the next write raises the alarm."""
+    """Return whether a store refuses new data.
+
+    The alarm alone is not enough, because after a restore or with a lower quota, only the next write raises it.
+    """
     return alarm or (quota is not None and size >= quota)
 
 

@@ -49,27 +49,29 @@ from coterie.exceptions import (
 
 _log = logging.getLogger("coterie.archive")
 
-# Seconds for each step after SIGTERM or Ctrl-C.
+# The timeout for each step after SIGTERM or Ctrl-C, in seconds.
 _FINISH_TIMEOUT = 2.0
 # Seconds for which changes are collected before they are written.
 _BATCH_TIME = 0.5
 # Seconds between two readings of the cluster's revision.
 _READING_INTERVAL = 0.25
-# Readings that are kept while nothing can be written: seven hours of a busy cluster.
+# The maximum number of readings that are kept while nothing can be written. This covers seven hours of a busy cluster.
 _READINGS_MAX = 100_000
 # Seconds between two checkpoints of an idle archive. A checkpoint rewrites the file `identity`.
 _CHECKPOINT_INTERVAL = 30.0
-# Seconds after which a location that does not answer counts as unavailable, and the same after SIGTERM or Ctrl-C.
+# Seconds after which an unresponsive location counts as unavailable. The second value applies after SIGTERM or Ctrl-C.
 _LOCATION_TIMEOUT, _LOCATION_TIMEOUT_FINISHING = 20.0, 10.0
 # How many of the latest writes, and of the latest deletions, are compared with the cluster's history.
 _SAMPLES = 4
 # The maximum number of files that are read for these samples.
 _SAMPLED_FILES = 20
-# Seconds until the next attempt after an outage. For the archive's location, they double up to the second figure.
+# Seconds until the next attempt after an outage. If the archive's location is unavailable, the pause doubles up to
+# `_PAUSE_MAX`.
 _PAUSE, _PAUSE_MAX = 1.0, 10.0
 #: Seconds for each request, and for each step of a full copy.
 TIMEOUT = 30.0
-# The file that records a refusal, because the cluster later discards the history that shows the lost writes.
+# The file that records that the archiver refused to continue because the cluster has lost writes. It is needed because
+# the cluster later discards the history that shows the loss.
 _DIVERGED = ".diverged"
 # Transient errors. A compaction may overtake a full copy.
 _OUTAGES = (CompactedError, LockLostError, OverloadedError, UnavailableError, UnknownOutcomeError)
@@ -85,7 +87,7 @@ def follow(url: str, address: str, every: float, keep: float | None, dialer: Dia
     every : float
         Seconds between two full copies.
     keep : float or None
-        Seconds for which any state can be restored; None: all.
+        For how many seconds back any state can be restored. None keeps all states.
     dialer : Dialer
         The settings of the client.
     """
@@ -98,7 +100,10 @@ def follow(url: str, address: str, every: float, keep: float | None, dialer: Dia
 
 
 def _check_rights(client: Client) -> None:
-    """Raise `AuthError` unless the client may read everything: only administrators may read the roles."""
+    """Raise `AuthError` unless the client may read everything.
+
+    The check reads the roles, which only administrators may do.
+    """
     client.kv.get(ROLES_KEY)
 
 
@@ -111,7 +116,7 @@ class _Readings:
 
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
-        """Take readings during a block."""
+        """Take readings for the duration of a ``with`` block."""
         stop = threading.Event()
 
         def repeat() -> None:
@@ -138,7 +143,7 @@ class _Readings:
         return revision
 
     def unwritten(self) -> tuple[Reading, ...]:
-        """Return the readings that no file of changes has."""
+        """Return the readings that have not been written to a file of changes yet."""
         with self._mutex:
             return tuple(self._unwritten)
 
@@ -148,13 +153,13 @@ class _Readings:
             self._unwritten = sorted({*stored, *(it for it in self._unwritten if it.answered >= since)})
 
     def forget(self, written: tuple[Reading, ...]) -> None:
-        """Forget readings that a file has now."""
+        """Forget readings that have been written to a file."""
         with self._mutex:
             self._unwritten = sorted({*self._unwritten} - {*written})
 
 
 class _RoleChanges:
-    """The changes of the roles that an archive lacks. No watch of all keys shows them."""
+    """The role changes that are not archived yet. A watch of all keys does not show role changes."""
 
     def __init__(self, client: Client, archived: int) -> None:
         self._client = client
@@ -171,7 +176,7 @@ class _RoleChanges:
         try:
             events = self._watch.next_batch(timeout)
         except CompactedError:
-            # A quiet watch may be further behind than the archive.
+            # Restart the watch, because a watch without events may have fallen further behind than the archive.
             self._watch.close()
             self._watch = self._client.watch(ROLES_KEY, start_revision=self._seen + 1)
             events = self._watch.next_batch(max(timeout, _BATCH_TIME))
@@ -184,7 +189,8 @@ class _RoleChanges:
         """Return the changes up to a revision, and forget them."""
         present = self._client.kv.entry(ROLES_KEY)
         self.receive(0)
-        # Nothing orders the events of two watches, but the present entry shows whether some are on their way.
+        # The events of two watches are not ordered relative to each other, but the current entry shows whether role
+        # events are still in flight.
         while self._seen < revision and (self._seen < present.mod_revision if present else self._exist):
             if not self.receive(TIMEOUT):
                 raise UnavailableError("the changes of the roles have not arrived")
@@ -200,12 +206,13 @@ class _RoleChanges:
 class _Samples:
     """The latest changes of an archive, which the cluster's history must have, too.
 
-    A cluster that has lost writes, by `accept-loss` or with older copies of its directories, uses their revisions again.
-    Its changes on top of the archive's would give a state that never existed.
+    A cluster can lose writes through `accept-loss`, or by starting from older copies of its directories. It then reuses
+    the revisions of the lost writes. Applying its changes on top of the archived changes would give a state that never
+    existed.
     """
 
     def __init__(self) -> None:
-        # Each with a revision at which the key was in that state.
+        # Each sample is paired with a revision at which the key was in that state.
         self._writes: list[tuple[int, Change]] = []
         self._deletions: list[tuple[int, Change]] = []
 
@@ -219,13 +226,14 @@ class _Samples:
                     samples.add(location.read_copy(piece).values(), piece.revision)
                 else:
                     samples.add(location.read_changes(piece)[0])
-            # Deletions alone say little: another history may lack these keys, too.
+            # Continue until there is a write. Deletions alone prove little, because a diverged history may lack these
+            # keys too.
             if samples._writes:
                 break
         return samples
 
     def add(self, changes: Iterable[Change], copied: int = 0) -> None:
-        """Take the latest of some changes, or of the keys in the full copy of revision `copied`."""
+        """Sample the latest of `changes`. If they come from a full copy, `copied` is its revision."""
         # A transaction may change a key twice.
         last = {(change.revision, change.key): change for change in changes}
         for samples, is_deletion in ((self._writes, False), (self._deletions, True)):
@@ -234,7 +242,7 @@ class _Samples:
             samples[:] = heapq.nlargest(_SAMPLES, samples, lambda sample: sample[0])
 
     def are_in(self, client: Client) -> bool:
-        """Return whether a cluster has had these changes, as far as it keeps its history."""
+        """Return whether the cluster's history has these changes, as far as that history is still kept."""
         for revision, change in [*self._writes, *self._deletions]:
             try:
                 entry = client.kv.entry(change.key, revision=revision)
@@ -284,7 +292,7 @@ class Archiver:
                     if not (self._identity.revision or is_silent) and (
                         self._location.is_local or _is_refusal(outage)
                     ):
-                        raise  # at the start, this is a wrong argument
+                        raise  # at startup, this error means that an argument is wrong
                     if not self._pause:
                         _log.warning("nothing is archived until the location works again: %s", outage)
                     self._pause = min(2 * self._pause or _PAUSE, _PAUSE_MAX)
@@ -306,7 +314,7 @@ class Archiver:
                             "waits for the archive's lock, which another process holds. After a reconnect, the old connection holds it for a few seconds"
                         )
                         lock.acquire()
-                    # Its `__exit__` releases it without hiding an exception of the block.
+                    # The lock's `__exit__` releases the lock without hiding an exception from the block.
                     held.push(lock)
                     is_held = True
                     break
@@ -318,9 +326,13 @@ class Archiver:
             yield lock if is_held else None
 
     def _claim(self, held: contextlib.ExitStack) -> bool:
-        """Wait for the turn while the cluster is too full to store a lock. Return False if it has room first."""
+        """Wait for this process's turn while the cluster is too full to store a lock.
+
+        Return False if the cluster has room again before then.
+        """
         has_waited = False
-        # An object store has no locks. Two processes then write the same changes twice, which restoring allows for.
+        # An object store has no locks, so two processes may write the same changes. A restore tolerates such
+        # duplicates.
         while self._is_locked() or not self._location.claim(held):
             if not has_waited:
                 _log.info("waits for another process that is archiving")
@@ -342,7 +354,7 @@ class Archiver:
             if stored is None:
                 stored = uuid.uuid4().hex.encode()
                 with contextlib.suppress(QuotaError):
-                    # Of several first processes one wins, and all read its value.
+                    # If several processes start at the same time, one wins, and all read the winner's value.
                     kv.compare_and_swap(IDENTITY_KEY, None, stored)
                     stored = kv.get(IDENTITY_KEY, stored)
             return stored.decode()
@@ -353,18 +365,21 @@ class Archiver:
         return identity.cluster
 
     def _had_identity(self, identity: Identity) -> bool:
-        """Return whether an archive belongs to this cluster although `IDENTITY_KEY` is missing: the store was full, or all keys were deleted."""
+        """Return whether an archive belongs to this cluster even though `IDENTITY_KEY` is missing.
+
+        The key is missing if the store was full, or if all keys were deleted.
+        """
         if identity.cluster == self._identity.cluster or any(
             it.id in identity.members for it in self._client.members
         ):
             return True
-        with contextlib.suppress(RequestError):  # that revision is discarded, or not reached
+        with contextlib.suppress(RequestError):  # that revision was compacted, or has not been reached
             entry = self._client.kv.entry(IDENTITY_KEY, revision=identity.revision)
             return entry is not None and entry.value.decode() == identity.cluster
         return False
 
     def _resume(self, cluster: str) -> None:
-        """Learn how far the archive goes: another process may have written it until now."""
+        """Find out how far the archive goes, because another process may have been writing it."""
         self._check_location()
         identity, (copies, changes) = self._location.find_identity(), self._location.pieces()
         made = max((copy.time / 1000 for copy in copies), default=-math.inf)
@@ -393,7 +408,7 @@ class Archiver:
             self._checkpoint(copies[0].revision)
 
     def _check_history(self, revision: int) -> None:
-        """Refuse to continue if the cluster has lost writes that the archive has. `revision` is the archive's last one."""
+        """Refuse to continue if the cluster has lost archived writes. `revision` is the archive's last revision."""
         if self._readings.take(TIMEOUT) < revision or not self._samples.are_in(self._client):
             self._refuse()
 
@@ -429,7 +444,7 @@ class Archiver:
                 try:
                     self._follow(lock)
                 except CompactedError as error:
-                    # A watch also ends in this way when its user loses rights.
+                    # A watch also raises `CompactedError` when its user loses rights.
                     _check_rights(self._client)
                     self._skip_gap(error)
         except KeyboardInterrupt:
@@ -437,7 +452,7 @@ class Archiver:
             raise
 
     def _has_turn(self, lock: Lock | None) -> bool:
-        # Without the lock, the turn ends when the cluster has room for one.
+        # Without the lock, the turn ends when the cluster has room to store a lock again.
         return self._client.status().alarm if lock is None else not lock.lost.is_set()
 
     def _announce(self) -> None:
@@ -445,9 +460,9 @@ class Archiver:
         self._store({LOCATION_KEY: self._location.address, IDENTITY_KEY: self._identity.cluster})
 
     def _store(self, keys: dict[bytes, str]) -> None:
-        """Set keys now or, if the cluster is full, together with the next ones."""
+        """Set keys now. If the cluster is full, keep them and set them in a later call."""
         self._unstored |= keys
-        # Each refusal would be a line in the audit trail.
+        # Do not try while the store is full, because each refused write would add a line to the audit trail.
         if self._client.status().alarm:
             return
         with contextlib.suppress(QuotaError):
@@ -481,7 +496,8 @@ class Archiver:
                 elif is_due and self._readings.take(TIMEOUT) == self._identity.revision:
                     self._checkpoint(self._identity.revision)  # there was nothing to archive until now
                 elif is_due or roles.receive(0) or roles.pending:
-                    # Locks and roles have revisions without events. When the event of this write arrives, all earlier ones have.
+                    # Locks and roles advance the revision without producing events in the watch. So write a key: when
+                    # its event arrives, all earlier events have arrived too.
                     self._store({IDENTITY_KEY: self._identity.cluster})
                 if self._unstored:
                     self._store({})
@@ -498,7 +514,7 @@ class Archiver:
             after,
             cause,
         )
-        # Before the checkpoint, so that a process that is killed in between finds the gap again.
+        # Store the gap before the checkpoint, so that the gap is found again if the process is killed in between.
         self._store({GAP_KEY: f"after revision {after}, up to revision {revision}"})
         self._identity = self._identity._replace(gaps=(*self._identity.gaps, (after, revision)))
         self._checkpoint(revision)
@@ -522,11 +538,11 @@ class Archiver:
         events: list[Event] = []
         with self._watches() as (watch, roles):
             with contextlib.suppress(QuotaError):
-                # With the location, in case the interruption came before it was announced.
+                # Write the location too, in case the interruption came before it was announced.
                 location = self._location.address.encode(errors="replace")
                 keys = {LOCATION_KEY: location, IDENTITY_KEY: self._identity.cluster.encode()}
                 self._client.kv.put_many(keys, timeout=_FINISH_TIMEOUT)
-            # When the event of that write has come, all earlier ones have.
+            # When the event of the write above has arrived, all earlier events have arrived too.
             last = self._readings.take(_FINISH_TIMEOUT)
             reached = self._identity.revision
             while reached < last and (more := watch.next_batch(_FINISH_TIMEOUT)):
@@ -537,10 +553,11 @@ class Archiver:
     # Writing
 
     def _add(self, events: list[Event], roles: _RoleChanges) -> None:
-        """Write a file with these changes, and with those of the roles up to the last of them."""
+        """Write a file with these events, and with the role changes up to the last event's revision."""
         revision = events[-1].revision
         changes = [*roles.take(revision), *map(_change, events)]
-        # Each time, because a watch continues unnoticed in a cluster that has passed its revision again.
+        # Check before every file, because a watch continues without an error if a cluster loses writes and then passes
+        # the watch's revision again.
         self._check_history(revision)
         readings = self._readings.unwritten()
         self._check_location()
@@ -599,13 +616,15 @@ class Archiver:
         limit = (time.time() - self._keep) * 1000
         copies, changes = self._location.pieces()
         copies = [piece for piece in copies if piece.time <= limit]
-        # The newest intact copy before the limit stays, because the states just after the limit follow from it.
+        # Keep the newest intact copy before the limit, because the states just after the limit are restored from that
+        # copy.
         while len(copies) > 1 and not self._location.is_intact(copies[-1]):
             copies.pop()
         oldest_kept = copies[-1].revision if copies else 0
         kept = tuple(revision for revision in self._identity.copies if revision >= oldest_kept)
         self._identity = self._identity._replace(copies=kept)
-        # Before the deletions, or after a crash in between, `verify` would report the copies as missing.
+        # Write the checkpoint before deleting files. Otherwise, after a crash in between, `verify` would report the
+        # deleted copies as missing.
         self._checkpoint(self._identity.revision)
         for piece in [*copies[:-1], *changes]:
             if piece.revision <= oldest_kept:
@@ -621,6 +640,6 @@ def _change(event: Event) -> Change:
 
 
 def _is_refusal(error: StorageError) -> bool:
-    """Return whether an object store lacks credentials or refuses them, which waiting does not change."""
+    """Return whether the object store's credentials are missing or refused, which waiting cannot fix."""
     cause = error.__cause__
     return isinstance(cause, PermissionError) or "Credentials" in type(cause).__name__

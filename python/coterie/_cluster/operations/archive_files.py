@@ -11,8 +11,8 @@ TIME is when the file was written, in milliseconds, by the clock of the machine 
 content. So a file's name reveals damaged or swapped content. A missing file leaves a gap between the revisions of its
 neighbors, or before the revision in `identity`. Files with other names are ignored.
 
-The first line of a file of changes has the `Reading`s since the file before, and each other line a `Change`. Files of earlier
-releases have no readings, and no create revisions and versions.
+In a file of changes, the first line has the `Reading`s since the previous file, and each other line has a `Change`.
+Files of earlier releases have no readings, no create revisions and no versions.
 """
 
 from __future__ import annotations
@@ -47,14 +47,15 @@ OWN_KEYS = (IDENTITY_KEY, LOCATION_KEY, GAP_KEY)
 
 _NAME = re.compile(r"(full|changes)-([0-9]{16,20})-([0-9]{16,20})-([0-9]{14})-([0-9a-f]{64})")
 _REMEDY = "copy it from another copy of the archive"
-# Bytes a second: a file gets the time that it takes at this speed, on top of a location's timeout.
+# The minimum transfer speed, in bytes per second. The time that a file takes at this speed is added to the location's
+# timeout.
 _SPEED_MIN = 100_000
 
 _T = TypeVar("_T")
 
 
 class Piece(NamedTuple):
-    """A file of an archive: the changes after one revision, up to another one. A full copy begins with revision 0."""
+    """A file of an archive: the changes after revision `after`, up to `revision`. For a full copy, `after` is 0."""
 
     kind: str
     after: int
@@ -75,12 +76,12 @@ class Piece(NamedTuple):
 
 
 class Change(NamedTuple):
-    """A key after a revision. Without a value, it was deleted or attached to a lease."""
+    """The state of a key after a revision. A value of None means that it was deleted or attached to a lease."""
 
     revision: int
     key: bytes
     value: bytes | None
-    # Both are 0 without a value, and in the files of earlier releases.
+    # `create_revision` and `version` are 0 if there is no value, and in the files of earlier releases.
     create_revision: int = 0
     version: int = 0
 
@@ -121,11 +122,11 @@ class Location:
     """
 
     def __init__(self, address: str) -> None:
-        #: For messages and keys: without the user's name and password.
+        #: The address without the user's name and password, for use in messages and keys.
         self.address = re.sub(r"//[^/@]*@", "//", address)
         #: Seconds after which a location that does not answer counts as unavailable; None leaves that to its library.
         self.timeout: float | None = None
-        # The last access, which goes on if its caller has stopped waiting.
+        # The most recent access, which keeps running even if its caller has stopped waiting.
         self._accessing: Future[Any] | None = None
         # The file system of fsspec, which has no types; None for a directory.
         self._files: Any = None
@@ -138,7 +139,8 @@ class Location:
             raise ConfigError(
                 f"{self.address} needs fsspec, and its package for that kind of store: `pip install fsspec` ({error})"
             ) from None
-        # Fsspec writes local files in place, without a sync, and readable for all.
+        # Fsspec is not used for local files, because it writes them in place, does not sync them, and makes them
+        # readable by all users.
         if not isinstance(files, import_module("fsspec.implementations.local").LocalFileSystem):
             self._files = files
 
@@ -148,7 +150,7 @@ class Location:
         return self._files is None
 
     def _access(self, action: Callable[[], _T], size: int | None = 0) -> _T:
-        """Call a function that transfers about `size` bytes. None: any number, which may take any time."""
+        """Call a function that transfers about `size` bytes. If `size` is None, the call has no time limit."""
         try:
             if self._files is not None:
                 # Fsspec caches listings, and another process may have written files since.
@@ -175,7 +177,7 @@ class Location:
             if self._accessing is not None and not wait([self._accessing], seconds).done:
                 raise TimeoutError(f"it has not answered for {seconds:.0f} s")
 
-        # One at a time, so that an abandoned write cannot replace a later one.
+        # Run one access at a time, so that an abandoned write cannot overwrite a later write.
         finish(self.timeout)
         threading.Thread(target=run, name="coterie-place", daemon=True).start()
         self._accessing = outcome
@@ -183,7 +185,10 @@ class Location:
         return outcome.result()
 
     def claim(self, held: contextlib.ExitStack) -> bool:
-        """Lock a directory until `held` closes. Return False if another process has it, and True where there are no locks."""
+        """Lock a directory until `held` is closed. Return False if another process holds the lock.
+
+        Where locks are not supported, return True.
+        """
         if not self.is_local:
             return True
         self._access(lambda: make_directories(Path(self._path), 0o700))
@@ -212,7 +217,7 @@ class Location:
         return self._access(lambda: self._read(name), None if Piece.named(name) else 0)
 
     def _read(self, name: str) -> bytes | None:
-        # Not `exists`, which some stores answer with False when they cannot be reached.
+        # `exists` is not used, because some stores return False from it when they cannot be reached.
         with contextlib.suppress(FileNotFoundError):
             if self._files is None:
                 return Path(self._path, name).read_bytes()
@@ -286,7 +291,10 @@ class Location:
         return state
 
     def read_changes(self, piece: Piece) -> tuple[list[Change], list[Reading] | None]:
-        """Return the changes in a file, those of each key in order, and its readings; None if its release has none."""
+        """Return a file's changes and its readings.
+
+        The changes of each key are in order. The readings are None if an earlier release wrote the file.
+        """
         content, readings = self._content(piece), None
         try:
             lines = [json.loads(line) for line in zlib.decompress(content).splitlines()]
@@ -302,7 +310,7 @@ class Location:
         return changes, readings
 
     def is_intact(self, piece: Piece) -> bool:
-        """Return whether a file has the checksum in its name."""
+        """Return whether a file's content matches the checksum in its name."""
         return hashlib.sha256(self.read(piece.name) or b"").hexdigest() == piece.checksum
 
     def _content(self, piece: Piece) -> bytes:

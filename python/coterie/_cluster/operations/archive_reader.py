@@ -12,14 +12,17 @@ from coterie.exceptions import ConfigError
 
 _log = logging.getLogger("coterie.archive")
 
-# Milliseconds by which the state that `--at TIME` gives may be older than that time.
+# The state that `--at TIME` restores may be older than that time by this many milliseconds.
 _PRECISION = 2000
 # The longest time that an archiver of an earlier release is assumed to need to catch up after an outage, in milliseconds.
 _CATCH_UP_MAX = 60_000
 
 
 def extract(address: str, at: str | None) -> tuple[int, dict[bytes, Change]]:
-    """Return the revision for a time or a revision (None: the latest), and the last change of each key that exists then."""
+    """Return the revision that `at` selects, and the last change of each key that exists at that revision.
+
+    `at` is a time or a revision. None selects the latest revision.
+    """
     archive = _Archive(Location(address))
     if at is None:
         revision = archive.end
@@ -58,7 +61,7 @@ def verify(address: str, *, accepts_gaps: bool = False) -> tuple[list[str], str]
     accepted = ""
     for after, revision in archive.holes():
         gap = f"after revision {after}, up to revision {revision}"
-        # A gap ends with a full copy, from which later states follow.
+        # A gap ends with a full copy, from which later states can be restored.
         is_known = any(first <= after and revision == last for first, last in archive.identity.gaps)
         if is_known and accepts_gaps and any(copy.revision == revision for copy in copies):
             accepted += f", but not {gap}"
@@ -79,7 +82,8 @@ class _Archive:
 
     def __init__(self, location: Location) -> None:
         self.location = location
-        # Before the listing, because a running archiver writes a file before `identity` promises it.
+        # Read `identity` before listing the files, because a running archiver writes each file before `identity` refers
+        # to it.
         self.identity = self.location.identity()
         self.copies, self.changes = self.location.pieces()
         # An archiver that was killed may have written a file without updating `identity`.
@@ -104,7 +108,8 @@ class _Archive:
             elif change.version:
                 state[change.key] = change
             elif (before := state.get(change.key)) is None:
-                # Earlier releases archived every change, but not these two numbers. Derive them as the store does.
+                # Earlier releases archived every change, but without `create_revision` and `version`. Derive both
+                # numbers as the store does.
                 state[change.key] = change._replace(create_revision=change.revision, version=1)
             else:
                 state[change.key] = change._replace(
@@ -113,7 +118,7 @@ class _Archive:
         return state
 
     def _latest_copy(self, revision: int) -> tuple[int, dict[bytes, Change]]:
-        """Return the revision and the keys of the latest intact full copy from which a revision follows."""
+        """Return the revision and the keys of the latest intact full copy from which `revision` can be restored."""
         copies = [piece for piece in reversed(self.copies) if piece.revision <= revision]
         if not copies:
             first = f": the first one is of revision {self.copies[0].revision}" if self.copies else ""
@@ -134,7 +139,7 @@ class _Archive:
         return copies[-1].revision, self.location.read_copy(copies[-1])
 
     def _changes_between(self, reached: int, revision: int) -> Iterator[Change]:
-        """Yield each change after one revision, up to another one, once."""
+        """Yield each change after revision `reached` and up to `revision`, exactly once."""
         for piece in self.changes:
             # Files may overlap: a process that is killed before it updates `identity` writes the same changes again.
             if piece.after <= reached < min(piece.revision, revision):
@@ -149,7 +154,7 @@ class _Archive:
             )
 
     def revision_at(self, moment: int) -> int:
-        """Return a revision that has no change from after a time, and all up to `_PRECISION` before it."""
+        """Return a revision with no changes after `moment`, and with all changes up to `_PRECISION` before it."""
         if moment > self.identity.time:
             raise ConfigError(
                 f"the archive ends at {_date(self.identity.time)}, before {_date(moment)}. Without --at, that state comes back"
@@ -174,7 +179,7 @@ class _Archive:
         )
 
     def _readings_around(self, moment: int) -> list[Reading]:
-        """Return the readings from shortly before a time up to the first one after it."""
+        """Return the readings from shortly before `moment` up to the first reading after it."""
         pieces = sorted(self.changes, key=lambda piece: piece.time)
         first = max(0, sum(piece.time < moment - _PRECISION for piece in pieces) - 1)
         readings = list(self.identity.readings or ())
@@ -186,9 +191,9 @@ class _Archive:
         return readings
 
     def _later_bound(self, moment: int, readings: list[Reading]) -> tuple[int, int] | None:
-        """Return a revision that has all changes up to shortly before a time, and when the cluster had it.
+        """Return a revision that has all changes up to shortly before `moment`, and when the cluster had it.
 
-        Return None if the files that were written until then have all those changes.
+        Return None if the files written before `moment` already have all those changes.
         """
         following = sorted((it for it in self.changes if it.time > moment), key=lambda piece: piece.time)
         has_readings = self.location.read_changes(following[0])[1] if following else self.identity.readings
@@ -198,9 +203,12 @@ class _Archive:
         return min(recent, default=(self.end, self.identity.time))
 
     def _end_of_outage(self, moment: int, following: list[Piece]) -> tuple[int, int] | None:
-        """Return the revision and the time at which an archiver of an earlier release came back; None if it ran at `moment`.
+        """Return the revision and the time at which an earlier release's archiver came back after an outage.
 
-        Such an archiver took no readings. But it set `LOCATION_KEY` at each start, and that write is in the files of its catch-up.
+        Return None if the archiver was running at `moment`.
+
+        Such an archiver took no readings. But it set `LOCATION_KEY` at each start, and that write appears in the files
+        that it wrote while catching up.
         """
         for after, revision in self.identity.gaps:
             copy = next((copy for copy in self.copies if copy.revision == revision), None)

@@ -1,7 +1,7 @@
 """`coterie audit verify`: checks the files of the audit trail, each alone and against each other.
 
-Each line has its number and the SHA-256 of the line before. A line with ``missing_lines`` stands for lines that the
-member has never seen or that are in an earlier file; it has the hash of the last of them.
+Each line has its number and the SHA-256 of the previous line. A line with ``missing_lines`` stands for lines that the
+member has never seen or that are in an earlier file. It contains the hash of the last missing line.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ class _File:
 
     path: str
     head: _Head = _BEGINNING
-    # The last of the lines that are missing at its beginning.
+    # The number of the last line that is missing at the beginning of the file.
     begins_after: int = 0
 
 
@@ -66,7 +66,7 @@ def verify(paths: list[str]) -> Verdict:
         rows = list(group)
         head, file, _ = rows[0]
         for other_head, other, _ in rows:
-            # After a difference, all hashes differ.
+            # Report each pair of files only once, because all hashes differ after the first difference.
             if other_head != head and (file.path, other.path) not in diverged:
                 diverged.add((file.path, other.path))
                 verdict.complain(f"{file.path} and {other.path} differ in line {number} of the trail")
@@ -88,7 +88,7 @@ def verify(paths: list[str]) -> Verdict:
             "there is no line: the files were emptied, or nothing was written to the cluster yet"
         )
     if len(files) == 1:
-        # No later line has the hash of the last one.
+        # A single file cannot prove its last line, because no later line contains that line's hash.
         verdict.notes.append(
             "to detect a changed last line or a truncated file, also pass the file of another member"
         )
@@ -99,7 +99,11 @@ def verify(paths: list[str]) -> Verdict:
 
 
 def _read(file: _File, verdict: Verdict) -> Iterator[tuple[_Head, _File, bool]]:
-    """Check the chain of a file. Yield the head after each line that advances it, and whether that is a line of the trail."""
+    """Check a file's hash chain.
+
+    For each line that advances the head, yield the new head, the file, and whether the line is a real line of the trail
+    rather than a gap.
+    """
     for row, text in enumerate(_rows(file.path, verdict), 1):
         where, before = f"{file.path}:{row}", file.head
         head, previous = _parse(text)
@@ -130,7 +134,10 @@ def _read(file: _File, verdict: Verdict) -> Iterator[tuple[_Head, _File, bool]]:
 
 
 def _parse(text: bytes) -> tuple[_Head | None, str | None]:
-    """Return the head after a line, or None if the line is malformed; and the hash of the line before, or None for a gap."""
+    """Return the head after this line, and the previous line's hash.
+
+    The head is None if the line is malformed, and the hash is None if the line stands for a gap.
+    """
     try:
         fields = json.loads(text)
         previous = None if "missing_lines" in fields else str(fields["previous"])

@@ -37,7 +37,8 @@ def back_up(url: str, file: str, dialer: Dialer) -> tuple[int, int, int]:
 def _check_cluster(url: str, serving: set[int], members_at: Callable[[str], set[int]]) -> None:
     """Refuse a cluster to which none of the addresses belongs.
 
-    If a member has no leader, a client moves to its peers. A restored cluster may run at their addresses by now.
+    This check is needed because a client moves to a member's peers if that member has no leader, and a restored cluster
+    may have taken over the peers' addresses.
     """
     addresses, has_other_cluster = member_addresses(url), False
     # A member that has lost its directory and was started without peers is a new, empty cluster.
@@ -50,7 +51,7 @@ def _check_cluster(url: str, serving: set[int], members_at: Callable[[str], set[
             raise ConfigError(
                 f"no backup was written: {url} names two clusters. Leave out the stray member, which `coterie doctor` names"
             )
-    # All addresses at once come first, so that a silent member costs no timeout.
+    # Try all addresses together first, so that an unresponsive member does not cost a timeout.
     for each in (url, *(f"coterie://{address}" for address in addresses)):
         with contextlib.suppress(UnavailableError):
             members = members_at(each)
@@ -70,7 +71,7 @@ def back_up_difference(
     """Write the changes since the full backup `since`. `write_full` writes the current keys to a path, like `back_up`."""
     if Path(since).resolve(strict=True) == file.resolve():
         raise ConfigError(f"{file} would replace the full backup that it needs: choose another name")
-    # Beside the file, because the directory for temporary files may be small.
+    # The temporary directory is next to the file, because the system's temporary directory may be small.
     with tempfile.TemporaryDirectory(prefix=".coterie-", dir=file.parent) as directory:
         revision, keys, _ = write_full(str(Path(directory, "full")))
         content = _coterie.compare_backups(since, Path(directory, "full"), combines=False)
@@ -89,7 +90,7 @@ def verify(file: str) -> tuple[int, int]:
 
 
 def state_to_restore(file: str, base: str | None, above: int | None) -> bytes | str:
-    """Return the full backup that a restore of `file` uses: its content, or the path itself if that needs no change."""
+    """Return the content of the full backup to restore from `file`, or just the path if no change is needed."""
     if base is not None:
         content = _coterie.compare_backups(base, file, combines=True)
     else:
@@ -117,9 +118,12 @@ def restore(
 
 
 def record_restore(source: str, member: str, revision: int, *, is_archive: bool) -> int | None:
-    """Record a restore next to its backup or archive. Return the first revision of an earlier restore, if it is close or higher.
+    """Record a restore next to its backup or archive.
 
-    A restore cannot skip past that revision by itself: the members are restored one by one, and must all begin at the same revision.
+    Return the first revision of an earlier restore, if that revision is close to `revision` or higher.
+
+    A restore cannot skip past the earlier revision automatically, because the members are restored one by one and must
+    all begin at the same revision.
     """
     file = Path(source).resolve()
     location = Location(source if is_archive else str(file.parent))
@@ -128,7 +132,7 @@ def record_restore(source: str, member: str, revision: int, *, is_archive: bool)
     # Backups may be read-only. Without the record, the general warning remains.
     with contextlib.suppress(StorageError, ConfigError, ValueError, TypeError):
         recorded = [(str(other), int(start)) for other, start in json.loads(location.read(name) or "[]")]
-        # Another member with the same start belongs to the same new cluster.
+        # Another member with the same start revision belongs to the same new cluster, so it is not an earlier restore.
         earlier = [start for other, start in recorded if other == member or start != revision]
         if is_archive or file.is_file():
             location.write(name, json.dumps(sorted({*recorded, (member, revision)})).encode())

@@ -10,7 +10,7 @@ from coterie import _coterie
 from coterie._base.durable import write_durably
 from coterie.exceptions import ConfigError
 
-#: The hosts of a certificate for which no hosts are given.
+#: The default hosts of a certificate.
 LOOPBACK = ("localhost", "127.0.0.1", "::1")
 _AUTHORITY = "authority"
 

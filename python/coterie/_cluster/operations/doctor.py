@@ -25,7 +25,8 @@ _WARNED_DAYS = 30
 _SPARE = 4
 # The fraction of a limit above which it counts as nearly reached.
 _NEARLY = 0.8
-# A disk is slow if several syncs in a row take this many seconds each, and hangs if one sync runs for the second figure.
+# A disk counts as slow if several syncs in a row take `_SLOW_SYNC` seconds each, and as hanging if one sync takes
+# `_HANGING_SYNC` seconds.
 _SLOW_SYNC, _HANGING_SYNC = 0.2, 2.0
 # Seconds by which a clock may differ from the others.
 _SKEW = 1.0
@@ -90,7 +91,7 @@ def examine(
 def diagnose(facts: Facts) -> list[Finding]:
     """Return the findings that follow from these facts, with the root cause first."""
     findings = [finding for rule in _RULES for finding in rule(facts)]
-    # The cluster is healthy only if a majority has proved it, even if no rule has found a cause.
+    # Even if no rule has found a problem, the cluster counts as healthy only if a majority has confirmed its leader.
     if not findings and (facts.store is None or facts.leader is None):
         return [
             Finding("no majority", None, "no majority has confirmed the leader in time", "coterie status")
@@ -224,7 +225,8 @@ def _cut_off(facts: Facts) -> Iterator[Finding]:
     if leader is None or not facts.has_majority:
         return
     for answer in facts.answers_of(facts.members):
-        # A member that others follow was elected, although its own answer may be older.
+        # Skip the leader: if other members follow it, it was elected, even though its own answer may predate the
+        # election.
         if answer.id in (facts.leaderless or ()) and answer.id != leader.id:
             yield Finding(
                 "cut off",
@@ -275,7 +277,7 @@ def _unformed(facts: Facts) -> Iterator[Finding]:
     by_backup: dict[int | None, list[str]] = {}
     for answer in facts.answers.values():
         if not answer.members:
-            # As `backup_of` in `src/net/node/backup.rs`.
+            # This derives the backup from the id, as `backup_of` in `src/net/node/backup.rs` does.
             by_backup.setdefault(None if answer.id & 1 else answer.id >> 32, []).append(answer.name)
     if len(by_backup) > 1:
         groups = "; ".join(", ".join(sorted(names)) for names in by_backup.values())
@@ -346,7 +348,7 @@ def _foreign_members(facts: Facts) -> Iterator[Finding]:
             f"{answer.name} ({address}) does not belong to the cluster of {', '.join(names)}, but to another one, which {state}: "
             f"{cause}. Its directory may have the only copy of some writes, so do not delete or empty it. Save its keys, and decide "
             f"which cluster to keep. To add {answer.name} to the other one, move its directory aside, and start it with a new one",
-            # Not by its address: a member without a majority serves no backup.
+            # Back up the directory and not the address, because a member without a majority serves no backup.
             f"coterie backup DIRECTORY FILE --accept-loss  # on its machine, after you have stopped {answer.name}; the directory keeps its data",
         )
 
@@ -378,7 +380,7 @@ def _late(facts: Facts) -> Iterator[Finding]:
 
 
 def _pinned_quota(facts: Facts) -> Iterator[Finding]:
-    """Members whose --format-version holds back the quota that all were given."""
+    """Members whose --format-version keeps the quota that all members were given from taking effect."""
     for report in _pinned(facts):
         yield Finding(
             "different settings",
@@ -475,7 +477,7 @@ def _clocks(facts: Facts) -> Iterator[Finding]:
 
 
 def _common_offset(offsets: list[float]) -> float:
-    """Return the offset of a clock with which most others agree; the first one if several are as good."""
+    """Return the clock offset that agrees with the most other offsets. On a tie, return the first."""
     return max(offsets, key=lambda offset: sum(abs(other - offset) <= _SKEW for other in offsets))
 
 
@@ -589,7 +591,7 @@ def _certificates(facts: Facts) -> Iterator[Finding]:
 
 
 def _expiries(facts: Facts) -> Iterator[Finding]:
-    """Certificates that expire soon: of members and of this client, their intermediate ones, and their authorities."""
+    """Certificates that expire soon in the chains of the members and of this client, authorities included."""
     chains = [(answer.name, facts.chains.get(address, [])) for address, answer in facts.answers.items()]
     authorities = set()
     for name, chain in [*chains, (None, facts.chain)]:

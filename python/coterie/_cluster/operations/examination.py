@@ -37,11 +37,11 @@ from coterie._cluster.member.reports import (
 from coterie._cluster.operations.chains import Certificate, certificates_in, chain_at
 from coterie.exceptions import AuthError, CoterieError
 
-# Members that are asked at the same time.
+# The number of members that are asked at the same time.
 _THREADS = 16
-# Seconds for which the cluster may elect a leader before the missing leader is a finding.
+# Seconds that the cluster gets to elect a leader before a missing leader is reported.
 _ELECTION = 1.5
-# Seconds for a plain connection to a member that does not answer.
+# The timeout, in seconds, for a plain connection to a member that does not answer.
 _CONNECT = 0.5
 #: The address that Debian and Ubuntu give to a machine's own name in /etc/hosts.
 DEBIAN_LOOPBACK = "127.0.1.1"
@@ -81,23 +81,23 @@ class _Local(NamedTuple):
 class Facts:
     """The known facts about a cluster."""
 
-    # By address. Several addresses may lead to one member, as the name of a service does.
+    # The replies, keyed by address. Several addresses may lead to one member, such as a service name.
     replies: dict[str, MemberView] = field(default_factory=dict)
     silences: dict[str, Silence] = field(default_factory=dict)
     local: dict[int, _Local] = field(default_factory=dict)
     # The last entry that was committed when the first answers came.
     committed: int = 0
-    # The members that have followed no leader whenever they were asked.
+    # The members that followed no leader every time they were asked.
     leaderless: set[int] | None = None
     # By address: the certificates that a member sends.
     chains: dict[str, list[Certificate]] = field(default_factory=dict)
-    # The certificates in this client's file, and in that of the authority.
+    # The certificates in this client's certificate file, and those in the authority's file.
     chain: list[Certificate] = field(default_factory=list)
     authorities: list[Certificate] = field(default_factory=list)
     # The state of the store, once a majority has confirmed the leader.
     store: StoreStatus | None = None
     archive: ArchiveState | None = None
-    # The ids of sender and receiver of each link that was broken whenever they were asked.
+    # The sender and receiver ids of each link that was broken at every check.
     broken: set[tuple[int, int]] | None = None
     # Seconds for which members may use different formats.
     upgrade_time: float = math.inf
@@ -106,7 +106,7 @@ class Facts:
 
     @property
     def answers(self) -> dict[str, MemberView]:
-        """One answer for each member id, by address: the address that the cluster has for it, if it answers there."""
+        """One answer for each member, keyed by address. The address that the cluster has for a member is preferred."""
         known = {(member.id, member.address) for member in self.members}
         addresses: dict[int, str] = {}
         for address, answer in self.replies.items():
@@ -149,7 +149,7 @@ class Facts:
 
     @property
     def leader(self) -> MemberInfo | None:
-        """The leader of the latest term in which a member that answers follows one."""
+        """The leader that is followed by the answering member with the latest term, among those that follow one."""
         following = [answer for answer in self.answers_of(self.members) if answer.leader is not None]
         latest = max(following, key=lambda answer: answer.term, default=None)
         return next((member for member in self.members if latest and member.id == latest.leader), None)
@@ -201,7 +201,7 @@ def gather(url: str, dialer: Dialer, data_dirs: Iterable[str]) -> Facts:
     facts = Facts()
     until = time.monotonic() + max(dialer.timeout, _ELECTION)
     _ask_all(facts, member_addresses(url), dialer)
-    # A fixed goal: under load, followers are always a little behind the present commit index.
+    # Fix the target index here, because under load followers are always a little behind the current commit index.
     facts.committed = max((answer.committed for answer in facts.answers_of(facts.members)), default=0)
     is_late = False
     while facts.has_majority:
@@ -211,11 +211,13 @@ def gather(url: str, dialer: Dialer, data_dirs: Iterable[str]) -> Facts:
             _read_store(facts, facts.leader.address, dialer)
         if is_late or (facts.store is not None and not facts.late and not facts.broken):
             break
-        # The first answers may be older than an election that took place while a silent member was waited for.
+        # Ask again, because the first answers may predate an election that took place during the wait for a silent
+        # member.
         is_late = time.monotonic() > until
         time.sleep(0.1)
         _ask_all(facts, list(facts.replies), dialer)
-    # Members on one machine reach each other at such names, so a member that has a leader is not checked.
+    # Only members without a leader are checked, because members on one machine can reach each other at such loopback
+    # names.
     facts.loopback_names = {
         address for address, it in facts.replies.items() if it.leader is None and _is_loopback_name(address)
     }
@@ -285,7 +287,7 @@ def _tls_paths(dialer: Dialer) -> list[str]:
 
 
 def _explain(address: str, trouble: str) -> Silence:
-    """Return why a member does not answer: a plain connection says whether its process or its machine is gone."""
+    """Return why a member does not answer. A plain connection shows whether its process or its machine is gone."""
     host, _, port = address.rpartition(":")
     try:
         with socket.create_connection((host.strip("[]"), int(port)), _CONNECT) as connection:
@@ -354,7 +356,7 @@ def _find_local(ids: set[int], data_dirs: Iterable[str]) -> dict[int, _Local]:
         with contextlib.suppress(OSError, ValueError, KeyError):
             held = file.readlink()
             if held.name == "LOCK":
-                # Through the process, because a container has its own file system.
+                # Go through the process's root directory, because a container has its own file system.
                 directory = file.parents[1] / "root" / held.parent.relative_to("/")
                 by_id[_member_id(directory)] = _measure(directory, held.parent, int(file.parts[2]))
     return {id: local for id, local in by_id.items() if id in ids}

@@ -65,7 +65,7 @@ class _Reader:
 
     def __init__(self, address: str, dialer: Dialer, warn: Callable[[str], None]) -> None:
         self.name, self.address, self.core, self._warn = address, address, dialer.open_member(address), warn
-        # Why the member has not answered the last time.
+        # Why the member did not answer the last request.
         self.trouble: CoterieError | None = None
         self.others: dict[str, str] = {}
         # Each start of a member numbers its records from 0.
@@ -104,11 +104,14 @@ class _Logs:
         self.readers = {address: self._connect(address) for address in member_addresses(url)}
         self._threads = ThreadPoolExecutor(16)
         self._asked: dict[_Reader, Future[list[Record]]] = {}
-        # A member may be reached at two addresses.
+        # The address from which each member's log is read, because a member may be reachable at two addresses.
         self._read_at: dict[str, str] = {}
 
     def read(self, *, waits_for_all: bool) -> list[Record]:
-        """Return the new records, in order. Without `waits_for_all`, a later call returns those of a slow member."""
+        """Return the new records, in order.
+
+        Without `waits_for_all`, the records of a slow member are left for a later call.
+        """
         records, unasked = [], [reader for reader in self.readers.values() if reader not in self._asked]
         # Each answer may name further members.
         while unasked:

@@ -1,4 +1,4 @@
-"""The participants that wait at a barrier, as one process knows them. Without I/O."""
+"""One process's view of the participants that wait at a barrier. This module does no I/O."""
 
 from __future__ import annotations
 
@@ -23,13 +23,14 @@ class Arrivals(View):
         return f"{self._prefix.decode()}arrived/{participant}"
 
     def parties(self) -> int:
-        """Return the number of parties of the earliest arrival, which counts for all."""
+        """Return the number of parties that the earliest arrival specified, which applies to all participants."""
         return min(self.waiting.values())[1]
 
     def group(self, participant: str, parties: int) -> list[str]:
-        """Return the group that a participant completes; an empty list if it does not."""
+        """Return the group that a participant completes, or an empty list if it completes no group."""
         group = sorted(self.waiting, key=self.waiting.__getitem__)[:parties]
-        # Only the last of a group opens it, so that the others need not send transactions that would fail.
+        # Only the last participant of a group opens the barrier, so that the others need not send transactions that
+        # would fail.
         return group if len(group) == parties and group[-1] == participant else []
 
     def install(self, entries: Entries) -> None:

@@ -30,7 +30,7 @@ def attributes_of(value: object) -> dict[str, object]:
 
 
 def add_attributes(state: object, fresh: object, names: list[str]) -> None:
-    """Give the state some attributes of a fresh object. Their references to that object now lead to the state."""
+    """Copy the named attributes from `fresh` to `state`, redirecting their references to `fresh` to `state`."""
     stored, initial = attributes_of(state), attributes_of(fresh)
     replacements = {
         id(part): stored[name] for name, part in initial.items() if name in stored and _is_mutable(part)
@@ -63,9 +63,12 @@ def owner_of(function: object) -> object:
 
 
 def detached(function: Callable[..., object], state: object) -> Callable[..., object]:
-    """Return a function that works on a copy. `deepcopy` leaves closures and built-in methods as they are."""
+    """Return a version of `function` that works on a copy of the state.
+
+    `deepcopy` is not enough, because it leaves closures and built-in methods unchanged.
+    """
     if isinstance(function, BuiltinMethodType) and (owner := owner_of(function)) is not None:
-        with contextlib.suppress(TypeError):  # it cannot be copied, so it is no part of the state
+        with contextlib.suppress(TypeError):  # An owner that cannot be copied is not part of the state.
             function = getattr(copy_of(owner), function.__name__)
     elif isinstance(function, FunctionType) and any(
         _holds(cell, state) for cell in function.__closure__ or ()
@@ -82,7 +85,7 @@ def detached(function: Callable[..., object], state: object) -> Callable[..., ob
 
 
 def read_only(method: Any, name: str) -> Callable[..., object]:
-    """Return a version of a copy's bound method that raises an exception if it changes the copy."""
+    """Wrap a method that is bound to a copy, so that it raises an exception if it changes the copy."""
     before = state_digest(method.__self__, "")
 
     def call(*args: object, **named: object) -> object:
@@ -97,7 +100,7 @@ def read_only(method: Any, name: str) -> Callable[..., object]:
 
 
 def detach_error(error: BaseException) -> None:
-    """Replace the containers in an exception by copies. Other objects keep their identity, and need not allow a copy."""
+    """Replace the containers in an exception with copies. Other objects are kept, so they need not be copyable."""
     error.args = tuple(_plain_copies(error.args))
     vars(error).update(zip([*vars(error)], _plain_copies(vars(error).values()), strict=True))
 

@@ -1,4 +1,4 @@
-"""The keys and items of a queue, its retries, and a copy of it for backends that cannot choose items. Without I/O."""
+"""A queue's keys, items and retries, and a local copy for backends that cannot choose items. No I/O happens here."""
 
 from __future__ import annotations
 
@@ -24,14 +24,15 @@ from coterie.exceptions import QuotaError, RequestError
 
 _Row = TypeVar("_Row", "StoredItem", tuple[float, bytes])
 
-#: A request may have 1.5 MiB. One that writes an item has its value, several keys, and these bytes at most.
+#: A request is limited to 1.5 MiB. A request that writes an item contains the value, several keys, and at most
+#: `REQUEST_OVERHEAD` other bytes.
 REQUEST_MAX, REQUEST_OVERHEAD = 3 << 19, 1024
 # The maximum length of a failure's reason, in characters.
 _REASON_MAX = 300
 
 
 def new_consumer_id(tries: int) -> str:
-    """Return an id for a consumer. It ends with the consumer's limit of tries, which producers need after its death."""
+    """Return a new consumer id. It ends with the limit of tries, which producers need after the consumer dies."""
     return f"{uuid.uuid4().hex}x{tries}"  # members accept only letters and digits
 
 
@@ -45,7 +46,8 @@ class StoredItem(NamedTuple):
     #: When the item may be taken, in seconds since 1970.
     due: float
     tries: int
-    #: The id of the consumer that took the item last, unless it gave the item back. In a failed item: why it failed.
+    #: The id of the consumer that last took the item, unless it gave the item back. For a failed item, this field holds
+    #: the failure reason.
     consumer: str
     value: bytes
 
@@ -59,15 +61,15 @@ class StoredItem(NamedTuple):
 
     @property
     def name(self) -> bytes:
-        """The last part of the key, which the item's ticket and its failure share."""
+        """The last part of the item's key. The keys of the item's ticket and of its failure entry end the same way."""
         return self.key.rpartition(b"/")[2]
 
     def untried(self) -> StoredItem:
-        """Return a taken item as it was before."""
+        """Return the item as it was before it was taken, so that the try does not count."""
         return self._replace(tries=self.tries - 1, consumer="", due=0.0)
 
     def failed(self, reason: str) -> StoredItem:
-        """Return the item as it is among the failures."""
+        """Return the item in the form in which it is stored among the failures."""
         reason = reason[:_REASON_MAX]
         while len(json.dumps(reason)) > 2 * _REASON_MAX:  # members accept a header of 1,024 bytes
             reason = reason[: len(reason) // 2]
@@ -79,16 +81,16 @@ class StoredItem(NamedTuple):
         return limit.isdecimal() and self.tries < int(limit)
 
     def header(self) -> bytes:
-        """Return the first line of the value of the item's key."""
+        """Return the header, which is the first line of the item's stored record."""
         return _head_of(self.priority, self.due, self.tries, self.consumer)
 
     def record(self) -> bytes:
-        """Return the value of the item's key."""
+        """Return the bytes that are stored under the item's key."""
         return self.header() + self.value
 
 
-# Consumers of earlier releases accept exactly these fields, and members only this spelling (`store/work.rs`). Most items
-# agree in all of them, hence the caches.
+# Consumers of earlier releases accept exactly these fields, and members accept only this exact encoding
+# (`store/work.rs`). Most items have identical headers, so the two functions below cache their results.
 _FIELDS = ("priority", "due", "tries", "consumer")
 
 
@@ -113,13 +115,13 @@ class Offer(NamedTuple):
 
     @classmethod
     def of(cls, answer: tuple[OfferKind, RawEntry | None, int | None, int]) -> Offer:
-        """Return the offer in an answer of the members."""
+        """Build an offer from the members' response."""
         kind, entry, due, revision = answer
         return cls(kind, entry and StoredItem.of(entry), inf if due is None else due / 1e6, revision)
 
 
 class Return(NamedTuple):
-    """An item as it is after a try that has not finished it."""
+    """The state of an item after a try that did not finish it."""
 
     item: StoredItem
     has_failed: bool = False
@@ -139,8 +141,9 @@ def due_after(delay: float) -> float:
 
 
 def described(error: BaseException) -> str:
-    """Return an exception as the reason of a failure."""
-    with contextlib.suppress(Exception):  # an exception whose text cannot be made must not strand the item
+    """Format an exception as a failure reason."""
+    # An exception that cannot be converted to a string must not leave the item stuck.
+    with contextlib.suppress(Exception):
         return f"{type(error).__name__}: {error}".removesuffix(": ")
     return type(error).__name__
 
@@ -174,11 +177,11 @@ class Layout:
         return self.consumers + consumer.encode()
 
     def group(self, key: str) -> bytes:
-        """Return the prefix of the items that were put with a key."""
+        """Return the prefix shared by all items that were put with this `key` argument."""
         return self.items + hashlib.sha256(text("key", key).encode()).hexdigest()[:32].encode()
 
     def new_item(self, value: Value, priority: int, delay: float, group: bytes) -> StoredItem:
-        """Return an item for the arguments of `put`. `group` is empty if it has no key."""
+        """Build an item from the arguments of `put`. `group` is empty if `put` was called without a key."""
         due = 0.0 if type(delay) is float and not delay else due_after(delay)
         if not isinstance(value, (str, bytes, bytearray, memoryview)):
             raise TypeError(
@@ -205,7 +208,10 @@ class Layout:
         return [("delete", item.key, False), ("delete", self.home + b"ticket/" + item.name, False)]
 
     def last_freeing(self, batch: list[RawEvent]) -> int:
-        """Return the last revision among a core's events in which a consumer left, or an item was added or given back."""
+        """Return the revision of the last event in `batch` that may have freed an item, or 0.
+
+        Such an event means that a consumer left, or that an item was added or given back.
+        """
         for is_put, (key, record, _, revision, _, _), _ in reversed(batch):
             if not is_put if key.startswith(self.consumers) else is_put and _names_nobody(record):
                 return revision
@@ -221,7 +227,10 @@ def _names_nobody(record: bytes) -> bool:
 
 
 def unchanged(item: StoredItem) -> Compare:
-    """Return the condition that an item has not changed. Building a `Transaction` would take longer than the request."""
+    """Return the condition that an item is unchanged.
+
+    It is a raw tuple, because building a `Transaction` would take longer than the request.
+    """
     return "mod_revision", "==", item.key, False, item.revision
 
 
@@ -240,7 +249,8 @@ class Backlog(View):
         self.consumers: set[str] = set()
         #: The items whose tickets this consumer has deleted, or has found missing.
         self.without_ticket: set[bytes] = set()
-        # Each item is in one of these three: it names a consumer, it is due, or it is not yet known to be due.
+        # Each item is in one of three collections: `_held` if it names a consumer, `_free` if it is due, and `_later`
+        # if it is not yet known to be due.
         self._held: dict[bytes, StoredItem] = {}
         self._free: list[StoredItem] = []
         self._later: list[tuple[float, bytes]] = []
@@ -249,7 +259,7 @@ class Backlog(View):
         self.consumers.clear()
         for key in self.items.keys() - {entry.key for entry in entries}:
             self._take_deletion(key)
-        # Oldest first, so that most items go to the end of their list.
+        # Process the oldest entries first, so that most items are inserted at the end of their list.
         for entry in sorted(entries, key=lambda entry: entry.create_revision):
             self._take_entry(entry)
 
@@ -292,7 +302,8 @@ class Backlog(View):
     def first_free(self, count: int, now: float, consumer: str, last_try: int | None) -> list[StoredItem]:
         """Return up to `count` of the first free items, all of one priority.
 
-        While `consumer` has an item in try number `last_try`, skip the items of dead consumers whose next try has that number.
+        While `consumer` holds an item on try number `last_try`, skip any item of a dead consumer whose next try would
+        also be number `last_try`.
         """
         while self._later and self._later[0][0] <= now:
             bisect.insort(self._free, self.items[self._later.pop(0)[1]])

@@ -1,4 +1,4 @@
-"""Atomic commit among objects of the caller. The protocol runs in the Rust core."""
+"""Atomic commit across objects that the caller provides. The protocol runs in the Rust core."""
 
 from __future__ import annotations
 
@@ -117,7 +117,7 @@ def three_phase_commit(
 def _decide(
     coordinator: Any, participants: Sequence[object], timeout: float | None, *, three_phases: bool
 ) -> bool:
-    # Written this way round, it also refuses NaN.
+    # `not timeout > 0` also rejects NaN, unlike `timeout <= 0`.
     if timeout is not None and not timeout > 0:
         raise ConfigError(f"timeout is {timeout!r}; it must be a positive number of seconds, or None")
     if not participants:
@@ -141,7 +141,7 @@ def _decide(
             messages = core.abort()
     uninformed = _send(coordinator, participants, messages, timeout)
     committed = core.outcome() is True
-    # A lost abort is only logged: the result is right all the same, because nobody has committed.
+    # A lost abort message is only logged. The result is still correct, because no participant has committed.
     if committed and uninformed:
         names = ", ".join(repr(participants[position]) for position in uninformed)
         raise UnavailableError(
@@ -153,7 +153,7 @@ def _decide(
 def _send(
     coordinator: Any, participants: Sequence[object], messages: list[tuple[int, str]], timeout: float | None
 ) -> dict[int, Exception]:
-    """Send all messages, even after errors; return the exceptions by the participant's position."""
+    """Send all messages, even after errors. Return the exceptions, keyed by participant index."""
     failed: dict[int, Exception] = {}
     for position, message in messages:
         participant = participants[position]
@@ -166,7 +166,7 @@ def _send(
 
 
 def _answers(coordinator: Any, participants: Sequence[object], timeout: float | None) -> list[object]:
-    """Return the participants' answers in their order. Missing answers are None or cut off at the end."""
+    """Return the answers in participant order. A missing answer is None, or is left off the end of the list."""
     try:
         received = _in_time(coordinator.receive_all, timeout)
     except Exception as error:  # noqa: BLE001 - any error counts as a missing answer
@@ -202,7 +202,7 @@ def _in_time(call: Callable[[], _T], timeout: float | None) -> _T:
     try:
         return done.result(timeout)
     except TimeoutError:
-        # The call itself may have raised this.
+        # The `TimeoutError` may come from the call itself rather than from the wait.
         if done.done():
             raise
         raise TimeoutError(f"there was no answer within {timeout} seconds") from None

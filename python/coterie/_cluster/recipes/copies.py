@@ -1,4 +1,4 @@
-"""The parts of local copies of keys that do not wait, and so serve both threads and event loops."""
+"""The non-blocking parts of local copies of keys, shared by the threaded and asyncio clients."""
 
 from __future__ import annotations
 
@@ -61,15 +61,15 @@ class View:
 
 
 class ReplaceableWatch(Generic[_W]):
-    """A watch whose core can be replaced while its reader waits."""
+    """A watch whose underlying core watch can be replaced while its reader is waiting."""
 
     def __init__(self, core: _W) -> None:
         self.core, self.is_closed = core, False
 
     def replace(self, core: _W) -> None:
-        """Continue with another core, and close the present one."""
+        """Switch to another core watch, and close the current one."""
         previous, self.core = self.core, core
-        # After the assignment, because another thread may close this watch at any moment.
+        # Check after the assignment, because another thread may close this watch at any moment.
         if self.is_closed:
             core.close()
         previous.close()
@@ -85,7 +85,8 @@ class LocalCopy(Uncopied):
 
     #: Whether programs ask the client for this copy at each use, instead of keeping it.
     lingers = False
-    #: Whether it comes from the parent process or from an event loop that has ended, and whether it was open until then.
+    #: `is_forked`: whether this copy was inherited from the parent process or from an event loop that has ended.
+    #: `was_open`: whether the copy was still open at that point.
     is_forked, was_open = False, True
 
     def __init__(self, core: object, prefix: bytes, changed: _Condition, view: View) -> None:
@@ -95,14 +96,15 @@ class LocalCopy(Uncopied):
         self.revision = 0
         self.failure: CoterieError | None = None
         self.watch: _Closable | None = None
-        #: The reader of the events holds this list, and so keeps the copy alive while it is in there.
+        #: The event reader holds a reference to this list, so the copy stays alive while it is in the list.
         self.kept: list[LocalCopy] = []
         self.kept_until = 0.0
 
     def check(self) -> None:
         """Raise the reason why the copy has stopped, if it has."""
         if self.failure is not None:
-            # The same exception is raised at each use, and its traceback would grow each time.
+            # Clear the traceback. The same exception is raised on every use, so its traceback would otherwise keep
+            # growing.
             raise self.failure.with_traceback(None)
 
     def keep(self) -> None:
@@ -136,7 +138,7 @@ class LocalCopy(Uncopied):
         """Warn if the client closes although the flush has not stored everything."""
 
     def _register(self) -> None:
-        """Let forks and the closing client find this copy."""
+        """Register this copy, so that it can be found after a fork and when the client closes."""
         _copies[id(self)] = self
 
     def _install(self, entries: Entries) -> None:
@@ -158,9 +160,9 @@ class LocalCopy(Uncopied):
 
     def _take_events(self, events: list[Event]) -> None:
         """Apply events. If that fails, this copy is permanently out of date."""
-        # Ctrl-C in the middle would leave events applied that `revision` does not count.
+        # Defer Ctrl-C, because an interruption could leave events applied without `revision` being updated.
         with self.changed, Uninterrupted():
-            # A read may have brought the copy beyond some of these events.
+            # A read may already have advanced the copy past some of these events.
             events = [event for event in events if event.revision > self.revision]
             if not events:
                 return
@@ -204,7 +206,7 @@ class MirrorView(View):
 
 
 class _Unreadable(dict[Key, bytes]):
-    """Replaces the entries when they are no longer current: looking up a key raises the reason."""
+    """Stands in for the entries once they are stale. Looking up any key raises the error that stopped the copy."""
 
     def __init__(self, failure: CoterieError) -> None:
         self._failure = failure
@@ -216,7 +218,8 @@ class _Unreadable(dict[Key, bytes]):
 class MirrorMapping(Uncopied, Mapping[Any, bytes]):
     """The base class of `Mirror` in both clients."""
 
-    __hash__ = object.__hash__  # for weak references; a mapping has none
+    # Mappings are unhashable by default, but weak references to a mirror need a hash.
+    __hash__ = object.__hash__
 
     def __init__(self, follower: LocalCopy, view: MirrorView) -> None:
         self._follower, self._view = follower, view
@@ -241,7 +244,8 @@ class MirrorMapping(Uncopied, Mapping[Any, bytes]):
         return self._view.entries
 
     def __getitem__(self, key: Key) -> bytes:
-        return self._view.entries[key]  # without a check, because `_Unreadable` makes it
+        # No check is needed, because `_Unreadable` raises the error if the copy has stopped.
+        return self._view.entries[key]
 
     def __contains__(self, key: object) -> bool:
         return key in self._present()
@@ -250,7 +254,7 @@ class MirrorMapping(Uncopied, Mapping[Any, bytes]):
         return len(self._present())
 
     def __iter__(self) -> Iterator[Any]:
-        # Over a copy, because the keys change in the background.
+        # Iterate over a copy, because the keys change in the background.
         return iter(self.copy())
 
     def items(self) -> Any:
@@ -269,7 +273,7 @@ class MirrorMapping(Uncopied, Mapping[Any, bytes]):
 
 def all_copies() -> list[LocalCopy]:
     """Return the copies in this process that have begun to follow their keys."""
-    # From a list of the references, because other threads may add some.
+    # `valuerefs` returns a separate list, which is safe to iterate while other threads add copies.
     return [copy for reference in _copies.valuerefs() if (copy := reference()) is not None]
 
 
@@ -283,7 +287,8 @@ def leave_loop(core: object) -> None:
     """Reset a client and its open objects, as in a forked child, because their event loop is finishing."""
     for copy in all_copies():
         if copy.core is core:
-            # Also if a task has closed it: the next task would get an open one from a pickle of its own.
+            # Mark the copy as open even if a task has closed it, because the next task would get an open copy by
+            # unpickling its own.
             copy.was_open = copy.is_forked = True
             copy.fail(StoppedError("this object belongs to an event loop that has ended; open it again"))
     for reference, reset, core_id in [*_resets.values()]:

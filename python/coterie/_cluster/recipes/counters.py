@@ -54,7 +54,7 @@ class FrozenTally(Tally):
         self.value = value
 
     def add(self, number: int = 1) -> int:
-        """Refuse, because the sum would not reach the cluster."""
+        """Raise `TypeError`, because the new value would not reach the cluster."""
         raise TypeError(
             f"cannot add {number} to a copy of a counter, which only keeps its value; use the counter, or client.counter(name)"
         )

@@ -1,4 +1,4 @@
-"""Code for database transactions that threads and event loops share, and their ways to make concurrent calls.
+"""Database transaction code shared by the threaded and asyncio clients, and helpers for concurrent calls.
 
 Where the asyncio client uses `Tasks`, the generated client for threads uses `Threads`.
 """
@@ -17,10 +17,10 @@ from typing import Any, Literal, NamedTuple
 
 from coterie._base.exports import public
 
-# The states of a connection in libpq. In the last one, a statement of its transaction has failed.
+# The transaction states of a libpq connection. `FAILED` means that a statement in the transaction has failed.
 IDLE, _IN_TRANSACTION, FAILED = 0, 2, 3
-# Seconds for which a canceled task continues as usual. The later steps bring the total to five: one more call of
-# the databases, a write of the cluster, the release of a lock, and twice the end of calls that were canceled.
+# How many seconds a canceled task continues as usual. The steps after that bring the total to five seconds: one more
+# call to the databases, one write to the cluster, the release of a lock, and two waits for canceled calls to end.
 _GRACE = 3.0
 #: Seconds for each cleanup step when the time is up.
 LAST_STEP = 0.5
@@ -30,7 +30,8 @@ _UNWINDING = 0.1
 #: The id of a part as its driver lists it: a triple as in PEP 249, or a row of MariaDB's XA RECOVER.
 Xid = Sequence[Any]
 PartOutcome = Literal["committed", "rolled back", "in progress", "ended by hand", "of another cluster"]
-# The calls for a helper thread, each with the queue for its exception. None ends the thread.
+# A helper thread's queue of calls, each paired with a queue that receives its exception. A `None` entry stops the
+# thread.
 _Inbox = SimpleQueue[tuple[Callable[[], object], SimpleQueue[BaseException | None]] | None]
 
 
@@ -73,7 +74,10 @@ def packages_of(connection: object) -> set[str]:
 
 
 def name_in(xid: Xid) -> str:
-    """Return the name of the transaction in an id, or in a row of XA RECOVER: format, two lengths, both names."""
+    """Return the transaction's name from an id, or from a row of XA RECOVER.
+
+    Such a row holds the format, two lengths, and the two names joined together.
+    """
     name = xid[3][: xid[1]] if len(xid) == 4 else xid[1]
     return name if isinstance(name, str) else name.decode(errors="replace")
 
@@ -84,13 +88,14 @@ def other_kind(connection: object) -> str:
 
 
 def watch_part(connection: object) -> Callable[[], bool]:
-    """Return a function that tells whether a statement has ended the part that a connection has just begun.
+    """Return a function that tells whether a statement has ended the connection's newly begun transaction part.
 
-    It costs no round trip, so it relies on the driver's state, which only PostgreSQL drivers expose.
+    To avoid a round trip, the check relies on the driver's state, which only PostgreSQL drivers expose.
     """
     if status_of(connection) != _IN_TRANSACTION:
         return lambda: False
-    # After such a statement psycopg silently begins another transaction. Then it fills its cache of BEGIN again.
+    # After such a statement, psycopg silently begins another transaction, which refills its cached BEGIN statement.
+    # Clearing that cache here makes the new transaction detectable.
     attributes = getattr(connection, "__dict__", {})
     if type(attributes.get("_begin_statement")) is not bytes:
         return lambda: status_of(connection) == IDLE
@@ -100,7 +105,7 @@ def watch_part(connection: object) -> Callable[[], bool]:
 
 def status_of(connection: object) -> int | None:
     """Return the state of a connection's transaction, as libpq numbers it; None for other drivers."""
-    # psycopg's `info` gives the same, but makes two objects for it.
+    # Prefer `pgconn`. psycopg's `info` gives the same status, but creates two objects to do so.
     source = getattr(connection, "pgconn", None) or getattr(connection, "info", None)
     return getattr(source, "transaction_status", None)
 
@@ -130,7 +135,8 @@ class Tasks:
     ) -> list[BaseException | None]:
         """Make the calls, and return each call's exception or None.
 
-        A cancellation lets them finish, if they do so soon: a prepared part keeps its locks until it ends.
+        After a cancellation, the calls get a short time to finish, because a prepared part keeps its locks until it
+        ends.
         """
         import asyncio  # noqa: PLC0415 - it loads slowly, and threads do not need it
 
@@ -141,13 +147,13 @@ class Tasks:
             grace.notice(error)
             with contextlib.suppress(asyncio.CancelledError):
                 await asyncio.wait(tasks, timeout=grace.left())
-        # At the first cancellation psycopg asks its server to stop, and waits for that. A call must not outlive its
-        # connection: the event loop would keep watching the number of a closed socket.
+        # Cancel twice, because on the first cancellation psycopg asks its server to stop and waits for that. A call
+        # must not outlive its connection, or the event loop would keep watching the file descriptor of a closed socket.
         for _ in range(2):
             if late := [task for task in tasks if task.cancel()]:
                 with contextlib.suppress(asyncio.CancelledError):
                     await asyncio.wait(late, timeout=_UNWINDING)
-        # A call that has not ended even now counts as interrupted: its database may have done it or not.
+        # A call that still has not ended counts as interrupted. Its database may or may not have executed it.
         failures = [
             task.exception() if task.done() and not task.cancelled() else asyncio.CancelledError()
             for task in tasks
@@ -161,7 +167,7 @@ class Threads:
 
     def __init__(self) -> None:
         self._idle, self._all = deque[_Inbox](), list[_Inbox]()
-        # The helpers do not refer to this object, so it can be collected, and then they end.
+        # The helper threads do not refer to this object, so it can be garbage collected, which stops them.
         weakref.finalize(self, _dismiss, self._all).atexit = False
 
     def together(
@@ -196,10 +202,11 @@ class Threads:
 def _help(inbox: _Inbox, idle: deque[_Inbox]) -> None:
     for call, reply in iter(inbox.get, None):
         failure = _raised(call)
-        # Before the reply, so that the caller's next call finds this thread and starts no other.
+        # Mark this thread as idle before replying, so that the caller's next call reuses it instead of starting
+        # another.
         idle.append(inbox)
         reply.put(failure)
-        del call, failure  # they refer to a connection
+        del call, failure  # Drop these references, because they would keep a connection alive.
 
 
 def _dismiss(inboxes: list[_Inbox]) -> None:

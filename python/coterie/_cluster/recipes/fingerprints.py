@@ -39,11 +39,11 @@ _WRAPPED = ("fget", "fset", "func", "__func__", "__wrapped__")
 
 
 def fingerprint_of(kind: type, parts: Iterable[object] = ()) -> str:
-    """Return a digest of a class's methods, and of the program's functions, classes and constants that they name.
+    """Return a digest of a class's methods and of the program's functions, classes and constants that they use.
 
-    It leaves out comments, line numbers, the names of modules and files, and the code of installed libraries.
-    The classes of `parts`, which are the initial attributes, count as named. The contents of a changeable value
-    differ between processes, so the modules that may have given it its first contents count instead.
+    The digest leaves out comments, line numbers, the names of modules and files, and the code of installed libraries.
+    `parts` are the initial attributes, and their classes count as used. The contents of a mutable value differ between
+    processes, so the digest covers the modules that may have initialized the value instead.
     """
     reader, kinds = _Reader(kind.__module__, set()), [kind, *map(type, parts)]
     if not reader.is_own(kind.__module__):
@@ -63,11 +63,13 @@ class _Reader:
         self._imported = set[str]()
         #: The names that were treated as constants, and those whose contents some function changes.
         self.constants, self.changed = set[str](), set[str]()
-        # The source files of the functions, each with its package, and whether they count as a whole.
+        # `_files` maps the source file of each function to its package. `_needs_files` says whether the fingerprint
+        # must cover those files in full.
         self._files, self._needs_files = dict[str, str](), False
 
     def describe_classes(self, kinds: list[type]) -> list[object]:
-        # A class that is described already, or belongs to a library, is only a name.
+        # A class that was already described, or that belongs to a library, is described only by its name. Skip those
+        # classes.
         parts: list[object] = [each for kind in kinds if not isinstance(each := self.describe("", kind), str)]
         for path, package in self._files.items() if self._needs_files else ():
             if (module := code_in(path)) is not None:
@@ -103,7 +105,8 @@ class _Reader:
                 return None
             parts = value.items() if isinstance(value, dict) else value
             return default, [self.describe(name, each) for each in parts]
-        # Not the lists and dicts that enums and named tuples keep for themselves.
+        # A mutable container requires the source files, unless it is an internal list or dict of an enum or a named
+        # tuple.
         if isinstance(value, dict | list | set | deque) and not name.isupper():
             self._needs_files |= not name.endswith(("_", "_field_defaults"))
         if isinstance(value, dict):
@@ -146,7 +149,7 @@ class _Reader:
 
     def _definition(self, value: ModuleType | type | FunctionType, names: Iterable[str]) -> object:
         if isinstance(value, ModuleType):
-            # Each name once, because packages refer to each other.
+            # Each name is looked up only once, because packages can refer to each other in cycles.
             return self._lookups(vars(value), names) if self.is_own(value.__name__) else None
         if not self.is_own(value.__module__) or self._is_repeated(value):
             return value.__name__
@@ -167,7 +170,7 @@ class _Reader:
         used = [*cells, *_names_in(value.__code__)]
         defaults = value.__defaults__, tuple((value.__kwdefaults__ or {}).items())
         scope = value.__globals__ | cells
-        # As in getattr(module, "name").
+        # String constants may be attribute names, as in `getattr(module, "name")`.
         strings = [each for each in value.__code__.co_consts if isinstance(each, str)]
         registry = vars(value).get("registry")  # of functools.singledispatch
         package, path = value.__globals__.get("__package__") or "", value.__globals__.get("__file__")
@@ -187,7 +190,7 @@ class _Reader:
         )
 
     def _fields(self, kind: type) -> list[object]:
-        """Describe the declarations of a class's fields that are neither in its attributes nor in its methods' code."""
+        """Describe the field declarations that appear neither in a class's attributes nor in its methods' code."""
         declared = [
             *(field.default_factory for field in vars(kind).get("__dataclass_fields__", {}).values()),
             *(getattr(field.default, "factory", None) for field in vars(kind).get("__attrs_attrs__", ())),
@@ -212,9 +215,10 @@ class _Reader:
     def _annotation(self, hint: object) -> object:
         """Describe the classes in a type, and the validators and constraints that `Annotated` adds to its parts."""
         metadata = [each for part in _parts_of([hint]) for each in getattr(part, "__metadata__", ())]
-        metadata = [inner for each in metadata for inner in getattr(each, "metadata", [each])]  # of a `Field`
+        # A `Field` holds its constraints in its own `metadata`.
+        metadata = [inner for each in metadata for inner in getattr(each, "metadata", [each])]
         functions = [each.func for each in metadata if hasattr(each, "func")]
-        # Sorted for the same reason as the classes.
+        # Sort the functions, because `typing` may return an equal union in a different order from its cache.
         functions.sort(key=lambda each: getattr(each, "__qualname__", ""))
         constraints = sorted(digest_of(each, self._home) or type(each).__name__ for each in metadata)
         return constraints, self.describe("", (*functions, *_classes_in([hint])))
@@ -262,7 +266,8 @@ def _classes_in_annotations(function: FunctionType) -> list[type]:
 
 
 def _is_alias(value: object) -> bool:
-    return type(value).__name__ == "TypeAliasType"  # of `typing` or of `typing_extensions`
+    # Compare by name, because the class may come from `typing` or from `typing_extensions`.
+    return type(value).__name__ == "TypeAliasType"
 
 
 def _parts_of(hints: list[Any]) -> list[Any]:

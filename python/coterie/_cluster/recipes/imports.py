@@ -28,7 +28,7 @@ def imports_in(code: CodeType, package: str) -> list[str]:
         if step.opname == "IMPORT_NAME":
             try:
                 module = importlib.util.resolve_name("." * level.argval + step.argval, package)
-            except ImportError:  # the statement fails, too
+            except ImportError:  # the import statement itself would fail too
                 continue
             names += itertools.accumulate(module.split("."), "{}.{}".format)
             names += [f"{module}.{member}" for member in members.argval or ()]
@@ -36,9 +36,9 @@ def imports_in(code: CodeType, package: str) -> list[str]:
 
 
 def changes_in(code: CodeType) -> set[str]:
-    """Return the names of the variables and attributes whose contents some code changes, as in ``self.cache[key] = 1``."""
+    """Return the names of the variables and attributes that `code` mutates, as in ``self.cache[key] = 1``."""
     names = {name for each in code.co_consts if isinstance(each, CodeType) for name in changes_in(each)}
-    # The names whose values, or parts of them, are on the stack, each with its distance from the top.
+    # Each entry is a name whose value, or a part of that value, is on the stack, paired with its distance from the top.
     loaded = list[tuple[str, int]]()
     for step, following in itertools.pairwise(dis.get_instructions(code)):
         # `x[key] += 1` begins with copies of the container and the key.
@@ -60,7 +60,7 @@ def file_of(module: str) -> str | None:
         spec = importlib.util.find_spec(top)
     except (ImportError, ValueError):
         return None
-    # With a dotted name, `find_spec` would import the packages.
+    # Resolve one part at a time, because `importlib.util.find_spec` would import the parent packages of a dotted name.
     for part in parts:
         spec = spec and PathFinder.find_spec(part, list(spec.submodule_search_locations or ()))
     return spec.origin if spec and spec.origin and spec.origin.endswith(".py") else None

@@ -1,26 +1,32 @@
-"""The log of calls of a shared object, as one process knows it. Without I/O or threads: `calls` does the waiting.
+"""One process's view of a shared object's call log. It uses no I/O or threads; the `calls` module does the waiting.
 
 Each process has a copy of the object, and applies the same calls in the same order.
 
-Calls that change the object are keys below `log/`, named by their callers. The revisions of these keys order the
-calls. A process that makes many calls at once puts them into one key. Now and then a caller saves the state: it writes
-the state in parts, then the header `log/snapshot`, and deletes the calls that the state contains. So a process that
-opens the object needs one consistent read of `log/`, and nothing depends on how long the store keeps its history.
+Calls that change the object are stored as keys below `log/`, with names that their callers choose. The revisions of
+these keys order the calls. A process that makes many calls at once puts them into one key. From time to time a caller
+saves a snapshot: it writes the state in parts, then writes the header `log/snapshot`, and deletes the calls that the
+state already includes. So a process that opens the object needs only one consistent read of `log/`, and nothing depends
+on how long the store keeps its history.
 
-The effect of a call must not change with a deployment, so only the code that has made a call applies it:
+A deployment must not change the effect of a call, so a call is applied only by the same code that made it:
 
-- Calls and snapshots carry the tag of their code. A process that meets a call which it cannot apply is *behind*: it
-  keeps the later calls until a snapshot contains that one. An empty key in the log asks for such a snapshot.
-- The key `writer` has the tag of the code that may add calls. Other code empties it, which stops all callers, waits
-  until its copy is current, and sets its own tag together with its call. So the calls since the latest snapshot have
-  one tag, and the log never has a call that its own caller cannot apply.
-- The methods of a built-in class are the same in all versions. So a later version applies the calls of an earlier one
-  to the stored state, and migrates the result. The earlier version goes on until the later one's first call stops it.
+- Calls and snapshots carry a tag that identifies their code. A process that meets a call which it cannot apply is
+  *behind*: it holds back the later calls until a snapshot includes that call. A log key with an empty value requests
+  such a snapshot.
+- The key `writer` holds the tag of the code that may add calls. To take over, a process with different code first
+  empties that key, which stops all callers. It then waits until its copy is current, and writes its own tag together
+  with its call. So all calls since the latest snapshot have the same tag, and the log never contains a call that its
+  own caller cannot apply.
+- The methods of a built-in class are the same in all versions. So a later version applies an earlier version's calls to
+  the stored state, and migrates the result. The earlier version keeps working until the later version makes its first
+  call.
 - Until then, the result of a migration is stored below `migration/`, for releases that no longer have that migration.
-- Objects with code of their own are saved soon after a change, when they are closed, and before each call returns
-  while other code is in use. So calls outlive their code only if all its processes are killed right after a change.
-- Equality depends on the fields of a class, which the tag need not cover. So only processes with the caller's fields
-  apply a call that may compare its arguments, and it is saved like a call of the program's own code.
+- An object whose class has the program's own code is saved soon after a change, and when it is closed. While different
+  code is also in use, it is saved before each call returns. So calls outlive the code that made them only if all
+  processes running that code are killed right after a change.
+- Equality depends on the fields of a class, which the tag may not cover. So a call that may compare its arguments is
+  applied only by processes whose classes have the same fields as the caller's. Such a call triggers snapshots just like
+  a call to the program's own code.
 """
 
 from __future__ import annotations
@@ -46,7 +52,7 @@ from coterie.exceptions import ConfigError, CoterieError, StoppedError, UnknownO
 # Seconds between a change and its snapshot. A large state waits longer, so that at most this many bytes a second
 # are written.
 _SAVE_DELAY, _SAVE_RATE = 0.1, 250_000
-# Seconds for which other code counts as being in use, after the last sign of it.
+# How many seconds different code is assumed to be still in use after it was last seen.
 _MIXED = 60.0
 # Seconds without progress after which a closing client or an exiting program gives up a snapshot.
 _SILENCE = 2.0
@@ -55,7 +61,7 @@ _SILENCE = 2.0
 class Behind(NamedTuple):
     """Why a copy cannot apply further calls."""
 
-    #: The revision that a snapshot must contain to end this.
+    #: The revision that a snapshot must include for the copy to catch up.
     revision: int
     reason: str
     remedy: str
@@ -71,7 +77,7 @@ class Writer(NamedTuple):
 
 
 class Answer(NamedTuple):
-    """The end of a call of this process."""
+    """The outcome of a call that this process made."""
 
     caller: Caller
     outcome: Outcome
@@ -89,13 +95,14 @@ class Effects:
     def __init__(self) -> None:
         #: States to store in the background.
         self.snapshots: list[Saved] = []
-        #: Whether the present state needs a snapshot after `CallLog.delay`, and whether another process waits for it.
+        #: `saves`: whether the current state needs a snapshot after `CallLog.delay`. `is_asked`: whether another
+        #: process is waiting for that snapshot.
         self.saves = self.is_asked = False
         self.answers: list[Answer] = []
 
 
 class Items(dict[object, object]):
-    """The immutable values of a shared dict that were read since its last change, and copiers for the others."""
+    """Caches the reads of a shared dict since its last change: immutable values, and copiers for mutable ones."""
 
     __slots__ = ("copiers", "read")
     #: Returns the value for any other key.
@@ -113,7 +120,7 @@ class Items(dict[object, object]):
 
 
 class Progress:
-    """Distinguishes a slow snapshot, which is worth waiting for, from one that the cluster does not answer."""
+    """Distinguishes a slow snapshot, which is worth waiting for, from one that is stuck on an unresponsive cluster."""
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock, self._latest = clock, -inf
@@ -160,10 +167,10 @@ class CallLog:
         self.prefix = f"{self.home}log/".encode()
         self.header_key, self.kind_key = self.prefix + b"snapshot", self.prefix + b"kind"
         self.writer_key, self.changed_key = f"{self.home}writer", f"{self.home}changed"
-        #: The revisions up to which the log is known, in which the object was created, and in which its latest
-        #: snapshot was announced; 0: never.
+        #: `revision`: the log is known up to this revision. `created`: the revision that created the object.
+        #: `announced`: the revision that announced its latest snapshot. Each is 0 if there is none yet.
         self.revision = self.created = self.announced = 0
-        #: The numbers of commands in that snapshot, and in the last migration that this process has stored.
+        #: The number of commands in the latest snapshot, and the number in the last migration that this process stored.
         self.stored = self.stored_migration = -1
         self.writer = Writer(None, 0)
         self.behind: Behind | None = None
@@ -180,10 +187,11 @@ class CallLog:
         self._incomplete: Snapshot | None = None
         self._mixed_until = 0.0
         self._id, self._numbers = uuid.uuid4().hex, itertools.count()
-        # Calls that wait until this process has sent the ones before: all of them then go in one key.
+        # Calls that are waiting for this process to finish sending earlier calls. They are then sent together in one
+        # key.
         self._unsent: deque[tuple[bytes, Caller]] = deque()
         self._is_sending = False
-        #: The callers of the keys that were sent, and have not yet been applied.
+        #: For each key that was sent but not yet applied, the callers that are waiting for it.
         self.callers: dict[bytes, list[Caller]] = {}
         self._effects = Effects()
 
@@ -198,7 +206,7 @@ class CallLog:
         self.replica.migrate()
 
     def stop(self, failure: CoterieError) -> None:
-        """Note that the copy no longer follows the log, and fail the calls that are on their way."""
+        """Note that the copy no longer follows the log, and fail the calls that are in flight."""
         self._is_stopped = self.is_troubled = True
         self._forget_reads()
         for callers in self.callers.values():
@@ -213,7 +221,7 @@ class CallLog:
     def read(self, name: str, args: Arguments, named: Keywords) -> object:
         """Return the result of a read-only method, or an attribute."""
         value = self.replica.read(name, args, named)
-        # Not the results of methods and properties, which may depend on the time.
+        # Cache only stored attributes, because the results of methods and properties may depend on the time.
         is_stored = isinstance(class_attribute(self.replica.kind, name), MemberDescriptorType | None)
         if is_stored and type(value) in IMMUTABLE and not self.behind:
             self.attributes[name] = value
@@ -242,7 +250,7 @@ class CallLog:
         return self.behind is not None and 0 < self.behind.revision <= revision
 
     def patience(self) -> float:
-        """Return the seconds within which a snapshot comes, if a process can make it."""
+        """Return how many seconds to wait for a snapshot, assuming that some process can make one."""
         return self._timeout + self.delay()
 
     def check_behind(self, *, has_waited: bool = False) -> None:
@@ -254,7 +262,7 @@ class CallLog:
             )
 
     def latest_change(self, entries: Entries) -> int:
-        """Return the revision of the latest of the log's keys, or raise `StoppedError` if they are another object's."""
+        """Return the latest revision among the log's keys. Raise `StoppedError` if they belong to another object."""
         created = next((entry.create_revision for entry in entries if entry.key == self.kind_key), 0)
         if self.created not in (0, created) and self.created <= entries.revision:
             raise self.deletion()
@@ -272,7 +280,7 @@ class CallLog:
         return is_first
 
     def goes_on_sending(self) -> bool:
-        """Return whether calls wait. If not, the next caller has to start sending."""
+        """Return whether unsent calls remain. If none do, the next caller has to start sending."""
         self._is_sending = bool(self._unsent)
         return self._is_sending
 
@@ -284,7 +292,7 @@ class CallLog:
             batch.append(self._unsent.popleft())
             size += len(batch[-1][0])
         key = self.new_key() + f".{self.replica.tag}".encode()
-        # Before the request, because the event may come earlier than the answer.
+        # Register the callers before sending the request, because the watch event may arrive before the response.
         self.callers[key] = [caller for _, caller in batch]
         return key, packed(command for command, _ in batch)
 
@@ -300,7 +308,7 @@ class CallLog:
         self._effects.answers += [Answer(caller, Outcome(None, error)) for caller in callers]
 
     def may_write(self) -> bool:
-        """Return whether calls can be added without stopping those of other code first."""
+        """Return whether this process can add calls without first stopping callers that run different code."""
         return not self.behind and self.writer.tag in (None, self.replica.tag.encode())
 
     def appending(self, writer: Writer, key: bytes, value: bytes) -> tuple[list[Compare], list[Step]]:
@@ -330,13 +338,13 @@ class CallLog:
         return snapshot.revision > self.revision or self._lacks(snapshot.revision)
 
     def take_entries(self, entries: Entries, parts: Sequence[Entry]) -> bool:
-        """Take all keys of the log and the parts of `needed_snapshot`. Return False if they have to be read again."""
-        # The key of the kind is deleted only together with the whole object.
+        """Load the log's keys and the parts of `needed_snapshot`. Return False if they have to be read again."""
+        # `kind_key` is deleted only when the whole object is deleted.
         by_key = {entry.key: entry for entry in entries}
         kind = by_key.get(self.kind_key)
         if self.created and (kind is None or kind.create_revision != self.created):
             raise self.deletion()
-        # First, because nothing else of another kind of object may be read.
+        # Check the kind first, because nothing else may be read if this is a different kind of object.
         if kind is not None:
             self._take_entry(kind)
         if (snapshot := self.needed_snapshot(entries)) is not None:
@@ -351,7 +359,7 @@ class CallLog:
             self.announced, self.stored = by_key[self.header_key].mod_revision, snapshot.commands
             self._restore(snapshot, b"".join(part.value for part in parts))
         self.needs_read = False
-        # A range is in the order of the keys, but calls take effect in the order of their revisions.
+        # A range read is sorted by key, but calls take effect in revision order.
         for entry in sorted(entries, key=lambda entry: entry.mod_revision):
             if entry.mod_revision > self.revision:
                 self._take_entry(entry)
@@ -359,7 +367,7 @@ class CallLog:
         return not self.needs_read
 
     def take_events(self, events: list[Event]) -> None:
-        """Take the next changes of the log's keys."""
+        """Apply the next changes to the log's keys."""
         for event in events:
             if event.kind == "put":
                 self._take_entry(event.entry)
@@ -407,16 +415,18 @@ class CallLog:
         try:
             outcomes = self.replica.apply(revision, batch, is_ours=key in self.callers, tag=tag)
         except CannotFollowError as error:
-            # The caller of this call may in turn be waiting for a state with the calls before it.
+            # The process that made this call may itself be waiting for a snapshot that includes the earlier calls.
             if commands == self.replica.commands and self._has_unsaved_comparisons():
                 self._effects.snapshots += filter(None, [self._snapshot(revision - 1)])
             self._fall_behind(revision, error)
             return
         if not (callers := self.callers.pop(key, None)):
             return
-        # Other processes cannot apply these calls, so none of them returns before a snapshot contains it.
+        # If other processes cannot apply these calls, each call must wait for a snapshot that includes it before
+        # returning.
         is_urgent = self._is_mixed() or any(isinstance(each.error, LOCAL_ERRORS) for each in outcomes)
-        # Only the process whose call has reached the interval saves the state, so usually there is one writer.
+        # Only the process whose call completes the snapshot interval saves the state, so there is usually a single
+        # writer.
         is_due = self.replica.is_at_snapshot() and not self.is_in_doubt()
         saved = self._snapshot(revision) if is_urgent or is_due else None
         for caller, outcome in zip(callers, outcomes, strict=True):
@@ -458,7 +468,7 @@ class CallLog:
         return _SAVE_DELAY + self.replica.state_bytes / _SAVE_RATE
 
     def plan_snapshot(self) -> None:
-        """Have the state stored soon if other code could not rebuild it."""
+        """Schedule a snapshot if a process with different code could not rebuild the state."""
         self._effects.saves |= (
             self._depends_on_code() and self.has_unsaved_calls()
         ) or self.has_unsaved_migration()
@@ -482,7 +492,10 @@ class CallLog:
         )
 
     def is_in_doubt(self) -> bool:
-        """Return whether a call has failed here whose caller, which knows its effect, has yet to store a snapshot."""
+        """Return whether another process's call failed here, and no snapshot includes that call yet.
+
+        The calling process knows the call's real effect, so it has to store the snapshot.
+        """
         return self.replica.doubted > max(self.stored, 0)
 
     def _has_unsaved_comparisons(self) -> bool:
@@ -496,7 +509,8 @@ class CallLog:
 
     def snapshot(self) -> Saved | None:
         """Return the present state; None if this process cannot store it."""
-        # The initial state is older than the key of the kind. Earlier releases would overlook that key.
+        # Give the initial state a revision before the creation of `kind_key`, or earlier releases would overlook that
+        # key.
         revision = self.revision if self.replica.commands else self.created - 1
         return None if self.behind or not self.created else self._snapshot(revision)
 
@@ -516,7 +530,7 @@ class CallLog:
             return None
 
     def is_readable(self, saved: Saved) -> bool:
-        """Return whether a state can be loaded again. Otherwise it must not replace the calls."""
+        """Return whether a saved state can be loaded again. If it cannot, it must not replace the calls."""
         try:
             self.replica.checked(saved.data)
         except ConfigError as error:
@@ -525,7 +539,7 @@ class CallLog:
         return True
 
     def calls_until(self, revision: int, entries: Iterable[Entry]) -> list[bytes]:
-        """Return those of the log's keys that a snapshot of a revision replaces."""
+        """Return the log keys that a snapshot at `revision` replaces."""
         return [
             entry.key for entry in entries if entry.mod_revision <= revision and entry.key != self.kind_key
         ]

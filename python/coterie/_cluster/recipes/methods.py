@@ -39,7 +39,7 @@ _ITERATING = frozenset({"extend", "extendleft", "update", "subtract", "__iadd__"
 @functools.cache
 def class_attribute(kind: type, name: str) -> object:
     """Return a class's attribute with this name; None if it has none, or only inherits it from `object`."""
-    # Every class has a method that reads attributes.
+    # `__getattribute__` is the exception: it is returned even if the class only inherits it from `object`.
     default = object.__getattribute__ if name == "__getattribute__" else None
     return next((vars(base)[name] for base in kind.__mro__[:-1] if name in vars(base)), default)
 
@@ -86,7 +86,8 @@ def reads(method: _F) -> _F:
     ...     print(bank.balance("bob"))
     3
     """
-    # An attribute and not a registry, so that the mark survives `functools.wraps` and pickling by value.
+    # The mark is an attribute rather than a registry entry, so that it survives `functools.wraps` and pickling by
+    # value.
     method._coterie_reads = True  # type: ignore[attr-defined]  # noqa: SLF001 - on the user's function
     return method
 
@@ -116,13 +117,14 @@ def is_marked(kind: type, name: str) -> bool:
 
 @functools.cache
 def is_method(kind: Any, name: str) -> bool:
-    """Return whether looking up a name of a class gives its instances something to call."""
+    """Return whether the class attribute `name` is callable when it is looked up on an instance."""
     attribute = None if class_attribute(kind, name) is None else getattr(kind, name, None)
     if callable(attribute):
         return True
     if isinstance(attribute, functools.cached_property) or not inspect.ismethoddescriptor(attribute):
         return False
-    # Only a lookup tells a decorator that is a descriptor from a property. An empty instance keeps it harmless.
+    # Only an actual lookup can distinguish a descriptor-based decorator from a property. Using an uninitialized
+    # instance keeps the lookup harmless.
     try:
         return callable(getattr(kind.__new__(kind), name))
     except Exception:  # noqa: BLE001 - a property misses its attributes
@@ -142,7 +144,7 @@ def check_method(kind: type, name: str) -> None:
 
 
 def depends_on_order(kind: type, name: str, first: object) -> bool:
-    """Return whether a call is one of a built-in method whose effect depends on the order of its last argument."""
+    """Return whether this is a built-in method whose effect depends on the iteration order of its last argument."""
     if issubclass(kind, set) or not (name in _ITERATING or (name == "__setitem__" and type(first) is slice)):
         return False
     # A method of the user's own may want a set, and gets it unchanged.
@@ -155,7 +157,7 @@ def takes_iterables(kind: type, name: str) -> bool:
 
 
 def may_store(kind: type, name: str) -> bool:
-    """Return whether a change is a built-in one that may put its arguments into the object."""
+    """Return whether a mutating method is a built-in one that may store its arguments in the object."""
     return name != "remove" and class_attribute(kind, name) is not None and _is_built_in(kind, name)
 
 
@@ -180,7 +182,10 @@ def _is_built_in(kind: type, name: str) -> bool:
 
 
 def pop_least(elements: set[object], home: str) -> object:
-    """Remove and return the same element in all processes. `set.pop` depends on hashes and on the set's history."""
+    """Remove and return the least element, which is the same in all processes.
+
+    `set.pop` is unsuitable, because its result depends on hashes and on the set's history.
+    """
     least = min(set.__iter__(elements), key=functools.partial(_rank, home))
     set.remove(elements, least)
     return least

@@ -74,7 +74,7 @@ class _ShapeFinder(_Pickler):
 
 
 class _ResultPickler(_StorePickler):
-    """Writes an ordinary pickle that has enum members by name, and collects the shapes."""
+    """Writes an ordinary pickle in which enum members are stored by name, and collects the shapes of classes."""
 
     def __init__(self, stream: io.BytesIO) -> None:
         super().__init__(stream, 4)
@@ -99,7 +99,7 @@ class _ResultUnpickler(pickle.Unpickler):
 
 
 class Unreadable:
-    """Stands for a value whose class is not used here. It runs no code, and cannot be copied, compared or stored."""
+    """Replaces a value whose class is not loaded here. It runs no code, and cannot be copied, compared or stored."""
 
     name, problem = "", "make its class importable"
     arguments: tuple[object, ...]
@@ -138,7 +138,8 @@ class _ChangedError(BaseException):
 class _Classes:
     """Finds classes for an unpickler.
 
-    Makes an `Unreadable` of each class whose module `imports` refuses. With `imports`, also of missing ones.
+    If `imports` is given, a class is replaced with an `Unreadable` when `imports` rejects its module or the class is
+    missing.
     """
 
     def __init__(
@@ -156,7 +157,7 @@ class _Classes:
         self._at_home: dict[str, object] = {}
 
     def persistent_load(self, name: str) -> object:
-        # A class comes here once for each of its instances.
+        # Cache the lookup, because this method is called once for each instance of a class.
         if name not in self._at_home:
             self._at_home[name] = self._find_at_home(name)
         return self._at_home[name]
@@ -182,14 +183,16 @@ class _Classes:
     def _compared(self, kind: Any, name: str) -> object:
         """Return a class, and note whether its shape has changed."""
         shape = shape_of(kind) if isinstance(kind, type) else None
-        # The values of a formerly plain class have no shape, and are matched by the names of their attributes.
+        # Values that were stored when their class was still a plain class have no shape, so they are matched by
+        # attribute name.
         stored = self._shapes.get(name, UNKNOWN if shape and shape[0] not in ("enum", "tuple") else shape)
         if stored == shape:
             return kind
         forms = {stored[0], shape[0] if shape else ""}
         is_another_kind = stored is not UNKNOWN and len(forms) > 1 and forms & {"enum", "tuple", "model"}
         if (migration := self.unconverted) is not None and migration.makes_stand_ins:
-            # The object itself gets a subclass with room for any attribute.
+            # The shared object's own class is exempt from the `can_hold` check, because it gets a subclass that accepts
+            # any attribute.
             if is_another_kind or (shape and kind is not self.whole and not can_hold(kind, stored)):
                 return migration.stand_in(kind, stored)
         elif is_another_kind:
@@ -222,11 +225,11 @@ _SPECIAL: Final = (type, set, frozenset)
 
 
 class _DigestPickler(_StorePickler):
-    """Writes equal bytes for equal objects: without references between parts, and without the order of sets."""
+    """Writes equal bytes for equal objects, regardless of shared references and of the iteration order of sets."""
 
     def __init__(self, stream: io.BytesIO, home: str | None) -> None:
         super().__init__(stream, 4)
-        # Fast mode turns off the memo, with which the bytes would depend on which equal parts are the same
+        # Fast mode turns off the memo. With the memo, the bytes would depend on whether equal parts are the same
         # object.
         self.fast, self._home = True, home
 
@@ -247,14 +250,14 @@ class _DigestPickler(_StorePickler):
 
 
 class _CyclePickler(_DigestPickler):
-    """For objects that contain themselves. It refers back to parts that can change, and repeats all others."""
+    """Pickles objects that contain themselves. It writes back-references to mutable parts, and repeats all others."""
 
     def __init__(self, stream: io.BytesIO, home: str | None) -> None:
         super().__init__(stream, home)
         self.fast = False
 
     def persistent_id(self, value: object) -> object:
-        # Numbers and new lists, because the memo never has those.
+        # Persistent ids are integers or new lists, because the pickle memo never contains those.
         if type(value) in (str, bytes):
             return int.from_bytes(ascii(value).encode())
         if isinstance(value, _SPECIAL):
@@ -268,21 +271,22 @@ class _CyclePickler(_DigestPickler):
         return [value.__reduce_ex__(4)]
 
     def _element(self, value: object) -> str:
-        # An element may lead back to its set.
+        # Describe most elements only by their type, because an element may refer back to its set.
         return digest_of(value, self._home) if type(value) in IMMUTABLE else type(value).__name__
 
 
 def dumps(value: Any, kind: type) -> bytes:
     """Return a value as bytes, for processes that have a class like `kind`."""
     if type(value) is tuple and IMMUTABLE.issuperset(map(type, (*value[1], *value[2].values()))):
-        return pickle.dumps(value)  # a call with plain arguments: the same, and much faster
+        # For a call with plain arguments, the standard pickler gives the same result much faster.
+        return pickle.dumps(value)
     stream = io.BytesIO()
     (pickler := _Pickler(stream, kind)).dump(value)
     return with_shapes(stream.getvalue(), pickler.shapes)
 
 
 def with_shapes(data: bytes, shapes: dict[str, Shape]) -> bytes:
-    """Return a pickle with more shapes. They come after its end, where earlier releases do not look."""
+    """Add shapes to a pickle. They go after the end of the pickle, where earlier releases do not look."""
     if present := shapes_in(data):
         data, shapes = data[: -len(present) - 1], json.loads(present) | shapes
     return data + b"\n" + json.dumps(shapes, sort_keys=True).encode() if shapes else data
@@ -295,7 +299,7 @@ def dumps_result(value: object) -> bytes:
 
 
 def loads_result(data: bytes) -> object:
-    """Return the value for the bytes of `dumps_result`, or for a bare pickle. Raise `ShapeError` if a class has changed."""
+    """Unpickle the output of `dumps_result`, or a bare pickle. Raise `ShapeError` if a class has changed."""
     if shapes_in(data):
         return _ResultUnpickler(data).load()
     return pickle.loads(data)  # noqa: S301 - from clients of the same cluster
@@ -310,22 +314,23 @@ def shapes_of(values: list[object], kind: type = object) -> dict[str, Shape]:
 
 
 def shapes_in(data: bytes) -> bytes:
-    """Return the part of the result of `dumps` that has the shapes of the classes."""
+    """Return the part of a `dumps` result that holds the class shapes."""
     return data[data.rfind(b"\n") + 1 :] if data.endswith(b"}") else b""
 
 
 def loads(data: bytes, kind: type, unconverted: Unconverted | None = None) -> Any:
-    """Return the value for its bytes, which a client of the same cluster has written."""
+    """Unpickle bytes that a client of the same cluster has written."""
     try:
-        if data.endswith(b".") and pickle.STACK_GLOBAL not in data:  # it has no shapes, and imports nothing
+        # The pickle has no shapes and imports nothing.
+        if data.endswith(b".") and pickle.STACK_GLOBAL not in data:
             return pickle.loads(data)  # noqa: S301 - as above
-    except pickle.UnpicklingError:  # it refers to a class of the module of `kind`
+    except pickle.UnpicklingError:  # The pickle refers to a class in the module that defines `kind`.
         pass
     return _unpickle(data, kind, None, unconverted)
 
 
 def loads_partly(data: bytes, kind: type, unconverted: Unconverted | None, error: Exception) -> Any:
-    """Return a value in which an `Unreadable` stands for each part that cannot be unpickled. `loads` has raised `error`."""
+    """Unpickle a value after `loads` raised `error`, replacing each part that fails with an `Unreadable`."""
     problem = Unreadable.problem
     if isinstance(error, ShapeError):
         problem = f"{error}; deploy the newer code if a later release has stored it, or migrate it"
@@ -338,7 +343,7 @@ def loads_partly(data: bytes, kind: type, unconverted: Unconverted | None, error
 
 
 def loads_number(data: bytes, kind: type) -> object:
-    """Return the state or a call of a counter. It imports and calls nothing that the bytes name."""
+    """Unpickle a counter's state or call, without importing or calling anything that the bytes name."""
     value = _Unpickler(data, kind, lambda _: False).load()
     if type(value) is tuple:
         return (
@@ -352,7 +357,7 @@ def loads_number(data: bytes, kind: type) -> object:
 
 
 def _number(value: object) -> object:
-    """Return the int for a member of an `IntEnum` or an integer of NumPy's, which earlier releases stored as they were."""
+    """Convert an `IntEnum` member or a NumPy integer to an int. Earlier releases stored these unconverted."""
     match value:
         case Unreadable(arguments=(int(number),)):
             return number
@@ -375,7 +380,7 @@ def digest_of(value: object, home: str | None = None) -> str:
 
 
 def state_digest(value: object, home: str) -> str:
-    """Return `digest_of`, also for an object that contains itself."""
+    """Return a digest like `digest_of` does, but also support objects that contain themselves."""
     try:
         return digest_of(value, home) or _digest(_CyclePickler, value, home)
     except Exception:  # noqa: BLE001 - as above
@@ -426,7 +431,10 @@ def _copier(value: Any, seen: set[int]) -> Callable[[], Any] | None:
 
 
 def grafted(value: _T, replacements: dict[int, object]) -> _T:
-    """Return a deep copy in which the objects with these ids are replaced. Bound methods follow their objects."""
+    """Return a deep copy in which objects are substituted by id, according to `replacements`.
+
+    Methods that are bound to a replaced object are rebound to its replacement.
+    """
     kept: list[object] = []
 
     class Pickler(pickle.Pickler):

@@ -1,4 +1,4 @@
-"""Plain data as JSON, and back without a loss: tuples, sets, bytes, and keys that are not text keep their types.
+"""Lossless conversion of plain data to and from JSON. Tuples, sets, bytes and non-string keys keep their types.
 
 Reading it runs no code, unlike pickle.
 """
@@ -32,7 +32,8 @@ def loads(data: bytes, kind: type) -> object:
 
 
 def _encoded(value: Any, kind: type) -> object:
-    # Exact types only: an instance of a subclass would come back as one of its base class.
+    # Only exact types are supported, because an instance of a subclass would be decoded as an instance of its base
+    # class.
     value_type = type(value)
     if value_type in _AS_IT_IS:
         return value
@@ -46,7 +47,7 @@ def _encoded(value: Any, kind: type) -> object:
     if value_type in (list, tuple, set, frozenset):
         parts = [_encoded(each, kind) for each in value]
         return parts if value_type is list else {f"${value_type.__name__}": parts}
-    # The elements of these are not among their attributes.
+    # Subclasses of these containers are rejected, because their elements are not stored in their attributes.
     if value_type is kind and not isinstance(value, (list, set, deque, bytearray)):
         return {"$object": _encoded(dict(value) if isinstance(value, dict) else vars(value), kind)}
     raise TypeError(f"JSON cannot represent a {value_type.__name__}: use codec='pickle'")

@@ -38,12 +38,12 @@ class Proxy:
     """
 
     __slots__ = ("__dict__", "__weakref__", "_follower", "_is_attached")
-    # After a fork or unpickling it is not set, and its first use comes to `__getattr__`.
+    # This attribute is unset after a fork or unpickling, so its first access goes through `__getattr__`.
     _follower: AnyFollower
     _is_attached: bool
     _kind: ClassVar[type]
     _reads_locally: ClassVar[bool]
-    # These differ between the client for threads and the one for event loops.
+    # The following attributes differ between the threaded client and the asyncio client.
     _operators_wait: ClassVar[bool]
     _reopen: Callable[..., object]
     _reopen_and_call: Callable[..., object]
@@ -92,7 +92,7 @@ class Proxy:
             return f"<SharedObject {follower.replica.name!r}: {follower.replica.state!r}>"
 
     def _call(self, name: str, /, *args: object, **named: object) -> Any:
-        """Call a method of the shared object, in this process or in all."""
+        """Call a method of the shared object: a read runs in this process, and a change runs in all processes."""
         if not (
             self._operators_wait or self._is_attached or (self._reads_locally and is_read(self._kind, name))
         ):
@@ -115,14 +115,14 @@ class Proxy:
 
     @staticmethod
     def _contents(argument: object) -> object:
-        """Return an argument as it is, but a copy of the current contents for another shared object."""
+        """Return the argument unchanged, unless it is a shared object. In that case, return a copy of its contents."""
         return Proxy._whole(argument) if isinstance(argument, Proxy) else argument
 
     def _whole(self) -> Any:
         return self._follower.whole()
 
     def _attach(self, follower: AnyFollower) -> None:
-        """Give this object its copy."""
+        """Attach this proxy to a local copy of the shared object."""
         _assign(self, "_follower", follower)
         _assign(self, "_is_attached", True)
         if self._reads_locally:
@@ -132,7 +132,7 @@ class Proxy:
                 _assign(self, "__getitem__", follower.log.items.__getitem__)
 
     def _detach(self) -> None:
-        """Leave this object without a copy, until its next use."""
+        """Detach this proxy from its local copy until its next use."""
         _assign(self, "_is_attached", False)
         _assign(self, "__dict__", {})
         if self._reads_locally and _is_dict(self._kind):
@@ -203,7 +203,7 @@ def class_for(base: type[Proxy], kind: type, *, reads_locally: bool, operators_w
     """Return a subclass of `base` with the methods and operators of `kind`."""
     # Python looks up operators in the class, and never asks `__getattr__` for them.
     operators = {name: _operator(name) for name in OPERATORS if class_attribute(kind, name) is not None}
-    # Only if they are marked as reads, because printing an object must not change it.
+    # Forward these two methods only if they are marked as reads, because printing an object must not change it.
     for name in ("__format__", "__str__") if reads_locally or operators_wait else ():
         if class_attribute(kind, name) is not None and is_read(kind, name):
             operators[name] = _operator(name)
@@ -212,7 +212,7 @@ def class_for(base: type[Proxy], kind: type, *, reads_locally: bool, operators_w
     }
     members: dict[str, object] = {**operators, **methods}
     for name in members if reads_locally else ():
-        # Not static methods, class methods and inner classes, which do not take the object.
+        # Skip static methods, class methods and inner classes, which do not take the instance as an argument.
         if (
             is_read(kind, name)
             and class_attribute(kind, name) is getattr(kind, name)

@@ -9,9 +9,10 @@ from typing import Final, NamedTuple
 
 from coterie._cluster.client.values import Entry
 
-#: The greatest size of a part of a stored state, in bytes: requests may have 1.5 MiB, on some servers 1 MB.
+#: The maximum size of one part of a stored state, in bytes. Requests are limited to 1.5 MiB, or to 1 MB on some
+#: servers.
 PART: Final = 250_000
-#: The key of a migration's header, below the prefix of its parts. It sorts after them.
+#: The key of a migration's header, under the same prefix as the migration's parts. The header sorts after the parts.
 HEADER: Final = "header"
 
 
@@ -38,7 +39,7 @@ class Snapshot(NamedTuple):
     #: The number of commands until the next snapshot.
     interval: int
     digest: str
-    #: The prefix of the keys of the parts. The field keeps this name, because headers store it.
+    #: The key prefix of the parts. This field cannot be renamed, because its name is stored in headers.
     folder: str = ""
     parts: int = 0
 
@@ -49,13 +50,16 @@ class Snapshot(NamedTuple):
 
     @property
     def errors(self) -> int:
-        """The number of commands that have raised an exception. Earlier releases accept no further field."""
+        """The number of commands that have raised an exception.
+
+        The count is encoded in `folder`, because earlier releases reject a header with extra fields.
+        """
         match = re.search(r"-e(\d+)\.", self.folder)
         return int(match[1]) if match else 0
 
     @property
     def declared(self) -> set[str] | None:
-        """The attributes that factories have given the object, also deleted ones; None if that was not recorded."""
+        """The attributes that factories have given the object, including deleted ones; None if not recorded."""
         match = re.search(r"-n([0-9a-f]+)-e", self.folder)
         return set(json.loads(bytes.fromhex(match[1]))) if match else None
 
@@ -71,7 +75,7 @@ class Snapshot(NamedTuple):
         return "-r-" in self.folder
 
     def covers(self, other: Snapshot) -> bool:
-        """Return whether this state has more commands than another one, or is the same."""
+        """Return whether this state includes more commands than `other`, or is identical to it."""
         is_same = self.commands == other.commands and self.digest == other.digest != ""
         return is_same or self.commands > other.commands
 
@@ -92,7 +96,7 @@ class Saved(NamedTuple):
         return json.dumps(self.snapshot._replace(parts=-(-len(self.data) // PART))._asdict())
 
     def as_migration(self) -> Saved:
-        """Return the same state with keys that neither an earlier version nor an earlier release reads or deletes."""
+        """Return this state under migration keys, which earlier versions and releases never read or delete."""
         name = self.snapshot.folder.removeprefix("state/")
         prefix = migrations_to(version_of(tag_of(name))) + name
         return self._replace(snapshot=self.snapshot._replace(folder=prefix))
@@ -104,7 +108,7 @@ def migrations_to(version: int) -> str:
 
 
 def latest_migration(entries: Sequence[Entry]) -> Saved | None:
-    """Return the last complete one among stored migrations."""
+    """Return the latest stored migration that is complete."""
     for entry in reversed(entries):
         if entry.key.endswith(HEADER.encode()):
             snapshot, prefix = Snapshot.of(entry.value), entry.key.removesuffix(HEADER.encode())
@@ -115,7 +119,7 @@ def latest_migration(entries: Sequence[Entry]) -> Saved | None:
 
 
 def tag_of(name: str) -> str:
-    """Return the tag at the end of a call's key or a snapshot's prefix; "" if a release before tags wrote it."""
+    """Return the tag at the end of a call's key or a snapshot's prefix; "" if its writer predates tags."""
     return name.rstrip("/").rpartition("/")[2].partition(".")[2]
 
 

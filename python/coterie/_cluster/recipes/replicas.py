@@ -54,22 +54,23 @@ _CODECS: dict[str, tuple[Callable[[object, type], bytes], Callable[[bytes, type]
     "json": (plain.dumps, plain.loads),
 }
 
-#: Exceptions that depend on the process more often than on the object and the arguments.
+#: Exceptions that are more often caused by the local process than by the object and the arguments.
 LOCAL_ERRORS: Final = (ImportError, MemoryError, NameError, OSError, RecursionError)
 
-#: The number of commands between two snapshots, at least. A large state is saved more rarely: when the commands
-#: since the last snapshot are about as large as the state itself.
+#: The minimum number of commands between two snapshots. A large state is saved less often: only when the commands since
+#: the last snapshot are about as large as the state itself.
 COMMANDS_MIN = 256
 _BYTES_PER_COMMAND = 256
-# Large commands are replaced by a snapshot earlier: when they have this many bytes, and twice as many as the state.
+# Large commands trigger a snapshot earlier: once their total size exceeds both this many bytes and twice the size of
+# the state.
 _LOG_BYTES_MIN = 1 << 20
-# Up to this size, checking whether reads have changed a state takes a small part of the time of a call.
+# For a state of up to this many bytes, checking whether reads have changed it adds little to the time of a call.
 _CHECKED_BYTES_MAX = 2048
 
 #: A call that every class has, also in earlier releases, and that changes nothing.
 NO_CHANGE: Final[_Call] = "__getattribute__", ("__class__",), {}
 
-#: Stands for the whole state where a method returns it.
+#: A sentinel that is used in place of a method's result when the method returns the whole state.
 WHOLE: Final = object()
 
 
@@ -106,13 +107,14 @@ class _Unmigrated(NamedTuple):
 class _Reads:
     """Tracks which of the program's reading methods may have changed a copy, for example by filling a cache.
 
-    A small state is compared before and after each series of reads. In a large one, every read counts.
+    A small state is compared before and after each series of reads. For a large state, every read is assumed to have
+    changed it.
     """
 
     def __init__(self) -> None:
         #: The reads since the last call.
         self.unchecked: set[str] = set()
-        #: The reads that may have changed the state, each with the number of commands at its latest run.
+        #: The read methods that may have changed the state, each mapped to the command count at the time it last ran.
         self.suspects: dict[str, int] = {}
         self._before: bytes | None = b""
 
@@ -168,14 +170,17 @@ class Replica:
         self.tag = f"{self.version}.{fingerprint_of(self.kind, plain_attributes(self.state).values())}"
         #: False for built-in classes, whose methods are the same in all releases of a program.
         self.has_code = self.tag != "0."
-        # From the state alone, a new attribute looks like one that a method has deleted.
+        # Track the declared attributes, because the stored state alone cannot distinguish a new attribute from one that
+        # a method has deleted.
         self._declared = set(attributes_of(self.state))
         self._class_containers = class_containers(self.state)
         #: Whether the calls of any code are applied, on a best-effort basis.
         self.is_forced = False
-        #: Whether only earlier versions have changed the object. They may continue, so this process must not store it.
+        #: Whether only earlier versions have changed the object. They may still make more changes, so this process must
+        #: not store a snapshot.
         self.is_of_earlier_version = False
-        # The input for `migrate` until this version changes the object, and whether `state` lacks some of it.
+        # `_unmigrated` is the input for `migrate`, kept until this version changes the object. `_needs_migration` says
+        # whether `state` does not yet reflect all of that input.
         self._unmigrated: _Unmigrated | None = None
         self._needs_migration = False
         # The result of a migration that this process cannot run itself, and the number of commands in it.
@@ -186,11 +191,14 @@ class Replica:
         self.commands, self.interval = 0, COMMANDS_MIN
         # The size of the latest snapshot, and that of the calls since.
         self.state_bytes = self._log_bytes = 0
-        # The number of commands that had raised an exception at that snapshot, and the numbers of those that have since.
+        # `_errors` counts the commands that had raised an exception as of the latest snapshot. `_failed` lists the
+        # sequence numbers of the commands that have raised one since.
         self._errors, self._failed = 0, list[int]()
-        #: The latest command of another process that has raised an exception here, and perhaps not in that process.
+        #: The sequence number of the latest command from another process that raised an exception here. It may have
+        #: succeeded in that process.
         self.doubted = 0
-        #: The latest command whose effect may depend on the fields of a class, so that not all code can repeat it.
+        #: The sequence number of the latest command whose effect may depend on the fields of a class. Different code
+        #: may be unable to replay such a command.
         self.compared = 0
         # The digests of the state, by the number of commands applied.
         self._digests: dict[int, str] = {}
@@ -220,13 +228,13 @@ class Replica:
         """Return a call of a method as bytes."""
         check_method(self.kind, method)
         if not IMMUTABLE.issuperset(map(type, args)) and takes_iterables(self.kind, method):
-            # These cannot be pickled.
+            # Convert generators and dict views to lists, because they cannot be pickled.
             args = tuple(
                 list(each) if isinstance(each, Generator | KeysView | ItemsView | ValuesView) else each
                 for each in args
             )
         if args and isinstance(args[-1], (set, frozenset)) and depends_on_order(self.kind, method, args[0]):
-            args = (*args[:-1], list(args[-1]))  # a set has another order in each process
+            args = (*args[:-1], list(args[-1]))  # The iteration order of a set differs between processes.
         if self.kind is Tally and method == "add":
             args, named = (
                 tuple(map(operator.index, args)),
@@ -242,7 +250,7 @@ class Replica:
         return command
 
     def with_sorted_shapes(self, command: bytes) -> bytes:
-        """Return a call of `sort` with the shapes of the elements, which it compares although they are not arguments."""
+        """Add the shapes of the list's elements to a `sort` call, which compares them though they are not arguments."""
         if self.kind is not list or self._codec != "pickle":
             return command
         return pickles.with_shapes(command, pickles.shapes_of(self.state, list))
@@ -257,7 +265,8 @@ class Replica:
         elif method in ("pop", "setdefault") and args:
             copy_of(self.state.get(args[0]))
         if self._compared_shapes(command, call):
-            copy_of(self.state)  # other code may need a snapshot from this process
+            # Check that the whole state is readable, because different code may need a snapshot from this process.
+            copy_of(self.state)
 
     def _compared_shapes(self, command: bytes, call: _Call) -> dict[str, Shape]:
         """Return this process's shapes of the classes whose instances a call may compare by their fields."""
@@ -265,7 +274,8 @@ class Replica:
             return {}
         method, args, named = call
         if self.kind is list and method == "sort":
-            return pickles.shapes_of(self.state, list)  # with enums, whose order may be that of their numbers
+            # Include enums, because their sort order may depend on their numeric values.
+            return pickles.shapes_of(self.state, list)
         values = (
             compared_arguments(self.kind, method, args)
             if self.tag.endswith(".")
@@ -276,7 +286,7 @@ class Replica:
         }
 
     def _check_fields(self, command: bytes, call: _Call, remedy: str = _REPLAY_IT) -> bool:
-        """Return whether a call may compare fields. Raise `CannotFollowError` if its caller has other ones."""
+        """Return whether a call may compare fields. Raise `CannotFollowError` if the caller's fields differ."""
         (method, _, _), shapes = call, self._compared_shapes(command, call)
         stored = json.loads(pickles.shapes_in(command)) if shapes and not self.is_forced else {}
         for name in shapes.keys() & stored.keys():
@@ -288,7 +298,10 @@ class Replica:
         return bool(shapes)
 
     def is_foreign(self, tag: str) -> bool:
-        """Return whether other code has made a call or a snapshot. Without a tag, only the version is compared."""
+        """Return whether a call or snapshot with this tag came from different code.
+
+        If the tag is empty, only the version is compared.
+        """
         return tag != self.tag if tag else self.version > 0
 
     def apply(self, revision: int, batch: bytes, *, is_ours: bool, tag: str = "") -> list[Outcome]:
@@ -297,7 +310,8 @@ class Replica:
         Raises
         ------
         CannotFollowError
-            If this process cannot be sure to give them the effect that they had for their caller.
+            If this process cannot be sure that the commands would have the same effect here as they had for their
+            caller.
         """
         self._reads.check(self.commands, self.saved)
         if version_of(tag) != self.version:
@@ -335,7 +349,7 @@ class Replica:
         return outcomes
 
     def _warn_of_class_attributes(self, sizes: dict[str, int]) -> None:
-        """Warn once of each container of the class that no longer has this size."""
+        """Warn once for each class-level container whose size differs from its entry in `sizes`."""
         for name, size in sizes.items():
             if len(self._class_containers[name]) != size:
                 del self._class_containers[name]
@@ -380,7 +394,7 @@ class Replica:
             # Releases before tags did not store the initial state.
             if is_same and not (tag or self.commands or self._unmigrated or self.state):
                 self._unmigrated = _Unmigrated(0, self.saved(), None, [])
-            # This code's methods are written for the state after the migration, and the calls for the one before.
+            # This code's methods expect the state after the migration, but the calls were made on the state before it.
             if not is_same or self._unmigrated is None or self._unmigrated.version != version:
                 raise CannotFollowError(f"{reason}, and must come before the migration", _STORE_IT)
         elif not (self.is_forced or (is_same and (self.is_of_earlier_version or not self.commands))):
@@ -428,7 +442,7 @@ class Replica:
                 return pickles.loads(data, self.kind, unconverted)
             return self._loads(data, self.kind)
         except Exception as error:
-            # A dict never looks into its values, so only the entry with such a value needs to fail.
+            # A dict never inspects its values, so only the entry whose value cannot be unpickled needs to fail.
             if self.kind is not dict or self._codec != "pickle":
                 raise
             value = pickles.loads_partly(data, self.kind, unconverted, error)
@@ -446,7 +460,8 @@ class Replica:
         applying.name = f"{self.name!r}.{method}"
         try:
             value = self._call(self.state, method, args, named)
-            # The body of a generator runs only when somebody iterates over it, and that must happen everywhere.
+            # Consume iterators right away, because a generator's body runs only when it is iterated, and it must run in
+            # every process.
             return Outcome(iter(list(value)) if isinstance(value, Iterator) else value, None)
         except BaseException as error:  # noqa: BLE001 - the same in all processes, and raised in the one that has called
             return Outcome(None, error)
@@ -460,7 +475,7 @@ class Replica:
             return outcome
         try:
             return Outcome(self.outside(outcome.value, method), outcome.error)
-        except StoppedError as error:  # this error would imply that nothing has changed
+        except StoppedError as error:  # A `StoppedError` would wrongly imply that the call had no effect.
             message = f"the call has taken effect in {self.name!r}, but its result is lost: {error}"
             return Outcome(None, UnknownOutcomeError(message))
         except BaseException as error:  # noqa: BLE001 - it concerns only the caller
@@ -478,7 +493,7 @@ class Replica:
         self._reads.check(self.commands, self.saved)
         if self._reads.suspects:
             unique += "-r"
-            self._digests.pop(self.commands, None)  # it may be from before the reads
+            self._digests.pop(self.commands, None)  # The cached digest may predate the reads.
         data = self.saved()
         self.state_bytes, self._digests[self.commands] = len(data), self._digest()
         interval = max(COMMANDS_MIN, len(data) // _BYTES_PER_COMMAND)
@@ -486,7 +501,8 @@ class Replica:
             unique += f"-s{shapes}"
         if self.has_code:
             unique += f"-n{json.dumps(sorted(self._declared)).encode().hex()}"
-        # With leading zeros, the prefixes sort by revision, which their deletion relies on.
+        # Pad the revision with zeros so that the prefixes sort by revision. The deletion of old snapshots relies on
+        # that order.
         prefix = f"state/{revision:020}-{unique}-e{self._errors + len(self._failed)}.{self.tag}/"
         return Snapshot(revision, self.commands, interval, self._digests[self.commands], prefix), data
 
@@ -495,22 +511,23 @@ class Replica:
         return f"{zlib.crc32(shapes):x}" if shapes else ""
 
     def _has_other_shapes(self, snapshot: Snapshot) -> bool:
-        """Return whether the writer of a snapshot may have other fields or members in the classes of the values."""
+        """Return whether the snapshot's writer may have had different class fields or enum members."""
         try:
             return bool(snapshot.shapes) and snapshot.shapes != self._shapes_in(self.saved())
         except ConfigError:
             return False
 
     def adopt(self, snapshot: Snapshot) -> bool:
-        """Note that some process has saved a state, and return whether the state here was the same at that moment.
+        """Record that some process has saved a snapshot. Return whether this copy had the same state at that point.
 
-        If not, the snapshot has to be restored: other code or another factory has made it, a call has raised an
-        exception in only one of the two processes, or a read has changed one of the two copies.
+        If the result is False, the snapshot has to be restored. The possible causes are that different code or a
+        different factory made it, that a call raised an exception in only one of the two processes, or that a read
+        changed one of the two copies.
 
         Raises
         ------
         StoppedError
-            If they differ, so that some command does not do the same in all processes.
+            If the states differ for any other reason, which means that some command is not deterministic.
         """
         is_present, called = snapshot.commands == self.commands, sorted(self._called)
         self.interval = snapshot.interval
@@ -523,7 +540,8 @@ class Replica:
             return False
         self._reads.check(self.commands, self.saved)
         suspects = self._reads.suspects
-        # A process that has advanced since has a digest only if it expected the snapshot.
+        # If this process has already moved past the snapshot, it has a digest for that point only if it expected a
+        # snapshot there.
         digest = self._digest() if is_present else self._digests.get(snapshot.commands)
         if digest and snapshot.digest and digest != snapshot.digest and not self._is_partial:
             if not self.commands or self._has_other_shapes(snapshot):
@@ -566,7 +584,7 @@ class Replica:
             ) from error
 
     def checked(self, data: bytes) -> object:
-        """Return the state for the bytes of `saved`. An unreadable snapshot must not replace the calls."""
+        """Load the bytes from `saved` to verify them, because an unreadable snapshot must not replace the calls."""
         try:
             return self._loads(data, self.kind)
         except Exception as error:
@@ -589,7 +607,9 @@ class Replica:
         try:
             if not migrates:
                 state = self._load(data, is_call=False)
-            elif snapshot.commands > self._migrated_commands:  # otherwise the old classes may be gone
+            # If a stored migration already covers this snapshot, skip loading it, because the old classes may no longer
+            # exist.
+            elif snapshot.commands > self._migrated_commands:
                 self._load_for_migration(data, Unconverted())
         except Exception as error:
             raise CannotFollowError(f"its stored state cannot be read here ({error})", _DEPLOY) from error
@@ -598,7 +618,7 @@ class Replica:
             if tag != self.tag:
                 declared = self._complete(state, version, declared, is_migrated=False)
             self.state, self._declared = state, declared
-        # The migration waits for the calls that follow the snapshot.
+        # The migration is deferred until the calls that follow the snapshot have arrived.
         self._unmigrated = _Unmigrated(version, data, snapshot.declared, []) if migrates else None
         self._needs_migration, self.is_of_earlier_version = migrates, version < self.version
         self.commands, self.interval = snapshot.commands, snapshot.interval
@@ -613,11 +633,11 @@ class Replica:
         return self._stored_migration is not None and version < self._stored_migration.version
 
     def last_foreign_migration(self) -> int:
-        """Return the highest version whose migration this process may lack, and would have to load."""
+        """Return the highest version whose migration this process may be unable to run, and would have to load."""
         return self.version - (self._migrate is not None)
 
     def skipped_migrations(self) -> range:
-        """Return the versions whose migrations, if they were stored by now, this process's first call would undo."""
+        """Return the versions whose migrations would be undone by this process's first call, if they are stored."""
         if self._migrate is not None or not self.is_of_earlier_version:
             return range(0)
         return range(self._stored_migration.version + 1 if self._stored_migration else 1, self.version + 1)
@@ -665,7 +685,7 @@ class Replica:
         try:
             return self._migrated(old, unconverted)
         except StoppedError:
-            # In a dict, only the entries with values that are left over need to fail.
+            # For a dict, retry without stand-ins, so that only the entries whose values were not converted fail.
             if self.kind is dict and unconverted.stand_ins:
                 with contextlib.suppress(Exception):
                     return self._migrated(old, Unconverted(makes_stand_ins=False))
@@ -694,7 +714,7 @@ class Replica:
             return pickles.loads(data, _with_dict(self.kind), unconverted)
 
     def _migrated(self, old: _Unmigrated, unconverted: Unconverted) -> tuple[object, set[str]]:
-        """Return the state after `migrate`, and those declared attributes that it has not removed."""
+        """Return the migrated state, and the declared attributes that `migrate` has not removed."""
         state = self._before_migration(old, unconverted)
         before, loaded_kind = set(attributes_of(state)), type(state)
         declared = before if old.declared is None else old.declared
@@ -712,7 +732,7 @@ class Replica:
         return state, declared - (before - attributes_of(state).keys())
 
     def _complete(self, state: object, version: int, declared: set[str], *, is_migrated: bool) -> set[str]:
-        """Give a state of other code the attributes that are new in this code, and return all declared ones."""
+        """Add this code's new attributes to a state stored by different code. Return all declared attribute names."""
         if type(state) is not self.kind:
             raise StoppedError(
                 f"{self.name!r} would be a {type(state).__name__}, and not a {self.kind.__name__}"
@@ -729,7 +749,8 @@ class Replica:
         methods = [
             name for name in removed if name in stored and inspect.isfunction(class_attribute(kind, name))
         ]
-        # A renamed attribute would get its initial value, and a stored attribute would hide a method.
+        # Fail here, because a renamed attribute would be reset to its initial value, and a stored attribute would hide
+        # a method of the same name.
         if (new and removed and not is_migrated) or methods:
             instead = f"the methods {methods}" if methods else new
             raise StoppedError(
@@ -763,8 +784,8 @@ class Replica:
     def outside(self, value: object, name: str) -> object:
         """Return a copy of a part of the state, so that a caller cannot change the state through it.
 
-        `name` is the method or attribute that has returned it. Returns `WHOLE` instead of the whole state,
-        for which the caller has a shared object.
+        `name` is the method or attribute that produced `value`. If `value` is the whole state, the result is `WHOLE`,
+        because the caller already has a shared object for it.
         """
         if type(value) in IMMUTABLE or value is NotImplemented:
             return value
@@ -778,7 +799,7 @@ class Replica:
         if not callable(value):
             return copy_of(value)
         function = detached(value, self.state)
-        # A bound method from an attribute or a property looks like a method of the shared object.
+        # A bound method that comes from an attribute or a property could be mistaken for a method of the shared object.
         is_disguised = owner_of(function) is not None and not is_method(self.kind, name)
         return read_only(function, name) if is_disguised else function
 
@@ -790,7 +811,7 @@ def _with_dict(kind: type) -> type:
 
 
 def _view_of(view: Iterable[Any]) -> object:
-    """Return the same view of a copy."""
+    """Return the same kind of dict view, backed by a copy of the data."""
     # The views of a dict cannot be copied, and a list would lack their set operations.
     parts = copy_of(list(view))
     if isinstance(view, KeysView):

@@ -27,9 +27,10 @@ log = logging.getLogger("coterie.client")
 
 #: While a result is computed, a key with this suffix exists. Deleting it prevents the result from being stored.
 COMPUTING: Final = "/computing"
-# Seconds after which such a key counts as left behind by a dead process.
+# Seconds after which a `COMPUTING` key is assumed to have been left behind by a dead process.
 _LONGEST_COMPUTATION = 3600.0
-# The share of the store's free space that one cache may use. Any number of caches then leave some space free.
+# The fraction of the store's free space that one cache may use. This leaves some space free, however many caches there
+# are.
 _FREE_SHARE = 1 / 8
 # The share of the budget that an eviction frees, and that a process may fill before its next eviction.
 _SLACK = 1 / 4
@@ -41,21 +42,22 @@ _DATA = (int, float, str, bytes, tuple, frozenset, list, dict)
 
 
 class Keys:
-    """Gives all spellings of a call one key, or `invalidate` would miss some."""
+    """Maps all equivalent forms of a call to the same key. Otherwise `invalidate` would miss some of them."""
 
     def __init__(self, home: str, function: Callable[..., object], ignore: tuple[str, ...]) -> None:
         self._home, self._ignore, self._signature = home, ignore, None
-        with contextlib.suppress(ValueError):  # some compiled functions have none
+        with contextlib.suppress(ValueError):  # some compiled functions have no signature
             self._signature = inspect.signature(function, follow_wrapped=False)
         names = [] if self._signature is None else [*self._signature.parameters]
         if not all(name in names for name in ignore):
-            # A decorator may add or drop arguments, so positions in the function that it wraps mean nothing.
+            # A decorator may add or drop arguments, so the parameter positions of the wrapped function cannot be relied
+            # on.
             advice = "; put `cached` below the other decorators" if hasattr(function, "__wrapped__") else ""
             raise refused("ignore", ignore, f"some of the function's parameters, which are {names}{advice}")
         self._ending = _ending_of(function) + ",".join(sorted(ignore)).encode()
 
     def of(self, args: Arguments, named: Keywords) -> tuple[str, bytes]:
-        """Return the key of a call, and the bytes that follow its result if the key still means that call."""
+        """Return a call's key, and the suffix that a stored result must have to be valid for this call."""
         if self._signature is not None:
             bound = self._bind(self._signature, args, named)
             args, named = bound.args, bound.kwargs
@@ -72,14 +74,16 @@ class Keys:
             bound = signature.bind_partial(*args, **named)
             for each in map(signature.parameters.__getitem__, self._ignore):
                 bound.arguments[each.name] = _EMPTY.get(each.kind)
-            # Otherwise an ignored parameter after one with a default would lose its position.
+            # Apply the defaults, or an ignored parameter that follows a parameter with a default would lose its
+            # position.
             bound.apply_defaults()
             if not all(name in bound.arguments for name in signature.parameters):
                 signature.bind(*args, **named)  # raises the usual TypeError
         else:
             bound = signature.bind(*args, **named)
         parameters = [signature.parameters[name] for name in bound.arguments]
-        # Defaults are left out, not filled in: they need not be picklable. But `*args` needs all before it.
+        # Drop arguments that equal their defaults instead of filling defaults in, because defaults may not be
+        # picklable. If `*args` is used, all arguments before it must stay.
         if not any(each.kind is each.VAR_POSITIONAL and bound.arguments[each.name] for each in parameters):
             for each in parameters:
                 if each.kind is not each.POSITIONAL_ONLY and _is_same(
@@ -103,7 +107,7 @@ class Call:
         return stamp() + dumps_result(self.result) + self._ending
 
     def read(self, stored: bytes | None) -> float:
-        """Set `result`, and return its age in seconds; infinity if there is none that this code can use."""
+        """Load `result` from `stored` and return its age in seconds, or infinity if no usable result is stored."""
         # A pickle ends with a period. Earlier releases store nothing after it, and ignore any trailing bytes.
         if stored is None or (age := _age_of(stored)) >= self._age_max:
             return inf
@@ -133,7 +137,7 @@ class Stored(NamedTuple):
 
     @property
     def is_result(self) -> bool:
-        """Whether it is a result, and not the marker of a computation."""
+        """Whether this key holds a result, rather than the marker of a running computation."""
         return not self.key.endswith(COMPUTING.encode())
 
     def is_expired(self, age_max: float) -> bool:
@@ -144,8 +148,8 @@ class Stored(NamedTuple):
 class Budget:
     """Decides when a process evicts results, and which.
 
-    No key has the total size, because all callers would contend for it. Instead, a process measures the cache
-    whenever it has stored a quarter of the budget, and evicts until a quarter is free.
+    No key stores the total size, because all callers would contend for that key. Instead, a process measures the cache
+    each time it has stored a quarter of the budget, and evicts results until a quarter of the budget is free.
     """
 
     def __init__(self, budget: int | str) -> None:
@@ -157,7 +161,8 @@ class Budget:
             raise refused("budget", budget, 'a positive number of bytes, or a size such as "64 MiB"')
         #: The free bytes of the store, and when they were measured.
         self.free, self.measured = inf, -inf
-        # The share of the budget that the process with this id has stored since its last eviction.
+        # `_used` is the fraction of the budget that the process with the id `_process` has stored since its last
+        # eviction.
         self._process, self._used = 0, 0.0
 
     @property
@@ -168,7 +173,8 @@ class Budget:
     def spend(self, size: int) -> bool:
         """Count a new result, and return whether to evict before it is stored."""
         if self._process != os.getpid():
-            # From a random start, so that processes which store little each also evict often enough.
+            # Start from a random value, so that evictions happen often enough even if each process stores only a
+            # little.
             self._process, self._used = os.getpid(), _SLACK * secrets.SystemRandom().random()
         share = size / self.limit
         is_due = self._used + share > _SLACK
@@ -186,7 +192,7 @@ class Budget:
 
 
 class Method:
-    """A cached function in a class. Unlike a plain function, it can tell `invalidate` the instance."""
+    """A cached function defined in a class. Unlike a plain function, it can pass the instance to `invalidate`."""
 
     def __init__(self, call: Any) -> None:
         functools.update_wrapper(self, call)
@@ -207,7 +213,7 @@ class Method:
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        # It passes for a function, so that `inspect`, pydantic and other frameworks treat it as a method.
+        # Pretend to be a function, so that `inspect`, pydantic and other frameworks treat this object as a method.
         return FunctionType
 
     def __eq__(self, other: object) -> bool:
@@ -217,7 +223,7 @@ class Method:
         return hash(self._call)
 
     def __reduce__(self) -> str | tuple[object, ...]:
-        # The name leads to this object if it is a static method, and otherwise to its function.
+        # The qualified name resolves to this object for a static method, and to the wrapped function otherwise.
         target: object = inspect.getmodule(self._call)
         for name in self._call.__qualname__.split("."):
             target = getattr(target, name, None)
@@ -238,32 +244,36 @@ def checked_names(ignore: Iterable[str]) -> tuple[str, ...]:
 
 
 def stamp() -> bytes:
-    """Return the first line of each value of a cache, from which all releases read its age."""
+    """Return the timestamp line that starts each cached value. All releases read the value's age from it."""
     return f"{time.time()}\n".encode()
 
 
 def size_of(key: str | bytes, value: bytes) -> int:
-    """Return the bytes that an entry takes of the budget."""
+    """Return how many bytes of the budget an entry uses."""
     return len(key) + len(value) + _KEY_OVERHEAD
 
 
 def _age_of(stored: bytes) -> float:
-    # The absolute value, because a clock that was set back must not keep a result forever.
+    # Use the absolute value, so that setting the clock back does not keep a result forever.
     return abs(time.time() - float(stored.partition(b"\n")[0]))
 
 
 def _is_same(value: object, default: object) -> bool:
-    # Not `==`: 1 and True are different arguments. Other objects may be sentinels, which differ only in identity.
+    # Avoid `==`, because 1 and True are different arguments. Objects that are not plain data may be sentinels, so they
+    # are compared only by identity.
     return value is default or (isinstance(default, _DATA) and digest_of(value) == digest_of(default) != "")
 
 
 def _ending_of(function: Callable[..., object]) -> bytes:
-    """Return the bytes that follow a function's results: with other parameters or defaults, a key means another call."""
+    """Return the suffix that is stored after a function's results, which identifies its signature.
+
+    With different parameters or defaults, the same key would mean a different call.
+    """
     try:
         parameters = inspect.signature(function).parameters.values()
-    except ValueError:  # some compiled functions have none
+    except ValueError:  # some compiled functions have no signature
         return b"\n-"
-    # Other defaults, such as connections, may differ from process to process.
+    # Only plain defaults are included, because others, such as connections, may differ between processes.
     plain = (*_DATA, enum.Enum, type(None))
     described = [
         (each.name, digest_of(each.default) if isinstance(each.default, plain) else "") for each in parameters

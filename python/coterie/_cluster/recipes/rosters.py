@@ -13,9 +13,9 @@ from coterie.exceptions import ConfigError, UnknownNodeError
 
 log = logging.getLogger("coterie.client")
 
-# Seconds for which an address stays listed when its key vanishes just after an outage: the outage may have ended
-# the lease of a living process, which needs a moment to register again. Balancers keep the last addresses of a
-# list that becomes empty for as long.
+# How many seconds an address stays listed if its key vanishes just after an outage. The outage may have ended the lease
+# of a live process, which needs a moment to register again. If the list becomes empty, balancers keep its last
+# addresses for the same time.
 _REPRIEVE = 2.0
 
 
@@ -32,33 +32,36 @@ class Balancer(Protocol):
 
 
 class Roster:
-    """The addresses of a service, with grace periods for those that may have vanished only by an outage."""
+    """The addresses of a service, with grace periods for those that may have vanished only because of an outage."""
 
     def __init__(self, name: str, ttl: float) -> None:
         self._name, self._ttl = name, ttl
-        #: By their keys. Each change makes a new dict and new lists, because readers take no lock.
+        #: The addresses, by store key. Each change creates a new dict and new lists, because readers take no lock.
         self.addresses: dict[bytes, str] = {}
-        #: The visible list: addresses with keys, and addresses in a grace period, which ends at the given time.
+        #: `listed` is the visible list: the addresses that have keys, plus those in a grace period. `reprieved` maps
+        #: each address in a grace period to the time at which that period ends.
         self.listed: list[str] = []
         self.reprieved: dict[str, float] = {}
-        #: The balancers' backends: the listed addresses or, until the given time, the last nonempty list.
+        #: The balancers' backends. These are the listed addresses or, if there are none, the last nonempty list until
+        #: `_backends_until`.
         self.backends: list[str] = []
         self._backends_until = inf
-        #: Until when the cluster counts as just back from an outage.
+        #: Until this time, the cluster is considered to be recovering from an outage.
         self.unsettled_until = 0.0
         #: While a probe waits for its response: the time at which the wait counts as an outage.
         self.answer_due = inf
-        #: A layer comes before the balancer that it wraps, because a layer also has to check new backends.
+        #: The balancers to update. A layer is listed before the balancer that it wraps, because the layer also has to
+        #: check new backends.
         self.balancers: list[weakref.ref[Balancer]] = []
 
     def install(self, entries: Iterable[Entry], now: float) -> None:
         """Replace the addresses with those of all keys."""
-        # In the order of the registrations, as events would have given them.
+        # Sort by registration order, which is the order in which events would have delivered the addresses.
         registrations = sorted(entries, key=lambda entry: entry.create_revision)
         self._change({entry.key: entry.value.decode() for entry in registrations}, now)
 
     def apply(self, events: list[Event], now: float) -> None:
-        """Take changes of the keys."""
+        """Apply changes to the keys."""
         addresses = dict(self.addresses)
         for event in events:
             if event.value is None:
@@ -68,7 +71,7 @@ class Roster:
         self._change(addresses, now)
 
     def note_probe(self, now: float, *, is_down: bool) -> None:
-        """Take the result of a probe of the cluster, and end the grace periods that are over."""
+        """Record the result of a cluster probe, and end the grace periods that have expired."""
         if is_down or now > self.answer_due:
             self.unsettled_until = now + self._ttl
         self.answer_due = inf
@@ -87,7 +90,7 @@ class Roster:
         self._update(balancer, {*taken})
 
     def hand_over(self, service: object) -> None:
-        """Make a service the source of the balancers, which then keep it alive."""
+        """Set `service` as the source of the balancers, so that they keep it alive."""
         for each in self.balancers:
             if (balancer := each()) is not None:
                 balancer._source = service  # noqa: SLF001 - the other half of `Balancer._follow`
@@ -134,7 +137,8 @@ class Roster:
         for change, address in changes:
             try:
                 change(address)
-            except BaseException as error:  # of the program, as in the labels of a `Trusted` layer
+            # The error may come from the program's own code, such as the labels of a `Trusted` layer.
+            except BaseException as error:
                 is_done = (address in balancer.backends) == (address in now)
                 if is_done and isinstance(error, (ConfigError, UnknownNodeError)):
                     continue  # the program has made the same change

@@ -1,7 +1,7 @@
 """Stored values whose class has changed. Fields and members of enums are matched by their names.
 
-A pickle alone does not allow that: it has the values of a named tuple by position, and does not tell a field from
-another attribute. So `pickles` stores the shape of each class beside it.
+A pickle alone is not enough for that, because it stores the values of a named tuple by position, and does not
+distinguish fields from other attributes. So `pickles` stores the shape of each class next to the pickle.
 """
 
 from __future__ import annotations
@@ -20,7 +20,8 @@ from collections.abc import Callable, Iterable
 from enum import Enum, EnumType, Flag
 from typing import Any, ClassVar, Self
 
-#: How a class pickles its instances, and then the names of its fields. An enum has a checksum of its members instead.
+#: A shape lists the form in which a class pickles its instances, followed by its field names. For an enum, a checksum
+#: of its members replaces the field names.
 Shape = list[str]
 #: For values that were stored without a shape.
 UNKNOWN: Shape = ["unknown"]
@@ -53,7 +54,7 @@ def shape_of(kind: type) -> Shape | None:
         getattr(kind, name) is getattr(object, name) for name in ("__reduce__", "__reduce_ex__")
     )
     form = None
-    if restorer == "dataclasses":  # frozen, and with slots
+    if restorer == "dataclasses":  # a frozen dataclass with slots
         form = "list"
     elif restorer is None and kind.__getstate__ is object.__getstate__:
         form = "slots" if slots_of(kind) else "dict"
@@ -61,7 +62,7 @@ def shape_of(kind: type) -> Shape | None:
 
 
 def model_fields(kind: type) -> dict[str, Any]:
-    """Return pydantic's descriptions of the fields of a class; none if it is not one of pydantic's."""
+    """Return pydantic's field descriptions for a class, or an empty dict if it is not a pydantic class."""
     fields = vars(kind).get("__pydantic_fields__", vars(kind).get("model_fields"))
     return fields if isinstance(fields, dict) and hasattr(kind, "__pydantic_validator__") else {}
 
@@ -88,7 +89,8 @@ def defaults_of(kind: Any) -> dict[str, Callable[[], object] | None]:
 def _validated(kind: Any, state: dict[str, object], name: str) -> object:
     """Return the value of one field as a pydantic model validates it, or raise `ShapeError`."""
     try:
-        # In a copy, because the validators of the whole model run too, and have seen the other fields before.
+        # Validate on a copy, because the model-level validators run too, and they have already processed the other
+        # fields once.
         (model := kind.__new__(kind)).__setstate__(copy.deepcopy(state))
         kind.__pydantic_validator__.validate_assignment(model, name, vars(model)[name])
     except Exception as error:
@@ -102,10 +104,11 @@ def slots_of(kind: type) -> list[str]:
 
 
 def reduced_by_name(member: Enum) -> object:
-    """Return how to pickle a member of an enum by its name, in a way that needs no code of ours to be read."""
+    """Return a reduce value that pickles an enum member by name, and that can be loaded without Coterie's code."""
     kind = type(member)
     if isinstance(member, Flag):
-        # A combination is stored as its bits, even if it has a name: a later release may add to that name.
+        # A combination of flags is stored as its individual flags even if it has a name, because a later release may
+        # add flags to that name.
         bits = [each for each in type(member) if each.value.bit_count() == 1 and each in member]
         unnamed = member.value - sum(each.value for each in bits)
         if len(bits) > 1 and not unnamed:
@@ -118,7 +121,7 @@ def reduced_by_name(member: Enum) -> object:
 
 
 class StandIn:
-    """Gives a migration a stored value that its class can no longer hold: its fields, or a member's `name`."""
+    """Shows a migration a stored value that its class can no longer hold: its fields, or an enum member's `name`."""
 
     _shape: ClassVar[Shape]
     _note: ClassVar[Callable[[StandIn], None]]
@@ -153,7 +156,7 @@ class StandIn:
 
 
 def can_hold(kind: type, stored: Shape) -> bool:
-    """Return whether a class has room for the stored fields, and for leaving new ones to a migration."""
+    """Return whether a class's instances can hold the stored fields, and leave new fields to a migration."""
     has_dict = kind.__dictoffset__ and not issubclass(kind, tuple)
     if stored[0] in ("enum", "unknown") or (has_dict and kind.__weakrefoffset__):
         return True
@@ -166,7 +169,7 @@ def _by_name(shape: Shape, state: Any) -> dict[str, object]:
     """Return the pickled state of a dataclass as a dict."""
     if shape[0] == "list":
         return dict(zip(shape[1:], state, strict=True))
-    # A tuple has the attributes, and the slots.
+    # A tuple state holds two dicts: the ordinary attributes and the slots.
     return dict((state[0] or {}) | state[1] if isinstance(state, tuple) else state)
 
 
@@ -179,7 +182,7 @@ class Unconverted:
         self.stand_ins: dict[type, type] = {}
 
     def stand_in(self, kind: type, stored: Shape) -> type:
-        """Return the class for those stored values of a class that it cannot hold."""
+        """Return the stand-in class for the stored values that `kind` can no longer hold."""
         reason = f"migrate has left a stored {kind.__name__} that the class can no longer hold"
         note = staticmethod(lambda value: self.add(value, [], [], reason))
         if kind not in self.stand_ins:
@@ -187,7 +190,7 @@ class Unconverted:
         return self.stand_ins[kind]
 
     def add(self, value: object, removed: list[str], missing: list[str], reason: str) -> None:
-        """Note a value with the attributes that it has to lose, and those that it has to get."""
+        """Record a value, with the attributes that the migration must remove and those that it must add."""
         self._values.append((weakref.ref(value), removed, missing, reason))
 
     def check(self) -> None:
@@ -209,17 +212,17 @@ class Unconverted:
 
 
 class ShapeUnpickler(pickle._Unpickler):  # noqa: SLF001 - the version in Python has no public name
-    """Fits values to classes whose shape has changed. It is the slow unpickler, because only that one has hooks."""
+    """Adapts values to classes whose shape has changed. It is based on the slow unpickler, which alone has hooks."""
 
     stack: list[Any]
     metastack: list[list[object]]
     #: Each dict and set by its id, with the keys that it has received.
     keys: dict[int, tuple[object, set[object]]]
-    #: The stored shapes of those classes.
+    #: The stored shape of each class whose shape has changed.
     changed: dict[type, Shape]
     #: The class of the shared object, which gets new attributes from its factory.
     whole: type
-    #: Takes the values that do not fit, before a migration.
+    #: Collects the values that do not fit their classes, ahead of a migration.
     unconverted: Unconverted | None
 
     def _reduce(self) -> None:
@@ -276,7 +279,7 @@ class ShapeUnpickler(pickle._Unpickler):  # noqa: SLF001 - the version in Python
         instance, state = self.stack[-2:]
         kind = type(instance)
         stored = self.changed.get(kind)
-        # Release 0.3.0 stored no shapes, also for dataclasses with slots and for models.
+        # Release 0.3.0 stored no shapes, not even for dataclasses with slots or for pydantic models.
         is_as_stored = stored is UNKNOWN and (isinstance(state, list) or "__pydantic_extra__" in state)
         if stored is None or stored[0] == "tuple" or is_as_stored:
             self._usual[pickle.BUILD[0]](self)
@@ -328,7 +331,8 @@ class ShapeUnpickler(pickle._Unpickler):  # noqa: SLF001 - the version in Python
         """Return the stored attributes of a value with the defaults of its new fields, or raise `ShapeError`."""
         stored, defaults = self.changed[kind][1:], defaults_of(kind)
         if not stored:
-            # Private attributes were probably no fields, and a field that `__init__` does not take may have no value.
+            # Without a shape, guess the stored fields: private attributes were probably not fields, and a field with
+            # `init=False` may have existed without a value.
             stored = [name for name in values if name in defaults or not name.startswith("_")]
             stored += [
                 name for name, one in getattr(kind, "__dataclass_fields__", {}).items() if not one.init
@@ -342,7 +346,8 @@ class ShapeUnpickler(pickle._Unpickler):  # noqa: SLF001 - the version in Python
             return values
         missing = [name for name in added if defaults[name] is None]
         methods = [name for name in removed if inspect.isfunction(getattr(kind, name, None))]
-        # A renamed field would get its default, and a stored field would hide a method.
+        # These changes need a migration, because a renamed field would be reset to its default, and a stored field
+        # would hide a method of the same name.
         if missing or methods or (added and removed):
             reason = (
                 f"a stored {kind.__name__} has the fields {removed}, and its class has {added + methods} instead"

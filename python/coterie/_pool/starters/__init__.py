@@ -36,7 +36,7 @@ class Starter:
         return 0
 
     def dismiss(self) -> None:
-        """Prepare for the end: all workers were told to end, and no more will be started."""
+        """Prepare for shutdown: all workers have been told to exit, and no more will be started."""
 
     def workers(self) -> list[Any]:
         """Return the workers, as objects like `multiprocessing.Process`."""

@@ -16,13 +16,14 @@ from coterie._pool.starters.templates import ForkedTemplate, FreshTemplate
 from coterie._pool.template import Plan
 from coterie._pool.worker import WorkerEnvironment
 
-# Creating a lock or a queue (as tqdm does) fixes the default start method, and sets `_actual_context` to the
-# same object as a call of `set_start_method` with that method would. With a new object as the default context, the
-# two differ from now on.
+# Creating a lock or a queue (as tqdm does) locks in the default start method. It sets `_actual_context` to the same
+# object that calling `set_start_method` with that method would. Installing a new object as the default context makes
+# the two cases distinguishable from here on.
 _state: Any = contexts._default_context  # noqa: SLF001 - multiprocessing has no public way to tell
 _default = _state._default_context = type(_state._default_context)()  # noqa: SLF001 - the same
-# The context that may have been fixed by default before this module was loaded. That is only possible if
-# `multiprocessing.synchronize` is loaded, which contains the locks; otherwise the user has chosen the method.
+# The context that may have been locked in by default before this module was loaded. That can happen only if
+# `multiprocessing.synchronize`, which defines the locks, is already loaded. Otherwise, any method that is set was
+# chosen by the user.
 _before = _state._actual_context if "multiprocessing.synchronize" in sys.modules else None  # noqa: SLF001 - the same
 
 
@@ -31,7 +32,8 @@ def chosen_method(context: contexts.BaseContext | None) -> str | None:
     if context is not None:
         return context.get_start_method()
     actual = _state._actual_context  # noqa: SLF001 - `get_start_method` cannot tell a choice from the default
-    # marimo's kernel has inherited the method by which it was started itself.
+    # In marimo's kernel, the start method is not the user's choice: it is inherited from how the kernel itself was
+    # started.
     if actual is None or actual is _default or notebooks.is_marimo():
         return None
     method: str = actual.get_start_method()
@@ -75,8 +77,8 @@ def choose_starter(
     except (RuntimeError, TypeError, AttributeError, pickle.PicklingError) as error:
         if isinstance(error, RuntimeError) and "fork context" not in str(error):
             raise
-        # Objects that cannot be pickled, like tqdm's lock, reach only workers that are forked from this process, as
-        # those of multiprocessing's own pool are.
+        # Fork anyway, as multiprocessing's own pool does. Objects that cannot be pickled, such as tqdm's lock, can
+        # reach only workers that are forked from this process.
         return ForkedTemplate(plan)
     forks.warn(obstacle)
     return fresh

@@ -19,7 +19,7 @@ from coterie._pool.worker import WorkerEnvironment, work
 
 
 class _Work:
-    """A worker's target. multiprocessing pickles it while it starts the worker: only then can descriptors be passed."""
+    """A worker's target. It is pickled while the worker starts, which is the only time descriptors can be passed."""
 
     def __init__(self, starter: ByContext, worker: int) -> None:
         self._starter, self._worker = starter, worker
@@ -27,7 +27,7 @@ class _Work:
     def __reduce__(self) -> tuple[object, ...]:
         starter, worker = self._starter, self._worker
         passed = [reduction.DupFd(each) for each in (starter.sentinel, *starter.files[worker])]
-        # By value where a new interpreter could not import the initializer or its arguments.
+        # Pickle the initializer and its arguments by value if a new interpreter could not import them.
         begin = dump_by_value(starter.begin, starter.main)
         return _received, (passed, len(starter.files), worker, starter.environment, begin)
 
@@ -61,7 +61,8 @@ def _importable_main() -> Iterator[None]:
 def _allowed_children() -> Iterator[None]:
     """Let a daemonic process have children.
 
-    multiprocessing forbids it, because the children would outlive a killed parent. Workers end with their parent.
+    multiprocessing forbids this, because the children would outlive a killed parent. It is safe here, because workers
+    exit with their parent.
     """
     config: dict[str, object] = processes.current_process()._config  # type: ignore[attr-defined]  # noqa: SLF001 - `daemon` is read-only once a process runs
     daemon = config.get("daemon")
@@ -93,9 +94,9 @@ class ByContext(Starter):
 
     def start(self, worker: int) -> int:
         with self._lock:
-            # A child inherits the signal mask of the thread that starts it. The pool's own thread, which may
-            # run this, blocks all signals.
-            # A Ctrl-C in the terminal must not end a worker that is about to begin.
+            # A child inherits the signal mask of the thread that starts it, and this may be the pool's own thread,
+            # which blocks all signals. So use the saved mask. Block SIGINT too, because Ctrl-C in the terminal must not
+            # kill a worker that is just starting.
             mask = signal.pthread_sigmask(signal.SIG_SETMASK, {*self._mask, signal.SIGINT})
             try:
                 with _importable_main(), _allowed_children():
@@ -103,7 +104,8 @@ class ByContext(Starter):
                     process.name = process.name.replace("Process", self._kind)
                     process.start()
             except (ConnectionError, EOFError) as error:
-                # Recent Pythons import the script in the fork server already.
+                # Recent Python versions import the script in the fork server, so a missing guard already causes an
+                # error here.
                 error.add_note(
                     "a worker ended before it could work: is the pool opened under `if __name__ == '__main__':`?"
                 )

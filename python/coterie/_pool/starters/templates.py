@@ -27,7 +27,7 @@ def _children() -> set[object]:
 
 
 def _next_number() -> int:
-    """Return the number of this process's next child."""
+    """Return the next multiprocessing process number for a child of this process."""
     return int(next(process._process_counter))  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
 
 
@@ -87,22 +87,24 @@ class _FirstWorkers:
         self._popen, self._template = self, template
 
     def poll(self) -> int:
-        """Replace this entry by the workers: a child that returns a number is removed."""
+        """Replace this entry with the real workers. multiprocessing removes a child whose `poll` returns a number."""
         self._template.workers()
         return 0
 
 
 class _Template(Starter, abc.ABC):
-    """The pool's side of a template, the process from which workers are forked."""
+    """The pool's side of a template, the process from which workers are forked.
+
+    Requests and replies carry no identifier, so only the thread that holds the lock may use the channel.
+    """
 
     starts_early = True
 
     def __init__(self, plan: Plan) -> None:
-        # Requests and replies carry no identifier, so only the thread that holds the lock may use the channel.
         super().__init__()
         self._plan = plan
-        # Workers watch the read ends of these pipes. They report the end of file when this process ends, however
-        # it ends.
+        # Workers watch the read ends of these pipes. The pipes report end of file when this process exits, for whatever
+        # reason.
         self._alive: list[int] = []
         self._connect()
         self._pid = 0
@@ -125,13 +127,13 @@ class _Template(Starter, abc.ABC):
         """Start the template's process."""
 
     def renew(self) -> None:
-        """Start another template in place of one that has died, for lack of memory, say. The old workers keep running."""
+        """Replace a template that has died, for example from lack of memory. The old workers keep running."""
         with self._lock:
             self._channel.close()
             with contextlib.suppress(OSError):
                 os.waitpid(self._pid, 0)
             self._numbers.clear()
-            # The workers that are still running keep their numbers, so the new template starts none by itself.
+            # The surviving workers keep their process numbers, so the new template starts workers only on request.
             self.starts_early = False
             self._connect()
             self._launch()
@@ -157,7 +159,7 @@ class _Template(Starter, abc.ABC):
         return pid
 
     def _read_first_pid(self) -> None:
-        """Read the process id of the next of the first workers."""
+        """Read the next process id that the template has sent for its first workers."""
         worker, number = self._numbers.popleft()
         self._begun[worker] = self._register_worker(worker, number, self._read_reply())
 
@@ -261,13 +263,13 @@ class ForkedTemplate(_Template):
         if self._pid == 0:
             with template.until_exit():
                 signal.signal(signal.SIGINT, signal.SIG_IGN)
-                # Checked again in the child: a thread may have begun an import between the parent's check and
-                # the fork.
+                # Check again in the child, because a thread may have begun an import between the parent's check and the
+                # fork.
                 if reports >= 0 and forks.importers():
                     os.write(initializer.report, _IMPORT)
                     os._exit(0)
-                # With the parent's ends open here, neither the template nor its workers would see the end of
-                # file.
+                # Close the parent's ends of the channel and pipes. Otherwise neither the template nor its workers would
+                # see end of file.
                 self.leave()
                 template.serve(self._theirs, self._plan)
         self._theirs.close()
@@ -308,7 +310,7 @@ class ForkedTemplate(_Template):
 
     def _abandon(self) -> None:
         """Kill the template, and all workers that it has started."""
-        # The template first, so that it forks no more workers while their process ids are read.
+        # Kill the template first, so that it forks no more workers while their process ids are read.
         os.kill(self._pid, signal.SIGKILL)
         os.waitpid(self._pid, 0)
         self._pid = 0
@@ -339,7 +341,7 @@ class FreshTemplate(_Template):
         for key in ("init_main_from_name", "init_main_from_path"):
             preparation.pop(key, None)
         preparation["start_method"] = "fork"
-        # multiprocessing pickles its locks, queues and descriptors only while it believes that a child is
+        # multiprocessing pickles its locks, queues and descriptors only while it believes that a child is being
         # spawned.
         set_spawning_popen(self)  # type: ignore[arg-type]
         try:
@@ -359,7 +361,8 @@ class FreshTemplate(_Template):
         # Sockets and files in the plan are inherited under the same descriptor numbers.
         own = (data, self._plan.sentinel, self._theirs.fileno())
         kept = {*own, *self._lent, *(file for each in self._plan.files for file in each)}
-        # The interpreter inherits the mask: a Ctrl-C in the terminal must not end it before it can ignore that.
+        # Block SIGINT. The new interpreter inherits the signal mask, so Ctrl-C in the terminal cannot kill it before it
+        # has started to ignore SIGINT.
         mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
         try:
             self._pid = util.spawnv_passfds(command, arguments, sorted(kept))
@@ -368,7 +371,7 @@ class FreshTemplate(_Template):
         self._theirs.close()
         os.close(self._plan.sentinel)
         os.close(data)
-        # Written after the start, because the plan may be larger than the pipe's buffer.
+        # Write the plan only after the process has started, because the plan may be larger than the pipe's buffer.
         with open(pipe, "wb") as out:  # noqa: PTH123 - a descriptor
             out.write(sent)
 

@@ -25,7 +25,8 @@ class Threads(Starter):
         self.names: Iterator[str | None] = (
             options.name and f"{options.name}-{each}" for each in itertools.count(1)
         )
-        # Threads that tasks start inherit this. A pool's task that never ends must not keep the interpreter from exiting.
+        # A pool's threads are daemonic, because a task that never ends must not keep the interpreter from exiting.
+        # Threads that tasks start inherit this setting.
         self._daemon = None if options.is_executor else True
 
     def start(self, worker: int) -> int:

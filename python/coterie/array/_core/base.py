@@ -1,7 +1,7 @@
 """The state of an array, and the functions that create, read and change it.
 
-`Array` in `_array` adds the methods, which call functions of nearly all modules. So those modules cannot import it:
-they use its base class to recognize an array, and `new_array` to create one.
+`Array` in `_array` adds the methods, which call functions in nearly all modules. So those modules cannot import
+`Array`. They use its base class to recognize an array, and `new_array` to create one.
 """
 
 from __future__ import annotations
@@ -36,8 +36,9 @@ class State:
 class BaseArray:
     """The fields of an array."""
 
-    # There are no `__slots__`: with them, no class could derive from both this one and Dask's.
-    # This is dask's value. is_operand() leaves an operation to a class with a higher one.
+    # This class has no `__slots__`, because with them no class could derive from both this class and Dask's.
+
+    # The priority is the same as Dask's. `is_operand()` defers an operation to any class with a higher priority.
     __array_priority__ = 11
 
     chunks: Chunks
@@ -45,9 +46,9 @@ class BaseArray:
     _state: State
 
 
-# Each `BaseArray` is an `Array`, so isinstance() gives the same for both. Type checkers and editors see the methods;
-# at run time, call them on an instance, as the class under this name lacks them.
-# This import is the package's only cycle: the routines return an `Array`, whose methods are routines.
+# At run time, `Array` is an alias of `BaseArray` here. Every `BaseArray` instance is an `Array`, so `isinstance()`
+# gives the same result for both. Type checkers and editors see the methods, but the alias lacks them, so call them on
+# an instance. This import is the package's only cycle: the routines return an `Array`, whose methods are routines.
 if TYPE_CHECKING:
     from coterie.array._array import Array
 else:
@@ -64,7 +65,8 @@ def register_array_class(subclass: type[Array]) -> None:
 
 def new_array(node: ArrayNode | None, chunks: Chunks, dtype: DType, unresolved: object = None) -> Array:
     """Create an array from an expression of the engine, or from an `Unresolved`."""
-    array = object.__new__(_array_class)  # the constructor takes the arguments of dask's class
+    # Bypass the constructor, which takes the arguments of Dask's array class.
+    array = object.__new__(_array_class)
     array.chunks, array.dtype = chunks, dtype
     array._state = State(node, unresolved)
     return array
@@ -93,10 +95,11 @@ def assign(array: BaseArray, other: BaseArray) -> None:
     refuse_in_trace()
     state, new = state_of(array), state_of(other)
     state.node, state.unresolved = new.node, new.unresolved
-    if array.dtype.kind in "SUMm":  # the width of text, or the unit of times, may be known only now
+    # The string width or the time unit may not have been known until this point.
+    if array.dtype.kind in "SUMm":
         array.dtype = other.dtype
-    # Both describe the old elements: Dask would mistake this array for the old one, and a reduction would
-    # read the old windows.
+    # Clear `token` and `windows`, which describe the old elements. Otherwise Dask would mistake this array for the old
+    # one, and a reduction would read the old windows.
     state.token = state.windows = None
 
 
@@ -109,7 +112,10 @@ def is_same(one: BaseArray, other: BaseArray) -> bool:
 
 
 def map_arrays(change: Callable[[Any], object], thing: Any, kind: type | None = None) -> Any:
-    """Replace the arrays, or objects of `kind`, among arguments by `change(array)`, in nested lists, tuples and dicts, too."""
+    """Replace each array in `thing` with `change(array)`, also inside nested lists, tuples and dicts.
+
+    If `kind` is given, objects of that type are replaced instead of arrays.
+    """
     if isinstance(thing, kind or Array):
         return change(thing)
     # Subclasses are left alone, since their constructors may take other arguments.
@@ -130,7 +136,7 @@ def arrays_in(things: object) -> list[Array]:
 
 
 def is_unresolved(thing: Any) -> bool:
-    """Whether this array, or any that `map_arrays` would visit, is one that the engine cannot represent."""
+    """Whether `thing` is or contains an array that the engine cannot represent. It is searched as in `map_arrays`."""
     if isinstance(thing, Array):
         return state_of(thing).unresolved is not None
     if type(thing) in (list, tuple) or (isinstance(thing, tuple) and hasattr(thing, "_make")):

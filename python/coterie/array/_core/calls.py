@@ -1,4 +1,4 @@
-"""Python functions that the engine calls on blocks: users', and NumPy's where the engine has no loop."""
+"""Python functions that the engine calls on blocks: user functions, and NumPy functions that have no engine loop."""
 
 from __future__ import annotations
 
@@ -26,14 +26,14 @@ from coterie.array._core.threads import inside, this_thread
 from coterie.array._core.types import Chunks, DType, DTypeLike, NDArray, Span
 from coterie.exceptions import InternalError
 
-#: Computes a block of a result from its number, its region, and the blocks of its inputs.
+#: Computes one block of a result from the block's index, its region, and the input blocks.
 OnBlocks = Callable[[Block, Region, list[NDArray]], object]
 #: The inputs of a call, each with a span for each of its axes.
 Inputs = Sequence[tuple[Array, Sequence[Span]]]
 
 
 def _computing(function: Callable[..., object], *arguments: object) -> NDArray:
-    """Call a function for the engine, and mark the thread meanwhile."""
+    """Call a function on behalf of the engine, marking this thread as computing during the call."""
     before, this_thread.is_computing = this_thread.is_computing, True
     try:
         return np.asarray(function(*arguments))
@@ -49,14 +49,14 @@ def as_numpy(block: ArrayBlock | NDArray, dtype: DType) -> NDArray:
 
 
 def is_open(dtype: DType) -> bool:
-    """Whether a dtype lacks the width of text or the unit of times, which then depend on the elements."""
+    """Whether a dtype has no string width or time unit, so that the elements determine it."""
     if dtype.kind in "Mm":
         return np.datetime_data(dtype)[0] == "generic"
     return dtype.kind in "SU" and not dtype.itemsize
 
 
 def check_width(dtype: DType, name: str) -> None:
-    """Refuse text without a width where memory is set aside before the elements are known."""
+    """Reject a string dtype without a width, where memory is allocated before the elements are known."""
     if dtype.kind in "SU" and not dtype.itemsize:
         raise TypeError(f"{name} needs the width of its text; say dtype='{dtype.kind}20', for example")
 
@@ -122,7 +122,7 @@ def elementwise(
 ) -> ArrayNode:
     """Return an expression that calls an elementwise function.
 
-    The engine may give it blocks of any shape, as long as all have the same.
+    The engine may pass the function blocks of any shape, as long as all blocks in one call have the same shape.
     """
     check_width(dtype, name)
     kinds = [array.dtype for array in arrays]
@@ -153,9 +153,9 @@ def whole(
     dtype: DTypeLike | None,
     overwrites: bool = False,
 ) -> Array:
-    """Return an array that one call of a function on whole arrays computes.
+    """Return an array that is computed by a single call of a function on whole arrays.
 
-    A function that `overwrites` them gets copies, which it may return. Very large copies are stored in files.
+    If the function `overwrites` its inputs, it gets copies, which it may return. Very large copies are stored in files.
     """
 
     def apply(_block: Block, _region: Region, blocks: list[NDArray]) -> object:
@@ -169,7 +169,7 @@ def whole(
     return on_blocks(apply, name, inputs, cuts, dtype, chunks, borrows=not overwrites)
 
 
-PIECE = 1 << 19  # the number of elements in a piece, of all arrays together
+PIECE = 1 << 19  # the number of elements in a piece, summed over all arrays
 
 
 def in_pieces(
@@ -206,8 +206,8 @@ def in_pieces(
     row = sum(array.size // array.shape[axis] for array, axis in cut_inputs)
     if longest is None or row * lengths[longest] <= PIECE:
         return whole(function, name, arrays, chunks, dtype)
-    # Each array proposes cuts between the blocks of its file or function. The coarsest proposal wins, so that
-    # its long blocks are not cut.
+    # Each array proposes cuts between the blocks of its file or function. The coarsest proposal wins, so that the array
+    # with the longest blocks does not have them split.
     parts = min((node(array).cuts(axis, max(PIECE // row, 1)) for array, axis in cut_inputs), key=len)
     pieces = list(pairwise(parts))
     cuts = [[0, sum(parts)] for parts in chunks]
@@ -219,13 +219,14 @@ def in_pieces(
         cut_axis = list(output).index(longest)
         cuts[cut_axis] = parts
     inputs: list[tuple[Array, Sequence[Span]]] = []
-    taken: list[tuple[int, bool]] = []  # for each array its input, and whether that is transposed
+    # For each array: its index in `inputs`, and whether that input is transposed.
+    taken: list[tuple[int, bool]] = []
     for array, axes in zip(arrays, letters, strict=True):
         spans = [
             (cut_axis, pieces) if one == longest and length > 1 else None
             for one, length in zip(axes, array.shape, strict=True)
         ]
-        # `x.T @ x` reads x once.
+        # Reuse an input that is the same array or its transpose, so that `x.T @ x` reads `x` only once.
         views = [(array, spans, False), (array.T, spans[::-1], True)]
         known = [
             (number, turned)
@@ -258,7 +259,10 @@ def _chunked_letter(
     chunks: Chunks,
     lengths: Mapping[Hashable, int],
 ) -> Hashable:
-    """Return the letter along which the largest array reads the most chunks, if each call then needs little else."""
+    """Return the letter of the axis along which the largest array has the most chunks.
+
+    Return None if cutting along that axis would make each call need too much other data.
+    """
     main, axes = max(zip(arrays, letters, strict=True), key=lambda pair: pair[0].size)
     grid = node(main).grid() if main.size > PIECE else None
     counts = {one: len(cuts) - 1 for one, cuts in zip(axes, grid or (), strict=False) if one in lengths}
@@ -271,7 +275,7 @@ def _chunked_letter(
 
 
 def function_of(array: Array) -> BlockFunction:
-    """Return the function of the call that has just made an array, so that its fields can be set."""
+    """Return the `BlockFunction` of the call that just created `array`, so that its fields can be set."""
     operation = last_operation(node(array))
     if not isinstance(operation, Call):
         raise InternalError("the array is not the result of a function")
@@ -279,19 +283,20 @@ def function_of(array: Array) -> BlockFunction:
 
 
 def _is_transposed(array: Array) -> bool:
-    """Whether a matrix is the transpose of another one, which is then computed along its own rows."""
+    """Whether a matrix is the transpose of another matrix, which is then computed along its own rows."""
     if array.ndim != 2:
         return False
     operation = last_operation(node(array))
-    # Each entry is an axis of the result, a start and a step: these exchange the two axes.
+    # Each entry is a result axis, a start and a step. This particular list swaps the two axes.
     return isinstance(operation, View) and operation.axes == [(1, 0, 1), (0, 0, 1)]
 
 
 def block_cuts(array: Array, whole_axes: Sequence[int] = ()) -> list[list[int]]:
-    """Return the bounds of blocks of about `PIECE` elements, along each axis. They follow the chunks that the array reads."""
+    """Return the bounds along each axis of blocks of about `PIECE` elements, following the source's chunks."""
     grid = node(array).grid() or [[0, length] for length in array.shape]
     chunks = [tuple(np.diff(cuts).tolist()) for cuts in grid]
-    # A block takes a slice of each chunk along its whole axes. Very thin ones would cost more than the work.
+    # A block takes a slice of every chunk along `whole_axes`. Enlarge the block if those slices would be very thin,
+    # because reading them would cost more than the work itself.
     size = min(max(math.prod(len(chunks[axis]) for axis in whole_axes) << 13, PIECE), 8 * PIECE)
     for axis in whole_axes:
         chunks[axis] = (array.shape[axis],)
@@ -309,7 +314,8 @@ def long_cuts(array: Array, axis: int, least: int, end: int) -> list[list[int]]:
     for cut in cuts[axis]:
         if cut - starts[-1] >= least and cut < end:
             starts.append(cut)
-    if len(starts) < len(cuts[axis]) // 2:  # longer blocks are cut along the other axes
+    # The blocks have become longer, so cut them again along the other axes.
+    if len(starts) < len(cuts[axis]) // 2:
         longest = int(np.diff([*starts, end]).max())
         cuts = block_cuts(array[(*(slice(None),) * axis, slice(longest))], [axis])
     cuts[axis] = [*starts, end]
@@ -352,7 +358,7 @@ def node(array: Array) -> ArrayNode:
     known_shape(array)
     if array.dtype.hasobject:
         raise ValueError("this operation does not support arrays of objects; convert them by astype()")
-    # Only the lengths of its inputs are unknown, so it is a computation of its own within this one.
+    # Only the lengths of the array's inputs are unknown, so compute the array as a separate, nested computation.
     nested = whole(array.copy().compute, "compute", [], array.chunks, array.dtype)
     function_of(nested).is_nested = True
     return node(nested)

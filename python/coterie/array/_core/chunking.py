@@ -16,7 +16,7 @@ from coterie.array._core.types import Chunks, DType, Shape
 
 # The size of an "auto" chunk in bytes, which is dask's default.
 TARGET = 128 << 20
-# How much longer than the mean chunk of their source the chunks of selected elements may get, as in dask.
+# As in Dask, a chunk of selected elements may be up to this many times as long as the source's mean chunk.
 TOLERANCE = 1.25
 
 
@@ -53,7 +53,8 @@ def normalize(
         and len(chunks) == len(shape)
         and min(chunks) > 0
     ):
-        _check_known(shape)  # the usual case, without the checks of the others
+        # This is a fast path for the usual case, which skips the checks that other cases need.
+        _check_known(shape)
         return tuple(map(uniform, shape, chunks))
     if isinstance(chunks, (tuple, list)) and not chunks and not any(shape):
         chunks = 0  # as in dask: no chunks for no elements
@@ -130,7 +131,7 @@ def _fill(
 ) -> list[Any]:
     """Replace each "auto" by a length, so that a chunk has about `target` bytes.
 
-    The lengths are equal along all these axes, or equal multiples of the median chunk in `previous`.
+    All "auto" axes get the same length or, with `previous`, the same multiple of their median chunk in `previous`.
     """
     specs = list(specs)
     free = [axis for axis, spec in enumerate(specs) if isinstance(spec, str)]
@@ -143,8 +144,8 @@ def _fill(
             max(target, 1) / max(dtype.itemsize, 1) / max(fixed, 1) / math.prod(steps[axis] for axis in free)
         )
         times = room ** (1 / len(free))
-        # An axis that is shorter than its share is taken whole. The next round divides the room that it
-        # leaves among the others.
+        # An axis that is shorter than its share is taken whole. The next round divides the leftover room among the
+        # other axes.
         short = [axis for axis in free if shape[axis] < times * steps[axis]]
         for axis in short or free:
             step = steps[axis]
@@ -157,10 +158,10 @@ def _fill(
 
 
 def common(candidates: Iterable[Shape]) -> Shape:
-    """Return the coarsest chunks of which each candidate's chunks are unions."""
+    """Return the coarsest chunks that can be merged to form each candidate's chunks."""
     different = set(candidates)
     divided = {chunks for chunks in different if len(chunks) > 1}
-    # Nothing has to be added up then, so this also works for unknown lengths.
+    # With only one divided candidate, no lengths need to be added up, so this also works for unknown lengths.
     if len(divided) == 1:
         return divided.pop()
     if not divided:
@@ -174,7 +175,10 @@ def common(candidates: Iterable[Shape]) -> Shape:
 
 
 def balanced(chunks: tuple[int, ...]) -> tuple[int, ...]:
-    """Return chunks of about equal lengths. As in dask, one is dropped if the shortest was at most half the longest."""
+    """Return chunks of about equal length.
+
+    As in Dask, there is one chunk fewer if the shortest chunk was at most half as long as the longest.
+    """
     count = max(len(chunks) - (2 * min(chunks) <= max(chunks)), 1)
     even = uniform(sum(chunks), -(-sum(chunks) // count))
     return even if len(even) == count and even[0] <= 1.5 * np.median(chunks) else chunks
@@ -188,7 +192,8 @@ def joined(chunks: Chunks, size: int) -> Chunks:
         parts = result[axis]
         if room > 1:
             result[axis] = tuple(sum(parts[start : start + room]) for start in range(0, len(parts), room))
-            # The previous axis is joined only by the factor that remains once this axis is a single chunk.
+            # The preceding axis is joined only by the factor that is left over after this axis has become a single
+            # chunk.
             room //= len(parts)
     return tuple(result)
 
@@ -225,8 +230,9 @@ def taken(chunks: Shape, count: int) -> tuple[int, ...]:
 def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunks:
     """Return the chunks after a change of shape.
 
-    Leading and trailing axes that keep their length keep their chunks; the others are divided into about as
-    many as before. If leading axes become one axis and `merges` is false, each of their rows keeps its chunks.
+    Leading and trailing axes that keep their length keep their chunks. The other axes are divided into about as many
+    chunks as before. If leading axes are merged into one axis and `merges` is false, each of their rows keeps its
+    chunks.
     """
     old = [sum(parts) for parts in chunks]
     new = list(shape)
@@ -243,7 +249,7 @@ def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunk
     middle = new[first : len(new) - last]
     if not middle:
         return (*ahead, *behind)
-    # In general the old chunks are not boxes in the new shape, so only their number is kept.
+    # In general the old chunks are not rectangular in the new shape, so only the number of chunks is kept.
     blocks = math.prod(len(parts) for parts in chunks[first : len(chunks) - last])
     # The first axis that has more than one element is divided.
     divided = next((axis for axis, length in enumerate(middle) if length > 1), 0)
@@ -253,7 +259,7 @@ def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunk
 
 
 def stored_chunks(thing: object) -> Shape | None:
-    """Return the shards or else the chunks that a source or a target declares; None if it has no such tuple."""
+    """Return the shard shape that a source or target declares, or else its chunk shape; None if it has neither."""
     stored = getattr(thing, "shards", None) or getattr(thing, "chunks", None)
     return stored if isinstance(stored, tuple) else None
 
@@ -277,7 +283,7 @@ def limited(chunks: object, size: int) -> Any:
 
 
 def with_counts(chunks: Chunks, counts: Sequence[int]) -> Chunks:
-    """Return the chunks of an array whose lengths have become known, with the promised number along each axis.
+    """Return the chunks of an array whose lengths have become known, with `counts` chunks along each axis.
 
     If an axis turned out to have another number of chunks, its first chunk gets all elements.
     """

@@ -33,7 +33,7 @@ def num_workers() -> int | None:
 
 @functools.cache
 def _import_if_configured() -> None:
-    """Import Dask, which is slow, only if it may find settings outside of the program."""
+    """Import Dask only if it may find settings outside of the program, because the import is slow."""
     directories = "/etc/dask", f"{sys.prefix}/etc/dask", os.path.expanduser("~/.config/dask")  # noqa: PTH111 - never raises
     if any(name.startswith("DASK_") for name in os.environ) or any(map(os.path.isdir, directories)):
         with contextlib.suppress(ImportError):
@@ -42,13 +42,13 @@ def _import_if_configured() -> None:
 
 @contextlib.contextmanager
 def progress_bars() -> Iterator[Callable[[int, int | None], None] | None]:
-    """Run Dask's active progress bars; yield a function that takes the per cent done, or None without a bar."""
+    """Run Dask's active progress bars. Yield a function that takes the percentage done, or None if there is no bar."""
     callbacks = sys.modules.get("dask.callbacks")
     bars = [one for one in getattr(getattr(callbacks, "Callback", None), "active", ()) if _is_bar(one)]
     if callbacks is None or not bars:
         yield None
         return
-    # The bars count tasks, so each per cent is one.
+    # The bars count tasks, so each percent is reported as one task.
     state: dict[str, Sequence[int]] = {
         "finished": range(0),
         "ready": range(100),

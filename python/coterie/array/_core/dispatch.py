@@ -1,12 +1,13 @@
 """Decides how each function handles arrays that the engine cannot represent.
 
-Routines are written for ordinary arrays, and pass any other on to `dispatch`, most of them by `@like`:
+Routines are written for ordinary arrays, and pass any other array to `dispatch`. Most routines do so through `@like`:
 
     an argument has a mask     the function's rule in `MASK_RULES` takes it apart; without a rule, it is refused
     the elements are objects   NumPy's function is called on whole arrays (`AwaitsElements`)
     a length is unknown        the routine is called again when the lengths are known (`AwaitsLengths`)
 
-Elementwise functions try `push_down` first. The routines above this module fill its two tables when they are imported.
+Elementwise functions try `push_down` first. Higher-level modules fill `IMPLEMENTATIONS` and `MASK_RULES` when they are
+imported.
 """
 
 from __future__ import annotations
@@ -25,15 +26,15 @@ from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths
 
 _F = TypeVar("_F", bound=Callable[..., object])
 
-# For each function of NumPy's, the one of this package that implements it.
+# Maps each NumPy function to the function in this package that implements it.
 IMPLEMENTATIONS: dict[object, Callable[..., Any]] = {}
-# For each function of NumPy's that supports masks: ``rule(function, implementation, *args, **kwargs)``. The rule of all
-# elementwise functions has the key `np.ufunc`, and the arguments of `push_down`.
+# Maps each NumPy function that supports masks to ``rule(function, implementation, *args, **kwargs)``. The rule for all
+# elementwise functions is stored under the key `np.ufunc`, and takes the same arguments as `push_down`.
 MASK_RULES: dict[object, Callable[..., Any]] = {}
 
 
 def like(numpy_function: Callable[..., object], elementwise: bool = False) -> Callable[[_F], _F]:
-    """Register a function as the implementation of one of NumPy's, and let it see only ordinary arrays."""
+    """Register a function as the implementation of a NumPy function, and pass it only ordinary arrays."""
 
     def decorate(function: _F) -> _F:
         @functools.wraps(function)
@@ -50,7 +51,7 @@ def like(numpy_function: Callable[..., object], elementwise: bool = False) -> Ca
 
 
 def register_by_name(functions: Mapping[str, Callable[..., object]]) -> None:
-    """Register functions as the implementations of those of the same name in `numpy` itself, except for ufuncs."""
+    """Register functions as the implementations of the top-level `numpy` functions of the same name, except ufuncs."""
     for name, own in functions.items():
         function = vars(np).get(name)
         if getattr(function, "__name__", None) == name and not isinstance(function, np.ufunc):

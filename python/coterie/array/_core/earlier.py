@@ -1,4 +1,4 @@
-"""The signatures of release 0.2 that differ from dask's, which release 0.3 adopted. Calls in both forms work.
+"""The release 0.2 signatures that differ from Dask's. Release 0.3 adopted Dask's, but calls in both forms work.
 
 Each function here has the earlier signature. It returns the arguments under their present names, or None if the types
 of the arguments show that the call is in the present form.
@@ -51,7 +51,8 @@ def astype(dtype: object, casting: object, copy: object = True) -> _Arguments:
 
 
 def moment(order: object, axis: object, keepdims: object, **others: object) -> _Arguments:
-    is_flag = isinstance(keepdims, (*_BOOL, int))  # no dtype is given as a number
+    # A bool or an int must be `keepdims`, because a dtype is never given as a number.
+    is_flag = isinstance(keepdims, (*_BOOL, int))
     return {"order": order, "axis": axis, "keepdims": keepdims, **others} if is_flag else None
 
 

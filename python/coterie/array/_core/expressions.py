@@ -17,7 +17,7 @@ from coterie.array._core.sources import Reader
 from coterie.array._core.types import NDArray, Span, ViewAxis
 from coterie.exceptions import InternalError
 
-#: The number of a block along each axis.
+#: The index of a block along each axis.
 Block = tuple[int, ...]
 #: The start and the end of a block along each axis.
 Region = tuple[tuple[int, int], ...]
@@ -30,11 +30,11 @@ _Nodes = Sequence[ArrayNode] | Mapping[int, ArrayNode]
 
 
 class Ranks(NamedTuple):
-    """A statistic that follows from the elements with some ranks."""
+    """A statistic that is computed from the elements at certain ranks in sorted order."""
 
     #: Takes the number of elements that are not nan, and returns the ranks.
     wanted: Callable[[int], list[int]]
-    #: Takes that number and the elements with those ranks, and returns the statistic.
+    #: Takes the number of non-NaN elements and the elements at the wanted ranks, and returns the statistic.
     result: Callable[[int, Any], object]
 
 
@@ -45,7 +45,7 @@ class BlockFunction:
     stays_here = False
     #: Whether it starts a computation of its own, which a worker of a cluster cannot do.
     is_nested = False
-    #: The statistic of its input that it returns. A cluster can divide such a call.
+    #: The rank statistic that the function computes from its input. A cluster can split such a call into tasks.
     ranks: Ranks | None = None
     #: Whether it is the last step of `ranks.in_two_passes`.
     has_passes = False
@@ -243,7 +243,7 @@ def _supported(node: ArrayNode | None) -> ArrayNode:
 
 
 def with_index_array(axis: ListedAxis) -> ViewAxis:
-    """Return the axis of a view with its indices, if it has any, as the aligned array that the engine takes."""
+    """Return a view's axis with its indices, if it has any, converted to the aligned array that the engine needs."""
     if isinstance(axis, int) or len(axis) == 3:
         return axis
     along, indices = axis

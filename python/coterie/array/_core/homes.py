@@ -23,7 +23,7 @@ class Home:
         alive.add(self)
 
     def __reduce__(self) -> tuple[object, ...]:
-        return type(None), ()  # a worker has no use for it
+        return type(None), ()  # unpickles as None, because a worker has no use for a home
 
 
 class Persisted(Home):

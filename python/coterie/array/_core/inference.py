@@ -1,6 +1,7 @@
 """The dtype and the known lengths of an unresolved call's result.
 
-They follow from making the call with examples. These are lazy, too, so nothing is computed or allocated.
+Both are inferred by making the call with example arrays. The examples are lazy, too, so nothing is computed or
+allocated.
 """
 
 from __future__ import annotations
@@ -19,9 +20,9 @@ from coterie.array._core.resolver import Unresolved
 from coterie.array._core.types import DType
 from coterie.array._core.unresolved import Part, promise
 
-# Lengths that stand for an unknown one. With 0, x[:10] shows that its length depends on that of x, and with 1,
-# x[-9:9] does; functions that need elements accept the long ones; and an array of length 1 can be combined with one
-# of any length.
+# Trial values for an unknown length. Length 0 reveals that the length of `x[:10]` depends on that of `x`, and length 1
+# reveals the same for `x[-9:9]`. The large values suit functions that need elements. An array of length 1 can also be
+# combined with an array of any length.
 _LENGTHS = (5040, 0, 1, 2520)
 
 
@@ -34,11 +35,11 @@ def describe(
 ) -> Any:
     """Return an unresolved array, or several, with the dtype and the known lengths of a function's result.
 
-    The function is called with examples of its arguments. If NumPy has to compute, `typed` has the dtypes, and
-    the examples are arrays of integers.
+    The function is called with examples of its arguments. If the call is one that NumPy has to compute, the dtypes are
+    taken from `typed`, and the examples are arrays of integers.
     """
     arrays = arrays_in([args, kwargs])
-    # An unknown length may have to match a known one of another argument, so these are tried last.
+    # An unknown length may have to match a known length of another argument, so the known lengths are tried last.
     others = {length for array in arrays for length in array.shape if not math.isnan(length)}
     examples: list[object] = []
     for length in (*_LENGTHS, *sorted(others)):
@@ -58,12 +59,12 @@ def describe(
 
 
 def _example(array: Array, length: int, is_object: bool) -> Array:
-    """Return a lazy array like another one, with `length` elements along axes of unknown length."""
+    """Return a lazy array like `array`, but with `length` elements along each axis of unknown length."""
     if not is_unresolved(array) and not is_object:
         return array
     # The engine cannot hold objects. Integers give the same shapes, and `typed` has the dtypes.
     dtype = np.dtype(int) if is_object and array.dtype.kind not in "biuf" else array.dtype
-    # The number of chunks stays, as that of the result follows from it.
+    # Keep the number of chunks, because it determines the number of chunks in the result.
     chunks = [
         (length, *(0,) * (len(parts) - 1)) if math.isnan(sum(parts)) else parts for parts in array.chunks
     ]

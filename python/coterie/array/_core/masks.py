@@ -11,12 +11,12 @@ from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.types import DType, DTypeLike, NDArray
 from coterie.array._core.unresolved import promise
 
-# The fields of a record that stands for an element of a masked array, as functions on chunks return them.
+# The field names of the structured dtype in which functions on chunks return the elements of a masked array.
 MASKED = ("_data", "_mask")
 
 
 class Masked(Unresolved):
-    """An array with a mask: the engine computes the elements, and for each whether it is masked."""
+    """An array with a mask: the engine computes both the elements and the flags that say which are masked."""
 
     def __init__(self, data: Array, mask: Array, fill_value: Any = None) -> None:
         super().__init__(data, mask)
@@ -25,11 +25,12 @@ class Masked(Unresolved):
 
     def step(self, resolver: Resolver) -> Array:
         data, mask = resolver.known(self.inputs)
-        # An array that refers to the step that returned it tells Resolver.resolve() that it is finished.
+        # Returning an array that refers to this same step tells `Resolver.resolve()` that the step is finished.
         return promise(Masked(data, mask, self.fill_value) if self.needs else self, data.chunks, data.dtype)
 
     def check_as_input(self) -> None:
-        # Operations with a rule for masks take masked arrays apart first. Any other one would lose the mask.
+        # Operations that support masks first split a masked array into elements and mask. Any other operation would
+        # lose the mask.
         raise refuse_mask()
 
     def joined(self, data: Any, mask: NDArray) -> object:

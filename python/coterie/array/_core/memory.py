@@ -21,7 +21,7 @@ class Objects(Unresolved):
         self._elements, self._chunks = elements, chunks
 
     def step(self, resolver: Resolver) -> Array:
-        # A copy, as results belong to the caller.
+        # Copy the elements, because the result belongs to the caller.
         return resolver.keep(new_array(None, self._chunks, self._elements.dtype, self), self._elements.copy())
 
 

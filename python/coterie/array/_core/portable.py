@@ -47,7 +47,10 @@ def dumps(thing: object, reduced: Callable[[object], object] = lambda _: None) -
 
 @contextlib.contextmanager
 def closed_by(stack: contextlib.ExitStack) -> Iterator[None]:
-    """Let a stack close the netCDF files that are unpickled in this block. Their cycles would keep them open."""
+    """Let `stack` close the netCDF files that are unpickled in this block.
+
+    Reference cycles would otherwise keep the files open.
+    """
     token = _closer.set(stack)
     try:
         yield
@@ -112,7 +115,8 @@ def _own_lock() -> object:
 
 
 def _check(path: str | Path) -> None:
-    # Zarr would take missing chunks for the fill value, and write to a directory that nobody reads.
+    # If the path is missing, Zarr would read the fill value for every chunk, and write to a directory that nobody
+    # reads.
     if not Path(path).exists():
         raise FileNotFoundError(
             f"a worker on {os.uname().nodename} cannot find {str(path)!r}. Workers open files themselves: "

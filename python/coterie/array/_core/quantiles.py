@@ -1,7 +1,7 @@
 """Exact quantiles of all elements in two passes over the pieces of an array, on this machine or on a cluster.
 
-A random sample gives two values between which the element of a rank lies. Each piece counts its elements below them, and
-only the few between them are brought together.
+For each wanted rank, a random sample gives two bounds between which the element of that rank lies. Each piece counts
+its elements below the bounds, and only the few elements between the bounds are gathered.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from coterie.array._core.expressions import Ranks
 from coterie.array._core.types import DTypeLike, NDArray
 from coterie.exceptions import InternalError
 
-#: The length of a piece, and a random share of its elements.
+#: The length of a piece, and a random sample of its elements.
 Sample = tuple[int, NDArray]
 #: The number of elements, and for each pair of values the ranks whose elements are between them.
 Bounds = tuple[int, dict[tuple[Any, Any], list[int]]]
-#: For a pair of values: how many elements are below the first, at most the first and at most the second, and the
-#: elements strictly between them.
+#: For a pair of bounds `(low, high)`: the number of elements `< low`, the number `<= low`, the number `<= high`, and
+#: the elements strictly between the bounds.
 Near = tuple[int, int, int, NDArray]
 
-# With more pairs of bounds, sorting a piece is faster than comparing it with each.
+# With more pairs of bounds than this, sorting a piece is faster than comparing it with each pair.
 _COMPARED = 16
 
 
@@ -48,11 +48,11 @@ def find_bounds(samples: list[Sample], ranks: Ranks) -> Bounds:
         else (np.iinfo(sample.dtype).min, np.iinfo(sample.dtype).max)
     )
     # A rank's position in the sample is binomially distributed, with a standard deviation of at most √n / 2. By
-    # Hoeffding's inequality, it is further off than this with a probability of 10⁻²¹.
+    # Hoeffding's inequality, the position is more than `reach` from its mean with a probability of 10⁻²¹.
     reach = 5 * math.isqrt(len(sample)) + 5
     bounds: dict[tuple[Any, Any], list[int]] = {}
     for rank in ranks.wanted(count) if count else ():
-        # Rounded down, so that neighboring ranks have the same bounds.
+        # Round down to a multiple of `reach`, so that neighboring ranks have the same bounds.
         first = rank * len(sample) // count // reach * reach - reach
         last = first + 3 * reach
         pair = sample[first] if first >= 0 else limits[0], sample[last] if last < len(sample) else limits[1]
@@ -72,7 +72,7 @@ def count_near(piece: NDArray, bounds: Bounds) -> list[Near]:
         else:
             below = np.searchsorted(ordered, low)
             inner = ordered[below : np.searchsorted(ordered, high, "right")]
-        # Elements that equal a bound are only counted, because most elements may do so.
+        # Elements that equal a bound are counted but not collected, because they may be most of the array.
         between = inner[(inner > low) & (inner < high)]
         near.append(
             (int(below), int(below + np.count_nonzero(inner == low)), int(below + len(inner)), between)

@@ -27,7 +27,7 @@ from coterie.array._core.types import Chunks, DTypeLike, NDArray
 def in_two_passes(
     array: Array, name: str, ranks: Ranks, share: float, chunks: Chunks, dtype: DTypeLike
 ) -> Array:
-    """Return a statistic of an array, from a sample that has this share of its elements."""
+    """Return a statistic of an array, using a sample whose size is the fraction `share` of the array."""
     passes, cuts = _Passes(ranks, share), calls.block_cuts(array)
     spans = [(axis, list(pairwise(one))) for axis, one in enumerate(cuts)]
     grid = [list(range(len(one))) for one in cuts]
@@ -47,7 +47,8 @@ class _Passes:
     """The steps of :func:`in_two_passes`.
 
     The engine's blocks have fixed shapes, but a piece may have any number of elements between two bounds. So the steps
-    leave their results here, and pass on only the number of the computation, since several may run at once.
+    store their results in this object, and pass on only an ID of the computation. The ID is needed because several
+    computations may run at once.
     """
 
     def __init__(self, ranks: Ranks, share: float) -> None:

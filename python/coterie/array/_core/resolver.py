@@ -53,7 +53,7 @@ class Resolver:
         keep_remotely: Callable[[Array], Array | None],
     ) -> None:
         self._compute, self._from_numpy = compute, from_numpy
-        #: Persists an array on the cluster that computes; returns None without one.
+        #: Persists an array on the cluster that runs the computation, or returns None if there is no cluster.
         self.keep_remotely = keep_remotely
         self._resolved: dict[Unresolved, Any] = {}
         self._memory: dict[int, tuple[Array, NDArray]] = {}
@@ -73,7 +73,7 @@ class Resolver:
         return [self._take(one) if isinstance(one, Array) else one for one in resolved]
 
     def _expect(self, unresolved: Unresolved) -> None:
-        """Count how often each array is used for this one."""
+        """Count how often each array is used in resolving `unresolved`."""
         # The inputs of a step count once, however often it is used: it runs only once.
         stack = [] if unresolved in self._uses else [unresolved]
         self._uses[unresolved] += 1
@@ -130,7 +130,8 @@ class Resolver:
         if (unresolved := unresolved_of(array)) is None:
             return array
         resolved: Array = self._resolved[unresolved]
-        # An expression that was built on a wrong length, such as a division by len(x), would be wrong, too.
+        # Check the lengths, because an expression built on a wrong length, such as a division by `len(x)`, would be
+        # wrong, too.
         if array.ndim == resolved.ndim and any(
             length != real and not math.isnan(length)
             for length, real in zip(array.shape, resolved.shape, strict=True)
@@ -150,14 +151,15 @@ class Resolver:
 
     def keep_result(self, result: object, chunks: ChunksLike = -1) -> Array:
         """Return an array for a result of NumPy, and remember its elements."""
-        is_element = not isinstance(result, (np.ndarray, np.generic))  # of an array of objects
+        is_element = not isinstance(result, (np.ndarray, np.generic))  # an element of an object array
         elements = boxed(result) if is_element else np.asarray(result)
         return self.keep(self._from_numpy(elements, chunks), elements)
 
     def _take(self, array: Array) -> Array | NDArray:
-        """Return the elements of an array, for the caller to keep; if they are not computed yet, the array.
+        """Return an array's elements for the caller to keep, or the array itself if they are not computed yet.
 
-        With a memory limit, the array is returned, too, so that the engine checks the limit when it copies them.
+        With a memory limit, the array itself is returned even if it is computed, so that the engine checks the limit
+        when it copies the elements.
         """
         if id(array) not in self._memory or (self.limit < math.inf and not array.dtype.hasobject):
             return array

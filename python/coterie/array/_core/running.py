@@ -61,7 +61,7 @@ _SCHEDULING = frozenset({"chunksize", "pool", "rerun_exceptions_locally"})
 
 def replaced(change: Callable[[list[Array]], Sequence[object]], args: tuple[object, ...]) -> tuple[Any, ...]:
     """Change all arrays in nested lists, tuples and dicts at once."""
-    # Arrays cannot be hashed, so they go by id. One that occurs twice is changed once.
+    # Arrays cannot be hashed, so they are keyed by id. An array that occurs twice is changed once.
     distinct: dict[int, Array] = {}
     map_arrays(lambda array: distinct.setdefault(id(array), array), args)
     known = dict(zip(distinct, change(list(distinct.values())), strict=True))
@@ -122,14 +122,14 @@ def compute(
     traverse : bool, default True
         Whether to compute the arrays in lists, tuples and dicts, too.
     retries : int, default 0
-        How often a cluster runs a task again that has raised an exception.
+        How many times a cluster retries a task that has raised an exception.
     resources : dict, optional
         The resources that each task on a cluster needs, such as ``{"GPU": 1}``.
     **dask
         Settings of dask's schedulers, which have no effect: `pool`, `chunksize`,
         `rerun_exceptions_locally`.
     optimize_graph : bool, default True
-        Dask's own; it has no effect.
+        Accepted for compatibility with Dask; it has no effect.
 
     Returns
     -------
@@ -165,7 +165,7 @@ def compute(
         results = replaced(
             lambda arrays: compute(*arrays, progress=progress, engine=engine, **settings), args
         )
-        # Dask's function of this name also computes its own collections, and objects of xarray.
+        # Like `dask.compute`, also compute Dask collections and xarray objects.
         return tuple(one.compute() if hasattr(type(one), "__dask_graph__") else one for one in results)
     workers = thread_count(scheduler, threads, num_workers)
     remote = engine_for(args, engine, scheduler)
@@ -259,7 +259,7 @@ def resolve(unresolved: Unresolved) -> Any:
 
 
 def homes_of(arrays: Iterable[object]) -> list[homes.Home]:
-    """Return the homes in the expressions of arrays."""
+    """Return the `Home` objects in the expressions of these arrays. Each of them names an engine."""
     if not homes.alive:  # most programs have no cluster, and need not search their expressions
         return []
     nodes = [node(one) for array in arrays if isinstance(array, Array) for one in resolved_inputs(array)]

@@ -26,7 +26,7 @@ from coterie.array._core.types import Chunks, NDArray, Shape
 
 
 class Filtered(Unresolved):
-    """The elements that a mask selects along the first axis of an array; the engine knows both."""
+    """The elements that a mask selects along the first axis of an array; the engine can compute both inputs."""
 
     def __init__(self, values: Array, mask: Array) -> None:
         super().__init__(values, mask)
@@ -42,7 +42,7 @@ class Filtered(Unresolved):
         # A chunk is as long as the number of elements that the mask selects from it.
         cuts = itertools.pairwise(chunking.cuts(mask.chunks[0]))
         counts = tuple(int(np.count_nonzero(flags[start:end])) for start, end in cuts)
-        # The indices of many elements would take much memory.
+        # If many elements are selected, an array of their indices would take too much memory.
         is_many = sum(counts) > calls.PIECE and values.size and not is_unresolved(values)
         selected = _selected(values, flags) if is_many else values[np.flatnonzero(flags)]
         return resolver.keep_result(resolver.compute(selected), (counts, *values.chunks[1:]))
@@ -58,7 +58,7 @@ def _selected(values: Array, flags: NDArray) -> Array:
 
 
 def _selected_remotely(values: Array, mask: Array, resolver: Resolver) -> Array:
-    """Return the rows that a mask selects, of which only the number in each piece comes to this process."""
+    """Return the rows that a mask selects. Only the row count of each piece is fetched to this process."""
     chunk_cuts = chunking.cuts(mask.chunks[0])
     cuts = sorted({*chunk_cuts, *node(values).cuts(0, max(calls.PIECE * len(values) // values.size, 1))})
     pieces = list(itertools.pairwise(cuts))
@@ -92,14 +92,14 @@ def _picked(
 def before_selection(
     function: Callable[..., Any], args: Sequence[object], kwargs: Mapping[str, object]
 ) -> object:
-    """Apply an elementwise function before the mask that all of its arrays have; return None if they differ.
+    """Apply an elementwise function before the selection, if its arrays share one mask; otherwise return None.
 
-    So a reduction of the result needs no copy of the selected elements.
+    This way, a reduction of the result needs no copy of the selected elements.
     """
     arrays = arrays_in([args, kwargs])
     selections = list(filter(None, map(selection_of, arrays)))
-    # A NumPy array or a list has elements for the selected positions, and would not fit the array before the
-    # mask.
+    # A NumPy array or a list has elements only for the selected positions, so its shape would not match the unfiltered
+    # array.
     if not selections or any(isinstance(one, (np.ndarray, list, tuple)) for one in args):
         return None
     mask, ndim = selections[0].mask, selections[0].values.ndim

@@ -101,7 +101,7 @@ class Reader:
     Parameters
     ----------
     source : object
-        It has a shape and elements.
+        The object to read from, which has a shape and elements.
     dtype : dtype
         The type of the elements that are returned.
     lock : bool or lock
@@ -172,7 +172,7 @@ class Reader:
                 "get the numbers that are stored"
             )
         filled = block.astype(self.dtype)
-        # Above 2**53, not even float64 has each integer.
+        # Even float64 cannot represent every integer above 2**53.
         if block.dtype.kind in "iu" and np.any(np.abs(filled[~missing]) > 2**53):
             raise ValueError(
                 f"{self._name} has missing elements and integers beyond 2**53, which {self.dtype} cannot both "

@@ -53,7 +53,7 @@ def unwrapped(source: object) -> Any:
 def lock_of(thing: object) -> AbstractContextManager[object]:
     """Return the lock that a thread has to hold while it reads from an object, or writes to it."""
     inner = _layers(thing)[-1]
-    if is_from(inner, "xarray.backends"):  # the other backends are made for Dask's threads
+    if is_from(inner, "xarray.backends"):  # xarray's backends other than netCDF are made for Dask's threads
         is_locked = is_from(inner, *_XARRAY_NETCDF_MODULES)
     else:
         is_locked = is_from(inner, "xarray", *_HDF5_MODULES)
@@ -63,7 +63,8 @@ def lock_of(thing: object) -> AbstractContextManager[object]:
 def with_lock(source: object) -> tuple[Any, AbstractContextManager[object]]:
     """Return an object that reads a source, and the lock that a thread has to hold meanwhile.
 
-    xarray's netCDF variables are copied so that only the backend's read takes the lock, and threads unpack at the same time.
+    xarray's netCDF variables are copied, and in the copy only the backend's read takes the lock. This lets several
+    threads unpack values at the same time.
     """
     *wrappers, inner = _layers(source)
     if not wrappers or not is_from(inner, *_XARRAY_NETCDF_MODULES):

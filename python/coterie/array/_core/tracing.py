@@ -1,9 +1,9 @@
-"""Users' functions on blocks as loops of the engine.
+"""Tracing: turns users' functions on blocks into loops of the engine.
 
-A function that only combines its arguments by NumPy's operations is called with lazy arrays, once for each kind of
-block. Its result is the expression that the engine computes for all blocks of that kind. Its bytecode says
-whether it is such a function: it changes nothing, and reads nothing that could change. All others, and those that ask
-for a value, are called with each block, as they were written.
+A function that only combines its arguments with NumPy operations is called with lazy arrays, once for each kind of
+block. The result is the expression that the engine computes for all blocks of that kind. A function qualifies if its
+bytecode shows that it changes nothing, and reads nothing that could change. Other functions, and those that ask for an
+array's value, are called normally with each block.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ _INSTRUCTIONS = frozenset(
     """.split()  # noqa: SIM905 - shorter than a list
 )
 
-# Attributes of NumPy and of its arrays which give the same on lazy arrays.
+# Attributes of NumPy and of its arrays that give the same results on lazy arrays.
 _ATTRIBUTES = frozenset(
     """
     T abs absolute add ceil clip copysign cos deg2rad diff divide dtype e equal exp expm1 flip float32 float64 floor
@@ -62,7 +62,7 @@ _PLAIN = (int, float, str, bool, type(None), np.number, np.bool_, np.dtype)
 
 
 class _NotTraceableError(Exception):
-    """A function has to be called as it was written."""
+    """A function cannot be traced, and has to be called normally."""
 
 
 def is_plain(value: object) -> bool:
@@ -81,7 +81,8 @@ def _names(code: types.CodeType) -> tuple[str, ...]:
     names = []
     for one in dis.get_instructions(code):
         is_unknown = one.opname not in _INSTRUCTIONS
-        is_change = one.opname == "BINARY_OP" and "=" in one.argrepr  # others may see the array, too
+        # An in-place operator; other code may see the array.
+        is_change = one.opname == "BINARY_OP" and "=" in one.argrepr
         is_other = one.opname == "IMPORT_NAME" and one.argval != "numpy"
         is_attribute = one.opname in ("LOAD_ATTR", "LOAD_METHOD")
         if is_unknown or is_change or is_other or (is_attribute and one.argval not in _ATTRIBUTES):
@@ -120,11 +121,12 @@ def is_traceable(function: object) -> bool:
     """Whether a function only combines its arguments, as far as its bytecode tells."""
     try:
         return bool(outside(function))
-    except (_NotTraceableError, ValueError, TypeError):  # also for an empty closure, or a list or array in it
+    # Also raised for an empty closure cell, or a list or array in a closure.
+    except (_NotTraceableError, ValueError, TypeError):
         return False
 
 
-# With more operations than this, NumPy's loops over whole blocks take little longer.
+# With more operations than this, NumPy's loops over whole blocks are almost as fast as the traced expression.
 _STEPS = 1000
 
 
@@ -133,7 +135,7 @@ _Trace = tuple[ArrayNode, list[ArrayNode]]
 
 
 class Traced(BlockFunction):
-    """A function for the engine to call on blocks, of which the engine may also ask for an expression.
+    """A function that the engine calls on blocks. The engine may also ask it for an equivalent expression.
 
     `on_arrays` calls the user's function with arrays of any kind. `as_written` is called for blocks without a trace.
     """
@@ -153,7 +155,7 @@ class Traced(BlockFunction):
         self._known: dict[Hashable, _Trace | None] = {}
         self._read: list[object] = []
 
-    def __reduce__(self) -> tuple[object, ...]:  # the expressions stay here
+    def __reduce__(self) -> tuple[object, ...]:  # the traced expressions are not pickled
         given = (self._function, self._on_arrays, self.call, self._dtypes, self._chunks, self._dtype)
         return Traced, given
 
@@ -202,8 +204,8 @@ class Traced(BlockFunction):
         if (expression := state_of(result).node) is None:
             return None
         operations = operations_of(expression)
-        # Without a loop, the result would be the memory of a block. And if the engine has to call NumPy anyway, one
-        # call of the whole function is faster.
+        # Without a loop, the result would share the memory of an input block. And if the engine has to call NumPy
+        # anyway, one call of the whole function is faster.
         has_loop = any(isinstance(one, (Map, Fold)) for one in operations)
         has_call = any(one is not _PLACEHOLDER for one in functions_in(operations))
         return (expression, inputs) if has_loop and not has_call and len(operations) <= _STEPS else None

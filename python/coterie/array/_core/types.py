@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     # An argument that `np.dtype` converts. Add `| None` where the dtype is optional.
     DTypeLike: TypeAlias = npt.DTypeLike
 else:
-    # Importing `numpy.typing` would slow down the start, and `typing.get_type_hints` needs both names.
+    # Importing `numpy.typing` would slow down startup, but `typing.get_type_hints` needs both names to exist.
     ArrayLike = DTypeLike = object
 
 # A NumPy array of any shape and dtype.
@@ -38,7 +38,7 @@ Axes: TypeAlias = AxisLike | None
 # The chunks along one axis: one length for all, "auto", a size such as "8 MiB", or each chunk's length.
 # -1 and None mean the whole axis.
 AxisChunksLike: TypeAlias = SupportsIndex | float | str | Iterable[SupportsIndex | float] | None
-# The argument `chunks=`: the same for all axes, an entry for each axis, or entries for some axes by number.
+# The argument `chunks=`: one value for all axes, an entry for each axis, or a mapping from axis index to entry.
 ChunksLike: TypeAlias = SupportsIndex | float | str | Iterable[AxisChunksLike] | Mapping[int, AxisChunksLike]
 
 # NumPy's rules for which conversions between dtypes are allowed.

@@ -18,7 +18,7 @@ from coterie.array._core.types import ChunksLike, DTypeLike, NDArray, Shape
 class AwaitsLengths(Unresolved):
     """A call of a function on chunked arrays, made when their lengths are known.
 
-    With `values`, the function gets one more argument: these values, with the arrays among them computed.
+    If `values` is given, the function gets it as an extra argument, with any arrays in it computed.
     """
 
     def __init__(
@@ -87,7 +87,7 @@ def promise(unresolved: Unresolved, chunks: Sequence[Shape], dtype: DTypeLike | 
 
 
 def resolved_inputs(source: Array) -> list[Array]:
-    """Return the arrays of the engine that an array is made from: itself, if it is one."""
+    """Return the resolved arrays from which `source` is computed, or `[source]` if it is already resolved."""
     if (last := unresolved_of(source)) is None:
         return [source]
     inputs, seen, stack = [], {last}, [last]

@@ -1,7 +1,7 @@
 """Exchange with Dask.
 
-To Dask, and to libraries written for it, an array is a Dask array with a task for each chunk. Their functions build
-Dask's graphs on these tasks, whereas the array's own methods stay in this package.
+To Dask, and to libraries written for it, a Coterie array looks like a Dask array with a task for each chunk. Functions
+of those libraries build Dask graphs on these tasks, whereas the array's own methods stay in this package.
 """
 
 from __future__ import annotations
@@ -97,7 +97,7 @@ def from_dask(x: Any) -> Array:
         # The engine's other threads read other chunks meanwhile, so Dask must not start threads of its own.
         return source[part].compute(scheduler=dask_tasks.ALONE)
 
-    if isinstance(x, Array):  # it passes for one of Dask's
+    if isinstance(x, Array):  # our arrays also pass for Dask arrays
         return x.copy()
     if isinstance(x._meta, np.ma.MaskedArray):  # noqa: SLF001 - Dask has no public name for it
         from dask.array import ma  # noqa: PLC0415 - it is loaded already
@@ -111,9 +111,9 @@ def from_dask(x: Any) -> Array:
         if (held := _on_cluster(values, x.chunks, x.dtype)) is not None:
             return held
     if not x.dtype.hasobject and any(_has_whole_task(layer) for layer in x.dask.layers.values()):
-        # Chunk by chunk, that task would run again each time.
+        # If the array were read chunk by chunk, the task that computes the whole array would run again for each chunk.
         whole = calls.whole(x.compute, "from_dask", [], x.chunks, x.dtype)
-        calls.function_of(whole).dask_array = x  # from this, a write learns which files the array reads
+        calls.function_of(whole).dask_array = x  # tells a write which files the array reads
         return whole
     return creation.from_array(x, x.chunks, getitem=read)
 
@@ -151,7 +151,7 @@ def _has_whole_task(layer: object) -> bool:
 
 
 def _unmasked(x: Any) -> object:
-    """Compute an array of Dask, which may have forgotten that it has a mask."""
+    """Compute a Dask array; raise an error if it has masked elements that its metadata does not declare."""
     elements = x.compute()
     if np.ma.is_masked(elements):
         raise TypeError(
@@ -198,7 +198,7 @@ def from_delayed(
     chunks = [(length,) for length in shape]
     if not isinstance(meta, np.ma.MaskedArray) and (held := _on_cluster([value], chunks, kind)) is not None:
         return held
-    # The only input is the number of the running computation, under which shared tasks keep their results.
+    # The only input is the ID of the running computation, under which shared tasks store their results.
     inputs = [(dask_tasks.computation(), ())]
     if any(map(math.isnan, shape)) or kind.hasobject or calls.is_open(kind) or kind.names:
         return call_blocks(call, "from_delayed", inputs, range(len(shape)), chunks, kind)
@@ -206,15 +206,16 @@ def from_delayed(
     def first(block: Block, blocks: list[NDArray], /) -> NDArray:
         return np.expand_dims(fitting(call(block, blocks), tuple(shape), "from_delayed"), 0)
 
-    # The engine computes an array of one block before all else, and keeps it. As the first of two blocks, the object is
-    # computed when it is needed, beside others, and is dropped afterwards. Nothing can ask for the second block.
+    # The engine computes a single-block array before everything else, and keeps it. To avoid that, the delayed object
+    # becomes the first of two blocks: it is then computed on demand, in parallel with other objects, and dropped
+    # afterwards. Nothing can request the second block.
     return call_blocks(first, "from_delayed", inputs, range(len(shape) + 1), [(1, 1), *chunks], kind)[0]
 
 
 def to_delayed(x: Array, optimize_graph: bool = True) -> NDArray:  # noqa: ARG001 - dask's own
     """Return a delayed object of Dask for each chunk, in an array of objects.
 
-    If chunks share work, as in ``x - x.mean()``, one task computes them all: in a temporary file if they are large.
+    If chunks share work, as in ``x - x.mean()``, one task computes them all, using a temporary file if they are large.
     """
     from dask.delayed import Delayed  # noqa: PLC0415 - only this function needs it
 
@@ -250,7 +251,7 @@ _TAKEN_OVER = "Dask takes over this operation, as for flox and xarray.map_blocks
 def to_dask_array(x: Array) -> Any:
     """Return an array of Dask with the same chunks, each of which is a task.
 
-    If chunks share work, as in ``x - x.mean()``, one task computes them all: in a temporary file if they are large.
+    If chunks share work, as in ``x - x.mean()``, one task computes them all, using a temporary file if they are large.
     An array of unknown length becomes one chunk.
 
     One task also computes the whole array if it holds objects, or if its chunks cut across those of its file,
@@ -292,11 +293,15 @@ def to_dask_dataframe(x: Array, columns: object = None, index: object = None, me
 
 
 def apparent_class(x: Array) -> type:
-    """For `__class__`: Dask and its libraries recognize a chunked array by ``isinstance(x, dask.array.Array)``."""
-    core = sys.modules.get("dask.array.core")  # no caller can test for it before it is loaded
+    """Return the class that `x.__class__` reports.
+
+    Dask and its libraries recognize a chunked array by ``isinstance(x, dask.array.Array)``.
+    """
+    core = sys.modules.get("dask.array.core")  # no caller can test for Dask's class before it is loaded
     if not hasattr(core, "Array"):
         return type(x)
-    # Dask's conversions would refuse the array, or return it unconverted.
+    # Report the real class to Dask's conversion functions, which would otherwise refuse the array or return it
+    # unconverted.
     caller = sys._getframe().f_back  # noqa: SLF001 - documented by Python
     if (
         caller
@@ -377,9 +382,12 @@ def _persisted(arrays: Sequence[Array]) -> list[Persisted]:
 
 
 def stand_in(x: Array) -> object:
-    """Return Dask's array for one that Dask's client is pickling for the cluster that holds its inputs; otherwise None.
+    """Return a Dask array to pickle in place of `x`, or None if no stand-in is needed.
 
-    xarray puts its arrays into the graph beside their tasks, and nothing may be fetched at that moment.
+    A stand-in is needed while Dask's client pickles `x` for the cluster that holds the inputs of `x`.
+
+    xarray puts its arrays into the graph beside their tasks, and no elements may be fetched while the client sends the
+    graph.
     """
     return _of_tasks(x) if any(home.engine.is_submitting() for home in _persisted([x])) else None
 
@@ -391,13 +399,17 @@ def _is_with_default_client(x: Array) -> bool:
 
 
 class _Task:
-    """Computes a part of an array for Dask; or all of it, with the bounds of its chunks if it has several."""
+    """A Dask task that computes either a part of an array or the whole array.
+
+    For a whole array of several chunks, the task also returns the chunk boundaries.
+    """
 
     def __init__(self, x: Array, part: tuple[slice, ...] | None = None) -> None:
         self._x, self._part = x, part
 
     def __call__(self) -> object:
-        # Dask's other threads compute other parts. Only a scheduler without threads uses the main one.
+        # A part is computed on this thread alone, because Dask's other threads compute the other parts. Only a
+        # scheduler without threads runs tasks on the main thread.
         is_alone = self._part is not None or threading.current_thread() is threading.main_thread()
         with inside(deep=is_alone or this_thread.deep):
             return self._computed()
@@ -409,7 +421,7 @@ class _Task:
                 known = x.copy().compute_chunk_sizes() if math.isnan(x.size) else x
                 return known.compute(), [*map(chunking.cuts, chunking.with_counts(known.chunks, x.numblocks))]
         elements = x.compute()
-        if elements is np.ma.masked:  # a constant, which has lost the dtype
+        if elements is np.ma.masked:  # this constant does not carry the dtype
             return np.ma.masked_all((), x.dtype)
         return np.asanyarray(elements) if x.ndim or not x.dtype.hasobject else boxed(elements)
 
@@ -441,7 +453,7 @@ def _cut(block: tuple[int, ...], whole: tuple[NDArray, list[list[int]]]) -> NDAr
 
 
 def _shares_reads(x: Array) -> bool:
-    """Whether the chunks of an array overlap or cut through those that it reads, which would be read more than twice."""
+    """Whether an array's chunks overlap or split its input chunks, so that those would be read more than twice."""
     if (node := state_of(x).node) is None or (grid := node.grid()) is None:
         return False
     inputs = (pair for one in operations_of(node) if isinstance(one, Call) for pair in one.inputs)
@@ -491,7 +503,7 @@ def layer_names(x: Array) -> tuple[str]:
 
 
 def postcompute(_: Array) -> tuple[Callable[..., Any], tuple[()]]:
-    """Return the function that makes one result of those of the tasks."""
+    """Return the function that combines the results of the tasks into one result."""
     return _joined, ()
 
 
@@ -507,7 +519,7 @@ def _joined(chunks: Any) -> Any:
 
 
 def postpersist(x: Array) -> tuple[Callable[..., Array], tuple[()]]:
-    """Return the function that makes an array of the results of the tasks, or of a new graph."""
+    """Return the function that builds an array from the tasks' results or from a new graph."""
     return functools.partial(_rebuilt, token(x), x.copy()), ()
 
 

@@ -18,7 +18,8 @@ from coterie.array._core.base import Array, from_node
 from coterie.array._core.expressions import BlockFunction
 from coterie.array._core.types import NDArray
 
-# Dask's scheduler within one of our blocks: the other CPUs have blocks of their own.
+# The Dask scheduler to use within one of our blocks. It starts no threads, because the other CPUs have blocks of their
+# own.
 ALONE = "synchronous"
 
 # Dask's tasks by their keys.
@@ -86,10 +87,10 @@ _computations: dict[int, dict[Hashable, _Result]] = {}
 
 
 def _begin(*_: object) -> NDArray:
-    # The number may travel to a worker in another process. Being random, it matches no computation there.
+    # The ID may be sent to a worker in another process. It is random, so it matches no computation there.
     number = np.array(secrets.randbits(63), np.int64)
     _computations[int(number)] = {}
-    weakref.finalize(number, _computations.pop, int(number), None)  # when the engine drops it
+    weakref.finalize(number, _computations.pop, int(number), None)  # runs when the engine drops `number`
     return number
 
 
@@ -118,7 +119,7 @@ class Source:
         return {**self._culled[1], None: [self.value.key]}
 
     def compute(self, number: int) -> object:
-        """Compute the object within the computation of this number."""
+        """Compute the delayed object as part of the computation whose ID is `number`."""
         results, counts = _computations.get(number), _needs.shared(self)
         if results is None or not counts:
             return self.value.compute(scheduler=ALONE)

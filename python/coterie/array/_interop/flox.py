@@ -1,7 +1,8 @@
 """xarray's reductions of groups, which it passes to flox.
 
-flox would compute them with Dask's scheduler, outside of any memory limit. Instead, each of a few groups gets xarray's
-own reduction, which streams. Many groups are one operation, in which flox reduces blocks of whole groups.
+flox would compute these reductions with Dask's scheduler, outside of any memory limit. Instead, if there are few
+groups, each is reduced by xarray's own reduction, which streams. If there are many, a single operation applies flox to
+blocks of whole groups.
 """
 
 from __future__ import annotations
@@ -25,12 +26,12 @@ from coterie.array._routines import creation, shapes
 from coterie.array._routines.groups import group_runs
 
 FEW_GROUPS = 400  # enough for the days of a year
-# The arguments of xarray's reduction that is being built. flox does not pass all of them on.
+# The arguments of the xarray reduction that is being built. flox does not pass all of them on.
 reduction: contextvars.ContextVar[dict[str, Any]] = contextvars.ContextVar("reduction")
 
 
 def groupby_reduce(flox_reduce: Callable[..., object], x: object, /, *by: NDArray, **settings: Any) -> object:
-    """As flox's function of this name, for xarray: each label in `by` is the number of a group, or -1."""
+    """Stand in for flox's `groupby_reduce` in xarray. Each label in `by` is a group index, or -1."""
     arguments = reduction.get(None)
     is_in_memory = all(isinstance(one, np.ndarray) for one in by)
     if not (arguments and isinstance(x, Array) and is_in_memory and len(settings["axis"]) == by[0].ndim):
@@ -43,7 +44,7 @@ def groupby_reduce(flox_reduce: Callable[..., object], x: object, /, *by: NDArra
     )
     # The only axis along which the labels differ, if there is one.
     axis = int(np.argmax(codes.shape)) - codes.ndim if max(codes.shape) == codes.size else None
-    # flox takes NaT for a number, and has other rules than xarray for complex numbers and text.
+    # flox treats NaT as a number, and its rules for complex numbers and text differ from xarray's.
     if x.dtype.kind in "biuf" and x.size and (axis is None or len(present) > FEW_GROUPS):
         reduce = functools.partial(flox_reduce, **settings | {"isbin": False, "method": None})
         result = _in_blocks(reduce, x, codes, axis)
@@ -76,7 +77,7 @@ def _reduced(group: Array, ndim: int, arguments: dict[str, Any], min_count: Any)
 
 
 def _in_blocks(reduce: Callable[..., Any], x: Array, codes: NDArray, axis: int | None) -> Array:
-    """Apply flox to blocks of whole groups. These are whole lines, unless the groups follow each other."""
+    """Apply flox to blocks of whole groups. A block spans whole lines, unless the groups are consecutive."""
 
     def apply(_block: Block, region: Region, blocks: list[NDArray]) -> NDArray:
         first, end = region[-1]
@@ -86,7 +87,7 @@ def _in_blocks(reduce: Callable[..., Any], x: Array, codes: NDArray, axis: int |
 
     sample = apply((), ((0, 1),), [np.ones((1,) * x.ndim, x.dtype), np.zeros((1,) * codes.ndim, int)])
     kept, count = x.ndim - codes.ndim, int(codes.max()) + 1
-    added = sample.shape[: -1 - kept]  # the axis of several quantiles
+    added = sample.shape[: -1 - kept]  # the extra axis that several quantiles add
     spans: list[Span] = [None] * codes.ndim
     firsts, longest = [0], x
     if axis is not None and (runs := group_runs(x, axis, codes.ravel())):

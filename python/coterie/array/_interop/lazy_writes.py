@@ -37,7 +37,7 @@ class _Writes(Layer):
 
 
 class LazyWrite(Delayed):
-    """A delayed object whose `compute` runs on an engine, if the usual rule chooses one."""
+    """A delayed object whose `compute` runs on an engine, if `running.engine_for` chooses one."""
 
     __slots__ = ()
 
@@ -59,7 +59,10 @@ def delayed(written: Array | Sequence[Array], targets: Sequence[object]) -> Dela
 
 
 def with_engine(result: Delayed) -> Delayed:
-    """Return the object that xarray has built on the results of `delayed`, as one whose `compute` takes ``engine=``."""
+    """Return a version of `result` whose `compute` takes ``engine=``.
+
+    `result` is the object that xarray has built on the results of `delayed`.
+    """
     return LazyWrite(result.key, result.dask) if _writes_in(result) else result  # type: ignore[no-untyped-call]
 
 

@@ -1,6 +1,7 @@
 """The functions of `numpy.linalg` that are lazy for Dask's arrays, with NumPy's arguments and meanings.
 
-Each returns NotImplemented for arguments that only NumPy's own function takes, which then gets the computed arrays.
+Each function returns NotImplemented for arguments that only NumPy's version accepts. NumPy's version is then called
+with the computed arrays.
 """
 
 from __future__ import annotations

@@ -61,7 +61,7 @@ def _call(
         inputs = _converted(ufunc, inputs, dtype, casting)
     if method == "outer":
         first, second = map(elementwise.asarray, inputs)
-        # With an axis of length one for each of the second array's, broadcasting forms all pairs.
+        # Give the first array an axis of length one for each axis of the second, so that broadcasting forms all pairs.
         inputs = (first[(..., *(None,) * second.ndim)], second)
     outputs: Any
     if ufunc is np.matmul and not settings:
@@ -232,7 +232,7 @@ def function(
 
 
 def _translated(given: inspect.BoundArguments, ours: Callable[..., object]) -> Callable[[], Any] | None:
-    """Return the call of our function with the arguments of NumPy's; None if ours lacks one of them.
+    """Map the arguments of NumPy's function to a call of ours; return None if ours lacks one of them.
 
     Both functions may have the same arguments in another order, or with other defaults.
     """
@@ -262,7 +262,10 @@ def _translated(given: inspect.BoundArguments, ours: Callable[..., object]) -> C
 
 
 def _computed(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
-    """Call a NumPy function on computed arrays. It must not change them, because the changes would be lost."""
+    """Call a NumPy function on computed arrays.
+
+    The function must not change the arrays, because the changes would be lost.
+    """
 
     def compute(arrays: list[Array]) -> tuple[object, ...]:
         results = running.compute(*arrays)

@@ -49,14 +49,14 @@ class _Functions(ModuleType):
         return calls.in_pieces(fit, "polyfit", [arr, terms], letters, [None, "line"], chunks, float)
 
     def isnan(self, x: da.Array, dtype: DTypeLike = bool) -> da.Array:
-        """As Dask's function, whose `dtype` converts the result: `ffill` with a limit uses that to count."""
+        """Like Dask's `isnan`, convert the result to `dtype`. `ffill` with a limit relies on this for counting."""
         return da.isnan(x).astype(dtype)
 
 
 def _date_field(access: Callable[..., object], dates: da.Array, name: str, **settings: Any) -> da.Array:
-    """Return a field of xarray's `.dt`. It promises integers, but they are floats if a date is missing."""
+    """Return a field of xarray's `.dt`. xarray declares integers, but the values are floats if a date is missing."""
     if name == "isocalendar":
-        settings["chunks"] = (3,), *dates.chunks  # xarray takes all chunks to be as long as the longest
+        settings["chunks"] = (3,), *dates.chunks  # xarray assumes that every chunk is as long as the longest
     promised = da.map_blocks(access, dates, name, **settings)
     if promised.dtype.kind != "i":
         return promised
@@ -70,7 +70,7 @@ def _date_field(access: Callable[..., object], dates: da.Array, name: str, **set
 
 
 def _fitted(fit_line: Callable[..., object], lines: NDArray, terms: NDArray, rcond: float | None) -> NDArray:
-    """Return the coefficients of each column with its residual below them, as xarray's `fit_line` does for one."""
+    """Return each column's coefficients followed by its residual, as xarray's `fit_line` does for one column."""
     fits = np.full((terms.shape[1] + 1, lines.shape[1]), np.nan)
     is_complete = np.isfinite(lines).all(axis=0)
     with one_thread:
@@ -81,7 +81,7 @@ def _fitted(fit_line: Callable[..., object], lines: NDArray, terms: NDArray, rco
                 residuals if residuals.size else np.nan,
             )
         else:
-            is_complete[:] = False  # xarray's function warns of it
+            is_complete[:] = False  # leave every column to `fit_line`, which warns of the low rank
         for column in np.flatnonzero(~is_complete & ~np.isnan(lines).all(axis=0)):
             fits[:, column] = fit_line(lines[:, column], terms, rcond=rcond)
     return fits

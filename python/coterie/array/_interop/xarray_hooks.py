@@ -1,7 +1,8 @@
 """Workarounds for the cases that xarray's chunk manager interface does not cover.
 
-To xarray, these arrays are always collections of Dask. The functions of xarray that would then mistreat them are
-wrapped, and each wrapper changes a call only if it has one of these arrays. docs/array-compatibility.md lists them.
+xarray always sees Coterie arrays as Dask collections. This module wraps the xarray functions that would therefore
+mishandle them. Each wrapper changes a call only if the call involves a Coterie array. docs/array-compatibility.md lists
+the wrapped functions.
 """
 
 from __future__ import annotations
@@ -98,7 +99,10 @@ def _wrap(path: str, wrapper: _Function, is_imported_elsewhere: bool = True) -> 
 
 
 def _chunk_manager(choose: _Function, /, *arrays: Any) -> object:
-    """Choose the manager of the largest chunked array. Dask's manager also accepts ours, and xarray refuses two matches."""
+    """Choose the chunk manager of the largest chunked array.
+
+    Dask's manager also accepts our arrays, and xarray raises an error if two managers match.
+    """
     chunked = [one for one in arrays if isinstance(one, Array) or dask.is_array_class(type(one))]
     largest = max(
         chunked, key=lambda one: (one.size if one.size >= 0 else np.inf, isinstance(one, Array)), default=None
@@ -109,17 +113,17 @@ def _chunk_manager(choose: _Function, /, *arrays: Any) -> object:
 
 
 def _namespace(choose: _Function, /, *arrays: object) -> object:
-    """Make xarray call NumPy's functions, as for Dask's arrays: the array API standard has too few."""
+    """Make xarray call NumPy's functions, as for Dask arrays: the array API standard has too few functions."""
     return choose(*[one for one in arrays if not isinstance(one, Array)])
 
 
 def _collect_namespaces(collect: _Function, /, thing: object, namespaces: object) -> object:
-    """Do the same for `xarray.ufuncs`."""
+    """Make `xarray.ufuncs` call NumPy's functions for these arrays, as `_namespace` does for the rest of xarray."""
     return namespaces if isinstance(thing, Array) else collect(thing, namespaces)
 
 
 def _indexable(adapt: _Function, /, array: object) -> object:
-    """Index by NumPy's rules. With Dask's, xarray would take ``x[[0, 1], [2, 3]]`` for an outer selection."""
+    """Index by NumPy's rules. Under Dask's rules, xarray would treat ``x[[0, 1], [2, 3]]`` as outer indexing."""
     if isinstance(array, Array):
         return sys.modules["xarray.core.indexing"].NdArrayLikeIndexingAdapter(array)
     return adapt(array)
@@ -133,7 +137,7 @@ def _select_points(select: _Function, /, adapter: Any, indexer: Any) -> object:
 
 
 def _check_indexers(check: _Function, /, variable: object, key: Sequence[Any]) -> object:
-    """Load a lazy mask, which xarray would refuse: the shape of the selection depends on it."""
+    """Load a lazy mask, which xarray would refuse because the shape of the selection depends on it."""
     for one in key:
         if isinstance(getattr(one, "_data", None), Array) and one.dtype == bool and one.ndim == 1:
             one.load()
@@ -141,7 +145,7 @@ def _check_indexers(check: _Function, /, variable: object, key: Sequence[Any]) -
 
 
 def _of_one_kind(operands: Sequence[object]) -> Sequence[object]:
-    """Leave an operation to Dask if it has one of Dask's arrays, such as the result of `xarray.map_blocks`."""
+    """Leave an operation to Dask if any operand is a Dask array, such as the result of `xarray.map_blocks`."""
     if any(dask.is_array_class(type(one)) for one in operands):
         return tuple(dask.to_dask_array(one) if isinstance(one, Array) else one for one in operands)
     return operands
@@ -163,7 +167,7 @@ def _reduce_groups(reduce: _Function, groups: Any, /, **arguments: object) -> ob
     chunked = [one._data for one in _variables(groups._original_obj) if one.chunks is not None]  # noqa: SLF001 - xarray's
     is_ours = [isinstance(one, Array) for one in chunked]
     if chunked and all(is_ours) and arguments["func"] == "median" and arguments.get("method") == "blockwise":
-        del arguments["method"]  # xarray's default, with which it would sort the elements first
+        del arguments["method"]  # this is xarray's default, and would sort the elements first
     has_fill_value = "fill_value" in arguments and arguments["func"] not in ("first", "last")
     if not any(is_ours) or has_fill_value or not arguments.keys() <= _OF_XARRAY:
         return reduce(groups, **arguments)
@@ -181,7 +185,7 @@ def _windows(
     """Keep an earlier xarray from calling Dask's `sliding_window_view`, which fails on these arrays."""
     if not isinstance(array, Array):
         return view(array, window_shape, axis, **settings)
-    settings.pop("automatic_rechunk", None)  # as xarray does for other arrays than Dask's
+    settings.pop("automatic_rechunk", None)  # as xarray does for non-Dask arrays
     return np.lib.stride_tricks.sliding_window_view(array, window_shape, axis, **settings)
 
 
@@ -197,7 +201,7 @@ def _loaded(function: _Function, /, array: object, *args: object, **settings: ob
 
 
 def _write(write: _Function, /, *args: object, **settings: object) -> object:
-    """Refuse to replace a source. xarray empties the target before it calls a chunk manager."""
+    """Refuse to overwrite a source of the data, because xarray empties the target before it calls a chunk manager."""
     call = inspect.signature(write).bind(*args, **settings)
     call.apply_defaults()
     given = call.arguments
@@ -221,7 +225,7 @@ def _with_engine(write: _Function, /, *args: object, **settings: object) -> obje
 
 
 def _variables(data: Any) -> list[Any]:
-    # The class is tested, because an instance also exposes its variables and attributes by name.
+    # Test the class, not the instance, because an instance also exposes its variables and attributes by name.
     if hasattr(type(data), "variable"):
         return [data.variable, *data.coords.variables.values()]
     parts = data.subtree if hasattr(type(data), "subtree") else [data]

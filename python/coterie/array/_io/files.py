@@ -90,7 +90,8 @@ def to_zarr(
     compute, return_stored : bool
         As in :func:`store`.
     mode : {"a", "w", "w-"}, default "a"
-        With "w", an array that exists there is replaced, unless `arr` is read from it; otherwise that is an error.
+        With "w", an existing array is replaced, unless `arr` is read from it. In all other cases, an existing array is
+        an error.
     **kwargs
         Other arguments of `zarr.create_array`, such as `dtype`, `chunks`, `shards` and `compressors`; and `engine`,
         `scheduler`, `progress` and `memory_limit`, as for :func:`compute`.

@@ -37,7 +37,7 @@ class _Location(NamedTuple):
         return os.path.realpath(self.path)
 
     def is_within(self, outer: _Location) -> bool:
-        """Whether deleting `outer` makes this location unreadable; it may contain only a link that leads here."""
+        """Whether deleting `outer` makes this location unreadable, even if `outer` only contains a link to it."""
         paths = (
             [Path(self.path).absolute(), Path(self.path).resolve()]
             if self.space == _LOCAL
@@ -73,7 +73,7 @@ def refuse_to_replace(
 def _reads_from(
     x: object, store: object, inner: str | None, storage_options: Mapping[str, object] | None
 ) -> bool:
-    """Whether an array reads from a file, a directory or a Zarr store; `inner` is a path in the latter."""
+    """Whether an array reads from a file, a directory or a Zarr store; `inner` is a path within the Zarr store."""
     stored = [location for source in _sources(x) if (location := _located(unwrapped(source))[0])]
     if not stored:
         return False
@@ -93,7 +93,7 @@ def _sources(x: object) -> Iterator[object]:
             source: Any = function.dask_array if function.reader is None else function.reader.source
             if is_from(source, "dask"):
                 stack += _within_dask(source)
-                # Its own sources are layers of a single value.
+                # The Dask array's own sources are the graph layers that hold a single value.
                 layers = [one for one in source.dask.layers.values() if _array_of(one) is None]
                 yield from (one for layer in layers if len(layer) == 1 for one in layer.values())
             elif source is not None:
@@ -101,7 +101,7 @@ def _sources(x: object) -> Iterator[object]:
 
 
 def _within_dask(x: object) -> list[Array]:
-    """Return the arrays of this package that an array of Dask is computed from; none for anything else."""
+    """Return the Coterie arrays that a Dask array is computed from, or an empty list if `x` is not a Dask array."""
     layers = getattr(getattr(x, "dask", None), "layers", {}) if is_from(x, "dask") else {}
     return [array for layer in layers.values() if (array := _array_of(layer)) is not None]
 
@@ -162,7 +162,7 @@ def _of_file_system(system: Any, path: str) -> _Location:
     while True:
         own = object.__getattribute__(
             system, "__dict__"
-        )  # `vars` of a cache returns that of the wrapped system
+        )  # on a caching file system, `vars` would return the wrapped system's attributes
         if (inner := own.get("sync_fs") or own.get("fs")) is None:
             break
         system, path = inner, system._join(path) if type(system).__name__ == "DirFileSystem" else path  # noqa: SLF001 - private in fsspec

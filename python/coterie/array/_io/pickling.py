@@ -18,10 +18,11 @@ from coterie.array._core.stored import is_from, is_remote, unwrapped
 def expression(x: Array) -> bytes | None:
     """Return a pickle of an array's expression; None if its elements have to be pickled instead.
 
-    That is so if only this process can compute it, or if it reads NumPy arrays that are much larger than itself.
+    The elements have to be pickled if only this process can compute the array, or if the array reads NumPy arrays that
+    are much larger than itself.
     """
     if _is_computed(x):
-        return None  # later releases can load its elements
+        return None  # pickled elements can be loaded by later releases
     room = max(1 << 20, 4 * x.nbytes) if x.nbytes >= 0 else np.inf  # the size may be nan
 
     def reduced(thing: object) -> tuple[object, ...] | None:

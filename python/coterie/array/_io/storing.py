@@ -96,12 +96,14 @@ def store(
 
     # Chunks are written in any order, so one could be read after another one has overwritten it.
     is_unsafe = _overwrites_input(sources, targets, each_region)
-    # A cluster repeats the tasks of a dead worker, which would then read their own output.
+    # A write that reads its own target stays in this process: a cluster reruns the tasks of a dead worker, and these
+    # tasks would read their own output.
     stays_here, home = is_unsafe is not None, None if compute else _home(settings)
 
     def writing(arrays: Sequence[Array]) -> tuple[Array, ...]:
         reads = return_stored and not compute
-        # Another write of the same computation may have the rest of a stored chunk, and only a lock keeps both.
+        # Another write in the same computation may cover the rest of a stored chunk, and without a lock one of the two
+        # writes could be lost.
         is_alone = compute and len(arrays) == 1
         write = functools.partial(_written, lock=held, reads=reads, stays_here=stays_here, home=home)
         return tuple(
@@ -129,7 +131,7 @@ def store(
 
 
 def _home(settings: Mapping[str, object]) -> Home | None:
-    """Return the cluster that settings name, on which a lazy write is then computed."""
+    """Return the cluster that `settings` names. A lazy write is later computed on that cluster."""
     named = settings.get("engine"), settings.get("scheduler")
     engine = None if all(one is None for one in named) else running.engine_for([], *named)
     return None if engine is None or engine.is_local else Home(engine)
@@ -167,7 +169,7 @@ def _source_of(operation: Operation) -> object:
 
 
 def _storage(thing: object) -> Hashable:
-    """Return a key that is equal for two objects with the same elements; all memory counts as one."""
+    """Return a key that is equal for objects with the same storage. All NumPy arrays share one key."""
     return "memory" if isinstance(thing, np.ndarray) else locations.identity(thing)
 
 
@@ -183,8 +185,8 @@ def _layout(thing: object) -> object:
 
 
 def _stays(steps: Sequence[Operation], first: int, shape: tuple[int, ...]) -> bool:
-    """Whether each element of one step is needed only for the same position, or chunk, of the last step."""
-    # Each step comes after its inputs, so one pass finds all that depend on the first one.
+    """Whether each element of step `first` is needed only for the same position, or chunk, of the last step."""
+    # Each step comes after its inputs, so one pass finds all steps that depend on step `first`.
     needing = {first}
     for slot, step in enumerate(steps):
         if needing.isdisjoint(inputs_of(step)):
@@ -250,7 +252,10 @@ def _unlimited(target: Any) -> list[int]:
 def _grown(
     shape: Sequence[int], unlimited: list[int], parts: list[Any], written: tuple[int, ...]
 ) -> tuple[int, ...]:
-    """Return a shape whose unlimited axes end where the writing does, unless indices count from their end."""
+    """Return `shape` with its unlimited axes resized to end where the write ends.
+
+    An axis keeps its length if the indices count from its end.
+    """
     grown, lengths = list(shape), iter(written)
     for axis, part in enumerate(parts):
         length = 1 if isinstance(part, Integral) else next(lengths, 0)
@@ -270,7 +275,10 @@ def _indices(part: Any, length: int) -> int | range | NDArray:
 
 
 def _by_stored_chunks(source: Array, target: object, region: _Region) -> Array:
-    """Divide an array so that each chunk of the target has a single writer: two could overwrite each other's elements."""
+    """Rechunk an array so that each stored chunk of the target has a single writer.
+
+    Two writers could overwrite each other's elements.
+    """
     stored = chunking.stored_chunks(target)
     if stored is None or not all(isinstance(size, Integral) and int(size) > 0 for size in stored):
         return source
@@ -317,7 +325,7 @@ class _Writer:
         )
         part = tuple(one if isinstance(one, int) else _slice(one[next(spans)]) for one in self._region)
         if blocks[0].dtype != self._dtype:
-            # The target may have been made for a width that was not known yet.
+            # The target may have been created before the width of the elements was known.
             _check_fit(blocks[0], getattr(target, "dtype", None))
         with holding(self._lock), lock_of(target):
             target[part] = blocks[0]
@@ -359,7 +367,7 @@ def _alone(write: _Writer, block: Block, blocks: list[NDArray]) -> object:
 
 
 def _cuts_a_chunk(target: Any, region: _Region) -> bool:
-    """Whether a region of a Zarr array may have only a part of a stored chunk."""
+    """Whether a region of a Zarr array may cover only part of a stored chunk."""
     stored = chunking.stored_chunks(target)
     if not type(target).__module__.startswith("zarr") or stored is None:
         return False
@@ -414,7 +422,8 @@ def to_npy_stack(dirname: str | os.PathLike[str], x: Array, axis: int = 0) -> No
     letters = tuple(range(x.ndim))
 
     def write(block: Block, blocks: list[NDArray]) -> object:
-        # The array may be read from this stack, whose files stay mapped when others take their names.
+        # Write a new file and rename it, because the array may be read from this same stack. A memory-mapped file stays
+        # readable after another file replaces it.
         with (unfinished := directory / f"{block[axis]}.npy.new").open("wb") as file:
             np.save(file, blocks[0])
         unfinished.replace(directory / f"{block[axis]}.npy")

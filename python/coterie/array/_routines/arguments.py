@@ -77,8 +77,8 @@ def check_split(split_every: SplitEvery) -> None:
 def write(out: object, result: Array, casting: Casting = "same_kind", stretches: bool = False) -> Any:
     """Write a result to the array that was given as `out=`, and return that array.
 
-    A chunked array stays lazy. A NumPy array is written to at once. With `stretches`, the result is broadcast
-    to a larger array, as ufuncs do.
+    If `out` is a chunked array, it stays lazy; if it is a NumPy array, it is written immediately. With `stretches`, the
+    result is broadcast to a larger `out`, as ufuncs do.
     """
     if not isinstance(out, (Array, np.ndarray)):
         raise TypeError(f"out= must be an array, not {type(out).__name__}")

@@ -66,7 +66,7 @@ def matrix_transpose(x: ArrayLike, /) -> Array:
 
 @like(np.vecdot)
 def vecdot(x1: ArrayLike, x2: ArrayLike, /, *, axis: int = -1) -> Array:
-    """Return the dot products of vectors along an axis, the first ones conjugated, as :func:`numpy.vecdot` does.
+    """Return the dot products of vectors along an axis, with `x1` conjugated, as :func:`numpy.vecdot` does.
 
     >>> da.vecdot(da.ones((2, 3)), da.ones(3)).compute()
     array([3., 3.])
@@ -120,12 +120,12 @@ def _ordered(
         ordered = np.flip(ordered, one)
         if block.dtype.kind in "fcmM" and np.isnan(block).any():
             values = ordered if dtype is None else np.take_along_axis(block, ordered, one)
-            # Complex numbers whose imaginary part alone is nan come first among them, and nan + nanj last.
+            # Among complex nans, those with nan only in the imaginary part come first, and nan + nanj comes last.
             rank = np.isnan(values)
             if block.dtype.kind == "c":
                 rank = 2 * np.isnan(values.real) + np.isnan(values.imag)
             ordered = np.take_along_axis(ordered, np.argsort(rank, axis=one, stable=True), one)
-        # The indices count in the reversed line.
+        # The indices refer to the reversed line, so convert them back.
         return ordered if dtype is None else block.shape[one] - 1 - ordered
 
     if x.dtype.hasobject:
@@ -180,7 +180,7 @@ def take_along_axis(x: ArrayLike, indices: ArrayLike, /, axis: int | None = -1) 
     others = [(*known_shape(each)[:one], 1, *each.shape[one + 1 :]) for each in (x, indices)]
     lengths = list(np.broadcast_shapes(*others))
     lengths[one] = indices.shape[one]
-    # An index may point anywhere along its axis, so pieces are cut only across the others.
+    # An index may point anywhere along its axis, so pieces are cut only along the other axes.
     letters = [[None if axis == one else axis for axis in range(x.ndim)]] * 2
     chunks = tuple(
         parts if axis == one or sum(parts) == length else (length,)

@@ -80,7 +80,7 @@ def infer(
 
 
 def promised(dtype: DTypeLike | None, things: Sequence[object]) -> DType:
-    """Return the dtype of a function's blocks: if one of `things` is masked, these are records with a mask."""
+    """Return the dtype of a function's blocks: a structured dtype with a mask field if any of `things` is masked."""
     if not _any_has_mask(things):
         return np.dtype(dtype)
     calls.check_width(np.dtype(dtype), "a function on masked arrays")
@@ -97,7 +97,7 @@ def trial(function: Callable[..., object], args: Sequence[object], kwargs: Mappi
 
     def small(array: Array | Blocks) -> NDArray:
         sample = np.zeros((1,) * array.ndim, array.dtype)
-        # Only with masked arguments does the trial show whether the function returns masks.
+        # The trial call shows whether the function returns masks only if it gets masked arguments.
         return np.ma.MaskedArray(sample, False) if _any_has_mask([array]) else sample
 
     plain = [small(arg) if isinstance(arg, Blocks) else arg for arg in args]
@@ -125,7 +125,7 @@ def blockwise(
     meta: Any = None,
     **kwargs: object,
 ) -> Array:
-    """Call a function on the chunks of several arrays that correspond; letters say which axes do.
+    """Call a function on the corresponding chunks of several arrays. Axes with the same letter correspond.
 
     Parameters
     ----------
@@ -183,7 +183,7 @@ def blockwise(
 
 
 def lengths_of(pairs: Pairs, align: bool) -> dict[Any, Shape]:
-    """Return for each letter the chunks that fit all arrays, or without `align` those of one array."""
+    """Return, for each letter, the chunks that fit all arrays; without `align`, the chunks of one of the arrays."""
     met: dict[Hashable, list[Shape]] = {}
     for array, letters in pairs:
         if letters is not None:
@@ -255,14 +255,14 @@ def call_blocks(
         stays_here=stays_here,
         home=home,
     )
-    # The engine knows no masks. They travel as arrays of their own on the way in, and as a field of records
-    # on the way out, so that the function still runs only once for each block.
+    # The engine does not support masks. Input masks are passed as separate arrays, and the output mask is returned as a
+    # field of a structured array, so that the function still runs only once for each block.
     if dtype.names == MASKED or _any_has_mask([arg for arg, letters in pairs if letters is not None]):
         on_parts, parts, record = _without_masks(function, pairs, dtype)
         result = call_with(on_parts, pairs=parts, dtype=record, kwargs=kwargs)
         return make(result["data"], result["mask"]) if dtype.names == MASKED else result
     if any(letters is not None and is_unresolved(array) for array, letters in pairs):
-        # Copies, as assignments to the caller's arrays must not change the result.
+        # Copy the arrays, because later assignments to the caller's arrays must not change the result.
         held, settings = map_arrays(
             lambda array: array.copy(), [[_copied(array) for array, _ in pairs], kwargs]
         )
@@ -278,8 +278,8 @@ def call_blocks(
             held = array.array if isinstance(array, Blocks) else array
             spans = [_span(array, axis, letters[axis], out_ind) for axis in range(array.ndim)]
             inputs.append((node(held), spans))
-    # Arrays among the other arguments become inputs, too, so that they are computed in the same computation
-    # and not again for each block. They follow those with letters, which `call` relies on.
+    # Arrays among the other arguments become inputs, too, so that they are computed in the same computation and not
+    # again for each block. `call` relies on these inputs coming after the inputs that have letters.
     whole: list[Array] = []
 
     def position(array: Array) -> _Input:
@@ -350,7 +350,7 @@ def _after_inputs(
     for position, (array, letters) in enumerate(pairs):
         if letters is None or not is_unresolved(array):
             continue
-        # count() stores the lengths in the array, and a later computation has to count again.
+        # Work on a copy, because `count()` stores the lengths in the array, and a later computation has to count again.
         counted = array.copy()
         if selection_of(array):
             running.count(counted)
@@ -360,7 +360,7 @@ def _after_inputs(
             whole = np.asarray(counted, object if array.dtype == object else None, order="C")
             parts = tuple(map(_completed, array.chunks, whole.shape))
             if array.dtype.hasobject:
-                # The engine divides the indices of the objects.
+                # The engine cannot hold objects, so it splits an array of their indices into blocks instead.
                 objects[position] = whole.reshape(-1)
                 counted = from_node(ArrayNode.count([whole.size]).reshape(list(whole.shape)), parts, np.int64)
             else:
@@ -381,12 +381,12 @@ def _after_inputs(
 
 
 def _taken(objects: NDArray, indices: NDArray) -> NDArray:
-    """Return the objects at some indices; a single one as an array, too."""
+    """Return the objects at `indices`, always as an array, even for a single object."""
     return objects[indices.reshape(-1)].reshape(indices.shape)
 
 
 def _completed(parts: Shape, length: int) -> tuple[int, ...]:
-    """Return chunks for a length that is known now; those of unknown length share the remainder."""
+    """Return the chunks of an axis whose length has become known. Chunks of unknown length share the remainder."""
     unknown = sum(math.isnan(part) for part in parts)
     left = length - sum(part for part in parts if not math.isnan(part))
     shares = iter([left // max(unknown, 1) + (index < left % max(unknown, 1)) for index in range(unknown)])
@@ -424,19 +424,19 @@ def fitting(block: Any, shape: tuple[int, ...], name: str, remedy: str = REMEDY)
 
 @dataclass(frozen=True)
 class _Input:
-    """Stands for an array among the arguments of a function: its position among the engine's inputs."""
+    """A placeholder for an array among a function's arguments. It holds the array's index in the engine's inputs."""
 
     position: int
 
 
 def _list_cuts(array: Array, letters: Letters, out_ind: Letters) -> list[tuple[int, list[int]]]:
-    """Return the axes that the result lacks, the last one first, each with the bounds between its chunks."""
+    """Return the axes that the result lacks, in reverse order, each with its inner chunk boundaries."""
     axes = [axis for axis, letter in enumerate(letters) if letter not in out_ind]
     return [(axis, chunking.cuts(array.chunks[axis])[1:-1]) for axis in reversed(axes)]
 
 
 def _listed(block: object, cuts: list[tuple[int, list[int]]]) -> object:
-    """Split a block along the axes that the result lacks: there dask passes nested lists of blocks."""
+    """Split a block into nested lists along the axes that the result lacks, as Dask does."""
     for axis, bounds in cuts:
         block = _deep(functools.partial(np.split, indices_or_sections=bounds, axis=axis), block)
     return block
@@ -455,7 +455,10 @@ def _collected(
     dtype: DType,
     stays_here: bool,
 ) -> Array:
-    """Return an array whose blocks are joined when all are computed: their shapes or sizes are not known before."""
+    """Return an array whose blocks are joined only after all of them are computed.
+
+    The shapes or sizes of the blocks are not known in advance.
+    """
     blocks = tuple(map(len, chunks))
 
     def compute() -> tuple[NDArray, Chunks | int]:
@@ -565,7 +568,7 @@ class _Chunked(NamedTuple):
 
 
 class Plan:
-    """How :func:`map_blocks` calls a function, and which blocks that gives; the arguments are the same."""
+    """How :func:`map_blocks` calls a function, and which blocks result. Takes the same arguments as `map_blocks`."""
 
     def __init__(
         self,
@@ -587,10 +590,11 @@ class Plan:
                 f"the first argument must be the function, as in map_blocks(function, x), not {type(func).__name__}"
             )
         self.func, self.kwargs, self.enforce_ndim, self.name = func, kwargs, enforce_ndim, name_of(func)
-        # As in dask, a function asks for these by having parameters of their names. The trial call passes
-        # None.
+        # As in Dask, a function asks for `block_id` or `block_info` by having a parameter of that name. The trial call
+        # passes None for them.
         self._extra = {key: None for key in ("block_id", "block_info") if takes(func, key)}
-        # Letters count axes from the last one, where arrays of different dimensions are aligned.
+        # Letters number the axes from the end, because arrays with different numbers of axes are aligned at their last
+        # axis.
         self.pairs = [
             (arg, tuple(range(arg.ndim))[::-1] if isinstance(arg, (Array, Blocks)) else None) for arg in args
         ]
@@ -608,14 +612,14 @@ class Plan:
         kept = [axis for axis in range(ndim) if axis not in [one % ndim for one in dropped]]
         self.letters: list[int] = [ndim - 1 - axis for axis in kept]
         lengths = lengths_of(self.pairs, align=False)
-        # As in dask, further entries of chunks= stand for new axes in front.
+        # As in Dask, extra entries in `chunks=` stand for new leading axes.
         if new_axis is None and chunks is not None and len(self.letters) < len(chunks):
             made = list(range(len(chunks) - len(self.letters)))
         made = [axis_of(axis, len(self.letters) + len(made)) for axis in made]
         added = self._added(args, kwargs, made, len(self.letters)) if made and chunks is None else {}
-        # In ascending order, no insertion moves a new axis that is in its place already.
+        # Insert the new axes in ascending order, so that no insertion shifts one that was inserted earlier.
         for axis in sorted(made):
-            # The inputs' letters are below `ndim`, and this one is at least that, so no input has it.
+            # No input has this letter, because the inputs' letters are below `ndim` and this one is at least `ndim`.
             letter = len(self.letters) + len(dropped)
             self.letters.insert(axis, letter)
             lengths[letter] = (added.get(axis, 1),) if chunks is None else _parts(chunks[axis])
@@ -634,7 +638,7 @@ class Plan:
     def _added(
         self, args: Sequence[object], kwargs: Mapping[str, object], made: list[int], kept: int
     ) -> dict[int, int]:
-        """Return how long the new axes are in a trial."""
+        """Return the lengths of the new axes, as found by a trial call."""
         try:
             shape = np.shape(trial(self.func, args, {**self._extra, **kwargs}))
         except Exception:  # noqa: BLE001 - a function may fail on arrays of one element; the length is 1 then
@@ -655,7 +659,7 @@ class Plan:
         return result
 
     def _info(self, block: Block) -> dict[int | None, dict[str, object]]:
-        """Return dask's `block_info`: a block's position in each argument, and under the key None in the result."""
+        """Return Dask's `block_info`: the block's position in each argument and, under the key None, in the result."""
         location = dict(zip(self.letters, block, strict=True))
         info: dict[int | None, dict[str, object]] = {}
         for position, (array, letters) in enumerate(self.pairs):
@@ -765,9 +769,10 @@ def apply_over_axes(func: Callable[..., Any], a: ArrayLike, axes: ArrayLike) -> 
 def _without_masks(
     function: Callable[..., Any], pairs: Pairs, dtype: DType
 ) -> tuple[Callable[..., object], list[tuple[object, Letters | None]], DType]:
-    """Return the function, the inputs and the dtype without masks that stand for a call on chunks with masks.
+    """Turn a call on masked chunks into a call on plain arrays; return its function, inputs and dtype.
 
-    Chunks of the elements and of the mask are joined for the function, and its results are records of both.
+    Each chunk of elements is joined with its mask before `function` is called. A masked result is returned as a
+    structured array of elements and mask.
     """
     returns_mask = dtype.names == MASKED
     record = np.dtype([("data", dtype[0]), ("mask", bool)]) if returns_mask else dtype

@@ -64,7 +64,7 @@ def check(function: str, kind: type, given: Mapping[str, object]) -> None:
 
 
 def _shape(shape: ShapeLike | None) -> tuple[int, ...]:
-    # Iterating over it would start a computation for each length.
+    # Iterating over a chunked array would start one computation for each length in the shape.
     if isinstance(shape, Array):
         raise TypeError("the shape must be numbers, not a chunked array; call shape.compute() first")
     lengths = as_shape(shape)
@@ -260,7 +260,7 @@ def arange(
     exact = np.dtype(np.float32) if kind == np.float16 else kind
     first, second = (np.asarray(value).astype(kind).astype(exact) for value in (start, start + step))
     values = elementwise.astype(_count(length, chunks, kind), exact)
-    difference = np.subtract(second, first)  # which wraps, where `-` of scalars would warn
+    difference = np.subtract(second, first)  # `np.subtract` wraps silently, whereas `-` on scalars would warn
     if difference != 1:
         values = values * difference
     if first != 0:
@@ -269,7 +269,7 @@ def arange(
 
 
 def _with_time_unit(dtype: DTypeLike | None, *bounds: Any) -> tuple[Any, ...]:
-    """Give integers the unit of the dates or time spans beside them: NumPy deprecates time spans without one."""
+    """Give integer bounds the time unit of the other arguments, because NumPy deprecates time spans without a unit."""
     kinds: list[DType] = [np.dtype(dtype)] if dtype is not None and np.dtype(dtype).kind in "mM" else []
     if not kinds or calls.is_open(kinds[0]):
         dated = (np.datetime64(one) if kinds and isinstance(one, str) else one for one in bounds)
@@ -286,7 +286,7 @@ def _with_time_unit(dtype: DTypeLike | None, *bounds: Any) -> tuple[Any, ...]:
 
 
 def _dates(start: object, stop: object, step: object, kind: DType, chunks: ChunksLike) -> Array:
-    """Return evenly spaced dates or times: the engine counts in their unit."""
+    """Return evenly spaced dates or times, which the engine computes as integers in their time unit."""
     lengths = np.dtype(kind.str.replace("M8", "m8"))
     first, last = (int(np.asarray(one, kind).astype(np.int64)) for one in (start, stop))
     every = int(np.asarray(step, lengths).astype(np.int64))
@@ -350,7 +350,7 @@ def eye(
     """
     check("eye", Layout, layout)
     if np.dtype(dtype).kind in "SU":
-        # Booleans would become "True" and "False".
+        # Converting booleans to a string dtype would give "True" and "False".
         ones, zeros = np.ones((), dtype), np.zeros((), dtype)
         return elementwise.where(_ordered(np.equal, N, M, k, bool, chunks), ones, zeros)
     return _ordered(np.equal, N, M, k, dtype, chunks)
@@ -469,7 +469,7 @@ def from_array(
 ) -> Array:
     """Create an array from a NumPy array, or from another object with a shape, a dtype and elements.
 
-    That may be a variable of an HDF5, Zarr or netCDF file, or an object of pandas or xarray. Missing elements of a
+    The object may be a variable of an HDF5, Zarr or netCDF file, or a pandas or xarray object. Missing elements of a
     netCDF variable become nan, or NaT in dates.
 
     Parameters
@@ -478,7 +478,8 @@ def from_array(
         The source of the elements. Memory is borrowed, so later changes to it are seen. From any other
         source, only the parts that are needed are read.
     chunks : int, str, tuple or dict, default "auto"
-        How the array is divided. Files are read in their own stored chunks, and other sources in these.
+        How the array is divided. Files are read in their own stored chunks; other sources are read in the chunks given
+        here.
     lock : bool or lock, default False
         A lock that a thread has to hold while it reads `x`. True stands for one lock that all such sources share.
         HDF5 and netCDF files are always read by one thread at a time, because the libraries

@@ -80,7 +80,8 @@ def gradient(f: ArrayLike, *varargs: ArrayLike, axis: Axes = None, edge_order: i
     if len(spacing) != len(axes):
         raise TypeError("invalid number of arguments")
     gradients = []
-    # Chunked coordinates are computed here: NumPy would pass the call of each block back to this function.
+    # Compute chunked coordinates first. Otherwise NumPy would dispatch each block's `np.gradient` call back to this
+    # function.
     spacing = [np.asarray(step) if isinstance(step, Array) else step for step in spacing]
     for one, step in zip(axes, spacing, strict=True):
         if f.shape[one] < edge_order + 1:
@@ -107,7 +108,7 @@ def _slopes(f: Array, step: Any, axis: int, edge_order: Any, dtype: DTypeLike) -
     def slopes(block: Block, region: Region, blocks: list[NDArray]) -> NDArray:
         (first, last), (start, end) = ranges[block[axis]], region[axis]
         spacing = step[first:last] if np.ndim(step) else step
-        with np.errstate(all="ignore"):  # as a decorator it could not be pickled
+        with np.errstate(all="ignore"):  # used as a decorator, `errstate` could not be pickled
             result = np.gradient(blocks[0], spacing, axis=axis, edge_order=edge_order)
         return result[key_along(axis, slice(start - first, end - first))]
 

@@ -166,7 +166,8 @@ def mapped(function: Callable[..., object], name: str, arrays: Sequence[Array], 
 def _unbounded(number: int) -> Array:
     """Return a scalar array that compares with integer arrays as `number` does.
 
-    Infinity stands for an integer beyond the range of all 64-bit types: no element reaches either of them.
+    An integer beyond the range of all 64-bit types is replaced by infinity. Comparisons give the same results, because
+    no element reaches either value.
     """
     return asarray(number if -(1 << 63) <= number < 1 << 64 else math.copysign(math.inf, number))
 
@@ -240,7 +241,7 @@ def _with_unit(array: Array, dtype: DType) -> DType:
     def unit(block: NDArray) -> int:
         return _UNITS.index(np.datetime_data(block.astype(dtype).dtype)[0])
 
-    # Each piece reports the unit that it needs, and the finest one holds all elements.
+    # Each piece reports the time unit that it needs. The finest of these units can represent all elements.
     finest = int(mapped(unit, "unit", [array], np.int8).max(initial=0))
     return np.dtype(f"{dtype.kind}8[{_UNITS[finest]}]")
 
@@ -356,7 +357,8 @@ def _either(condition: ArrayLike, x: object, y: object) -> Array:
     return from_node(expression, chunks, dtype)
 
 
-# This replaces the entry of `_either`: np.where() may also be called with a condition alone, or with masks.
+# Replace the implementation that `_either` registered, because `np.where()` may also be called with only a condition,
+# or with masked arrays.
 IMPLEMENTATIONS[np.where] = where
 
 
@@ -391,7 +393,7 @@ def clip(
         # A Python integer beyond the range of the dtype limits nothing.
         low = None if type(low) is int and low <= np.iinfo(clipped.dtype).min else low
         high = None if type(high) is int and high >= np.iinfo(clipped.dtype).max else high
-    # The maximum comes first, so that the upper limit wins if it is below the lower one, as in NumPy.
+    # Apply the lower limit first, so that the upper limit wins if it is below the lower one, as in NumPy.
     if low is not None:
         clipped = apply(np.maximum, clipped, low)
     if high is not None:
@@ -443,7 +445,7 @@ def nan_to_num(
 
 
 def _lazily(function: Callable[..., NDArray]) -> Callable[..., Array]:
-    """Return the version for chunked arrays of a NumPy function of a single argument."""
+    """Return a version of a single-argument NumPy function that works on chunked arrays."""
 
     def call(x: ArrayLike) -> Array:
         x = asarray(x)

@@ -1,7 +1,8 @@
 """QR factorizations of the pieces of a tall matrix, which are NumPy arrays.
 
 Cholesky-QR needs only matrix products, which are faster than LAPACK's Householder reflections. Applied twice
-(CholeskyQR2), it is as accurate for a well-conditioned matrix. Other pieces get reflections.
+(CholeskyQR2), it is as accurate as reflections for a well-conditioned matrix. Other pieces are factorized with
+reflections.
 """
 
 from __future__ import annotations
@@ -14,15 +15,18 @@ from coterie.array._routines.products import one_thread
 # The numbers of columns for which Cholesky-QR is faster. With fewer, reflections are cheap; with more, LAPACK
 # applies them as matrix products.
 _COLUMNS = range(4, 129)
-# The greatest length of a column of R's inverse, if the piece's columns are scaled to length 1. A product with the
-# inverse has errors that grow with it; up to here they are at most about twice those of reflections.
+# The maximum norm of a column of R's inverse, with the piece's columns scaled to norm 1. The error of a product with
+# the inverse grows with this norm. Up to this limit, the error is at most about twice that of Householder reflections.
 _GROWTH = 100
-# The least sum of the squares in a column, far above where products underflow.
+# The minimum sum of squares in a column. It is far above the range where products underflow.
 _LEAST_SQUARES = 1e-250
 
 
 def triangles(piece: NDArray) -> NDArray:
-    """Return R and the two other triangles of :func:`_cholesky_twice` side by side; with reflections, those are 0."""
+    """Return the three triangular matrices of :func:`_cholesky_twice` side by side, with R first.
+
+    If Householder reflections are used instead, the two matrices after R are zero.
+    """
     # NumPy's own factorizations compute in double precision, too.
     piece = piece.astype(np.result_type(piece, np.float64), copy=False)
     with one_thread:  # other threads factorize other pieces
@@ -38,13 +42,16 @@ def q_times(piece: NDArray, factors: NDArray, right: NDArray) -> NDArray:
     with one_thread:
         if not inverse.any():
             return np.linalg.qr(piece)[0] @ right
-        # The second triangle corrects the rounding errors of exactly this first product.
+        # The `second` factor corrects the rounding errors of exactly this product, `piece @ inverse`.
         return (piece @ inverse) @ np.linalg.solve(second, right)
 
 
 @np.errstate(all="ignore")
 def _cholesky_twice(piece: NDArray) -> tuple[NDArray, NDArray, NDArray] | None:
-    """Return R, the triangle that makes the piece nearly orthogonal when multiplied, and the R of that product.
+    """Factorize a piece by CholeskyQR2, and return `(R, inverse, second)`.
+
+    `inverse` is the triangular matrix that makes `piece @ inverse` nearly orthogonal. `second` is the R factor of that
+    product.
 
     Return None if reflections are faster for this shape, or if the piece is ill-conditioned or has elements that are not
     finite or cannot be squared.

@@ -17,7 +17,8 @@ from coterie.array._routines import creation, elementwise, indexing, reductions,
 
 __all__ = ["groupby_reduce"]
 
-# For each reduction: the ufunc that combines two elements, and its identity; for extremes, the sign of the identity.
+# For each reduction: the ufunc that combines two elements, and its identity. For min and max, only the sign of the
+# identity is given.
 _FOLDS: dict[str, tuple[np.ufunc, float]] = {
     "all": (np.logical_and, 1),
     "any": (np.logical_or, 0),
@@ -90,7 +91,7 @@ def groupby_reduce(
 
 
 def _numbered(labels: NDArray, expected: ArrayLike | None) -> tuple[NDArray, NDArray]:
-    """Return the labels of groups, and for each element the number of its group, or -1."""
+    """Return the group labels, and each element's group index, or -1 if it has no group."""
     known, labels = ~np.ma.getmaskarray(labels), np.asarray(labels)
     known &= np.fromiter(map(_is_label, labels), bool) if labels.dtype == object else labels == labels  # noqa: PLR0124 - nan and NaT differ from themselves
     codes = np.full(len(labels), -1)
@@ -139,8 +140,8 @@ class _Groups:
         if name in ("mean", "var", "std"):
             result = self._mean(x, sizes, numbers)
             if name != "mean":
-                # Squares of deviations keep the digits that a difference of two large sums would lose.
-                # Elements without a group get the mean of group 0, and _fold() leaves them out.
+                # Sum the squared deviations, because a difference of two large sums would lose precision. Elements
+                # without a group get the mean of group 0, and `_fold()` leaves them out.
                 deviations = x - indexing.take(result, np.maximum(self._codes, 0), -1)
                 squares = self._fold("sum", elementwise.astype(abs(deviations) ** 2, float), numbers)
                 result = squares / elementwise.apply(np.maximum, sizes - ddof, 0)
@@ -149,7 +150,8 @@ class _Groups:
         if name in ("sum", "prod"):
             x = elementwise.astype(x, reductions.sum_dtype(x.dtype))
         result = self._fold(name, elementwise.astype(x, bool) if name in ("any", "all") else x, numbers)
-        # A group without elements would show the identity, the greatest or least value of the dtype.
+        # An empty group gets nan. It would otherwise get the identity, which is the greatest or least value of the
+        # dtype.
         if name in ("min", "max") and (
             numbers is not None or not np.isin(range(self._count), self._codes).all()
         ):
@@ -205,7 +207,8 @@ class _Groups:
         label, leading = f"{self._func} of groups", list(range(x.ndim - 1))
         chunks, codes = (*x.chunks[:-1], (self._count,)), creation.from_array(self._codes)
         cuts, runs = calls.block_cuts(x), group_runs(x, -1, self._codes)
-        # Otherwise every piece has a total for every group, which takes long for many short groups.
+        # Prefer blocks of whole groups. Otherwise every piece has a total for every group, which is slow for many short
+        # groups.
         if runs and np.diff(runs[1]).max() <= 4 * np.diff(cuts[-1]).max():
             cuts[-1], span = [*runs[0], self._count], (x.ndim - 1, runs[1])
             inputs: list[tuple[Array, list[Span]]] = [(x, [*leading, span]), (codes, [span])]
@@ -223,7 +226,7 @@ def group_runs(x: Array, axis: int, codes: NDArray) -> tuple[list[int], list[tup
     codes = codes[known]
     if x.size <= calls.PIECE or not known.size or np.any(codes[1:] < codes[:-1]):
         return None
-    # A block begins with the group that the first element after a cut belongs to.
+    # Each block begins with the group of the first element after a cut.
     cuts = calls.block_cuts(x)[axis]
     firsts = np.unique(codes[np.minimum(np.searchsorted(known, cuts[:-1]), len(known) - 1)])
     bounds = [*known[np.searchsorted(codes, firsts)].tolist(), int(known[-1]) + 1]

@@ -72,7 +72,10 @@ def _trial(
 
 
 def _vectorized(func: Callable[..., object], signature: str, dtypes: list[DType]) -> Callable[..., Any]:
-    """Vectorize a function of one item. With a signature, `np.vectorize` alone truncates strings to one character."""
+    """Vectorize a function that takes one item.
+
+    With a signature, plain `np.vectorize` would truncate strings to one character.
+    """
     loop = np.vectorize(
         func, signature=signature, otypes=[object if one.kind in "SU" else one for one in dtypes]
     )
@@ -116,13 +119,13 @@ def _core_axes(
 
 
 def _innermost(func: Any) -> Any:
-    """Return the function below decorators and partial applications."""
+    """Return the function underneath any decorators and partial applications."""
     func = inspect.unwrap(func)
     return _innermost(func.func) if isinstance(func, functools.partial) else func
 
 
 def _ignores_chunks(func: object) -> bool:
-    """Whether a function is known to treat items independently. A user's function should, but may not."""
+    """Whether a function is known to treat items independently. A user's function should do so, but might not."""
     module = str(getattr(_innermost(func), "__module__", ""))
     return isinstance(func, np.ufunc) or module.startswith("xarray.")
 

@@ -31,9 +31,9 @@ def bincount(
 ) -> Array:
     """Count the occurrences of each integer, as :func:`numpy.bincount` does.
 
-    With `minlength`, that is taken to be the length of the result. If there are greater elements, the result is
-    longer, as in NumPy, but further operations on it are refused. Without `minlength`, the length is not known
-    until the result is computed.
+    If `minlength` is given, it is assumed to be the length of the result. If some elements are too large for that
+    length, the result is longer, as in NumPy, but further operations on it are refused. Without `minlength`, the length
+    is not known until the result is computed.
 
     >>> da.bincount(da.asarray([0, 1, 1]), minlength=3).compute()
     array([1, 2, 0])
@@ -55,8 +55,8 @@ def bincount(
             arrays = [x] if weights is None else [x, weights]
             return _summed(functools.partial(_counts, size), "bincount", arrays, (size,), example.dtype)
 
-        # The counts of pieces can be added only if all have the same length. The first pass tries `minlength`,
-        # and finds the greatest element; a second one is needed if that element does not fit.
+        # The counts of the pieces can be added only if they all have the same length. The first pass tries `minlength`,
+        # and finds the greatest element. A second pass is needed if that element does not fit.
         def count(x: Array, weights: Array | None, first: list[NDArray]) -> Array:
             greatest, first_counts = first
             size = int(greatest) + 1
@@ -214,7 +214,7 @@ def histogram2d(
     array([[1., 0.],
            [0., 1.]])
     """
-    # One sequence of edges, unless it has two entries, is for both axes.
+    # A single sequence of edges applies to both axes, unless it has exactly two entries.
     if np.ndim(bins) if isinstance(bins, (np.ndarray, Array)) else isinstance(bins, (list, tuple)):
         bins = bins if len(bins) in (1, 2) else [bins, bins]
     counts, (first, second) = histogramdd((x, y), bins, range, normed, weights, density)

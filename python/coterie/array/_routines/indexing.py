@@ -115,7 +115,8 @@ def get(x: Array, key: object) -> Array:
     dots = _separator(key, parts)
     if dots is None:
         return _get_parts(x, parts)
-    # A new axis separates the index arrays as this ellipsis does. It is removed afterwards.
+    # Replace the ellipsis by a new axis, which separates the index arrays in the same way. The new axis is removed
+    # afterwards.
     result = get(x, (*parts[:dots], None, *parts[dots:]))
     axis = result.ndim - 1 - sum(not _is_advanced(part) for part in parts[dots:])
     return result[key_along(axis, 0)]
@@ -124,9 +125,9 @@ def get(x: Array, key: object) -> Array:
 def _separator(key: object, parts: list[Any]) -> int | None:
     """Return the position of an ellipsis that stands for no axis, but separates index arrays.
 
-    Like any other ellipsis there, it moves their axes to the front.
+    Like any other ellipsis between index arrays, it moves the axes of those arrays to the front.
     """
-    # There are fewer parts than items in the key only if an ellipsis has been replaced by no slice.
+    # There are fewer parts than items in the key only if an ellipsis has expanded to zero slices.
     if not isinstance(key, tuple) or len(parts) >= len(key) or not any(map(np.ndim, parts)):
         return None
     dots = next(position for position, part in enumerate(key) if part is Ellipsis)
@@ -165,7 +166,7 @@ def _field(x: Array, key: Any) -> Array:
 
 
 def _get_by_flag(x: Array, parts: list[Any]) -> Array:
-    """Return the elements for an index with single booleans, which are masks of a new axis of length one."""
+    """Return the elements for an index with scalar booleans, each of which masks a new axis of length one."""
     axes: list[slice | None] = []
     for part in parts:
         if _is_mask(part) and not part.ndim:
@@ -183,7 +184,10 @@ def _elements(x: NDArray, parts: list[Any]) -> NDArray:
 
 
 def _with_indices(parts: list[object]) -> Callable[[Sequence[NDArray]], tuple[Any, ...]]:
-    """Return a function that replaces the lazy arrays of an index by their values. It does not keep them alive."""
+    """Return a function that replaces the lazy arrays in an index by their values.
+
+    The function holds no reference to the lazy arrays.
+    """
     known = [(isinstance(part, Array), None if isinstance(part, Array) else part) for part in parts]
 
     def filled(indices: Sequence[NDArray]) -> tuple[Any, ...]:
@@ -203,14 +207,15 @@ def _get_lazy(x: Array, parts: list[Any]) -> Array:
         if picked is not None:
             return picked
     elif selection is not None and not lazy and parts and _is_whole(parts[0]):
-        # Two index arrays, or one and a number, could move the masked axis.
+        # Two index arrays, or an index array and an integer, could move the masked axis.
         if sum(map(_is_advanced, parts)) < 2:
             # The index leaves the masked axis alone, so it can be applied before the mask, which stays lazy.
             values = get(selection.values, tuple(parts))
             return apply_mask(values, selection.mask, (x.chunks[0], *values.chunks[1:]))
     elif not has_mask and not is_unresolved([x, parts]):
         if len(parts) == x.ndim == 1 and x.size <= calls.PIECE and parts[0].ndim:
-            # Each block of the indices gets all of a short array, so the indices need not be in memory at once.
+            # `x` is short, so each block of the indices gets all of `x`, and the indices need not all be in memory at
+            # once.
             key, letters = parts[0], range(parts[0].ndim)
             return calls.in_pieces(
                 operator.getitem, "x[places]", [x, key], [[None], letters], letters, key.chunks, x.dtype
@@ -235,10 +240,10 @@ def _get_lazy(x: Array, parts: list[Any]) -> Array:
 
 
 def _get_masked(x: Array, mask: Array) -> Array | None:
-    """Return the elements that a lazy mask of the first axes selects; None if either of them is unresolved."""
+    """Return the elements that a lazy mask over the leading axes selects; None if `x` or `mask` is unresolved."""
     inner, outer = selection_of(mask), selection_of(x)
     if inner and outer and inner.values.ndim == 1 and is_same(inner.mask, outer.mask):
-        # One mask after the other is a single mask.
+        # Two successive masks combine into a single mask.
         return apply_mask(outer.values, outer.mask & inner.values, x.chunks)
     if is_unresolved([x, mask]):
         return None
@@ -363,11 +368,12 @@ def _own_axes(tables: dict[int, NDArray], ndim: int) -> dict[int, int] | None:
 
 
 def _outer(table: NDArray, along: int, parts: tuple[int, ...]) -> tuple[ViewAxis, tuple[int, ...]]:
-    """Return the axis of a view that takes some indices along an axis of the result, and its chunks."""
+    """Return the `ViewAxis` that takes the indices `table` along result axis `along`, and its chunks."""
     start = int(table[0])
     if len(table) == 1:
         return start, (1,)
-    # If a key has two lists, xarray expands its slices to arrays. Turned back into slices, they keep their chunks.
+    # If a key has two lists, xarray expands the key's slices to arrays. Turn such arrays back into slices, so that the
+    # chunks are kept.
     step = int(table[1]) - start
     if step and (np.diff(table) == step).all():
         return (along, start, step), chunking.selected(parts, range(start, int(table[-1]) + step, step))
@@ -415,7 +421,7 @@ class Points:
 
 
 class Blocks:
-    """The implementation of `Array.blocks`, which selects whole chunks by their numbers."""
+    """The implementation of `Array.blocks`, which selects whole chunks by their indices."""
 
     def __init__(self, array: Array) -> None:
         self._array = array
@@ -471,7 +477,7 @@ def _blocks_of(x: Array, counts: tuple[int, ...], key: object) -> Array:
 
 def put(x: Array, key: object, value: object) -> Array:
     """Return the array with the selected elements replaced by `value`."""
-    if x.dtype.hasobject:  # then a list may be an element
+    if x.dtype.hasobject:  # in an object array, a list may be a single element
         return promise(AwaitsElements(_assigned, [x, key, value], {}), x.chunks, x.dtype)
     if _is_field(key):
         return _put_field(x, key, value)
@@ -571,17 +577,17 @@ def _overlaid(x: Array, parts: Sequence[Any], value: Array) -> Array:
         fits = np.broadcast_shapes(value.shape, wanted) == wanted
     except ValueError:
         fits = False
-    # NumPy writes any number of empty lines to an empty selection by a list.
+    # NumPy allows any number of empty rows to be assigned to an empty selection that is made by a list.
     if not fits and not (wanted == value.shape[-1:] == (0,) and any(map(np.ndim, parts))):
         raise ValueError(f"could not broadcast input array from shape {value.shape} into shape {wanted}")
     if 0 in wanted:
         return x
     box = _in_order(elementwise.broadcast(value, wanted), parts).reshape([len(indices) for indices in chosen])
     if all(isinstance(indices, range) and indices.step == 1 for indices in chosen):
-        # Where the parts of an assembled array overlap, the last one counts.
+        # Where the parts of an assembled array overlap, the last part wins.
         layers = [([0] * x.ndim, node(x)), ([indices.start for indices in chosen], box)]
         return from_node(ArrayNode.assemble(layers, list(x.shape)), x.chunks, x.dtype)
-    # Find for each element of `x` the element of `value` that replaces it, and a mask of those replaced.
+    # For each element of `x`, find the element of `value` that replaces it. Also build a mask of the replaced elements.
     axes = []
     masks = []
     for axis, (indices, length) in enumerate(zip(chosen, x.shape, strict=True)):
@@ -619,7 +625,8 @@ def _take(a: ArrayLike, indices: ArrayLike, axis: int | None = None, mode: str =
     a, axis = with_axis(atleast_1d(a), axis)
     positions: Any = indices if isinstance(indices, (Array, Integral)) else np.asarray(indices)
     if mode == "wrap":
-        # The length may not fit the type of the indices. NumPy would combine uint64 with int64 to floats.
+        # Use a 64-bit length, because the length may not fit the dtype of the indices. Match their signedness, because
+        # NumPy would promote uint64 with int64 to float.
         is_unsigned = getattr(positions, "dtype", np.dtype(int)).kind == "u"
         positions = positions % (np.uint64 if is_unsigned else np.int64)(max(a.shape[axis], 1))
     elif mode == "clip":
@@ -642,7 +649,7 @@ def shuffle(x: ArrayLike, indexer: Sequence[Sequence[int]], axis: int, chunks: s
     (axis,) = axes_of(axis, x.ndim)
     mean = known_shape(x)[axis] / len(x.chunks[axis])
     sizes = [0]
-    # As in dask, a chunk takes further groups while it is shorter than those of `x`.
+    # As in Dask, groups are added to a chunk while it is shorter than the mean chunk of `x`.
     for group in indexer:
         if sizes[-1] and (sizes[-1] > mean or sizes[-1] + len(group) > int(mean * chunking.TOLERANCE)):
             sizes.append(0)
@@ -682,7 +689,10 @@ def extract(condition: ArrayLike, arr: ArrayLike) -> Array:
 
 
 class _NonzeroIndices(AwaitsElements):
-    """A call of `nonzero` or `argwhere`. The engine finds the indices on a cluster, or if they may not fit in memory."""
+    """A call of `nonzero` or `argwhere`.
+
+    The engine finds the indices instead of NumPy if a cluster is in use, or if the indices may not fit in memory.
+    """
 
     def step(self, resolver: Resolver) -> Any:
         ((a,), _) = resolver.known(self.inputs)
@@ -782,7 +792,7 @@ def triu_indices_from(arr: ArrayLike, k: int = 0) -> tuple[Array, ...]:
 
 @like(np.unravel_index)
 def unravel_index(indices: ArrayLike, shape: Any, order: Any = "C") -> tuple[Array, ...]:
-    """Turn indices of a flattened array into one for each axis, as :func:`numpy.unravel_index` does.
+    """Convert flat indices into an index array for each axis, as :func:`numpy.unravel_index` does.
 
     >>> [one.compute() for one in da.unravel_index(da.asarray([1, 5]), (2, 3))]
     [array([0, 1]), array([1, 2])]
@@ -800,7 +810,7 @@ def unravel_index(indices: ArrayLike, shape: Any, order: Any = "C") -> tuple[Arr
 def ravel_multi_index(
     multi_index: Iterable[object], dims: Any, mode: Any = "raise", order: Any = "C"
 ) -> Array:
-    """Turn an index for each axis into one of the flattened array, as :func:`numpy.ravel_multi_index` does.
+    """Convert an index array for each axis into flat indices, as :func:`numpy.ravel_multi_index` does.
 
     >>> da.ravel_multi_index(da.asarray([[0, 1], [1, 2]]), (2, 3)).compute()
     array([1, 5])

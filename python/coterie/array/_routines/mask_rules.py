@@ -26,7 +26,7 @@ _Routine = Callable[..., Array]
 
 # ── Elementwise functions ────────────────────────────────────────────────────────────────────────────────────────────
 
-# NumPy masks the results of these ufuncs that are not finite. For other ufuncs, it has a table of valid arguments.
+# For these ufuncs, NumPy masks any result that is not finite. For other ufuncs, it has a table of valid arguments.
 _FINITE = frozenset({np.power, np.float_power, np.reciprocal})
 
 
@@ -84,8 +84,8 @@ def _moved(function: object, routine: _Routine, *args: object, **kwargs: object)
 
 
 def _composed(_: object, routine: Any, *args: object, **kwargs: object) -> object:
-    """Call a function that is built only from operations with a rule, and does not count elements."""
-    # The wrapper of @like would see the mask, and come back here.
+    """Call a function that uses only operations with a mask rule, and does not count elements."""
+    # Bypass the `@like` wrapper, which would see the mask and dispatch back to this rule.
     return routine.__wrapped__(*args, **kwargs)
 
 
@@ -109,7 +109,7 @@ def _padded(
 def _multiplied(
     _: object, routine: _Routine, first: ArrayLike, second: ArrayLike, *args: object, **kwargs: object
 ) -> Array:
-    """Multiply matrices without the masked elements; a result is masked if there are no others."""
+    """Multiply matrices, skipping masked elements. A result is masked if all its terms have a masked factor."""
     pair = [elementwise.asarray(one) for one in (first, second)]
     data = routine(*(filled(one, 0) for one in pair), *args, **kwargs)
     # The same product of ones and zeros counts the terms in which neither factor is masked.
@@ -131,7 +131,7 @@ def _reduced(
     where: ArrayLike | None = None,
     **settings: Any,
 ) -> Array:
-    """Reduce the elements that are not masked. A result is masked if there are none, or too few for a variance."""
+    """Reduce the unmasked elements. A result is masked if no elements remain, or too few for a variance."""
     kept = ~mask_of(x) if where is None else ~mask_of(x) & where
     if function in _EXTREMES:
         if x.dtype.kind not in "biuf":
@@ -150,7 +150,7 @@ def _range(_: object, _routine: object, x: Array, **kwargs: Any) -> Array:
     return reductions.max(x, **kwargs) - reductions.min(x, **kwargs)
 
 
-# For each extreme, the sign of the infinite value that takes the place of masked elements.
+# For each min or max function, the sign of the infinity that replaces masked elements.
 _EXTREMES: dict[object, int] = {np.min: 1, np.max: -1, np.argmin: 1, np.argmax: -1}
 
 _FUNCTIONS: dict[Callable[..., object], tuple[object, ...]] = {

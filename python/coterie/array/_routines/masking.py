@@ -35,7 +35,7 @@ def mask_of(x: Array) -> Array:
 
 def fill_of(x: Array, dtype: DType) -> Any:
     """Return the fill value of `x` for a result of type `dtype`, or None for the default."""
-    # The fill value of numbers means nothing for the result of a comparison.
+    # A numeric fill value is meaningless for the boolean result of a comparison.
     return parts.fill_value if (parts := parts_of(x)) and dtype.kind != "b" else None
 
 

@@ -61,7 +61,8 @@ def _ranked(
                 result = _without_nan(getattr(np, name.removeprefix("nan")), block, one, dtype, q, method)
             else:
                 result = function(block, axis=one, keepdims=True)
-            # along() must get back as many axes as it passes, so the axis of `q` replaces the reduced one.
+            # The result must have as many axes as the block that `along()` passed, so the axis of `q` replaces the
+            # reduced axis.
             return np.moveaxis(result, 0, one).squeeze(one + 1) if q_shape else result
 
         # The first reduced axis holds the results.
@@ -92,7 +93,10 @@ def _merged(block: NDArray, axis: int, others: list[int]) -> NDArray:
 def _without_nan(
     function: Callable[..., NDArray], block: NDArray, axis: int, dtype: DType, q: Any, method: str
 ) -> NDArray:
-    """Apply a median or quantile to the numbers of each line, and keep the axis. NumPy's own functions loop over lines in Python."""
+    """Compute a median or quantile of each line, ignoring nan, and keep the axis.
+
+    NumPy's own nan-skipping functions would loop over the lines in Python.
+    """
     settings = {} if q is None else {"q": q, "method": method}
     lines = np.moveaxis(block, axis, -1).copy().reshape(-1, block.shape[axis])
     lines.sort()  # nan comes last
@@ -106,7 +110,7 @@ def _without_nan(
 
 
 def _broadcast_weights(weights: ArrayLike, a: Array, axis: int) -> Array:
-    """Return the weight of each element: NumPy's functions that skip nan need them."""
+    """Broadcast weights to one per element, as NumPy's nan-skipping functions require."""
     weights = asarray(weights)
     if weights.shape != (a.shape[axis],):
         return weights
@@ -254,7 +258,7 @@ def _along_top(
     length = min(abs(k), a.shape[one])
     # With a larger `k`, the candidates of all pieces would be a large part of the array.
     if a.ndim == 1 and ranking.is_large(a) and 0 < length < calls.PIECE // 4:
-        # The greatest elements are among those of each piece.
+        # The `k` greatest elements of the array are among the `k` greatest of its pieces.
         cuts = node(a).cuts(0, calls.PIECE)
         pieces = a.rechunk((tuple(end - start for start, end in pairwise(cuts)),))
         settings = {"k": k, "axis": 0, "chunks": (tuple(min(length, part) for part in pieces.chunks[0]),)}

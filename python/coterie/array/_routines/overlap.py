@@ -79,12 +79,13 @@ def map_overlap(
         The elements beyond the edges of the array: "reflect", "periodic", "nearest", or a value. With "none",
         the default, blocks are not extended there. A list has a boundary for each array.
     trim : bool, default True
-        Whether to remove the results for the added elements. With False the function does that itself; if it
-        does not, they stay.
+        Whether to remove the results for the added elements. With False, the function is expected to remove them; if it
+        does not, they stay in the result.
     align_arrays : bool, default True
-        Whether to cut chunks so that those of all arrays match. Otherwise there must be as many of each.
+        Whether to rechunk the arrays so that their chunks match. Otherwise all arrays must have the same number of
+        chunks.
     allow_rechunk : bool, default True
-        Whether to join chunks that are shorter than the overlap, instead of an error.
+        Whether to join chunks that are shorter than the overlap, instead of raising an error.
     **kwargs : object
         Arguments of :func:`map_blocks`, and of the function.
 
@@ -96,7 +97,7 @@ def map_overlap(
     array([0, 1, 3, 5, 7, 9])
     """
     if isinstance(func, Array) and args and callable(args[0]):
-        # Old programs for dask pass the array first, and the settings behind the function.
+        # Old Dask programs pass the array first, then the function, and then the settings.
         func, args, given = args[0], (func,), args[1:]
         depth, boundary, trim = (*given, *(depth, boundary, trim)[len(given) :])
     if not callable(func):
@@ -111,7 +112,8 @@ def map_overlap(
     ]
     arrays = _aligned(arrays, borders, align_arrays, allow_rechunk)
     plan = Plan(func, *map(_widened, arrays, borders), **kwargs)
-    # Letters count axes from the last one. The borders of the first array with the most axes are trimmed from results.
+    # Letters number the axes from the end. Results are trimmed by the borders of the first array that has the most
+    # axes.
     most = max(range(len(arrays)), key=lambda index: arrays[index].ndim)
     edges = dict(enumerate(reversed(borders[most])))
     lengths = dict(enumerate(reversed(arrays[most].chunks)))
@@ -121,8 +123,8 @@ def map_overlap(
         if (edge.before or edge.after) and letter in plan.letters
     }
     if not trim:
-        # Without trimming, the function may return the extended blocks or trim them itself. The engine needs
-        # their lengths in advance, so a trial decides, unless chunks= says it.
+        # Without trimming, the function may return the extended blocks or trim them itself. The engine needs the block
+        # lengths in advance, so a trial call finds them, unless `chunks=` gives them.
         if kwargs.get("chunks") is None and edges and not _keeps(plan, edges):
             plan.chunks = [
                 lengths[letter] if letter in edges else parts

@@ -79,12 +79,12 @@ def pad(array: ArrayLike, pad_width: Any, mode: Any = "constant", **kwargs: Any)
 
 
 def _summary(array: Array, axis: int, width: int, mode: str, length: int | None, side: int) -> Array:
-    """Return a border that has the mean or extreme of `length` elements at one end of each line."""
+    """Return a border filled with the mean, minimum or maximum of `length` elements at one end of each line."""
     whole = array.shape[axis]
     length = min(length or whole, whole)
     edge = array[key_along(axis, slice(length) if side == 0 else slice(whole - length, None))]
     value = getattr(edge, _SUMMARIES[mode])(axis, keepdims=True)
-    # NumPy rounds the mean for integers, whereas the conversion would cut it off.
+    # NumPy rounds the mean for integers, whereas the conversion would truncate it.
     value = value.round() if array.dtype.kind in "iu" else value
     shape = [width if other == axis else one for other, one in enumerate(array.shape)]
     return broadcast_to(astype(value, array.dtype), shape)

@@ -48,7 +48,7 @@ def _openblas(paths: tuple[str, ...]) -> list[tuple[Callable[[], int], Callable[
 
 
 class _OneThread:
-    """A context in which OpenBLAS uses the calling thread alone, because others compute pieces at the same time.
+    """A context that limits OpenBLAS to the calling thread, because other threads compute pieces at the same time.
 
     OpenBLAS's own threads busy-wait, and would take CPU time from the other pieces.
     Several threads may be in the context at once; the last one to leave restores the original thread count.
@@ -99,7 +99,7 @@ def alone(function: Callable[..., _T], *blocks: NDArray) -> _T:
 
 
 def _is_stored(array: Array) -> bool:
-    """Whether an array is in memory with all its elements. NumPy would copy one that is broadcast, such as `ones`."""
+    """Whether all elements of an array are stored in memory. NumPy would copy a broadcast array, such as `ones`."""
     memory = last_operation(node(array)) if node(array).is_memory else None
     if not isinstance(memory, Memory):
         return False

@@ -1,4 +1,4 @@
-"""Quantiles, order and distinct elements of large arrays, found piece by piece.
+"""Quantiles, sorting and distinct elements of large arrays, computed piece by piece.
 
 NumPy's functions need two to four copies of the whole array. The functions here need little more than a piece for each
 thread, so the array can stay in a file, and they use all CPUs.
@@ -35,14 +35,14 @@ METHODS: dict[str, Callable[[NDArray], NDArray] | None] = {
     "nearest": np.around,
 }
 _SAMPLE = 1 << 18  # the size of the sample that estimates the values near a rank
-_SORTED = 1 << 21  # the most elements around a rank that the last round sorts
-_SAMPLED = 1 / 6  # with a greater share in the sample, two passes hold about as much as a copy
+_SORTED = 1 << 21  # the maximum number of elements around a rank that the last round sorts
+_SAMPLED = 1 / 6  # if a larger fraction is sampled, two passes need about as much memory as a copy
 _LEAST = 1 << 10  # a smaller sample would hardly narrow a span
 _LONG_LINE = 1 << 10  # NumPy sorts shorter lines quickly on every CPU
 
 
 def _pieces(array: NDArray, start: int = 0) -> Iterator[tuple[int, NDArray]]:
-    """Return views of an array in C order, each with the number of its first element."""
+    """Yield views of an array in C order, each with the flat index of its first element."""
     if array.size <= calls.PIECE or not array.ndim:
         yield start, array
         return
@@ -60,7 +60,8 @@ def _pieces(array: NDArray, start: int = 0) -> Iterator[tuple[int, NDArray]]:
 def _fold(function: Callable[[NDArray, int], _T], merge: Callable[[_T, _T], _T], array: NDArray) -> _T:
     """Call a function for the elements of each piece, and join the results in their order."""
     count, pieces = max(thread_count(), 1), _pieces(array)
-    # Like the digits of a binary counter: only results of equally many pieces are joined, so none is copied often.
+    # Results are joined like carries in a binary counter: two results are joined only if they cover equally many
+    # pieces, so no result is copied often.
     joined: list[tuple[int, _T]] = []
     with ThreadPoolExecutor(count) as threads:
         # map() submits all its work at once, and the results wait in memory, so it gets only a few pieces per thread.
@@ -76,17 +77,17 @@ def _fold(function: Callable[[NDArray, int], _T], merge: Callable[[_T, _T], _T],
 
 
 class _Span(NamedTuple):
-    """A range of values, with both of its ends."""
+    """A range of values that includes both of its ends."""
 
     low: Any
     high: Any
     below: int  # how many elements are less than `low`
     size: int  # how many are in the range
-    known: NDArray  # some or all of these, in order
+    known: NDArray  # some or all of the elements in the range, sorted
 
 
 class _Tally(NamedTuple):
-    """The counts of a span within some pieces, and a sample of its elements from each piece."""
+    """How many elements of some pieces are below a span and within it, and each piece's sample of the span."""
 
     below: int
     size: int
@@ -110,11 +111,11 @@ def is_for(array: Array, axes: Sequence[int], weights: object, method: str) -> b
 def of_all(array: Array, name: str, q: Any, method: str, chunks: Chunks, dtype: DType) -> Array:
     """Return the result of the NumPy function `name` for all elements."""
     q = np.true_divide(q, 100) if name.endswith("percentile") else q
-    # A cluster's tasks would get numbers of the other byte order as raw bytes.
+    # Convert to native byte order, because a cluster's tasks would get non-native numbers as raw bytes.
     array = array.astype(array.dtype.newbyteorder("="))
     least = 1 if name.startswith("nan") else array.size
     ranks = Ranks(functools.partial(_wanted, q, method), functools.partial(_statistic, q, method, least))
-    # With this share, the sample and the elements near all ranks are about equally many.
+    # With this sampling fraction, the sample has about as many elements as lie near all the ranks together.
     share = (15 * np.size(q)) ** (2 / 3) / array.size ** (1 / 3)
     if is_large(array) and array.size > 8 * calls.PIECE and 0 < share <= _SAMPLED:
         return in_two_passes(array, name, ranks, share, chunks, dtype)
@@ -149,7 +150,7 @@ def _wanted(q: Any, method: str, count: int) -> list[int]:
 
 
 def _statistic(q: Any, method: str, least: int, count: int, elements: NDArray) -> object:
-    """Return quantiles from the wanted elements; nan if fewer than `least` elements are numbers."""
+    """Return quantiles from the wanted elements, or nan if fewer than `least` elements are not nan."""
     if count < least:
         return np.full(np.shape(q), np.nan)
     if method == "median":
@@ -179,7 +180,7 @@ def _whole(array: NDArray) -> _Span:
 
 
 def _sample(elements: NDArray, share: float, random: np.random.Generator) -> NDArray:
-    """Return a random share of the elements, as a copy: a view would keep the whole piece in memory."""
+    """Return a random sample of the elements, as a copy, because a view would keep the whole piece in memory."""
     if share == 1 or not len(elements):
         return elements.copy()
     return elements[random.integers(0, len(elements), math.ceil(len(elements) * share))]
@@ -232,14 +233,15 @@ def _share(count: float, spans: int) -> float:
 
 
 def _narrowed(span: _Span, rank: int) -> tuple[Any, Any]:
-    """Return the ends of a narrower span that has the element with this rank almost certainly."""
+    """Return the ends of a narrower span that almost certainly contains the element with this rank."""
     low, high, below, count, known = span
     if len(known) < _LEAST // 4:
         return low, high  # too few sampled values are left in this span, so it gets a new sample
     # The rank's position in the sample is binomially distributed, with a standard deviation of at most √n / 2.
     middle = int((rank - below) / count * len(known))
     step = math.isqrt(len(known)) // 4
-    # The ends are three standard deviations away at least, and move in steps, so that neighbours have the same span.
+    # The ends are at least three standard deviations from `middle`. They are rounded to multiples of `step`, so that
+    # neighbouring ranks get the same span.
     first = (middle // step - 6) * step
     last = first + 13 * step
     ends = known[first] if first >= 0 else low, known[last] if last < len(known) else high
@@ -249,7 +251,7 @@ def _narrowed(span: _Span, rank: int) -> tuple[Any, Any]:
 
 
 def _outside(span: _Span, one: _Span, is_below: bool) -> _Span:
-    """Return the part of a span that is below, or above, another one within it."""
+    """Return the part of `span` that is below, or above, the inner span `one`."""
     low, high, below, count, known = span
     if is_below:
         return _Span(low, _next(one.low, low), below, one.below - below, known[known < one.low])
@@ -265,7 +267,7 @@ def _next(value: Any, towards: Any) -> Any:
 
 
 def _look(array: NDArray, spans: Sequence[tuple[Any, Any]], shares: Sequence[float]) -> list[_Span]:
-    """Count the elements below and in each span, and return a share of the latter."""
+    """Count the elements below and within each span, and sample those within it."""
 
     def look(piece: NDArray, start: int) -> list[_Tally]:
         # Each span costs several comparisons of the whole piece. For many spans, sorting and searching is faster.
@@ -332,7 +334,8 @@ def _is_for_engine(dtype: DType, length: int) -> bool:
 def _is_numpy_slow() -> bool:
     """Whether NumPy's sort is clearly slower than the engine's; finding out takes about a millisecond.
 
-    With vector instructions it is mostly twice as fast, but its code for AVX-512 takes twice as long on AMD's Zen 4.
+    With vector instructions, NumPy's sort is usually twice as fast as the engine's, but its AVX-512 code takes twice as
+    long on AMD's Zen 4.
     """
     samples = np.random.default_rng(0).random((3, 8 * _LONG_LINE))
 
@@ -355,7 +358,7 @@ class TooManyError(Exception):
 
 
 def first_indices(array: NDArray, values: NDArray, indices: NDArray) -> NDArray:
-    """Lower the index of each distinct value to that of its first element in an array."""
+    """Lower each entry of `indices` to the index at which its value first occurs in `array`."""
     for start, piece in _pieces(array):
         distinct_values, first = np.unique(piece, return_index=True)
         at = np.searchsorted(values, distinct_values)

@@ -1,4 +1,4 @@
-"""Reductions along axes, such as sums and extremes, and cumulative sums and products."""
+"""Reductions along axes, such as sums, minima and maxima, and cumulative sums and products."""
 
 from __future__ import annotations
 
@@ -69,9 +69,9 @@ def _reduce(
 ) -> Array:
     """Reduce any array, with the arguments that all reductions share.
 
-    `core` reduces an array that the engine can represent. Its parameters say which options it has; a mask
-    that it gets as `where` has the shape of the array. Masked arrays are reduced with their mask as `where`,
-    and NumPy reduces the other arrays that the engine cannot represent.
+    `core` reduces an array that the engine can represent. Its signature determines which options it supports. If it
+    gets a mask as `where`, the mask has the shape of the array. Masked arrays are reduced with their mask as `where`.
+    Other arrays that the engine cannot represent are reduced by NumPy.
     """
     given: dict[str, Any] = {}
     if options:
@@ -120,17 +120,17 @@ _JOINING: dict[object, np.ufunc] = {
 def _over_windows(
     function: Callable[..., NDArray], x: Array, axes: _Axes, dtype: DTypeLike | None = None, **_: object
 ) -> Array | None:
-    """Reduce windows that slide over an array without building them; return None if `x` has none in these axes."""
+    """Reduce sliding windows without building them; return None if `axes` are not the window axes of `x`."""
     source = state_of(x).windows
     if function is np.mean and source is not None and x.size and dtype is None:
-        # The mean of two windows does not follow from one ufunc, but their sum does.
+        # No single ufunc combines the means of two windows, so compute the sums and divide.
         total = _over_windows(np.sum, x, axes, float)
         kind = x.dtype if x.dtype.kind == "f" else float
         return None if total is None else astype(total / count_along(x, axes), kind)
     if source is None or function not in _JOINING or x.dtype.kind not in "biuf":
         return None
     reduced, windows = source
-    # The shortcut holds only if exactly the axes of the windows, the last ones, are reduced.
+    # The shortcut works only if the reduced axes are exactly the window axes, which are the last axes.
     if axes != tuple(range(reduced.ndim, x.ndim)):
         return None
     summed = sum_dtype(x.dtype, dtype)
@@ -149,7 +149,8 @@ def _over_windows(
 
 def _windows_along(function: Callable[..., NDArray], x: Array, axis: int, length: int) -> Array:
     """Reduce the windows that slide along one axis."""
-    # Each block also reads the start of the next ones. That adds little if blocks are at least four windows long.
+    # Each block also reads the start of the following blocks. The overhead is small if blocks are at least four windows
+    # long.
     cuts = calls.long_cuts(x, axis, 4 * length, x.shape[axis] - length + 1)
     spans: list[Span] = list(range(x.ndim))
     spans[axis] = (axis, [(start, end + length - 1) for start, end in pairwise(cuts[axis])])
@@ -170,8 +171,8 @@ def _joined(
     windows, size = blocks[0], 1
     combined, done = None, 0
     while done < length:
-        # `windows` has the results for `size` elements. The binary digits of `length` say which sizes make up
-        # a window, so the work grows with the logarithm of the length.
+        # `windows` holds the results for windows of `size` elements. The binary digits of `length` say which sizes make
+        # up a full window, so the work grows with the logarithm of `length`.
         if length & size:
             more = part(windows, done, done + count)
             combined = more if combined is None else ufunc(combined, more)
@@ -195,7 +196,7 @@ def _before_selection(
         return None
     chosen = settings.get("where")
     if chosen is not None:
-        # `where` can be applied before the selection, too, if the same mask has selected it.
+        # `where` can be applied before the selection, too, if `where` was selected by the same mask.
         inner = selection_of(asarray(chosen))
         if inner is None or not is_same(inner.mask, selection.mask) or chosen.ndim != x.ndim:
             return None
@@ -233,15 +234,17 @@ def _fold(
     is_native = x.dtype.isnative and x.dtype.kind in "biuf"
     order, transposed = list(range(x.ndim)), node(x)
     if x.ndim > 1 and {x.ndim - 1} == set(axes) & set(order[-2:]) and 1 < x.shape[-1] <= 8 < x.shape[-2] // 4:
-        # A loop over so few elements is mostly overhead, so the engine loops over the previous axis.
+        # The last axis is so short that a loop over it would be mostly overhead. Swap the last two axes, so that the
+        # engine loops over the longer one.
         order[-2:] = order[-1], order[-2]
         transposed = transposed.view([x.shape[one] for one in order], [(one, 0, 1) for one in order])
     expression = transposed.fold(name, [one in axes for one in order]) if is_native else None
     if expression is None:
-        # Reducing twice is correct for sums, products and extremes. No other reduction gets here with such a dtype.
+        # Reducing each chunk and then the chunks' results is correct for sums, products, minima and maxima. No other
+        # reduction gets here with an unsupported dtype.
         name, first = numpy_function.__name__, functools.partial(numpy_function, axis=axes, keepdims=True)
         last = functools.partial(numpy_function, axis=axes, keepdims=keepdims)
-        # An empty chunk has no extremes.
+        # Drop empty chunks, which have no minimum or maximum.
         x = x.rechunk({one: tuple(filter(None, x.chunks[one])) or (0,) for one in axes})
         return calls.whole(last, name, [_each_reduced(first, name, [x], axes)], chunks, dtype)
     if keepdims:
@@ -265,7 +268,7 @@ def _started(ufunc: np.ufunc, reduced: Array, initial: object) -> Array:
 
 
 def count_along(x: Array, axes: _Axes) -> int:
-    """Return the number of elements that are reduced to one."""
+    """Return the number of elements that are reduced into each element of the result."""
     return math.prod(known_shape(x)[one] for one in axes)
 
 
@@ -302,7 +305,8 @@ def _total(
     # As in NumPy, dtype= converts the elements before they are combined, so each float is truncated.
     x = x if dtype is None else astype(x, kind)
     if ufunc is np.add and x.dtype.char in _WIDER:
-        # NumPy adds the rows of a block one by one in their own type, in which 2048 + 1 may be 2048.
+        # Sum in a wider type, because NumPy adds the rows of a block one by one in their own type, in which 2048 + 1
+        # may round to 2048.
         wide = _WIDER[x.dtype.char]
         total = _fold(astype(x, wide), "sum", axes, keepdims, wide, np.sum)
         return _started(ufunc, astype(total, kind), initial)
@@ -488,7 +492,7 @@ def moment(
 
 
 def limit_of(dtype: DType, sign: int) -> float:
-    """Return the greatest value of a dtype, or with a negative sign the least."""
+    """Return the greatest value of a dtype, or the least value if `sign` is negative."""
     if dtype.kind == "f":
         return sign * math.inf
     if dtype.kind == "b":
@@ -538,7 +542,7 @@ def _extreme(
 
 
 def checked(x: Array, good: Array, message: str) -> Array:
-    """Return `x`, with an error when it is computed if an element of `good` is false."""
+    """Return `x`, wrapped so that computing it raises ValueError if any element of `good` is false."""
 
     def check(block: NDArray, good: NDArray) -> NDArray:
         if not np.all(good):
@@ -636,7 +640,8 @@ def _index_of_extreme(
     name = "where_minimum" if function is np.argmin else "where_maximum"
     if x.dtype.kind in "biuf" and x.dtype.isnative and x.dtype != np.float16:
         return _fold(x, name, axes, keepdims, np.int64, function)
-    # Indices of chunks cannot be reduced a second time, as _fold() would do, so NumPy gets the whole array.
+    # `_fold()` would reduce each chunk and then the chunks' results, which does not work for indices. So NumPy gets the
+    # whole array.
     one = axes[0] if len(axes) == 1 else None
     find = functools.partial(function, axis=one, keepdims=keepdims)
     return calls.whole(find, name, [x], reduced_chunks(x, axes, keepdims), np.int64)
@@ -742,7 +747,7 @@ def _nanvar(x: Array, axes: _Axes, keepdims: bool = False, *, ddof: float = 0, *
     variance = _without_nan(_var)(x, axes, keepdims, ddof=ddof, **settings)
     if x.dtype.kind not in "fc" or ddof < 2:
         return variance
-    # Where there are too few numbers, var() returns inf, but nanvar() nan.
+    # Where too few elements are not nan, `var()` returns inf, but `nanvar()` must return nan.
     numbers = _without_nan(_sum)(x * 0 + 1, axes, keepdims, where=settings.get("where"))
     return elementwise.where(numbers > ddof, variance, variance.dtype.type(np.nan))
 
@@ -854,7 +859,7 @@ def _index_of_extreme_number(
     if x.dtype.kind not in "fc":
         return _index_of_extreme(function, x, axes, keepdims)
     numbers = ~elementwise.apply(np.isnan, x)
-    # An infinity takes the place of each nan, so that it loses against all finite numbers.
+    # Replace each nan by an infinity, so that any finite number is chosen over it.
     filled = _filled(x, numbers, math.inf if function is np.argmin else -math.inf)
     index = _index_of_extreme(function, filled, axes, keepdims)
     return checked(index, _any(numbers, axes, keepdims), "All-NaN slice encountered")
@@ -1002,7 +1007,7 @@ def nancumprod(
 
 
 def push(array: ArrayLike, n: int | None, axis: int) -> Array:
-    """Fill missing elements with the last one before them along an axis, at most `n` in a row.
+    """Forward-fill missing elements along an axis, at most `n` in a row.
 
     >>> da.push(da.asarray([1.0, da.nan, da.nan, 4.0]), 1, 0).compute()
     array([ 1.,  1., nan,  4.])
@@ -1032,9 +1037,9 @@ def push(array: ArrayLike, n: int | None, axis: int) -> Array:
 
 def _pushed(n: int | None, axis: int, block: NDArray) -> NDArray:
     indices = np.arange(block.shape[axis]).reshape([-1 if one == axis else 1 for one in range(block.ndim)])
-    # The running maximum of the indices of present elements is the index of the last one so far.
+    # The running maximum of the indices of non-missing elements is the index of the most recent non-missing element.
     last = np.maximum.accumulate(np.where(np.isnan(block), 0, indices), axis=axis)
-    # An element that is too far from the last one points at itself, and so stays missing.
+    # An element that is more than `n` past the last non-missing element points at itself, and so stays missing.
     last = last if n is None else np.where(indices - last > n, indices, last)
     return np.take_along_axis(block, last, axis)
 
@@ -1062,7 +1067,7 @@ def reduction(
     meta: object = None,  # noqa: ARG001 - dask's parameter
     weights: ArrayLike | None = None,
 ) -> Array:
-    """Reduce an array by two functions: one reduces each chunk, the other the results of the chunks.
+    """Reduce an array with two functions: `chunk` reduces each chunk, and `aggregate` reduces the results.
 
     Parameters
     ----------
@@ -1074,14 +1079,15 @@ def reduction(
     axis : int or tuple of int, optional
         The axes to reduce; all by default.
     dtype : dtype, optional
-        The type of the result of `aggregate`; by default that of `x`. Functions with such a parameter get it.
+        The type of the result of `aggregate`; by default that of `x`. It is passed to either function that has a
+        `dtype` parameter.
     concatenate : bool, default True
         Whether `aggregate` gets one array. If not, `chunk` may return anything, and `aggregate` gets nested lists of
-        that, one level for each reduced axis.
+        those results, one level for each reduced axis.
     output_size : int, default 1
         The length of the reduced axes in the result of `aggregate`, with `keepdims`.
     weights : array_like, optional
-        It is broadcast to the shape of `x`, and `chunk` gets its part as the second argument.
+        The weights are broadcast to the shape of `x`, and `chunk` gets the matching part as its second argument.
 
     Examples
     --------
@@ -1112,9 +1118,9 @@ def reduction(
 
 
 def _each_reduced(function: Callable[..., object], name: str, arrays: list[Array], axes: _Axes) -> Array:
-    """Return the results of a function for all chunks, each of which has the length one along `axes`."""
+    """Apply a function to each chunk and return the results, each of which has length one along `axes`."""
     x = arrays[0]
-    # Call it on one element to find out the dtype of its results.
+    # Call the function on one element to find the dtype of its results.
     dtype = np.asarray(function(*(np.ones((1,) * x.ndim, one.dtype) for one in arrays))).dtype
     cuts = [chunking.cuts(parts) for parts in x.chunks]
     spans = [(axis, list(pairwise(cut))) for axis, cut in enumerate(cuts)]
@@ -1160,7 +1166,7 @@ def _by_objects(
     boxes = blocks.call_blocks(
         boxed, name, [(one, letters) for one in arrays], letters, ones, np.dtype(object)
     )
-    # With a letter that `boxes` lacks, each call gets all boxes along this axis.
+    # Give each reduced axis a letter that `boxes` lacks, so that each call gets all boxes along that axis.
     kept = [
         ("new", axis) if axis in axes else axis for axis in letters if axis not in axes or length is not None
     ]

@@ -29,9 +29,9 @@ def is_for(x: Array) -> bool:
 def in_blocks(scan: _Scan, join: _Join, name: str, x: Array, axis: int, dtype: DTypeLike) -> Array:
     """Apply `scan` along an axis. ``join(last, block)`` continues a scanned block, and must be associative.
 
-    A function on blocks cannot read its own results, and a scan of all totals would end the pass, so every chunk
-    would have to wait for the next one. Instead the totals form a tree, as in Fenwick's prefix sums: a block needs
-    fewer than `_FAN` of each level, all of which come from earlier blocks.
+    A function on blocks cannot read its own results. A scan of all block totals would end the pass, so every chunk
+    would have to wait for the next pass. Instead, the totals form a tree, as in Fenwick's prefix sums: a block needs
+    fewer than `_FAN` totals from each level, and all of them come from earlier blocks.
     """
     cuts = calls.long_cuts(x, axis, _LENGTH, x.shape[axis])
 
@@ -59,7 +59,7 @@ def _scanned(scan: _Scan, _block: object, _region: object, blocks: list[NDArray]
 
 @np.errstate(all="ignore")
 def _total(join: _Join, axis: int, _block: object, _region: object, blocks: list[NDArray]) -> NDArray:
-    # A single row is a view, which would keep its whole block in memory.
+    # Copy the result, because a single row is a view, which would keep its whole block in memory.
     return np.array(functools.reduce(join, _rows(blocks, axis)))
 
 

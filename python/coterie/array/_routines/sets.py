@@ -68,7 +68,10 @@ def unique(
 
 
 def _distinct_of_pieces(ar: Array, most: float = math.inf) -> Array:
-    """Return the distinct elements of each piece, concatenated. Computing more than `most` raises `TooManyError`."""
+    """Return the distinct elements of each piece, concatenated.
+
+    Computing the result raises `TooManyError` if it has more than `most` elements.
+    """
     counts: list[int] = []
 
     def find(piece: NDArray) -> NDArray:
@@ -106,8 +109,8 @@ class _Distinct(Unresolved):
 
     def step(self, resolver: Resolver) -> Sequence[Array | NDArray]:
         (ar,) = self.inputs
-        # Merging needs several arrays with eight bytes for each distinct value. The dtypes that cannot be
-        # sorted here have few possible values.
+        # Merging needs several arrays with eight bytes for each distinct value. Dtypes that cannot be sorted here need
+        # no limit, because they have few possible values.
         most = resolver.limit / 128 if ranking.sorts(ar.dtype) else math.inf
         try:
             if ranking.is_large(ar) and not (self._index or self._counts):
@@ -117,7 +120,8 @@ class _Distinct(Unresolved):
             return ranking.distinct(resolver.compute(ar), self._index, self._counts, most)
         except ranking.TooManyError:
             pass
-        # This is outside of the `except` block, whose traceback would keep the pieces found so far in memory.
+        # Call the fallback outside the `except` block, where the traceback would keep the pieces found so far in
+        # memory.
         return self._by_sorting(resolver, ar.ravel())
 
     def _by_sorting(self, resolver: Resolver, flat: Array) -> list[Array]:
@@ -125,7 +129,7 @@ class _Distinct(Unresolved):
         ordered = calls.whole(ranking.sort, "sort", [flat], flat.chunks, flat.dtype, overwrites=True)
         ordered = asarray(resolver.compute(ordered))
         before = ordered[:-1]
-        # nan sorts last and differs from itself, so only the first one may begin a run.
+        # nan sorts last and differs from itself, so only the first nan may begin a run.
         is_first = concatenate([asarray([True]), (ordered[1:] != before) & ~apply(np.isnan, before)])
         values = asarray(resolver.compute(ordered[is_first]))
         outputs = [values]
@@ -209,7 +213,7 @@ def searchsorted(
 
 @like(np.digitize)
 def digitize(a: ArrayLike, bins: ArrayLike, right: bool = False) -> Array:
-    """Return the number of the bin into which each element falls, as :func:`numpy.digitize` does.
+    """Return the index of the bin into which each element falls, as :func:`numpy.digitize` does.
 
     >>> da.digitize(da.asarray([0.5, 2.5]), [0, 1, 2]).compute()
     array([1, 3])

@@ -114,7 +114,7 @@ def moveaxis(a: ArrayLike, source: AxisLike, destination: AxisLike) -> Array:
             "`source` and `destination` arguments must have the same number of different elements"
         )
     order = [axis for axis in range(a.ndim) if axis not in sources]
-    # In ascending order, no insertion moves an axis that is in its place already.
+    # Insert in ascending order, so that no insertion shifts an axis that is already in place.
     for target, one in sorted(zip(targets, sources, strict=True)):
         order.insert(target, one)
     return transpose(a, order)
@@ -132,7 +132,7 @@ def rollaxis(a: ArrayLike, axis: int, start: int = 0) -> Array:
     start += a.ndim if start < 0 else 0
     if not 0 <= start <= a.ndim:
         raise np.exceptions.AxisError(start, a.ndim + 1)
-    # `start` counts the axes before this one is taken out.
+    # `start` refers to the axis positions before `axis` is removed.
     return moveaxis(a, axis, start - (axis < start))
 
 
@@ -147,7 +147,7 @@ def reshape(
 ) -> Array:
     """Return the same elements in another shape, as :func:`numpy.reshape` does.
 
-    With ``merge_chunks=False``, merging the first axes does not join chunks: each line keeps its own.
+    With ``merge_chunks=False``, merging the leading axes does not join chunks: each line keeps its own chunks.
 
     >>> da.reshape(da.arange(6), (2, -1)).compute()
     array([[0, 1, 2],
@@ -199,7 +199,8 @@ def _unstacked(x: Array, lengths: list[int]) -> ArrayNode | None:
 def reshape_blockwise(x: ArrayLike, shape: ShapeLike, chunks: Any = None) -> Array:
     """Reshape each chunk, which is quicker than :func:`reshape` but orders the elements by chunks.
 
-    Neighbouring axes are merged. With `chunks`, they are divided again: each chunk then gets the elements of one chunk.
+    Neighbouring axes are merged. With `chunks`, merged axes are split again: each new chunk then gets the elements of
+    one old chunk.
 
     >>> x = da.arange(8).reshape(2, 4).rechunk((2, 2))
     >>> y = da.reshape_blockwise(x, 8)
@@ -244,7 +245,7 @@ def _reshaped(_block: object, region: Region, blocks: list[NDArray]) -> NDArray:
 
 
 def _merged(x: Array, lengths: Sequence[int]) -> tuple[Chunks, list[Span]]:
-    """Return the chunks for neighbouring axes that are merged to the given lengths, and the spans that they read."""
+    """Merge neighbouring axes into axes of the given lengths; return the new chunks and the spans that they read."""
     axes = list(x.chunks)
     spans: list[Span] = []
     chunks: list[tuple[int, ...]] = []
@@ -322,9 +323,9 @@ def coarsen(
     trim_excess: bool = False,
     **kwargs: object,
 ) -> Array:
-    """Reduce neighbouring elements: `axes` says how many along each axis.
+    """Reduce groups of neighbouring elements; `axes` gives the group size along each axis.
 
-    With `trim_excess`, those that are left over at the end are dropped; otherwise that is an error.
+    With `trim_excess`, elements that are left over at the end are dropped; otherwise they cause an error.
 
     >>> da.coarsen(da.sum, da.arange(6), {0: 3}).compute()
     array([ 3, 12])
@@ -670,7 +671,8 @@ def insert(arr: ArrayLike, obj: Any, values: object, axis: int | None = None) ->
     indices = np.where(indices < 0, indices + np.int64(length), indices)
     values = asarray(values, arr.dtype)  # raises an error for integers that do not fit the dtype
     values = values[(None,) * (arr.ndim - values.ndim)]
-    # As in NumPy, a scalar index takes the values along their first axis, and a single index takes all of them.
+    # As in NumPy, with a scalar index the first axis of `values` becomes the insertion axis. If there is only one
+    # index, all values are inserted there.
     if np.ndim(obj) == 0 and not isinstance(obj, slice):
         values = moveaxis(values, 0, axis)
     each = values.shape[axis] if len(indices) == 1 else 1
@@ -742,7 +744,7 @@ def tile(A: ArrayLike, reps: ShapeLike) -> Array:  # noqa: N803 - NumPy's own na
 
 @like(np.roll)
 def roll(array: ArrayLike, shift: Any, axis: Axes = None) -> Array:
-    """Shift elements along axes, from the end back to the beginning, as :func:`numpy.roll` does.
+    """Shift elements along axes, wrapping around from the end to the beginning, as :func:`numpy.roll` does.
 
     >>> da.roll(da.arange(5), 2).compute()
     array([3, 4, 0, 1, 2])
@@ -764,7 +766,7 @@ def roll(array: ArrayLike, shift: Any, axis: Axes = None) -> Array:
                 origin[rolled], size[rolled], axes[rolled] = offset, end - start, (rolled, start, 1)
                 parts.append((origin, expression.view(size, axes)))
             expression = ArrayNode.assemble(parts, shape)
-    # The chunks stay as they are. If they were cut where elements moved, a loop of shifts would end with chunks of
+    # Keep the original chunks. If they were split at the wrap-around point, repeated shifts would end with chunks of
     # one element.
     return from_node(expression, array.chunks, array.dtype)
 
@@ -788,7 +790,7 @@ def diagonal(a: ArrayLike, offset: int = 0, axis1: int = 0, axis2: int = 1) -> A
     first = (max(-offset, 0), max(offset, 0))
     length = max(min(a.shape[row] - first[0], a.shape[column] - first[1]), 0)
     others = [axis for axis in range(a.ndim) if axis not in (row, column)]
-    # Both axes of the input follow the last axis of the result, which walks along the diagonal.
+    # Both input axes are mapped to the last axis of the result, which runs along the diagonal.
     starts = dict(zip((row, column), first if length else (0, 0), strict=True))
     axes: list[ViewAxis] = [
         (len(others), starts[axis], 1) if axis in starts else (others.index(axis), 0, 1)

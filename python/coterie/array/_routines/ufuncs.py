@@ -51,7 +51,8 @@ class Ufunc:
         return self._ufunc.outer(first, second, **settings)
 
     def __getattr__(self, name: str) -> Any:
-        # copy and pickle look for attributes before `_ufunc` is set, which would recurse without end.
+        # `copy` and `pickle` look up attributes before `_ufunc` is set. Without this check, the lookup would recurse
+        # forever.
         if name.startswith("_"):
             raise AttributeError(name)
         return getattr(self._ufunc, name)

@@ -83,6 +83,6 @@ def sliding_window_view(
     order = [*range(x.ndim, x.ndim + len(lengths)), *range(x.ndim)]
     expression = expression.view([*shape, *lengths], [(axis, 0, 1) for axis in order])
     result = from_node(expression, chunks, x.dtype)
-    # A reduction over the windows finds the array here, and need not build them.
+    # Record the source array, so that a reduction over the windows can read it without building them.
     state_of(result).windows = x.copy(), windows
     return result

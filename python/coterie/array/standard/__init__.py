@@ -1,8 +1,8 @@
 """The namespace of the Python array API standard 2024.12, which ``x.__array_namespace__()`` returns.
 
-It has all names of :mod:`coterie.array`. The functions here replace those whose meaning in dask.array or NumPy
-differs from the standard. Functions whose results have lengths that depend on the elements compute at
-once, as programs for the standard ask for these lengths.
+It has all names of :mod:`coterie.array`. The functions defined here replace those whose meaning in dask.array or NumPy
+differs from the standard. If the length of a result depends on the elements, the function computes it immediately,
+because programs written for the standard ask for that length.
 
 Examples
 --------
@@ -43,7 +43,8 @@ __all__ = [
     "unique_values",
 ]
 
-# The names of `coterie.array`, which passes them in: it imports this module, for `Array.__array_namespace__`.
+# The names inherited from `coterie.array`. That package fills them in, because it imports this module for
+# `Array.__array_namespace__`.
 _inherited: dict[str, object] = {}
 
 
@@ -102,7 +103,7 @@ def broadcast_arrays(*arrays: ArrayLike) -> list[_Array]:
 
 
 def finfo(type: DTypeLike | _Array, /) -> types.SimpleNamespace:  # noqa: A002 - the standard's name
-    """Return the limits of a floating-point type, or of that of an array, as Python's numbers.
+    """Return the limits of a floating-point type, or of an array's dtype, as Python numbers.
 
     >>> da.standard.finfo(da.float32).eps
     1.1920928955078125e-07

@@ -1,8 +1,8 @@
 """The time axis of a diagram: the positions of times, and the ticks with their labels.
 
-Messages take microseconds and elections are seconds apart, so a linear axis can show only one of them. On
-this axis, the gap between two successive events has a width that grows with the logarithm of its duration. So
-the order of events is kept, quick exchanges stay close together, and the labels show the real times.
+Messages take microseconds and elections are seconds apart, so a linear axis cannot show both time scales. On this axis,
+the gap between two successive events has a width that grows with the logarithm of its duration. So the order of events
+is kept, quick exchanges stay close together, and the labels show the real times.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ class Axis:
     """Maps times to horizontal positions between two borders."""
 
     def __init__(self, times: Iterable[float], left: float, right: float, *, linear: bool) -> None:
-        # Whole nanoseconds, as in the simulation, so that rounding errors make no gaps.
+        # Round to whole nanoseconds, as the simulation does, so that rounding errors do not create gaps.
         self.times = sorted({round(time / NANOSECOND) for time in times})
         self.left, self.right = left, right
         gaps = [after - before for before, after in pairwise(self.times)]
-        # The median, because a few long waits would dominate the mean.
+        # Use the median, because a few long waits would dominate the mean.
         typical = median(gaps) if gaps else 1
         # The constant keeps even the closest events apart.
         widths = [float(gap) if linear else 0.7 + log1p(gap / typical) for gap in gaps]
@@ -64,7 +64,7 @@ class Axis:
     def ticks(self, distance: float) -> list[int]:
         """Return times for labels, at least `distance` apart.
 
-        The roundest time comes first; the gaps beside it are then filled with finer times, where there is
+        The roundest time is chosen first. The gaps on either side are then filled with less round times, where there is
         room.
         """
         if len(self.times) < 2:
@@ -88,7 +88,7 @@ class Axis:
         return sorted(ticks)
 
     def labels(self, ticks: list[int]) -> tuple[str, list[str]]:
-        """Return the labels of the ticks, after a base time to add to all of them, or an empty text."""
+        """Return a base time as text, and the labels of the ticks relative to it. The base time may be empty."""
         first, last = (self.times[0], self.times[-1]) if self.times else (0, 0)
         span = max(last - first, 1)
         if first < 1_000 * span or len(self.times) < 2:
@@ -105,7 +105,7 @@ def roundest(low: float, high: float, middle: float) -> int:
         nearest = round(middle / step) * step
         if low <= nearest <= high:
             return nearest
-        # Rounds up in whole numbers, which stay exact where floats would not.
+        # Round up with integer arithmetic, which stays exact where floats would not.
         above = -(-int(low) // step) * step
         if low <= above <= high:
             return above

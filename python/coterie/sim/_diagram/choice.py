@@ -14,7 +14,7 @@ from math import log
 from coterie.sim._diagram.story import Band, Mark, Message, Moment, Part, Story, ordered, shape_of
 from coterie.sim._rows import MarkedStep
 
-#: An event is near a turning point if fewer than this number of events are between them.
+#: An event is near a turning point if fewer than this many events lie between the event and that point.
 NEAR = 20
 
 
@@ -37,7 +37,7 @@ class Choice:
 def choose(
     story: Story, nodes: list[int], start: float, end: float, events: int, mark: MarkedStep | None
 ) -> Choice:
-    """Choose at most `events` events between two times, and everything else in this time span."""
+    """Choose at most `events` messages and marks between two times, and all other contents of that time span."""
     shown = frozenset(nodes)
     items = [item for item in ordered(story) if within(item, start, end) and concerns(item, shown)]
     lives = {
@@ -90,7 +90,7 @@ def most_informative(
     shapes = [shape_of(item) for item in items]
     counts = Counter(shapes)
     most = log(len(items) + 1)
-    # Distances count events and not seconds, like the axis.
+    # Distances are measured in events rather than in seconds, as on the axis.
     moments = [item.at for item in items]
     turning = [bisect(moments, time) for time in times]
     marked = None if mark is None else bisect(moments, mark[1])
@@ -109,5 +109,5 @@ def most_informative(
         # The last digits of a logarithm may differ between platforms, and must not change the picture.
         return round(value, 6)
 
-    # Of equally informative events, take the last ones: they are neighbors, and so show a whole exchange.
+    # Among equally informative events, take the last ones, because they are adjacent and so show a whole exchange.
     return set(sorted(range(len(items)), key=lambda index: (-weight(index), -index))[:events])

@@ -93,7 +93,7 @@ class Drawing:
         self.marks: dict[int, list[tuple[int, int]]] = {}
         shapes = Counter(shape_of(item) for item in (*choice.drawn, *choice.left_out))
         total = sum(shapes.values())
-        #: The shapes of frequent messages, such as heartbeats, which are drawn in a lighter style.
+        #: The `shape_of` keys of frequent messages, such as heartbeats, which are drawn in a lighter style.
         self.beats = {
             shape for shape, count in shapes.items() if count >= 12 and total > 60 and count * 8 > total
         }
@@ -204,7 +204,7 @@ class Drawing:
 
     def draw_bands(self) -> Iterator[str]:
         for band in self.choice.bands:
-            # At least two pixels, so that a short fault can be seen.
+            # Make the band at least two pixels wide, so that a short fault is visible.
             x, to = self.x(band.start), max(self.x(band.end), self.x(band.start) + 2)
             title = f"{band.label}, {format_span(band.start, band.end)}"
             if band.kind == "Heal":
@@ -226,9 +226,9 @@ class Drawing:
                     yield titled("", title, path)
 
     def runs(self, band: Band) -> list[list[int]]:
-        """Return the vertical positions of the processes that a fault affects, grouped by neighbors."""
+        """Return the vertical positions of the processes that a fault affects, in groups of adjacent lanes."""
         lanes = sorted(lane for lane, node in enumerate(self.choice.nodes) if node in band.nodes)
-        # Within a run of neighbors, a lane and its index differ by the same number.
+        # Within a run of adjacent lanes, the difference between a lane and its index in `lanes` is constant.
         runs = groupby(enumerate(lanes), key=lambda pair: pair[1] - pair[0])
         return [[self.y[self.choice.nodes[lane]] for _, lane in run] for _, run in runs]
 
@@ -391,7 +391,7 @@ class Drawing:
         if message.fate == "lost" and message.arrived == message.sent:
             to, down = self.lost_end(message)
         parts = max(round(abs(down - y) / ROW), 1)
-        # Between two processes' lines, as near to the middle of the arrow as there is room.
+        # Place the label between the lines of two processes, as near to the middle of the arrow as space allows.
         for part in sorted(range(parts), key=lambda part: abs(part + 0.5 - parts / 2)):
             share = (part + 0.5) / parts
             at, level = x + (to - x) * share, y + (down - y) * share + 4
@@ -411,7 +411,8 @@ class Drawing:
         size = max((self.axis.right - self.axis.left) / 120, 6.0)
         bars = Counter(int((self.x(self.clip(item.at)) - self.axis.left) / size) for item in left_out)
         for offset, count in sorted(bars.items()):
-            # By the square root, so that a single event shows beside a hundred.
+            # The height grows with the square root of the count, so that a bar for one event is visible beside a bar
+            # for a hundred.
             x, height = self.axis.left + offset * size, min(2 + 2.5 * sqrt(count), 22)
             bar = f'<rect class="bar" x="{x:.1f}" y="{base - height:.1f}" width="{size - 1:.1f}" height="{height:.1f}" data-count="{count}"/>'
             yield titled("", f"{count} more here", bar)
@@ -519,7 +520,7 @@ def cross(x: float, y: float, size: float) -> str:
 
 def arrowhead(x: float, y: float, to: float, down: float) -> str:
     """Return the head of an arrow."""
-    # An arrow that is cut at the border can have no length.
+    # An arrow that is clipped at the border may have a length of zero.
     length = hypot(to - x, down - y) or 1.0
     east, south = (to - x) / length, (down - y) / length
     back, side = 7.0, 2.9

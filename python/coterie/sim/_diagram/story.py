@@ -23,12 +23,13 @@ class Message:
     sender: int
     receiver: int
     sent: float
-    #: When the message arrived or was lost; the end of the trace if it was still under way.
+    #: When the message arrived or was lost; the end of the trace if it was still in flight.
     arrived: float
     #: "received", "lost" or "under way".
     fate: str
     words: str
-    #: The index of its row in the trace. Pickles of earlier releases have this name, also in the classes below.
+    #: The index of its row in the trace. The field is named `place`, here and in the classes below, because pickles of
+    #: earlier releases use that name.
     place: int
     #: For a promise: when it was made. It was sent later, when the disk had synced.
     promised: float | None = None
@@ -96,7 +97,7 @@ class Band:
     #: The index of its row in the trace.
     place: int
     end: float = inf
-    #: The index of the row of its end.
+    #: The index of the row in which the fault ends.
     last: int = 0
     #: Whether the fault affects links instead of processes.
     of_links: bool = False
@@ -118,7 +119,8 @@ class Story:
     bands: list[Band] = field(default_factory=list)
 
 
-#: The kinds of rows that become a `Mark`. Notifications about roles are left out: the line shows roles.
+#: The kinds of rows that become a `Mark`. Notifications about roles are left out, because a process's line already
+#: shows its role.
 MARKS = frozenset({"request", "answer", "notify", "expire"})
 ROLE = re.compile(r"Role\b")
 #: The kinds of rows that are never drawn.
@@ -126,8 +128,9 @@ NEVER_DRAWN = frozenset({"synced", "persist", "checkpoint", "set", "cancel", "li
 
 
 def read(columns: dict[str, list[Any]], before: dict[str, list[Any]]) -> Story:
-    """Read the columns of a trace, after those of the earlier rows that describe the state at its beginning."""
-    # The number of processes is the greatest id in any row: one that is down may occur only in `before`.
+    """Read the columns of a trace. `before` has the earlier rows that describe the initial state."""
+    # The number of processes is the greatest id in any row. That includes `before`, because a process that is down may
+    # occur only there.
     ends = {end for table in (columns, before) for name in ("node", "peer") for end in table[name]} - {None}
     reader = Reader(list(range(1, max(ends, default=0) + 1)))
     if times := columns["at"]:
@@ -148,13 +151,13 @@ class Reader:
         self.story = Story(nodes)
         self.row_index = 0
         self.up: dict[int, float] = {}
-        #: By process: the number of its latest start, counted from 1.
+        #: For each process, how many times it has started.
         self.start_count: dict[int, int] = {}
         self.part: dict[int, Part] = {}
         self.bands: list[Band] = []
         self.healed: set[int] = set()
-        #: Sent messages that have not arrived yet, by sender, receiver and text: time, whether it is a
-        #: promise, and row.
+        #: Sent messages that have not arrived yet. The key is (sender, receiver, text), and each entry is (time,
+        #: whether it is a promise, row index).
         self.sent: defaultdict[tuple[int, int, str], deque[tuple[float, bool, int]]] = defaultdict(deque)
         self.arrived: set[tuple[int, int, float, str]] = set()
 
@@ -169,7 +172,7 @@ class Reader:
         elif verb in {"send", "promise"} and row.node is not None and row.peer is not None:
             self.sent[row.node, row.peer, row.text].append((row.at, verb == "promise", self.row_index))
         elif verb in MARKS and row.node is not None:
-            # Requests of a process's own application have a peer, the process itself. They are left out.
+            # Requests from a process's own application are left out. Their rows have the process itself as the peer.
             if row.peer is None and not (verb == "notify" and ROLE.match(row.text)):
                 self.story.marks.append(
                     Mark(verb, row.node, row.at, row.text, self.row_index, row.fingerprint)
@@ -179,7 +182,7 @@ class Reader:
 
     def state(self, row: Row, *, is_shown: bool = False) -> None:
         """Read a row that changes a lasting state. `is_shown` is false for earlier rows, which are not drawn."""
-        # A state from before the trace is drawn from its beginning on.
+        # A state that began before the trace is drawn from the start of the trace.
         node, at = row.node, max(row.at, self.story.start)
         if row.verb == "become" and node is not None:
             self.end_role(node, at)
@@ -197,7 +200,7 @@ class Reader:
                 self.close(open_, at)
 
     def start(self, row: Row, node: int, at: float, *, is_shown: bool) -> None:
-        # For starts and crashes, the fingerprint is the number of the process's start.
+        # For starts and crashes, the fingerprint holds how many times the process has started.
         count = int(row.fingerprint, 16)
         # A process that cannot read its write-ahead log stays down, and the number of its starts does not increase.
         begins = count > self.start_count.get(node, 0)
@@ -234,7 +237,7 @@ class Reader:
         was_sent, message.promised = self.take_sent(peer, node, row.text, sent)
         # A simulation that does not record has no texts, only fingerprints.
         key = (peer, node, sent, row.text or row.fingerprint)
-        # A process may send equal messages twice. A message with a recorded send is no duplicate.
+        # A process may send the same message twice, so a message that has its own "send" row is not a duplicate.
         message.again = node != peer and key in self.arrived and not was_sent
         self.arrived.add(key)
         self.story.messages.append(message)
@@ -245,7 +248,7 @@ class Reader:
             return
         # The row belongs to the process where the message was lost: the sender, or else the receiver.
         sender, receiver, sent = (node, peer, row.at) if row.sent is None else (peer, node, row.sent)
-        # Without the reason for the loss, the text is that of the row in which the message was sent.
+        # Remove the reason for the loss, to get the text of the row in which the message was sent.
         sent_text = re.sub(r"^(damaged|receiver down): ", "", row.text)
         _, promised = self.take_sent(sender, receiver, sent_text, sent)
         message = Message(sender, receiver, sent, row.at, "lost", row.text, self.row_index, promised)
@@ -255,7 +258,7 @@ class Reader:
     def take_sent(self, sender: int, receiver: int, words: str, sent: float) -> tuple[bool, float | None]:
         """Find and remove a sent message.
 
-        Returns whether it was found, and, for a promise, when it was made.
+        Returns whether the message was found and, if it is a promise, the time at which the promise was made.
         """
         waiting = self.sent[sender, receiver, words]
         # A promise leaves only after the disk has synced, so it was made before it was sent.
@@ -286,7 +289,7 @@ class Reader:
     def heal(self, core: frozenset[int], at: float) -> None:
         self.healed |= core
         for band in list(self.bands):
-            # A fault of links goes on between the healed processes and all others.
+            # A link fault continues on the links between the healed processes and all other processes.
             left = (frozenset(self.story.nodes) if band.of_links else band.nodes) - core
             if left == band.nodes:
                 continue
@@ -301,7 +304,7 @@ class Reader:
         self.story.bands.append(band)
 
     def finish(self) -> Story:
-        """Close all open states at the end. Sent messages that have not arrived are still under way."""
+        """Close all open states at the end of the trace. Sent messages that have not arrived are still in flight."""
         story = self.story
         for node in story.nodes:
             self.end_role(node, inf)
@@ -313,7 +316,7 @@ class Reader:
             self.close(band, inf)
         for (sender, receiver, words), waiting in self.sent.items():
             for at, promise, step in waiting:
-                # A promise may never have left its process.
+                # Skip promises, because a promise may never have been sent.
                 if not promise and receiver in story.lives and sender != receiver:
                     message = Message(sender, receiver, at, story.end, "under way", words, step)
                     story.messages.append(message)
@@ -338,7 +341,7 @@ def fault(words: str, everybody: list[int]) -> Band:
     if kind == "Partition":
         side = frozenset(named.get("side", ()))
         rest, of_links = everyone - side, True
-        # The band covers the smaller side, which reads as the one that is cut off.
+        # The band covers the smaller side, because readers see that side as the one that is cut off.
         nodes = side if len(side) <= len(rest) else rest
         label = f"cut: {listed(side)} | {listed(rest)}"
     elif kind == "OneWay":

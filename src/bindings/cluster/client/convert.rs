@@ -45,7 +45,7 @@ pub(super) fn bytes(value: &Bound<'_, PyAny>) -> PyResult<Bytes> {
     if let Ok(array) = value.cast::<PyByteArray>() {
         return Ok(array.to_vec().into());
     }
-    // Other buffers, which the limited API of CPython 3.11 can only read this way.
+    // Other buffers are copied with `tobytes`, because the limited API of CPython 3.11 has no other way to read them.
     if value.hasattr("tobytes")? {
         let copy = value.call_method0("tobytes")?;
         return Ok(Bytes::copy_from_slice(copy.cast::<PyBytes>()?.as_bytes()));

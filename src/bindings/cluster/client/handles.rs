@@ -1,4 +1,4 @@
-//! Objects that outlive a call: held locks, acquisitions that are under way, and watches.
+//! Objects that outlive a call: held locks, pending acquisitions, and watches.
 
 use std::sync::{Arc, Mutex};
 
@@ -38,7 +38,7 @@ impl ClientHold {
 #[shielded]
 #[pymethods]
 impl ClientHold {
-    /// The fencing token, which is greater than that of every holder before.
+    /// The fencing token, which is greater than the token of every previous holder.
     #[getter]
     const fn token(&self) -> Revision {
         self.token
@@ -56,12 +56,12 @@ impl ClientHold {
         &self.key
     }
 
-    /// Return whether the lock is lost. In a forked child it is, because the child holds nothing.
+    /// Return whether the lock is lost. It always counts as lost in a forked child, which holds no locks.
     fn is_lost(&self) -> bool {
         self.lost.get().map_or(true, |lost| lost.is_lost())
     }
 
-    /// Wait at most ``timeout`` seconds until the lock is lost, and return whether it is.
+    /// Wait at most ``timeout`` seconds for the lock to be lost, and return whether it has been lost.
     ///
     /// With ``to``, resolve a future when the lock is lost.
     #[pyo3(signature = (timeout, to = None))]
@@ -79,7 +79,7 @@ impl ClientHold {
         let (blocked, waiter) = BlockedCall::new();
         let listener = listen(waiter);
         let heard = blocked.wait(py, deadline(timeout));
-        // A holder may wait in a loop for months.
+        // The listener is removed, because a holder may call this in a loop for months and listeners would pile up.
         lost.stop_listening(listener);
         // After a timeout the clock is checked, because the thread that reports a loss may not have run yet.
         convert::plain(py, heard?.is_some() || lost.is_lost())
@@ -87,7 +87,7 @@ impl ClientHold {
 
     /// Release the lock, and return whether it was held until then. A second call returns None.
     fn release(&self, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
-        // The lock is taken out, so that only one of several threads releases it.
+        // The lock is moved out of `held`, so that only one thread releases it even if several try.
         let Some(held) = guard::attached(how.py, self.held.get()?, Option::take)? else {
             return Ok(how.py.None());
         };
@@ -98,7 +98,7 @@ impl ClientHold {
     }
 }
 
-/// An acquisition that is under way.
+/// A pending acquisition.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(crate) struct ClientAcquisition {
     pub(super) under_way: ProcessBound<Arc<Acquisition>>,
@@ -107,7 +107,7 @@ pub(crate) struct ClientAcquisition {
 #[shielded]
 #[pymethods]
 impl ClientAcquisition {
-    /// Cancel the acquisition, and return whether it had no result yet.
+    /// Cancel the acquisition, and return whether it was still pending.
     fn cancel(&self) -> PyResult<bool> {
         Ok(self.under_way.get()?.cancel())
     }
@@ -165,12 +165,12 @@ impl ClientWatch {
         call(py, None, to, convert::nothing, |waiter| watcher.begun(|begun| waiter.finish(begun)))
     }
 
-    /// Stop waiting, and return whether a caller waited. Events that arrive meanwhile are kept.
+    /// Cancel the current wait, and return whether a caller was waiting. Events that arrive meanwhile are kept.
     fn cancel(&self) -> PyResult<bool> {
         Ok(self.watcher.get()?.cancel())
     }
 
-    /// The revision from which another watch would miss nothing, or None while that is unknown.
+    /// The revision at which another watch could resume without missing an event, or None while that is unknown.
     #[getter]
     fn next_revision(&self) -> PyResult<Option<Revision>> {
         Ok(self.watcher.get()?.next_revision())

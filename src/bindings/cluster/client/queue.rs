@@ -35,15 +35,15 @@ struct SharedFutures {
     writes: PipeWriter,
 }
 
-/// Futures by slot. A free slot is used again.
+/// The futures, indexed by slot. Free slots are reused.
 #[derive(Default)]
 struct Futures {
     expected: Vec<Option<Py<PyAny>>>,
     free: Vec<usize>,
 }
 
-/// The right to send one result to the queue. The ticket goes to the queue when it is dropped, also without a
-/// result: then the queue only frees the future's slot.
+/// The right to send one result to the queue. Dropping the ticket sends it to the queue, even if it has no result; in
+/// that case the queue only frees the future's slot.
 pub(super) struct AnswerTicket {
     shared: Arc<SharedFutures>,
     slot: usize,
@@ -64,8 +64,8 @@ impl SharedFutures {
     }
 
     fn take(&self) -> Vec<(usize, Option<QueuedResult>)> {
-        // The pipe is read before the results are taken. The other way round, the byte of a result that
-        // arrives in between would be consumed, and the result would stay in the queue.
+        // The pipe is read before the results are taken. In the opposite order, a result that arrived in between would
+        // lose its wake-up byte and stay in the queue.
         let _ = (&self.reads).read(&mut [0; 64]);
         std::mem::take(&mut *locked(&self.finished))
     }
@@ -130,13 +130,12 @@ impl ClientQueue {
     /// Resolve the futures whose results have arrived.
     fn resolve(&self, py: Python<'_>) -> PyResult<()> {
         for (slot, result) in self.shared.get()?.take() {
-            // The future is taken out from under the lock first, because using or dropping it may run Python
-            // code.
+            // The future is first removed from the locked table, because using or dropping it may run Python code.
             let future = guard::attached(py, &self.futures, |futures| futures.take(slot))?;
             let (Some(future), Some(result)) = (future, result) else { continue };
             let future = future.bind(py);
-            // The result for a cancelled future is dropped, which releases a lock and returns events to their
-            // watch.
+            // The result for a cancelled future is dropped. Dropping it releases an acquired lock, or returns
+            // undelivered events to their watch.
             if future.call_method0(intern!(py, "done"))?.is_truthy()? {
                 continue;
             }
@@ -164,15 +163,15 @@ struct GatheredAnswers {
     waiter: Option<CallWaiter<Vec<Revision>>>,
 }
 
-/// Executes all commands at the same time, and gathers their revisions. If commands fail, the failure of the
-/// first one in their order is the result.
+/// Executes all commands concurrently, and gathers their revisions. If any commands fail, the result is the failure of
+/// the earliest one in the list.
 pub(super) fn gather(
     client: &Client,
     commands: &[StoreCommand],
     timeout: Duration,
     waiter: CallWaiter<Vec<Revision>>,
 ) {
-    // Without commands, no answer would ever end the call.
+    // An empty list is handled here, because no answer would ever arrive to complete the call.
     if commands.is_empty() {
         waiter.finish(Ok(Vec::new()));
         return;

@@ -58,8 +58,8 @@ impl Hasher for AddressHasher {
         }
     }
     fn write_usize(&mut self, address: usize) {
-        // The product's low bits are zero, like those of the address, but the hash table uses them. The
-        // rotation moves well-mixed bits there.
+        // The product's low bits are zero, like those of the address, but the hash table relies on the low bits. The
+        // rotation moves well-mixed bits into that position.
         self.0 = (self.0 ^ address as u64).wrapping_mul(GOLDEN).rotate_right(20);
     }
 }

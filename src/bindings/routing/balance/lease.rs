@@ -31,8 +31,8 @@ impl PyLease {
         let this = balancer.get();
         this.shared.reseed_after_fork(py)?;
         let now = this.shared.now(py)?;
-        // No thread watches the timeouts. Expired leases end here, before their load could affect the
-        // choice.
+        // No background thread watches the timeouts. Instead, expired leases are ended here, before their load can
+        // affect the pick.
         guard::attached(py, &this.shared.inner, |inner| inner.balancer.expire(now, &this.view))?;
         let exclude = this.shared.slots_of(exclude)?;
         let until = timeout.map_or(Instant::NEVER, |timeout| now + seconds(timeout));
@@ -51,8 +51,8 @@ impl PyLease {
         self.backend.clone_ref(py)
     }
 
-    /// End the lease. `ok` says whether the request succeeded; None if that is unknown. Return False if it
-    /// had ended before.
+    /// End the lease. `ok` says whether the request succeeded, and is None if that is unknown. Return False if the
+    /// lease had already ended.
     #[pyo3(name = "_finish")]
     fn finish(&self, py: Python<'_>, ok: Option<bool>) -> PyResult<bool> {
         let balancer = self.balancer.get();

@@ -54,8 +54,8 @@ impl BalancerTable {
 }
 
 impl SharedBalancer {
-    /// Takes the lock for changes of the table, which is held until the result is dropped. To avoid
-    /// deadlocks, it must be taken before `inner`, never after.
+    /// Takes the lock that guards changes of the table, and holds it until the result is dropped. To avoid deadlocks,
+    /// this lock must be taken before `inner`, never after.
     pub(super) fn changing<'py>(&self, py: Python<'py>) -> PyResult<Changing<'py>> {
         let lock = self.changes(py)?.into_bound(py);
         lock.call_method0("acquire")?;
@@ -129,7 +129,8 @@ impl SharedBalancer {
         self.without_interpreter(|inner| match inner.balancer.pick(request, view) {
             Ok(slot) => {
                 let address = inner.addresses[slot as usize].clone();
-                // The pick has counted a request that will never be sent. It ends without a failure.
+                // The pick has counted a request that will never be sent, so the request is ended without counting a
+                // failure.
                 if address.is_none() {
                     inner.balancer.done(request.now, slot, RequestOutcome::Abandoned(Duration::ZERO), view);
                 }
@@ -183,8 +184,8 @@ impl SharedBalancer {
         self.clock.get().is_some()
     }
 
-    /// Runs a short `body` under the lock, in a thread that is not Python's. No fork happens meanwhile, so no
-    /// child finds the lock taken.
+    /// Runs a short `body` under the lock, on a non-Python thread. No fork can happen meanwhile, so no child finds the
+    /// lock taken.
     fn without_interpreter<R>(&self, body: impl FnOnce(&mut BalancerTable) -> R) -> R {
         let _inside = gate::enter();
         body(&mut self.inner.lock().unwrap_or_else(PoisonError::into_inner))
@@ -207,7 +208,7 @@ impl SharedBalancer {
             inner.identities = Identities::of(inner.backends.iter().map(Option::as_ref));
             gone
         })?;
-        // Outside the lock of the table, because this calls the backend's `__hash__` and `__eq__`.
+        // This runs outside the table's lock, because it calls the backend's `__hash__` and `__eq__`.
         for backend in gone {
             self.slots.bind(py).del_item(backend)?;
         }
@@ -243,12 +244,12 @@ impl SharedBalancer {
         key: Option<RingKey<'_>>,
     ) -> PyResult<Option<Py<PyAny>>> {
         loop {
-            // The version is read before the snapshot, so a change that this snapshot lacks shows in the
-            // version below.
+            // The version is read before the snapshot, so the version check below detects any change that the snapshot
+            // lacks.
             let version = self.version.load(Ordering::SeqCst);
             let fast = self.fast.load();
             let Some(fast) = &*fast else { return Ok(None) };
-            // The path with the lock collects the reasons for the error.
+            // Fall back to the locked path, which collects the reasons for the error.
             if fast.active.is_empty() {
                 return Ok(None);
             }
@@ -258,8 +259,8 @@ impl SharedBalancer {
                 return Err(errors::internal("a slot without a backend was picked"));
             };
             counters.begin();
-            // If the table has changed meanwhile, the backend may already be removed. Take the request back,
-            // and pick again.
+            // If the table has changed meanwhile, the backend may already have been removed. In that case, undo the
+            // pick and try again.
             if self.version.load(Ordering::SeqCst) == version {
                 return Ok(Some(backend.clone_ref(py)));
             }
@@ -268,7 +269,7 @@ impl SharedBalancer {
         }
     }
 
-    /// Replaces the snapshot for picks without a lock by the current state of the table.
+    /// Replaces the snapshot used by lock-free picks with the current state of the table.
     pub(super) fn publish(&self, py: Python<'_>) -> PyResult<()> {
         let old = guard::attached(py, &self.inner, |inner| {
             let fast = inner.balancer.stateless().map(|(policy, active)| {

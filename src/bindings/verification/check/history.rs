@@ -44,7 +44,7 @@ impl HistoryRecord {
     }
 }
 
-/// Numbered values. Values that are equal in Python have the same number.
+/// A table that assigns a number to each value. Values that are equal in Python get the same number.
 struct InternedValues {
     numbers: Py<PyDict>,
     values: Vec<Py<PyAny>>,
@@ -59,7 +59,7 @@ impl InternedValues {
     }
 
     fn number(&mut self, py: Python<'_>, value: &Bound<'_, PyAny>) -> PyResult<ValueNumber> {
-        // The most frequent value needs no lookup.
+        // `None`, the most frequent value, needs no lookup.
         if value.is_none() && !self.values.is_empty() {
             return Ok(NOTHING);
         }
@@ -75,7 +75,7 @@ impl InternedValues {
     }
 }
 
-/// The greatest depth of a value, which is Python's default limit of recursion. Without a bound, a list that
+/// The maximum nesting depth of a value, equal to Python's default recursion limit. Without a bound, a list that
 /// contains itself would overflow the stack.
 const DEPTH_MAX: usize = 1_000;
 
@@ -100,8 +100,8 @@ fn freeze<'py>(value: &Bound<'py, PyAny>, depth: usize) -> PyResult<Bound<'py, P
         let items = value.try_iter()?.map(|item| freeze(&item?, below)).collect::<PyResult<Vec<_>>>()?;
         return Ok(PyFrozenSet::new(py, items)?.into_any());
     }
-    // A set of pairs, because the order of its keys does not matter for the equality of a dict. The keys are
-    // hashable already.
+    // A dict becomes a set of pairs, because key order does not affect the equality of dicts. The keys are already
+    // hashable.
     if let Ok(pairs) = value.cast::<PyDict>() {
         let pairs = pairs.iter().map(|(key, value)| PyTuple::new(py, [key, freeze(&value, below)?]));
         return Ok(PyFrozenSet::new(py, pairs.collect::<PyResult<Vec<_>>>()?)?.into_any());
@@ -183,8 +183,8 @@ impl HistoryTable {
                 pair: None,
                 single: NOTHING,
             };
-            // The model is not known yet, and the table is frozen afterwards. So the values that any model
-            // may derive from these operations get their numbers now.
+            // The model is not known yet, and the table cannot change later. So every value that a model might derive
+            // from these operations is interned here.
             match &*table.names[name_number as usize] {
                 "cas" => record.pair = table.pair(py, &given)?,
                 "append" => {
@@ -232,7 +232,7 @@ impl HistoryTable {
         value: &Bound<'_, PyAny>,
     ) -> PyResult<Option<(ValueNumber, ValueNumber)>> {
         let is_sequence = value.is_instance_of::<PyTuple>() || value.is_instance_of::<PyList>();
-        // No error yet: a model in Python may have a `cas` with other values.
+        // This is not an error yet, because a Python model may accept a `cas` whose value is not a pair.
         if !is_sequence || value.len()? != 2 {
             return Ok(None);
         }
@@ -251,8 +251,8 @@ impl HistoryTable {
                     return Err(malformed(index, format!("it ends at {end}, before it starts at {start}")));
                 }
                 RecordOutcome::Ok => marks.extend([2 * index, 2 * index + 1]),
-                // An operation of unknown outcome may take effect at any later time, so it has no end. One
-                // that failed has not happened at all.
+                // An operation with an unknown outcome may take effect at any later time, so it has no end. A failed
+                // operation is treated as if it never happened.
                 RecordOutcome::Unknown => marks.push(2 * index),
                 RecordOutcome::Fail => {}
             }
@@ -382,7 +382,8 @@ fn outcome_of(index: usize, outcome: &Bound<'_, PyAny>) -> PyResult<RecordOutcom
     }
 }
 
-/// The times of calls and ends. Time `2 i` is that of the call of record `i`, and `2 i + 1` that of its end.
+/// The times of calls and ends. Index `2 * i` holds the call time of record `i`, and index `2 * i + 1` holds its end
+/// time.
 enum Times {
     Whole(Vec<i64>),
     Real(Vec<f64>),
@@ -421,7 +422,8 @@ impl Times {
                 };
                 if let Ok(number) = time.cast::<PyInt>() {
                     let number: i64 = number.extract().map_err(wrong)?;
-                    // A float has 53 bits of precision. Beyond them, different times could become equal.
+                    // A float has 53 bits of precision, so different integer times above 2^53 could become equal as
+                    // floats.
                     if number.unsigned_abs() > 1 << 53 {
                         inexact = Some(index);
                     }
@@ -433,7 +435,7 @@ impl Times {
                 if number.is_nan() {
                     return Err(malformed(index, format_args!("the {name} is not a number")));
                 }
-                // Turns -0.0 into 0.0, which `total_cmp` would tell apart.
+                // Adding 0.0 turns -0.0 into 0.0, because `total_cmp` would treat the two as different.
                 real.push(number + 0.0);
             }
         }
@@ -457,8 +459,8 @@ impl Times {
         }
     }
 
-    /// Sorts marks by their times. At equal times, calls come before ends, so that operations which may have
-    /// overlapped count as concurrent.
+    /// Sorts marks (indices of calls and ends) by time. At equal times, calls come before ends, so that operations
+    /// which may have overlapped count as concurrent.
     fn sort(&self, marks: &mut [usize]) {
         match self {
             // The mark itself breaks the remaining ties, so the unstable sort has only one possible result.

@@ -13,8 +13,8 @@ use super::history::{HistoryRecord, HistoryTable, RecordOutcome};
 use super::python_model::PythonModel;
 use super::{Raises, malformed};
 
-/// Builds the model of this kind, with its settings from Python, and the operations of these rows. Evaluates
-/// `$body` with them, whatever their types are.
+/// Builds a model of kind `$kind` from its Python settings, and converts `$rows` to that model's operations. Then
+/// evaluates `$body` with the model and the operations, whatever their types are.
 macro_rules! with_model {
     ($rows:ident, $kind:ident, $settings:ident, |$model:ident, $operations:ident| $body:expr) => {{
         let (py, first) = ($settings.py(), || $settings.get_item(0));
@@ -159,8 +159,8 @@ impl Rows<'_> {
         let meaning = self.verbs(name, verbs)?;
         let appends = meaning.iter().any(|verb| matches!(verb, RegisterVerb::Append));
         let known = self.table.number(initial)?;
-        // An initial value that the history does not have gets the next free number. Its content is added
-        // under that number below.
+        // If the initial value does not occur in the history, it gets the next free number. Its content is added under
+        // that number below.
         let initial_value = known.unwrap_or(self.table.contents().len() as ValueNumber);
         let operations = self.operations(|index, record| {
             let answered = record.outcome == RecordOutcome::Ok;
@@ -172,7 +172,7 @@ impl Rows<'_> {
                     let (expected, new) = record
                         .pair
                         .ok_or_else(|| malformed(index, "the value of a cas is a pair: (expected, new)"))?;
-                    // Without an answer `swapped` means nothing: `Model::forget` replaces it.
+                    // If the operation has no answer, `swapped` is meaningless, and `Model::forget` replaces it.
                     let swapped = answered && self.truth(py, index, record, "a cas")?;
                     RegisterAction::CompareAndSwap { expected, new, swapped }
                 }
@@ -184,7 +184,7 @@ impl Rows<'_> {
                 }
             })
         })?;
-        // Only appends need the contents of values. Without them, the number of a value is the state.
+        // Only appends need the contents of values. If there are no appends, the state is just a value's number.
         let sequences = appends.then(|| -> PyResult<Sequences> {
             let mut contents = self.table.contents().to_vec();
             if known.is_none() {
@@ -206,8 +206,8 @@ impl Rows<'_> {
         let meaning = self.verbs("list", &verbs)?;
         let operations = self.operations(|index, record| {
             let RegisterVerb::Read = meaning[record.operation as usize] else {
-                // An append to a list adds one item, while a register appends a whole sequence: here that of
-                // this one item.
+                // An append to a list adds one item, while an append to a register adds a whole sequence. So the item
+                // is passed as a one-item sequence.
                 return Ok(RegisterAction::Append(record.single, self.length(py, record)));
             };
             let answered = record.outcome == RecordOutcome::Ok;
@@ -257,8 +257,8 @@ impl Rows<'_> {
     pub(super) fn lock(&self, py: Python<'_>, expires: bool) -> PyResult<(Lock, Vec<Operation<LockAction>>)> {
         let meaning = self.verbs("lock", &[("acquire", true), ("release", false)])?;
         let mut tokens = BTreeMap::new();
-        // One more than the number of acquires with an unknown outcome: a gap of this size between two tokens
-        // has room for all of them.
+        // `unknown` ends up as one more than the number of acquires with an unknown outcome. A gap of this size between
+        // two tokens has room for all those acquires.
         let mut unknown = 1;
         for (index, record) in self.table.records.iter().enumerate() {
             if !meaning[record.operation as usize] {
@@ -275,13 +275,13 @@ impl Rows<'_> {
             }
             tokens.insert(token, 0_u32);
         }
-        // A history without any token is that of a plain mutex.
+        // If the history has no tokens, the lock is a plain mutex.
         let fenced = !tokens.is_empty();
         if fenced {
             // `True == 1` in Python, so a token of 1 may have been skipped above as `True`.
             tokens.insert(1, 0);
         }
-        // Renumbers the tokens. Only their order matters, and whether the acquisitions with unknown outcomes
+        // Renumber the tokens. Only two things matter: their order, and whether the acquisitions with unknown outcomes
         // fit between them.
         let (mut before, mut number) = (0, 0_u32);
         for (token, small) in &mut tokens {
@@ -309,7 +309,7 @@ impl Rows<'_> {
         py: Python<'_>,
         initial: i64,
     ) -> PyResult<(Counter, Vec<Operation<CounterAction>>)> {
-        // The sign of what each operation adds, and 0 for a read.
+        // Each verb maps to the sign of the amount that it adds, or to 0 for a read.
         let verbs = [("add", 1), ("increment", 1), ("decrement", -1), ("read", 0), ("get", 0)];
         let meaning = self.verbs("counter", &verbs)?;
         let operations = self.operations(|index, record| {

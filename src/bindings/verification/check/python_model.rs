@@ -29,7 +29,7 @@ pub(super) struct PythonModel {
     states: Vec<Py<PyAny>>,
     actions: Vec<ModelAction>,
     by_content: BTreeMap<ModelInput, u32>,
-    /// Cached results of `step`: by state and action, the next state, or `None` if the model refuses the
+    /// Cached results of `step`. Maps a state and an action to the next state, or to `None` if the model refuses the
     /// action.
     step_cache: BTreeMap<(StateNumber, u32), Option<StateNumber>>,
     raised: Option<PyErr>,
@@ -59,8 +59,8 @@ impl PythonModel {
         Ok(made)
     }
 
-    /// Returns the number of an action. The same action with an unknown result gets a number, too: the search
-    /// for a conflict forgets results.
+    /// Returns the number of an action. The same action with an unknown result is numbered too, because the search for
+    /// a conflict replaces results with unknown ones.
     pub(super) fn action(
         &mut self,
         input: ModelInput,
@@ -132,7 +132,7 @@ impl Model for PythonModel {
         if self.raised.is_some() {
             return None;
         }
-        // The search runs detached, so only a step that is not cached takes the interpreter.
+        // The search runs detached, and attaches to the interpreter only for a step that is not cached.
         match Python::attach(|py| self.ask(py, state, action)) {
             Ok(next) => {
                 self.step_cache.insert((state, action), next);

@@ -32,7 +32,7 @@ pub enum WalError {
         /// A description of the data that was expected at this offset.
         what: &'static str,
     },
-    /// A file of the write-ahead log is missing. Recover as from [`WalError::Rotten`].
+    /// A file of the write-ahead log is missing. Recover as for [`WalError::Rotten`].
     #[error(
         "{segment} is missing; remove this member from the cluster and add it again with an empty directory, or \
          restore the file"
@@ -41,8 +41,8 @@ pub enum WalError {
         /// The file.
         segment: String,
     },
-    /// The last durable records are gone: the newest file was deleted, or has zeros in their place. Recover
-    /// as from [`WalError::Rotten`].
+    /// The last durable records are gone: the newest file was deleted, or the records were overwritten with zeros.
+    /// Recover as for [`WalError::Rotten`].
     #[error(
         "{segment} has lost its records from byte {offset} on; remove this member from the cluster and add it again with \
          an empty directory, or restore the file"
@@ -61,7 +61,7 @@ pub enum WalError {
         /// Its version.
         version: u16,
     },
-    /// A record has a valid checksum but cannot be decoded. Recover as from [`WalError::Rotten`].
+    /// A record has a valid checksum but cannot be decoded. Recover as for [`WalError::Rotten`].
     #[error("{segment} has a record at byte {offset} that cannot be read: {malformed}")]
     Malformed {
         /// The file.
@@ -84,8 +84,8 @@ pub enum WalError {
         /// The maximum number of bytes that may be queued.
         limit: usize,
     },
-    /// The segment or batch numbers are exhausted. Writing alone cannot reach this limit, so files were
-    /// renamed. Recover as from [`WalError::Rotten`].
+    /// The segment or batch numbers are exhausted. Normal writing cannot reach this limit, so files must have been
+    /// renamed. Recover as for [`WalError::Rotten`].
     #[error(
         "the write-ahead log's files have numbers that are too large, probably because files were renamed; remove \
          this member from the cluster and add it again with an empty directory, or restore the files"

@@ -4,8 +4,8 @@ use std::fmt;
 
 use bytes::Bytes;
 
-/// A directory of files. Calls may block. Only [`Wal::open`](super::Wal::open),
-/// [`Wal::accept_loss`](super::Wal::accept_loss) and a running [`SyncPlan`](super::SyncPlan) make them.
+/// A directory of files. Its methods may block. They are called only by [`Wal::open`](super::Wal::open),
+/// [`Wal::accept_loss`](super::Wal::accept_loss) and a running [`SyncPlan`](super::SyncPlan).
 ///
 /// A file's contents survive a power failure once the file was synced. Its creation or removal survives once
 /// the directory was synced.
@@ -16,11 +16,11 @@ pub trait DirectoryAccess {
     /// Returns the written contents of a file. May leave out zeros at the end.
     fn read(&mut self, file: &str) -> Result<Bytes, FileError>;
 
-    /// Returns the length of a file, with all zeros at its end.
+    /// Returns the length of a file, including any trailing zeros.
     fn length(&mut self, file: &str) -> Result<u64, FileError>;
 
-    /// Creates a file of `room` zeros, which must not exist yet. Allocates the disk space as well, if the
-    /// file system can.
+    /// Creates a file filled with `room` zero bytes. The file must not exist yet. Also allocates the disk space, if the
+    /// file system supports that.
     fn create(&mut self, file: &str, room: u64) -> Result<(), FileError>;
 
     /// Writes at an offset; the file grows as needed.
@@ -35,10 +35,11 @@ pub trait DirectoryAccess {
     /// Removes a file.
     fn remove(&mut self, file: &str) -> Result<(), FileError>;
 
-    /// Returns the high-water mark, which is kept apart from the files. Returns the default if there is no valid one.
+    /// Returns the high-water mark, which is stored separately from the files. Returns the default if there is no valid
+    /// mark.
     fn high_water(&mut self) -> Result<HighWater, FileError>;
 
-    /// Replaces the high-water mark. Unless it is synced, a power failure may bring an earlier one back.
+    /// Replaces the high-water mark. Unless `syncs` is true, a power failure may restore an earlier mark.
     fn set_high_water(&mut self, mark: HighWater, syncs: bool) -> Result<(), FileError>;
 }
 

@@ -19,7 +19,8 @@ pub struct MemoryFiles {
     durable: BTreeMap<String, FileId>,
     /// The current directory entries.
     names: BTreeMap<String, FileId>,
-    /// The directory's changes since its last sync: the file that was created, or `None` for a removal.
+    /// The directory's changes since its last sync. Each is a name with the file that was created under it, or with
+    /// `None` for a removal.
     name_changes: Vec<(String, Option<FileId>)>,
     high_water: HighWater,
     /// The high-water mark that certainly survives a power failure.
@@ -43,8 +44,8 @@ struct MemoryFile {
     bytes: Vec<u8>,
     /// The writes since the last sync.
     pending: Vec<FileWrite>,
-    /// The writes before a failed sync. Reads return them, but no later sync makes them durable, because
-    /// their pages are marked clean.
+    /// The writes that were pending when a sync failed. Reads return them, but no later sync makes them durable,
+    /// because their pages are marked clean.
     abandoned: Vec<FileWrite>,
     /// The length with which the file was created, in bytes.
     room: usize,
@@ -72,10 +73,10 @@ impl MemoryFiles {
         Self { preallocates: true, ..Self::default() }
     }
 
-    /// Simulates a power failure. A random part of the data that was not synced survives: of each file,
-    /// either a prefix of the writes with the last one torn, or any sectors of any writes; of the changes to
-    /// the directory, any subset. (A killed process loses nothing: to simulate that, just drop the
-    /// write-ahead log.)
+    /// Simulates a power failure, in which a random part of the unsynced data survives. Each file keeps either a prefix
+    /// of its writes, with the last write torn, or an arbitrary set of the written sectors. The directory keeps an
+    /// arbitrary subset of its changes. (A killed process loses nothing: to simulate that, just drop the write-ahead
+    /// log.)
     pub fn crash(&mut self, mut below: impl FnMut(u64) -> u64) {
         for file in self.files.values_mut() {
             file.lose(&mut below);
@@ -85,7 +86,8 @@ impl MemoryFiles {
                 set(&mut self.durable, name, file);
             }
         }
-        // Not a random draw, which would shift all later draws of a seeded simulation.
+        // This choice does not use a random draw, because an extra draw would shift all later draws of a seeded
+        // simulation.
         if self.operations.is_multiple_of(2) {
             self.high_water = self.durable_high_water;
         }
@@ -161,8 +163,8 @@ impl MemoryFiles {
         is_flipped
     }
 
-    /// Sets the capacity of the disk, in bytes; `None`: unlimited. A write that does not fit takes effect in
-    /// part.
+    /// Sets the capacity of the disk in bytes, or removes the limit if `bytes` is `None`. A write that does not fit is
+    /// applied partially.
     pub const fn set_capacity(&mut self, bytes: Option<u64>) {
         self.capacity = bytes;
     }
@@ -172,16 +174,16 @@ impl MemoryFiles {
         self.names.values().map(|id| self.files[id].takes() as u64).sum()
     }
 
-    /// Makes the next operation of this kind fail. Reads return the data that a failed sync should have made
-    /// durable, but no later sync makes it durable unless it is written again. This is how fsync behaves
-    /// (Rebello and others, "Can Applications Recover from fsync Failures?", ATC 2020).
+    /// Makes the next operation of this kind fail. After a failed sync, reads still return the unsynced data, but no
+    /// later sync makes that data durable unless it is written again. This is how fsync behaves (Rebello and others,
+    /// "Can Applications Recover from fsync Failures?", ATC 2020).
     pub fn fail_next(&mut self, action: FileAction) {
         self.failing.insert(action);
     }
 
-    /// Makes the disk report success for operations of this kind without doing them. Affects only
-    /// [`FileAction::Sync`], [`FileAction::SyncDirectory`] and [`FileAction::Mark`], because other omissions
-    /// are noticed at once. This lets a test check that its own checks notice lost data.
+    /// Makes the disk report success for operations of this kind without performing them. Affects only
+    /// [`FileAction::Sync`], [`FileAction::SyncDirectory`] and [`FileAction::Mark`], because skipping any other
+    /// operation would be noticed at once. This lets a test verify that its own checks detect lost data.
     pub fn ignore(&mut self, action: FileAction) {
         self.ignored.insert(action);
     }
@@ -298,7 +300,7 @@ impl DirectoryAccess for MemoryFiles {
         if is_ignored {
             return Ok(());
         }
-        // This sync skips the writes before a failed sync, because their pages count as clean.
+        // This sync skips the writes that were pending when an earlier sync failed, because their pages count as clean.
         stored.abandoned.clear();
         stored.write_back();
         Ok(())
@@ -367,7 +369,7 @@ impl MemoryFile {
 
     /// Simulates a power failure: keeps a random part of the pending writes.
     fn lose(&mut self, below: &mut impl FnMut(u64) -> u64) {
-        // Writes before a failed sync may have reached the disk anyway.
+        // Writes that were pending when a sync failed may have reached the disk anyway.
         let mut pending = std::mem::take(&mut self.abandoned);
         pending.append(&mut self.pending);
         let in_order = below(2) == 0;

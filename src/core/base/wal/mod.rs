@@ -36,19 +36,19 @@
 //! # How recovery tells a torn write from corruption
 //!
 //! A batch is written only when all batches before it are durable. Therefore:
-//! - a damaged batch that is followed by the header of a later batch had been durable: this is
-//!   **corruption**, and an error ([`WalError::Rotten`]), because cutting it off would break promises. A mark
-//!   is such a header. It is written when the sync is done, but no sync waits for it, so a power failure may
-//!   lose it;
-//! - without such a header, a damaged last batch is a **torn tail** if one of its sectors still has its
-//!   previous contents: nothing in the batch was promised, and it is overwritten with zeros. If all its
-//!   sectors were written, it is corruption;
+//! - if a damaged batch is followed by the header of a later batch, the damaged batch had been durable. This is
+//!   **corruption**, and an error ([`WalError::Rotten`]), because cutting the batch off would break promises. A mark
+//!   counts as such a header. The mark is written after the sync is done, and no sync waits for it, so a power failure
+//!   may lose it;
+//! - without such a header, a damaged last batch is a **torn tail** if one of its sectors still has its previous
+//!   contents. Nothing in that batch was promised, so it is overwritten with zeros. If all its sectors were written,
+//!   the damage is corruption;
 //! - a file that ends directly after its last batch, or earlier, was truncated. (Files of version 1 may be
 //!   that short.)
-//! - a log that ends before its [high-water mark](HighWater) has **lost its end** ([`WalError::LostEnd`]),
-//!   which would otherwise look like a crash before those batches. This mark is kept apart from the segments,
-//!   and written after each sync, so it never claims too much. It is synced itself only when a new segment is
-//!   opened.
+//! - a log that ends before its [high-water mark](HighWater) has **lost its end** ([`WalError::LostEnd`]). Without the
+//!   high-water mark, this would look like a crash before the missing batches were written. The high-water mark is
+//!   stored separately from the segments, and is written after each sync, so it is never ahead of the durable data. It
+//!   is itself synced only when a new segment is opened.
 //!
 //! A checkpoint opens a new segment. Older segments are removed once the checkpoint is durable and the
 //! directory is synced, so one complete write-ahead log exists at every moment, the old or the new. Recovery
@@ -140,7 +140,7 @@ struct NextBatch {
 
 impl Wal {
     /// Opens a write-ahead log: reads its records, repairs a torn tail, and makes sure that all returned records are
-    /// durable. For this it writes the last batch again, because its sync may never have finished.
+    /// durable. To ensure that, it rewrites the last batch, whose sync may never have finished.
     pub fn open(
         files: &mut impl DirectoryAccess,
         settings: WalSettings,
@@ -176,7 +176,7 @@ impl Wal {
         self.push(0, |out| record.encode(out))
     }
 
-    /// Queues a record that replaces all records before it. Queued records that no sync covers yet are never
+    /// Queues a record that replaces all records before it. Earlier queued records that no sync covers yet are never
     /// written.
     pub fn checkpoint(&mut self, record: &[u8]) -> Result<u64, WalError> {
         self.replace(|wal| wal.append(record))
@@ -190,7 +190,8 @@ impl Wal {
     /// Returns the operations that make all queued records durable. Returns `None` if the queue is empty,
     /// another sync is running, or the write-ahead log is poisoned.
     pub fn begin_sync(&mut self) -> Option<SyncPlan> {
-        // One plan at a time: recovery relies on a batch being written only when all before it are durable.
+        // Only one plan runs at a time, because recovery assumes that a batch is written only when all earlier batches
+        // are durable.
         if self.poisoned || self.syncing.is_some() || self.queue.count == 0 {
             return None;
         }
@@ -199,8 +200,8 @@ impl Wal {
         let queue = std::mem::replace(&mut self.queue, next);
         let mut sync = SyncPlan::new(self.appended);
         let length = queue.length();
-        // A checkpoint needs a new segment, so that all earlier records can be removed as whole files. The
-        // header of a segment gives the version of all its records.
+        // A checkpoint needs a new segment, so that all earlier records can be removed as whole files. So does a change
+        // of version, because a segment's header gives the version of all its records.
         let opens = queue.checkpoint
             || self.disk.roll
             || self.disk.newest == 0
@@ -312,7 +313,7 @@ impl Wal {
         // must have been truncated.
         sync.push(FileOperation::Sync { file: file.clone() });
         sync.push(FileOperation::Write { file, offset: 0, bytes: header.to_bytes() });
-        // A new write-ahead log has no oldest segment until here.
+        // If this is the first segment of a new write-ahead log, it also becomes the oldest.
         self.disk.oldest = self.disk.oldest.max(1);
         self.disk.newest = segment;
         self.disk.end = SegmentHeader::SIZE;
@@ -338,8 +339,8 @@ impl NextBatch {
         self.bytes.len().next_multiple_of(segment::ALIGNMENT) as u64
     }
 
-    /// Returns the encoded batch, with space for the mark after it. So a file never ends directly after a
-    /// batch, even if it was shorter before.
+    /// Returns the encoded batch, followed by space for the mark. That space ensures that a file never ends directly
+    /// after a batch, even if the write extends the file.
     fn seal(mut self, segment: u64, number: u64) -> Bytes {
         let end = self.length() as usize;
         self.bytes.resize(end + segment::MARK_BYTES as usize, 0);

@@ -34,12 +34,12 @@ pub struct StoredRecord {
     pub bytes: Bytes,
 }
 
-/// The incomplete end of a write-ahead log, whose write a crash interrupted. None of it was acknowledged.
+/// The incomplete end of a write-ahead log, left by a crash during a write. None of it was acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TornEnd {
     /// The file.
     pub segment: String,
-    /// The offset at which the file was cut off; 0: the file was removed.
+    /// The offset at which the file was cut off, or 0 if the file was removed.
     pub offset: u64,
 }
 
@@ -138,13 +138,13 @@ pub(super) fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<Tor
         };
         let position = chain.iter().position(|candidate| name(candidate.number) == segment).unwrap_or(0);
         let is_first_batch = offset <= SegmentHeader::SIZE;
-        // Nothing would be left, not even the identity of this member.
+        // Cutting off the first batch would leave nothing, not even the identity of this member.
         if position == 0 && is_first_batch {
             return Err(chain[0].rotten(offset as usize, "the beginning of all that is there"));
         }
         let torn = TornEnd { segment, offset: if is_first_batch { 0 } else { offset } };
-        // The later segments depend on the lost records, so they are removed, too: newest first and each
-        // durably, because a crash in between must not leave a gap, which recovery refuses.
+        // The later segments depend on the lost records, so they are removed too. They are removed newest first, and
+        // each removal is made durable, so that a crash cannot leave a gap, which recovery would refuse.
         for later in chain.drain(position + 1..).rev() {
             files.remove(&name(later.number))?;
             files.sync_directory()?;
@@ -163,10 +163,12 @@ pub(super) fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<Tor
     }
 }
 
-/// Makes the last batch durable by writing it again. A sync alone is not enough: after a failed sync in an
-/// earlier run, the kernel may have marked the pages clean although they never reached the disk, and the
-/// batch was read from the page cache (Rebello and others, ATC 2020, §3.4). All earlier batches were synced
-/// before this one was written. A torn write of the same bytes over themselves changes nothing.
+/// Makes the last batch durable by writing it again.
+///
+/// A sync alone is not enough. After a failed sync in an earlier run, the kernel may have marked the pages clean
+/// although they never reached the disk, and recovery may have read the batch from the page cache (Rebello and others,
+/// ATC 2020, §3.4). All earlier batches were synced before this one was written. Rewriting is safe, because even a torn
+/// write of identical bytes changes nothing.
 fn write_again(
     files: &mut impl DirectoryAccess,
     segment: &StoredSegment,
@@ -185,7 +187,7 @@ fn write_again(
 struct StoredSegment {
     number: u64,
     bytes: Bytes,
-    /// The length of the file, with the zeros at its end.
+    /// The length of the file, including any trailing zeros.
     length: u64,
     header: Option<SegmentHeader>,
 }
@@ -216,7 +218,7 @@ impl StoredSegment {
         has_later(&self.bytes, at, self.number, number)
     }
 
-    /// Returns whether the creation of this segment was never finished: it has no header.
+    /// Returns whether the segment has no header, which means that its creation never finished.
     fn lacks_header(&self) -> bool {
         let head = &self.bytes[..self.bytes.len().min(SegmentHeader::SIZE as usize)];
         head.len() < SegmentHeader::SIZE as usize || head.iter().all(|byte| *byte == 0)
@@ -229,8 +231,8 @@ impl StoredSegment {
         !is_whole && self.header.is_some_and(|header| header.version > 1)
     }
 
-    /// Returns whether no batch was written at `at`: only zeros follow the space of a mark. Every batch is
-    /// longer than a mark.
+    /// Returns whether no batch was written at `at`, that is, whether everything after the space for a mark is zero.
+    /// This test works because every batch is longer than a mark.
     fn is_unwritten(&self, at: usize) -> bool {
         self.bytes.iter().skip(at + MARK_BYTES as usize).all(|byte| *byte == 0)
     }
@@ -258,8 +260,8 @@ fn chain(files: &mut impl DirectoryAccess, present: &BTreeSet<u64>) -> Result<Ve
     }
     chain.reverse();
     match chain.first() {
-        // Older segments are removed only once a checkpoint is durable, so without one the write-ahead log
-        // begins with the first segment.
+        // Older segments are removed only once a checkpoint is durable, so a write-ahead log without a checkpoint must
+        // begin with segment 1.
         Some(first) if first.number > 1 && !first.begins_with_checkpoint() => {
             Err(first.rotten(0, "a checkpoint, because nothing before it is there"))
         }
@@ -281,8 +283,8 @@ struct ChainWalk {
 struct ValidTail {
     /// The index in the chain of the last segment that is kept.
     position: usize,
-    /// The offset of the last batch. 0 if it is the first batch of its segment, because the segment's header
-    /// was written together with it.
+    /// The offset of the last batch, or 0 if it is the first batch of its segment, because the segment's header was
+    /// written together with that batch.
     start: usize,
     /// The offset at which the valid part ends.
     end: usize,
@@ -305,8 +307,8 @@ impl ChainWalk {
                         walk.check_complete(segment, end, &chain[position + 1], position + 2 == chain.len())?;
                     }
                     if is_last && end == SegmentHeader::SIZE as usize {
-                        // The segment has no valid batch and is removed: its length was chosen for its first
-                        // batch, and may be too short for the next one.
+                        // The segment has no valid batch. It is removed, because its length was chosen for its first
+                        // batch and may be too short for the next batch.
                         walk.torn = Some(TornEnd { segment: name(segment.number), offset: 0 });
                     } else {
                         walk.tail = Some(ValidTail { position, start, end });
@@ -328,8 +330,8 @@ impl ChainWalk {
         let (mut start, mut at) = (0, SegmentHeader::SIZE as usize);
         while let Some(batch) = segment.batch(at, self.batch) {
             if batch.records.is_empty() && segment.batch(batch.end, self.batch + 1).is_none() {
-                // A mark ends the batches. (The first release read a mark as an empty batch, and continued
-                // after it. In that case a valid batch follows.)
+                // A mark ends the sequence of batches, unless a valid batch follows it. That happens in files of the
+                // first release, which read a mark as an empty batch and continued after it.
                 break;
             }
             start = if self.batch == header.first { 0 } else { at };
@@ -348,7 +350,7 @@ impl ChainWalk {
     /// Examines the rest of the last segment after its valid batches: unused space, a torn batch, or damage.
     fn check_end(&mut self, segment: &StoredSegment, end: usize) -> Result<(), WalError> {
         if segment.has_later(end, self.batch) {
-            // A later batch or mark is written only when this batch is durable, so it is not torn.
+            // A later batch or mark is written only when this batch is durable, so this batch cannot be torn.
             return Err(segment.rotten(end, "a batch, because a later one is there"));
         }
         if segment.is_cut_short(end, self.batch) {
@@ -375,7 +377,7 @@ impl ChainWalk {
         let whole = match next.header {
             // The next header tells how many batches came before it.
             Some(header) => header.first <= self.batch,
-            // The next segment has no header from which the number of batches in this one could be read.
+            // The next segment has no header that would tell how many batches this segment should have.
             None if next_is_last => segment.is_unwritten(end),
             None => true,
         };

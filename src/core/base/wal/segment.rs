@@ -15,9 +15,8 @@ const EXTENSION: &str = ".wal";
 /// The bit of a batch's `count` that marks its first record as a checkpoint.
 const CHECKPOINT: u32 = 1 << 31;
 
-/// The maximum number of a segment or a batch. No write-ahead log reaches it by writing, so greater numbers
-/// are treated as damage, which also prevents overflow. Nothing is written beyond it, because recovery would
-/// refuse it.
+/// The maximum number of a segment or a batch. Normal writing never reaches it, so greater numbers are treated as
+/// damage, which also prevents overflow. The log never writes a greater number, because recovery would refuse it.
 pub(super) const NUMBER_MAX: u64 = 1 << 62;
 
 /// Returns the file name of a segment. The names sort in the order of the segments.
@@ -68,7 +67,7 @@ impl SegmentHeader {
         let version = rest.get_u16_le();
         rest.advance(2);
         let header = Self { version, segment: rest.get_u64_le(), first: rest.get_u64_le() };
-        // The number in the header exposes a file that was renamed or copied over another.
+        // The segment number in the header reveals a file that was renamed or copied over another.
         (sound && header.segment == segment && (1..=NUMBER_MAX).contains(&header.first)).then_some(header)
     }
 }
@@ -103,14 +102,14 @@ impl BatchHeader {
         bytes
     }
 
-    /// Decodes the header at the beginning of `bytes`. Returns `None` if it is not valid, or does not belong
-    /// to this segment and to one of these numbers.
+    /// Decodes the header at the beginning of `bytes`. Returns `None` if the header is not valid, does not belong to
+    /// `segment`, or has a batch number outside `numbers`.
     fn read(bytes: &[u8], segment: u64, numbers: Range<u64>) -> Option<Self> {
         let bytes = bytes.get(..Self::SIZE)?;
         let (summed, mut checksum) = bytes.split_at(Self::SUMMED);
         let mut rest = summed;
         let number = rest.get_u64_le();
-        // The number is checked first, because it is cheap: recovery tries to decode a header at every
+        // The number is checked first because that check is cheap, and recovery tries to decode a header at every
         // position after a damaged one.
         if !numbers.contains(&number) || checksum.get_u32_le() != seeded_checksum(segment, summed) {
             return None;
@@ -172,8 +171,8 @@ impl RecordBatch {
     }
 }
 
-/// Returns the minimum length of a file that contains the batch of this number at `at` and the mark after it.
-/// Without a valid header of the batch, only the mark counts.
+/// Returns the minimum length of a file that contains batch `number` at offset `at`, followed by a mark. If the batch
+/// has no valid header, only the mark is counted.
 pub(super) fn length_min(segment: &[u8], at: usize, segment_number: u64, number: u64) -> u64 {
     let own = number..number.saturating_add(1);
     let header = segment.get(at..).and_then(|rest| BatchHeader::read(rest, segment_number, own));
@@ -182,19 +181,19 @@ pub(super) fn length_min(segment: &[u8], at: usize, segment_number: u64, number:
     at as u64 + body + MARK_BYTES
 }
 
-/// Returns whether the header of a batch after `number` is at any position from `at` on. Its body need not be
-/// valid, because a later header alone proves that batch `number` was durable.
+/// Returns whether the header of a batch later than `number` appears at or after offset `at`. That batch's body need
+/// not be valid, because a later header alone proves that batch `number` was durable.
 pub(super) fn has_later(segment: &[u8], at: usize, segment_number: u64, number: u64) -> bool {
-    // Each batch takes at least its header and one aligned record, which bounds the numbers that this segment
-    // can have.
+    // Each batch takes at least its header and one aligned record, which bounds the batch numbers that can occur in
+    // this segment.
     let farthest = number.saturating_add(2 + (segment.len() / (BatchHeader::SIZE + ALIGNMENT)) as u64);
     let later = number.saturating_add(1)..farthest;
     let mut offsets = (at.next_multiple_of(ALIGNMENT)..segment.len()).step_by(ALIGNMENT);
     offsets.any(|at| BatchHeader::read(&segment[at..], segment_number, later.clone()).is_some())
 }
 
-/// Returns whether the invalid batch of this number was never written completely. Disks write whole sectors,
-/// so in that case one of the batch's sectors still has its previous contents: zeros or the mark.
+/// Returns whether the invalid batch `number` was never written completely. Disks write whole sectors, so in that case
+/// one of the batch's sectors still has its previous contents: zeros or the mark.
 pub(super) fn is_torn(segment: &[u8], at: usize, segment_number: u64, number: u64) -> bool {
     let mark = mark(segment_number, number);
     // A read may leave out the zeros at the end of a file.

@@ -30,9 +30,9 @@ pub enum FileOperation {
         /// The file's name.
         file: String,
     },
-    /// [`DirectoryAccess::write`] of a mark, then [`DirectoryAccess::set_high_water`]. Both only help
-    /// recovery to tell a damaged or lost batch from a torn one, so their failure is ignored unless `syncs`
-    /// is set.
+    /// Writes a mark with [`DirectoryAccess::write`], then calls [`DirectoryAccess::set_high_water`]. Both steps only
+    /// help recovery to tell a damaged or lost batch from a torn one, so their failures are ignored unless `syncs` is
+    /// set.
     Mark {
         /// Where the last batch ends.
         at: HighWater,

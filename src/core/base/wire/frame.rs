@@ -14,7 +14,7 @@ use super::{Decode, Encode, Malformed, VERSION, VERSION_MIN, WireReader};
 
 /// The length of a frame's header, in bytes.
 pub const HEADER: usize = 12;
-/// The number of header bytes that the length and the checksum include: version, kind and flags.
+/// The number of header bytes (version, kind and flags) that are covered by the frame's length and checksum.
 const SUMMED: usize = 4;
 /// The offset at which the checksummed part begins.
 const SUMMED_AT: usize = HEADER - SUMMED;

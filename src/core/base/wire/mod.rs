@@ -156,7 +156,7 @@ impl WireReader {
         match self.u8()? {
             0 => Ok(false),
             1 => Ok(true),
-            // Other bytes would decode to a value that is encoded differently.
+            // Any other byte is rejected, because the decoded value would not encode back to the same byte.
             _ => Err(self.malformed("0 or 1 before this")),
         }
     }
@@ -199,8 +199,8 @@ impl WireReader {
         mut read: impl FnMut(&mut Self) -> Result<T, Malformed>,
     ) -> Result<Vec<T>, Malformed> {
         let count = self.count(each)?;
-        // A value may be larger in memory than when encoded, so the memory that is allocated in advance is
-        // bounded by the remaining bytes.
+        // A value may be larger in memory than when encoded, so the preallocation is capped at the number of remaining
+        // bytes.
         let mut values = Vec::with_capacity(count.min(self.remaining() / size_of::<T>().max(1)));
         for _ in 0..count {
             values.push(read(self)?);
@@ -289,7 +289,7 @@ macro_rules! identities {
 
 identities!(NodeId, RequestId);
 
-/// Encoded in nanoseconds. A duration of more than 584 years is encoded as `u64::MAX`.
+/// A duration is encoded in nanoseconds. A duration of more than 584 years is encoded as `u64::MAX`.
 impl Encode for Duration {
     fn encode(&self, out: &mut Vec<u8>) {
         u64::try_from(self.as_nanos()).unwrap_or(u64::MAX).encode(out);

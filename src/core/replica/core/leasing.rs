@@ -93,7 +93,7 @@ impl Replica {
                 LeaseReply::Refused { term, leader } => {
                     self.note_hint(from, term, leader);
                     self.renewals.gathered.push(renewal);
-                    // The same leader would refuse again.
+                    // Block the requests if they would go to the same leader, which would refuse them again.
                     self.renewals.blocked |= self.route() == CommandRoute::Forward(sent_in, from);
                 }
                 reply => self.answers.answer_lease(&renewal, reply, out),
@@ -139,8 +139,8 @@ impl Replica {
         }
     }
 
-    /// Asks Raft to confirm that this member still leads. Any next leader then starts later, so it honours
-    /// the time that is promised to a lease's holder.
+    /// Asks Raft to confirm that this member still leads. The confirmation proves that any future leader starts later,
+    /// and will therefore honour the time promised to a lease's holder.
     fn confirm_leases(&mut self, out: &mut Outbox<Self>, now: Instant) {
         let mut renewals = std::mem::take(&mut self.renewals.gathered);
         let latest = renewals.iter().map(|renewal| renewal.deadline).max().unwrap_or(now);
@@ -200,13 +200,13 @@ impl Replica {
             match self.leases.standing(renewal.lease) {
                 // This member no longer leads, so the request goes to the next leader.
                 None => self.renewals.gathered.push(renewal),
-                // The proposed expiry may still be lost, or be ordered after a new attachment. So neither
-                // answer is safe yet.
+                // The proposed expiry may still be lost, or be ordered after a new attachment, so it is not yet safe to
+                // report the lease as either alive or over.
                 Some(LeaseStatus::Ending) => self.renewals.postpone(renewal),
                 Some(LeaseStatus::Over) => self.answers.answer_lease(&renewal, LeaseReply::Over, out),
                 Some(LeaseStatus::Alive(terms, due)) => {
-                    // Later requests may have extended the lease, and Raft may never confirm that this member
-                    // led at that time.
+                    // Ignore any extension of the lease by later requests, because Raft may never confirm that this
+                    // member still led when they arrived.
                     let full = renewal.came + terms.ttl;
                     let due = due.min(renewal.due.unwrap_or(full));
                     let due = if mutant!(self, RenewalIsForgotten) { full } else { due };
@@ -217,8 +217,8 @@ impl Replica {
         }
     }
 
-    /// Handles the leases of a holder that has closed its connection to this member, and tells the member
-    /// that has its other connection. If the message is lost, the leases only last longer.
+    /// Handles the leases of a holder that has closed its connection to this member, and tells the member that has the
+    /// holder's other connection. If that message is lost, the only effect is that the leases last longer.
     pub(super) fn take_half_closed(
         &mut self,
         now: Instant,
@@ -234,8 +234,8 @@ impl Replica {
         }
     }
 
-    /// Records that one connection of each of these attachments is closed, and detaches those whose other one
-    /// is, too.
+    /// Records that one of the two connections of each attachment is closed. Detaches a lease once both connections are
+    /// closed.
     pub(super) fn close_halves(&mut self, now: Instant, leases: &[(LeaseId, u64)], here: bool) {
         self.update_leadership(now);
         for lease in leases.iter().copied() {

@@ -6,7 +6,7 @@ use crate::base::time::Instant;
 use crate::raft::RaftRole;
 
 impl Replica {
-    /// If this member leads, proposes its quota, and the switch to later semantics once all members support
+    /// If this member leads, proposes its quota. Also proposes the switch to later semantics once all members support
     /// them.
     pub(super) fn propose_upgrade(&mut self, now: Instant) {
         if self.raft.role() != RaftRole::Leader || now < self.releases.again_at {
@@ -22,10 +22,10 @@ impl Replica {
             return;
         }
         if quota.is_some() || next.is_some() {
-            // The proposal may be lost with this leader's term, so it may be repeated later.
+            // The proposal may be lost when this leader's term ends, so allow it to be repeated after a delay.
             self.releases.again_at = now + self.settings.raft.election_timeout * 2;
         }
-        // The quota comes first, so that no log has the new semantics without it.
+        // The quota is proposed first, so that no log contains the upgrade without the quota.
         if let Some(bytes) = quota {
             self.propose_own(&LogCommand::Quota(bytes));
         }

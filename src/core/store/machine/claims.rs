@@ -1,7 +1,7 @@
 //! Hands the items of a work queue to consumers, and takes them back.
 //!
-//! These commands ignore the quota, because only consumers can drain a full store. Each replaces only the
-//! first line of an item, so the keys grow by a bounded amount, and the leader compacts the history.
+//! These commands ignore the quota, because only consumers can drain a full store. Each command replaces only the first
+//! line of an item, so the keys grow by a bounded amount, and the leader compacts the history.
 
 use bytes::Bytes;
 
@@ -13,7 +13,7 @@ use crate::store::{
     StoreOperation, StoreRefusal, WorkOffer,
 };
 
-/// The maximum size of the first line of an item that is returned, and of the id of a consumer, in bytes.
+/// The maximum size, in bytes, of a consumer id and of a returned item's first line.
 const HEADER_BYTES_MAX: usize = 1024;
 
 impl Store {
@@ -34,8 +34,8 @@ impl Store {
         let Some(index) = self.work.get_mut(&live[..]) else { return Ok(WorkOffer::Empty { due: None }) };
         let ItemRequest { now, until, tries, isolates, .. } = *request;
         let mut first = index.first_free(now, None, is_alive);
-        // Suspects must not share their last attempt: they would all fail with the one item that kills its
-        // consumer.
+        // A suspect is an item whose consumer has died and that has one attempt left. Suspects must not make their last
+        // attempt on the same consumer, or they would all fail along with the one item that kills the consumer.
         if isolates
             && first.as_ref().is_some_and(|key| index.is_suspect(key, tries))
             && index.held_by(id).any(|(_, tried)| tried >= tries)
@@ -97,7 +97,8 @@ impl Store {
         Ok(CommandOutcome::Done(OperationOutcome::Range { entries, more: false, count }))
     }
 
-    /// Executes [`StoreCommand::Claim`](crate::store::StoreCommand::Claim), which the quota does limit.
+    /// Executes [`StoreCommand::Claim`](crate::store::StoreCommand::Claim). Unlike the other commands here, it is
+    /// subject to the quota.
     pub(super) fn claim(
         &mut self,
         live: &[u8],
@@ -110,7 +111,7 @@ impl Store {
         let id = id.ok_or(StoreRefusal::Malformed)?;
         self.build_index(live);
         let is_alive = |id: &str| self.history.get(&[live, CONSUMERS, id.as_bytes()].concat()).is_some();
-        // Without the consumer's key, any other consumer could take its item away at once.
+        // A consumer whose key is gone gets no item, because any other consumer could take the item away at once.
         let index = self.work.get_mut(live).filter(|_| is_alive(id));
         let mut entries = Vec::new();
         if let Some(key) = index.and_then(|index| index.first_free(now, None, is_alive)) {
@@ -145,7 +146,7 @@ impl Store {
         self.set(key, value, 0, lease);
     }
 
-    /// Builds the index of a queue, unless it has one, or has no items.
+    /// Builds the index of a queue, unless the queue already has an index or has no items.
     fn build_index(&mut self, live: &[u8]) {
         if self.work.contains_key(live) {
             return;
@@ -180,7 +181,7 @@ impl Store {
     }
 }
 
-/// Returns the id of a consumer if it can go into JSON as it is.
+/// Returns the id of a consumer if the id can be written into JSON without escaping.
 fn plain_id(consumer: &[u8]) -> Option<&str> {
     std::str::from_utf8(consumer).ok().filter(|id| id.bytes().all(|byte| byte.is_ascii_alphanumeric()))
 }

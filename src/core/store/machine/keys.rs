@@ -103,8 +103,8 @@ impl Store {
                 if put.key.is_empty() {
                     return Err(StoreRefusal::EmptyKey);
                 }
-                // A client that could set a place could jump a queue or forge a holder. Version 1 reserves no
-                // keys.
+                // The keys of lock queues (places) are reserved, because a client that could set one could jump a queue
+                // or forge a holder. Version 1 of the semantics reserves no keys.
                 if self.semantics() > 1 && is_place(&put.key) {
                     return self.admit_roles(put);
                 }
@@ -135,12 +135,13 @@ impl Store {
 
     /// Refuses to set a reserved key, unless it is the key of the roles and the value is valid.
     fn admit_roles(&self, put: &Put) -> Result<(), StoreRefusal> {
-        // With a lease, the roles would vanish when it ends, and everybody would have all rights.
+        // The roles key must not have a lease. Otherwise the roles would vanish when the lease ends, and everybody
+        // would have all rights.
         if self.semantics() < CALLERS_FROM || put.key != ROLES_KEY || put.lease != PutLease::None {
             return Err(StoreRefusal::ReservedKey);
         }
         let roles = put.value.as_deref().and_then(Roles::parse).ok_or(StoreRefusal::Malformed)?;
-        // Callers whom roles do not limit may set any roles, because they can always change them again.
+        // A caller that is not restricted by roles may set any roles, because it can always change them again.
         let is_locked_out = self.served.is_limited && roles.limits(self.served.id).is_some();
         if is_locked_out { Err(StoreRefusal::LockedOut) } else { Ok(()) }
     }
@@ -219,7 +220,8 @@ impl Store {
             let key_id = self.history.find(key);
             key_id.into_iter().filter(|key_id| !self.history.slot(*key_id).latest.is_deletion()).collect()
         } else {
-            // Deleting the places of all locks must not disable the roles.
+            // A range deletion skips the roles key, so that deleting the queue keys of all locks does not disable the
+            // roles.
             self.present_ids(keys).filter(|key_id| *self.history.slot(*key_id).key != *ROLES_KEY).collect()
         };
         for &key_id in &key_ids {
@@ -227,7 +229,7 @@ impl Store {
             if previous {
                 entries.push(slot.latest.entry(&slot.key));
             }
-            // The key is detached, or the lease's end would delete a later key of the same name.
+            // Detach the key from its lease. Otherwise the end of the lease would delete a later key of the same name.
             self.lease_changes.extend(self.leases.moves(&slot.key, slot.latest.lease(), 0));
         }
         self.history.delete(revision, &key_ids);
@@ -269,8 +271,8 @@ impl Store {
             for &key_id in &self.changed_keys {
                 let key = &self.history.slot(key_id).key;
                 self.watches.changed(key, revision);
-                // Clients of the first release watch a queue by the ordinary keys that its places had in
-                // version 1.
+                // Clients of the first release watch a lock's queue under the ordinary keys of version 1, so notify the
+                // watches of the place's ordinary key too.
                 if let Some(place) = QueuePlace::read(key).filter(|_| self.locks.semantics > 1) {
                     self.watches.changed(&place.ordinary_key(), revision);
                 }
@@ -301,8 +303,8 @@ impl Store {
             return Err(StoreRefusal::Compacted { revision: self.compacted() });
         }
         self.history.compact(revision, mutant!(self, CompactionForgetsTheDeletion));
-        // Answers old watches that have no events, so that their clients continue from a newer revision.
-        // Compaction would overtake them otherwise, and every member would refuse their next query.
+        // Answer old watches that have no events, so that their clients continue from a newer revision. Otherwise
+        // compaction would pass their revision, and every member would refuse their next query.
         let (latest, half) = (self.revision(), revision + (self.revision() - revision) / 2);
         for token in self.watches.take_quiet(half) {
             let reply = CommandOutcome::Events { events: Vec::new(), next: latest + 1 };
@@ -323,8 +325,8 @@ impl Store {
         let holds = |version: &KeyVersion| compares(version, compare.is, &compare.expected);
         let mut there = self.present(&compare.keys).map(|slot| &slot.latest).peekable();
         if there.peek().is_none() {
-            // As in etcd, a missing key has version, revisions and lease 0, which is how a transaction asks
-            // that a key does not exist. It has no value, not even an empty one.
+            // As in etcd, the version, revisions and lease of a missing key are all 0, which lets a transaction require
+            // that a key does not exist. A missing key has no value, not even an empty one.
             let absent = KeyVersion::deletion(0);
             return !matches!(compare.expected, ComparedValue::Value(_)) && holds(&absent);
         }

@@ -39,7 +39,8 @@ impl Store {
         home: u64,
     ) -> Result<CommandOutcome, StoreRefusal> {
         let terms = &mut self.leases.all.get_mut(&lease).ok_or(StoreRefusal::LeaseNotFound)?.terms;
-        // An expiry names the attachment that it ends, so one that is already in flight has no effect.
+        // An expiry names the attachment that it ends, so changing the attachment cancels any expiry that is already in
+        // flight.
         (terms.home, terms.attachment) = (home, index);
         self.lease_changes.push(LeaseChange { lease, terms: Some(*terms) });
         Ok(CommandOutcome::Attached { attachment: index })
@@ -61,7 +62,7 @@ impl Store {
         let lease = self.leases.all.get(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
         let mut bytes = 0;
         let fits = |key: &&Bytes| {
-            // Each key is preceded by its length, of 4 bytes.
+            // Each key is preceded by a 4-byte length.
             bytes += key.len() as u64 + 4;
             bytes <= self.limits.answer_bytes_max
         };

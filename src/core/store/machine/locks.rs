@@ -22,8 +22,8 @@ impl Store {
         value: &Bytes,
         wait: bool,
     ) -> Result<Option<CommandOutcome>, StoreRefusal> {
-        // The lease is checked here, where its place is created, and no earlier: it may end while a command
-        // is in flight.
+        // The lease is checked here, when its place in the queue is created, and no earlier, because the lease may end
+        // while the command is in flight.
         if !self.leases.contains(lease) && !mutant!(self, LockOfADeadLease) {
             return Err(StoreRefusal::LeaseNotFound);
         }
@@ -31,8 +31,8 @@ impl Store {
         let places = self.locks.places(&self.history, name, purpose);
         if purpose == QueuePurpose::Permit {
             let wanted = permits(value).ok_or(StoreRefusal::Malformed)?;
-            // If each holder used its own number of permits, one program could admit more holders than
-            // another one expects.
+            // All holders must agree on the number of permits. Otherwise one program could admit more holders than
+            // another expects.
             if let Some(permits) = places.permits().filter(|permits| *permits != wanted) {
                 return Err(StoreRefusal::Permits { permits });
             }
@@ -49,11 +49,12 @@ impl Store {
             QueuePurpose::Permit => mutant!(self, PermitsWithoutEnd),
             _ => false,
         };
-        // The barrier itself holds the lock, so only a place that is strictly younger has to wait.
+        // The barrier is the oldest place that excludes all younger places. It holds the lock itself, so only a
+        // strictly younger place has to wait.
         let barrier = places.barrier(purpose).filter(|barrier| own > **barrier && !ignored);
         let holder = barrier.map(|(token, _)| *token);
-        // A failed attempt without waiting must not leave a place, which would later get the lock unnoticed.
-        // A repeated acquire changes nothing either, unless it has a different value.
+        // A failed non-blocking attempt must not leave a place in the queue, because that place would later get the
+        // lock unnoticed. A repeated acquire changes nothing either, unless it has a different value.
         let stays_out = there.is_none() && holder.is_some() && !wait;
         if !stays_out && there.is_none_or(|place| place.value() != value || place.lease() != lease) {
             let before = there.map_or(0, KeyVersion::lease);
@@ -74,7 +75,7 @@ impl Store {
 
     pub(super) fn release(&mut self, name: &[u8], lease: LeaseId) -> CommandOutcome {
         let mut was_queued = false;
-        // A release names no purpose, so it deletes the lease's places for all of them.
+        // A release does not name a purpose, so it deletes the lease's places for all purposes.
         for key in self.locks.keys(name, lease).collect::<Vec<_>>() {
             was_queued |=
                 matches!(self.delete(&KeyRange::One(key), false), OperationOutcome::Deleted { count: 1, .. });

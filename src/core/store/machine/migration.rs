@@ -9,7 +9,8 @@ use crate::store::versions::{KeyHistory, KeyVersion};
 use crate::store::{KeyEvent, KeyRange, WatchQuery};
 
 impl Store {
-    /// Returns the ranges of the places that a client of version 1 watches by the prefix `name/`.
+    /// Returns the key ranges that hold the places (queue keys) which a version 1 client watches through the prefix
+    /// `name/`.
     pub(super) fn places_watched(&self, watch: &WatchQuery) -> Vec<KeyRange> {
         match &watch.keys {
             KeyRange::Between(start, _)
@@ -21,10 +22,11 @@ impl Store {
         }
     }
 
-    /// Moves each version 1 place to a key in the reserved range, with the same token, value and lease. The
-    /// waiting commands move with it; those whose key is no longer a place stop waiting. The ordinary key
-    /// stays as long as the place does, because the holder may guard transactions by it, and because it may
-    /// be a client's key that only looks like a place.
+    /// Moves each version 1 place to a key in the reserved range, with the same token, value and lease. Waiting
+    /// commands move with their place, and stop waiting if their key is no longer a place.
+    ///
+    /// The old, ordinary key is kept as long as the place exists. The holder may use that key to guard transactions, or
+    /// it may be a client's own key that only looks like a place.
     pub(in crate::store) fn move_places(&mut self, semantics: u16) {
         let revision = self.revision() + 1;
         let place = |slot: &KeyHistory| {
@@ -57,8 +59,8 @@ impl Store {
                     self.locks.wait(&self.history, &name, key.clone(), waits.lease, ticket);
                 }
             }
-            // Version 1 counts every key under the name as a place, so the key that blocked a command may no
-            // longer be one.
+            // Version 1 counts every key under the name as a place. The key that blocked a command may no longer count
+            // as a place, so look for new holders.
             self.locks.end_waits_of_holders(&name, false, &mut turns);
         }
         for turn in turns {
@@ -66,9 +68,9 @@ impl Store {
         }
     }
 
-    /// When a place that was migrated from version 1 is deleted, deletes its ordinary key as well. Their
-    /// common create revision identifies that key: no other revision has created both a place and a key of
-    /// that name.
+    /// Deletes the ordinary key of each deleted place that was migrated from version 1. The key is recognised by having
+    /// the same create revision as the place. Only the migration gives a place and a key of that name the same create
+    /// revision.
     pub(super) fn delete_ordinary_keys(&mut self) {
         // Iterates by index, because the loop appends to the list. It need not visit the appended keys.
         for at in 0..self.changed_keys.len() {
@@ -88,7 +90,7 @@ impl Store {
     }
 }
 
-/// Returns the event of a place with the ordinary key that the place had in version 1.
+/// Rewrites an event for a place so that it names the ordinary key that the place had in version 1.
 pub(super) fn as_ordinary_key(mut event: KeyEvent) -> KeyEvent {
     for entry in std::iter::once(&mut event.entry).chain(&mut event.previous) {
         if let Some(place) = QueuePlace::read(&entry.key) {

@@ -13,8 +13,8 @@ use crate::store::{
 };
 
 impl Store {
-    /// Returns a filter for the slots that a query of these keys sees. It sees places in queues only if it
-    /// asks for places.
+    /// Returns a filter for the slots that a query of these keys sees. A query sees the keys of lock queues (places)
+    /// only if it asks for them.
     fn shows(&self, keys: &KeyRange) -> impl Fn(&KeyHistory) -> bool + use<> {
         // In version 1 places are ordinary keys, and no key is hidden.
         let all = self.semantics() == 1 || asks_for_places(keys);
@@ -45,7 +45,8 @@ impl Store {
             ReadAt::At(revision) if revision > self.revision() => {
                 Err(StoreRefusal::Future { revision: self.revision() })
             }
-            // A compaction keeps the versions that its own revision sees, so that revision can still be read.
+            // A compaction keeps the versions that are visible at the compacted revision, so that revision can still be
+            // read.
             ReadAt::At(revision) if revision < self.compacted() => {
                 Err(StoreRefusal::Compacted { revision: self.compacted() })
             }
@@ -66,8 +67,8 @@ impl Store {
         // A single key needs no filter for rights: a caller who may not read it was denied before.
         if let KeyRange::One(key) = &range.keys {
             let slot = self.history.find(key).map(|key_id| self.history.slot(key_id));
-            // The current state is not the one at `self.revision()`: a transaction must see the uncommitted
-            // changes of its earlier steps.
+            // A read of the current state uses `Revision::MAX` instead of `self.revision()`, because a transaction must
+            // see the uncommitted changes of its earlier steps.
             let version_at = slot.and_then(|slot| Some((slot, slot.at(past.unwrap_or(Revision::MAX))?)));
             let version_at = version_at.filter(|(_, version)| !version.is_deletion() && fits(version));
             return Ok(self.gather(range, version_at.into_iter()));
@@ -92,8 +93,8 @@ impl Store {
         let descends = range.sort.order == SortDirection::Descending;
         match range.sort.by {
             _ if range.count_only => self.gather(range, matches),
-            // Keys come in their order, so a page costs only what it returns. Other orders must collect all
-            // entries.
+            // The matches are already in key order, so a page costs only the entries that it returns. Any other sort
+            // order must collect all entries first.
             EntryField::Key if descends => self.gather(range, matches.rev()),
             EntryField::Key => self.gather(range, matches),
             by => {
@@ -157,8 +158,8 @@ impl Store {
             next = next.min(stopped_at);
         }
         if self.semantics() > 1 {
-            // Each range of keys may have stopped at a different revision. Events beyond the earliest one
-            // come with the next answer, and would otherwise come twice.
+            // Each range of keys may have stopped at a different revision. Drop the events from the earliest such
+            // revision on, because the next answer includes them and they would otherwise arrive twice.
             events.retain(|event| event.entry.mod_revision < next);
             // A stable sort: when a place has moved, its deletion stays before the event that sets it again.
             events.sort_by(|one, other| order_of(one).cmp(&order_of(other)));

@@ -21,7 +21,7 @@ pub struct Commit {
     state: CommitState,
     /// Whether the member restarted after it had voted, so that it takes no part in deciding the outcome.
     was_down: bool,
-    /// The participants that have voted yes, or that have acknowledged that all did.
+    /// The participants that have answered in the current phase, by voting yes or by acknowledging `Ready`.
     answered: BTreeSet<NodeId>,
     /// The round of state queries in progress, with the states that the other members have reported.
     asking: Option<CommitRound>,
@@ -82,8 +82,8 @@ impl Commit {
         out.set(CommitTimer::Silence, now + self.settings.delay * delays);
     }
 
-    /// Waits for another member to end the transaction. The wait covers the turns of all participants before
-    /// this one.
+    /// Waits for another member to end the transaction. The wait is long enough for every participant with a smaller id
+    /// to take its turn.
     fn wait_for_others(&mut self, now: Instant, out: &mut Outbox<Self>) {
         self.asking = None;
         let before = self.settings.participants.iter().filter(|other| **other < self.id).count() as u32;
@@ -188,8 +188,8 @@ impl Commit {
             self.ask(now, out);
             return;
         }
-        // The coordinator commits only after all running participants are ready. So if none is, nobody has
-        // committed, and it is safe to abort. If one is, all have voted yes.
+        // The coordinator commits only after all running participants are ready. So if no participant is ready, nobody
+        // has committed, and it is safe to abort. If any participant is ready, all have voted yes.
         let ready = asking.heard.values().any(|(state, was_down)| *state == CommitState::Ready && !was_down);
         if (ready || self.state == CommitState::Ready)
             && !planted!(self.settings, CommitMutant::AbortsWhatIsReady)
@@ -198,8 +198,8 @@ impl Commit {
             for other in others {
                 out.send_after_sync(other, CommitMessage::Ready);
             }
-            // The others become ready before the commit. If this member crashes after it, the next one
-            // commits, too.
+            // The others become ready before this member commits. So if this member crashes after committing, the next
+            // participant to take over commits too.
             self.asking = Some(CommitRound { commits: true, ..CommitRound::default() });
             self.wait(now, ANSWERS, out);
         } else {
@@ -217,10 +217,10 @@ impl Commit {
             // The coordinator will soon send the outcome itself, or it has not begun the transaction.
             return;
         }
-        // Sent only after a sync: the asking member bases its decision on this state, so a crash must not
+        // The state is sent only after a sync. The asking member bases its decision on this state, so a crash must not
         // undo it.
         out.send_after_sync(from, CommitMessage::Stand { state: self.state, was_down: self.was_down });
-        // A participant with a smaller id is ending the transaction, so this one restarts its wait.
+        // A participant with a smaller id is ending the transaction, so this participant restarts its wait.
         let others_end_it = !asker_was_down && from < self.id && from != self.settings.coordinator;
         if others_end_it && self.state.outcome().is_none() && self.participates() && !self.was_down {
             self.wait_for_others(now, out);
@@ -240,7 +240,8 @@ impl Protocol for Commit {
     fn start(&mut self, now: Instant, _random: Random, records: Vec<CommitRecord>, out: &mut Outbox<Self>) {
         let Some(last) = records.last() else { return };
         self.state = *last;
-        // Presumed abort: a commit is recorded before it is sent, so nobody can have heard of one.
+        // Presumed abort is safe here. A commit decision is recorded before it is sent, so without a record no member
+        // can have received one.
         if self.coordinates() && self.state == CommitState::Asked {
             self.state = CommitState::Aborted;
         }
@@ -353,7 +354,8 @@ impl Protocol for Commit {
             CommitRequest::Vote(yes) if self.participates() && self.state == CommitState::Asked => {
                 if yes {
                     self.reach(CommitState::Prepared, out);
-                    // A yes gives up the right to abort, which the participant must still know after a crash.
+                    // Voting yes gives up the right to abort. The participant must remember that after a crash, so the
+                    // vote is sent only after a sync.
                     if planted!(self.settings, CommitMutant::VotesBeforeItsRecord) {
                         out.send(self.settings.coordinator, CommitMessage::Vote(true));
                     } else {

@@ -10,12 +10,12 @@
 //! **Presumed abort.** The coordinator writes no record when it aborts a transaction: if it restarts and
 //! finds no decision, the transaction is aborted.
 //!
-//! **If the coordinator is silent**, a participant that has voted yes asks all others. A member that knows
-//! the outcome reports it, and a participant that has not voted aborts the transaction. With two phases the
-//! others must wait: they are *blocked* until the coordinator is back. With three phases the participants end
-//! the transaction without the coordinator, taking turns in the order of their ids: if one of them is ready,
-//! all become ready, and then the transaction is committed; otherwise it is aborted. A participant that
-//! crashed in the meantime takes no part in that decision, and asks for the outcome.
+//! **If the coordinator is silent**, a participant that has voted yes asks all others. A member that knows the outcome
+//! reports it, and a participant that has not voted aborts the transaction. With two phases, the remaining participants
+//! must wait: they are *blocked* until the coordinator is back. With three phases, the participants take turns, in the
+//! order of their ids, at ending the transaction without the coordinator. If any of them is ready, all become ready and
+//! the transaction is committed; otherwise it is aborted. A participant that crashed in the meantime takes no part in
+//! that decision, and asks for the outcome.
 //!
 //! Two phases are safe even if messages are lost or late. Three phases are safe only while every message
 //! arrives, and is answered, within [`CommitSettings::delay`]: **a partition breaks them**.
@@ -52,8 +52,8 @@ pub struct CommitSettings {
     pub participants: Vec<NodeId>,
     /// The longest time from sending a message until it is handled and the result is on a disk.
     pub delay: Duration,
-    /// Whether the participants never end a transaction without the coordinator. The coordinator can then
-    /// abort a transaction even after they are ready.
+    /// Whether the participants always wait for the coordinator to end a transaction. If so, the coordinator can abort
+    /// a transaction even after they are ready.
     pub obedient: bool,
     /// A planted bug.
     #[cfg(feature = "mutants")]
@@ -61,7 +61,7 @@ pub struct CommitSettings {
 }
 
 impl CommitSettings {
-    /// Creates the settings for a coordinator and its participants, with a delay of at most 100 ms.
+    /// Creates the settings for a coordinator and its participants, with `delay` set to 100 ms.
     pub fn new(phases: Phases, coordinator: NodeId, participants: impl IntoIterator<Item = NodeId>) -> Self {
         Self {
             phases,
@@ -85,7 +85,7 @@ pub enum CommitMutant {
     VotesBeforeItsRecord,
     /// A participant that has voted yes aborts when the coordinator is silent.
     AbortsWhenInDoubt,
-    /// The coordinator sends the decision before it is on its disk.
+    /// The coordinator sends the decision before writing it to disk.
     DecidesBeforeItsRecord,
     /// Participants that end a transaction without the coordinator abort it even if one of them is ready to commit.
     AbortsWhatIsReady,

@@ -78,7 +78,7 @@ pub enum ElectionEvent {
     Elected {
         /// The term.
         term: ElectionTerm,
-        /// The member that leads it.
+        /// The leader of the term.
         leader: NodeId,
     },
 }
@@ -131,14 +131,14 @@ pub struct Election {
 
 /// The time between two announcements of a leader.
 const LEAD_EVERY: Duration = Duration::from_millis(50);
-/// The shortest time without an acceptable leader after which a member campaigns. The time is random, up to
-/// twice as long.
+/// The minimum time that a member waits for an acceptable leader before it campaigns. The actual wait is random, and up
+/// to twice as long.
 const ELECTION_TIMEOUT: Duration = Duration::from_millis(200);
 /// A term that no correct member reaches. Messages with higher terms are ignored.
 const TERM_MAX: ElectionTerm = 1 << 62;
 
 impl Election {
-    /// Creates a member that has not started. All members get the same list.
+    /// Creates a member that has not started. All members must be given the same `members`.
     pub fn new(id: NodeId, members: impl IntoIterator<Item = NodeId>, weight: u64) -> Self {
         Self {
             id,
@@ -194,7 +194,7 @@ impl Election {
             return;
         }
         if self.leader == Some(self.id) {
-            // A leader has no election timer, and needs one in case the later term finds no leader.
+            // A leader has no election timer, so start one in case the later term elects no leader.
             out.cancel(ElectionTimer::Lead);
             self.wait(now, ELECTION_TIMEOUT, out);
         }
@@ -226,7 +226,8 @@ impl Election {
         if planted!(self, ElectionMutant::VotesBeforeItsRecord) && candidate != self.id {
             out.send(candidate, message);
         } else {
-            // A vote that a crash could erase could be given again, to a second candidate of the same term.
+            // The vote is sent only after a sync. If a crash erased the vote, this member could vote for a second
+            // candidate in the same term.
             out.send_after_sync(candidate, message);
         }
     }
@@ -313,7 +314,8 @@ impl Protocol for Election {
             }
             ElectionMessage::Vote { .. } => {}
             ElectionMessage::Lead { .. } if term < self.term => {
-                // The sender was replaced without noticing. The later term makes it step down.
+                // The sender has not noticed that it was replaced as leader. Replying with the later term makes it step
+                // down.
                 out.send(from, ElectionMessage::Vote { term: self.term, granted: false });
             }
             ElectionMessage::Lead { weight, .. } => {

@@ -63,7 +63,7 @@ pub enum GossipEvent {
     Changed {
         /// The value that the member has now.
         to: Versioned,
-        /// The member from which it came.
+        /// The member from which the value came.
         by: NodeId,
     },
 }
@@ -117,7 +117,7 @@ pub const ROUND: Duration = Duration::from_millis(100);
 const CLOCK_MAX: u64 = 1 << 62;
 
 impl Gossip {
-    /// Creates a member that has not started. All members get the same list.
+    /// Creates a member that has not started. All members are given the same `members`.
     pub fn new(id: NodeId, members: impl IntoIterator<Item = NodeId>) -> Self {
         Self {
             id,
@@ -138,8 +138,8 @@ impl Gossip {
         Self { mutant: Some(mutant), ..self }
     }
 
-    /// Adds a member. The members' lists may differ: a value reaches every member that is known to a member
-    /// that holds it.
+    /// Adds a member. Members may have different member lists, because a value spreads to every member that any holder
+    /// of the value knows.
     pub fn meet(&mut self, member: NodeId) {
         if !self.members.contains(&member) {
             self.members.push(member);
@@ -166,7 +166,7 @@ impl Gossip {
         }
     }
 
-    /// Sends the current value once it is on the disk here, so that its version is never used again.
+    /// Sends the current value once it is on the local disk, so that its version is never reused after a crash.
     fn tell(&self, to: NodeId, out: &mut Outbox<Self>) {
         let message = GossipMessage::Value(self.current.clone());
         if planted!(self, GossipMutant::SpreadsBeforeItsRecord) {
@@ -202,7 +202,8 @@ impl Protocol for Gossip {
         }
         match message {
             GossipMessage::Offer(version) if self.is_newer(version) => {
-                // The pull: the sender sees that this version is older, and answers with its value.
+                // The pull step: offer this member's older version back, so that the sender answers with its newer
+                // value.
                 out.send(from, GossipMessage::Offer(self.current.version));
             }
             GossipMessage::Offer(version) if version < self.current.version => {

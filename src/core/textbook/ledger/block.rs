@@ -25,7 +25,7 @@ pub struct BlockId {
     /// The height: the number of the round in which the members voted on the block. Rounds without a block
     /// leave gaps in the chain.
     pub height: u64,
-    /// The hash of the block's [`BlockHeader`]. At height 0, where the chain begins, the chain's own id.
+    /// The hash of the block's [`BlockHeader`]. At height 0, where the chain begins, this is the chain's own id.
     pub hash: Bytes,
 }
 
@@ -99,12 +99,12 @@ pub struct LedgerCertificate {
     pub signatures: Vec<(NodeId, Bytes)>,
 }
 
-/// A certificate, with the block if it notarizes one.
+/// A certificate, together with the block that it notarizes, if any.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub struct CertifiedHeight {
     /// The certificate.
     pub certificate: LedgerCertificate,
-    /// The block that it notarizes; otherwise none.
+    /// The block that the certificate notarizes, if any.
     pub block: Option<LedgerBlock>,
 }
 
@@ -113,7 +113,8 @@ pub struct CertifiedHeight {
 pub struct LedgerProof {
     /// The entry.
     pub entry: LedgerEntry,
-    /// The sibling hashes on the path from the entry up to the root, each with whether it is on the left.
+    /// The sibling hashes on the path from the entry up to the root. Each hash has a flag that is true if the sibling
+    /// is on the left.
     pub path: Vec<(bool, Bytes)>,
     /// The headers from the entry's block to the block that the certificate finalizes.
     pub headers: Vec<BlockHeader>,
@@ -189,8 +190,8 @@ impl LedgerKeys {
         Self { mutant: Some(mutant), ..self }
     }
 
-    /// Returns the size of a quorum: two thirds of the members. Any two quorums share more than a third of
-    /// the members, so they share an honest one as long as fewer than that lie.
+    /// Returns the size of a quorum: two thirds of the members. Any two quorums share at least a third of the members,
+    /// so they share an honest member as long as fewer than a third are liars.
     pub fn quorum(&self) -> usize {
         (2 * self.members.len()).div_ceil(3)
     }
@@ -241,15 +242,16 @@ impl LedgerKeys {
             && signatures.iter().all(|(member, signature)| self.has_signed(*member, ballot, signature))
     }
 
-    /// Returns whether a proof holds: the path leads to the root of the entry's block, and that block is
-    /// finalized itself or comes before a block that is.
+    /// Returns whether a proof is valid. Its path must lead to the Merkle root of the entry's block, and that block
+    /// must be finalized or be an ancestor of a finalized block.
     pub fn proves(&self, proof: &LedgerProof) -> bool {
         let mut node = leaf(self.scheme.hash, &proof.entry.to_bytes());
         for (is_left, beside) in &proof.path {
             let (left, right) = if *is_left { (beside, &node) } else { (&node, beside) };
             node = parent_node(self.scheme.hash, left, right);
         }
-        // Each header contains the hash of its parent, so the last one's certificate covers all before it.
+        // Each header contains the hash of its parent, so the certificate for the last header covers all earlier
+        // headers.
         let links = proof.headers.windows(2).all(|pair| pair[1].parent == pair[0].id(self.scheme.hash));
         let (Some(first), Some(last)) = (proof.headers.first(), proof.headers.last()) else { return false };
         let BlockId { height, hash: block } = last.id(self.scheme.hash);
@@ -283,8 +285,8 @@ impl LedgerBlock {
     }
 }
 
-// The Merkle tree of RFC 6962, section 2.1. Leaves and inner nodes begin with different bytes, so that none
-// can pass for the other.
+// The Merkle tree of RFC 6962, section 2.1. Leaves and inner nodes are hashed with different prefix bytes, so that
+// neither can be mistaken for the other.
 
 /// Returns the leaf for a text.
 pub fn leaf(hash: LedgerHash, text: &[u8]) -> Bytes {
@@ -295,8 +297,7 @@ fn parent_node(hash: LedgerHash, left: &[u8], right: &[u8]) -> Bytes {
     hash(&[&[1], left, right].concat())
 }
 
-/// Returns how many of the leaves are below the left child of the root: the largest power of two that leaves
-/// some for the right one.
+/// Returns the number of leaves in the root's left subtree: the largest power of two that is less than `leaves`.
 const fn left_leaves(leaves: usize) -> usize {
     leaves.next_power_of_two() / 2
 }
@@ -313,8 +314,8 @@ pub fn merkle_root(hash: LedgerHash, leaves: &[Bytes]) -> Bytes {
     }
 }
 
-/// Returns the sibling hashes on the path from the leaf at index `at` up to the root, each with whether it is
-/// on the left.
+/// Returns the sibling hashes on the path from the leaf at index `at` up to the root. Each hash has a flag that is true
+/// if the sibling is on the left.
 pub fn merkle_path(hash: LedgerHash, leaves: &[Bytes], at: usize) -> Vec<(bool, Bytes)> {
     if leaves.len() < 2 {
         return Vec::new();

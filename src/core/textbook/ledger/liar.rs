@@ -145,7 +145,7 @@ impl LedgerLiar {
                     Effect::Send(to, message) | Effect::SendAfterSync(to, message) => {
                         self.say(face, to, message, out);
                     }
-                    // Only the first face remembers anything after a crash, and only it answers.
+                    // Only the first face persists records, answers requests and reports events.
                     Effect::Persist(_) | Effect::Answer(..) | Effect::Notify(_) if face > 0 => {}
                     other => out.push(translated(other, face as u8)),
                 }

@@ -8,14 +8,14 @@
 //!   after a timeout        Vote skip     ──►  members    two thirds: the next height begins without a block
 //! ```
 //!
-//! An honest member notarizes one block per height, and never votes both to skip a height and to finalize its
-//! block. Any two quorums share an honest member. So a height has at most one notarized block, and once that
-//! is final, the height cannot be skipped: every later block builds on it.
+//! An honest member notarizes one block per height, and never votes both to skip a height and to finalize its block.
+//! Any two quorums share an honest member. So a height has at most one notarized block. Once that block is final, its
+//! height cannot be skipped, and every later block builds on it.
 //!
-//! **Deviations from the paper.** Messages may be lost and members may crash, so a member stores its votes
-//! before it sends them, and asks the others in turn for the certificates and blocks that it lacks. A leader
-//! sends the certificates on which its block builds together with the block. Members vote only while there
-//! are entries that are not final.
+//! **Deviations from the paper.** Messages may be lost and members may crash, so a member stores its votes before it
+//! sends them, and asks the others in turn for the certificates and blocks that it lacks. A leader sends each block
+//! together with the certificates on which the block builds. Members vote only while there are entries that are not
+//! final.
 
 mod block;
 mod liar;
@@ -45,12 +45,12 @@ pub enum LedgerMessage {
     /// Asks the members to write these entries.
     #[tag(1)]
     Entries(Vec<LedgerEntry>),
-    /// The block of the height's leader.
+    /// Proposes a block. Sent by the leader of the block's height.
     #[tag(2)]
     Propose {
         /// The block.
         block: LedgerBlock,
-        /// The leader's own vote to notarize it.
+        /// The leader's own vote to notarize the block.
         signature: Bytes,
         /// The certificates from the parent's height on.
         proof: Vec<CertifiedHeight>,
@@ -115,7 +115,8 @@ pub enum LedgerEvent {
 /// The requests that a member accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum LedgerRequest {
-    /// Writes an entry, unless it is there already. The answer is the height of its block, once that is final.
+    /// Writes an entry, unless the ledger already contains it. The answer is the height of the entry's block, and comes
+    /// once that block is final.
     Append(LedgerEntry),
 }
 
@@ -127,8 +128,8 @@ pub enum LedgerError {
     NotAMember,
 }
 
-/// The time without a certificate after which a member votes to skip the height. The paper needs three times
-/// the longest time that a message takes.
+/// The time without a certificate after which a member votes to skip the height. The paper requires three times the
+/// maximum message delay.
 const SKIP_TIMEOUT: Duration = Duration::from_millis(300);
 /// The time between two catch-up requests to other members.
 const ASK_EVERY: Duration = Duration::from_millis(50);
@@ -210,7 +211,7 @@ impl Ledger {
         let block = self.block(self.chain.iter().find(|id| id.height == height)?)?;
         let hash = self.keys.scheme.hash;
         let at = block.entries.iter().position(|other| other == entry)?;
-        // Not every final block has a certificate of its own, but then one of its successors does.
+        // A final block may lack a finalization certificate of its own, but then one of its successors has one.
         let certificate = self.chain.iter().find_map(|id| {
             (id.height >= height)
                 .then(|| self.finalization(id.height).filter(|it| it.ballot.block == id.hash))?
@@ -268,8 +269,7 @@ impl Ledger {
         if *id == last { Ok(branch) } else { Err(id.height) }
     }
 
-    /// Returns the first height for which this member lacks a certificate, or lacks a block on which another
-    /// one builds.
+    /// Returns the first height for which this member lacks either a certificate or the parent of a known block.
     fn first_missing(&self) -> u64 {
         let last = self.last().height;
         let later = self.certified.range((last + 1, BallotKind::Notarize)..);
@@ -278,7 +278,7 @@ impl Ledger {
         missing.chain([self.height]).min().unwrap_or(self.height)
     }
 
-    /// Returns the notarized block on which the next one builds. Every height in between is skipped.
+    /// Returns the notarized block on which the next block builds. Every height between the two was skipped.
     fn tip(&self) -> BlockId {
         let before = self.certified.range(..(self.height, BallotKind::Notarize));
         let notarized = before.rev().find(|((_, kind), _)| *kind == BallotKind::Notarize);
@@ -322,14 +322,14 @@ impl Ledger {
     /// Handles a certificate from another member, which may be lying.
     fn learn(&mut self, certified: CertifiedHeight, out: &mut Outbox<Self>) {
         let ballot = &certified.certificate.ballot;
-        // The signatures cover only the block's hash, so the block itself must be checked against that.
+        // The signatures cover only the block's hash, so the block itself must be checked against that hash.
         let fits = match (&certified.block, ballot.kind) {
             (Some(block), BallotKind::Notarize) => block.id(self.keys.scheme.hash) == ballot.block_id(),
             (None, BallotKind::Skip | BallotKind::Finalize) => true,
             _ => false,
         };
         let is_new = !self.certified.contains_key(&(ballot.height, ballot.kind));
-        // The signatures come last, because they cost the most to check.
+        // The signatures are checked last, because that check is the most expensive.
         if is_new && fits && self.keys.is_valid(&certified.certificate) {
             self.certify(certified, out);
         }
@@ -338,8 +338,8 @@ impl Ledger {
     /// Counts a vote, and creates a certificate if the vote completes a quorum.
     fn count(&mut self, from: NodeId, ballot: LedgerBallot, signature: Bytes, out: &mut Outbox<Self>) {
         let LedgerBallot { height, kind, block } = ballot.clone();
-        // Votes to finalize a height are sent when their senders leave it, so they arrive for earlier
-        // heights.
+        // A member votes to finalize a height as it leaves that height, so these votes can arrive for heights below the
+        // current one.
         let oldest = if kind == BallotKind::Finalize { self.last().height + 1 } else { self.height };
         if !(oldest..self.height + HEIGHTS_AHEAD).contains(&height)
             || self.certified.contains_key(&(height, kind))
@@ -357,7 +357,8 @@ impl Ledger {
             .collect();
         let proposed = self.proposals.get(&height).filter(|_| kind == BallotKind::Notarize);
         let proposed = proposed.filter(|it| it.id(self.keys.scheme.hash).hash == block).cloned();
-        // A certificate is useless without its block. A member that has both will send them.
+        // A notarization certificate is useless without its block. If the block is missing here, a member that has the
+        // certificate and the block will send them.
         if signatures.len() >= self.keys.quorum() && (kind != BallotKind::Notarize || proposed.is_some()) {
             let certificate = LedgerCertificate { ballot, signatures };
             self.certify(CertifiedHeight { certificate, block: proposed }, out);
@@ -421,8 +422,8 @@ impl Ledger {
         }
     }
 
-    /// Proposes a block, if it is this member's turn. An empty block serves to finalize earlier ones, and is
-    /// proposed only if they stay unfinalized for long.
+    /// Proposes a block, if it is this member's turn. An empty block serves to finalize earlier blocks, and is proposed
+    /// only if those stay unfinalized for a long time.
     fn propose(&mut self, is_late: bool, out: &mut Outbox<Self>) {
         let is_turn = self.keys.leader(self.height) == Some(self.id);
         if self.pending.is_empty() || !is_turn || self.proposals.contains_key(&self.height) {
@@ -463,13 +464,13 @@ impl Ledger {
         }
     }
 
-    /// Returns whether a block continues the chain: it builds on a notarized block, every height in between
-    /// is skipped, and no entry is there twice.
+    /// Returns whether a block continues the chain: it builds on a notarized block, every height between the two was
+    /// skipped, and no entry would appear twice in the chain.
     fn may_follow(&self, block: &LedgerBlock) -> bool {
         let Ok(branch) = self.branch(&block.parent) else { return false };
         let mut seen: BTreeSet<&LedgerEntry> = branch.iter().flat_map(|block| &block.entries).collect();
         block.parent.height < block.height
-            // A final height has no certificate to skip it, so no block can bypass a final one.
+            // A final height has no skip certificate, so no block can bypass a final block.
             && (block.parent.height + 1..block.height)
                 .all(|height| self.certified.contains_key(&(height, BallotKind::Skip)))
             && block.entries.iter().all(|entry| !self.written.contains_key(entry) && seen.insert(entry))
@@ -503,7 +504,7 @@ impl Ledger {
         {
             out.send(peer, LedgerMessage::Certified(certified.clone()));
         }
-        // Single votes help only at a height that has no certificate yet.
+        // Individual votes help only at a height that has no certificate yet.
         if from != self.height {
             return;
         }
@@ -542,14 +543,15 @@ impl Protocol for Ledger {
             }
         }
         if self.is_member(self.id) {
-            // Heights that were certified before the crash get no vote to finalize now.
+            // After a restart, this member does not vote to finalize heights that were certified before the crash.
             let mut height = 1;
             while self.ending(height).is_some() {
                 height += 1;
             }
             self.finalize(out);
             self.enter(height, out);
-            // Others resend their votes on request, but nobody resends this member's own votes to it.
+            // Count this member's own votes again. The other members resend their votes on request, but nobody sends
+            // this member's votes back to it.
             let given = self.given.range((self.last().height, BallotKind::Notarize)..);
             for ballot in given.map(|(_, ballot)| ballot.clone()).collect::<Vec<_>>() {
                 let signature = self.keys.sign(&self.secret, &ballot);
@@ -612,7 +614,8 @@ impl Protocol for Ledger {
         } else if let Some(height) = self.written.get(&entry) {
             out.answer(id, Ok(*height));
         } else {
-            // The next leader must know the entry, and the others must time out if it is not written.
+            // Send the entry to all peers: the next leader must know it, and the other members must time out if it is
+            // not written.
             for peer in self.peers() {
                 out.send(peer, LedgerMessage::Entries(vec![entry.clone()]));
             }

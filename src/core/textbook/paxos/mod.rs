@@ -157,9 +157,9 @@ struct PaxosAttempt {
     accepted: BTreeSet<NodeId>,
 }
 
-/// How long a proposer waits for answers to its first attempt, plus a random time of up to the same length.
+/// How long a proposer waits for answers to its first attempt. Random jitter of up to the same length is added.
 const RETRY_AFTER: Duration = Duration::from_millis(50);
-/// How many times the wait is doubled at most.
+/// The maximum number of times that the wait is doubled.
 const DOUBLINGS: u32 = 5;
 /// A round that no correct member reaches. Higher rounds are ignored.
 const ROUND_MAX: u64 = 1 << 48;
@@ -210,7 +210,7 @@ impl Paxos {
 
     fn alarm(&mut self, now: Instant, out: &mut Outbox<Self>) {
         let least = RETRY_AFTER * (1 << self.attempts.min(DOUBLINGS));
-        // Two proposers could interrupt each other forever. The random part lets one of them finish.
+        // Two proposers could interrupt each other forever. Random jitter lets one of them finish.
         let drawn = Duration::from_nanos(self.random.below(least.as_nanos() as u64));
         self.attempts += 1;
         self.is_set = true;
@@ -256,15 +256,16 @@ impl Paxos {
         out.send_after_sync(ballot.node, PaxosMessage::Accepted(ballot));
     }
 
-    /// Proposes a value once a majority has promised: the value accepted under the highest ballot, or else
-    /// the wanted one.
+    /// Proposes a value once a majority has promised: the value accepted under the highest ballot, or else the value
+    /// that was requested from this member.
     fn propose(&mut self, out: &mut Outbox<Self>) {
         let (Some(attempt), Some(wanted)) = (&self.attempt, &self.wanted) else { return };
         // A ballot has one value. Promises that arrive after the majority must not change it.
         if attempt.value.is_some() || !self.is_enough(attempt.prepared.len()) {
             return;
         }
-        // A majority may have accepted the value with the highest ballot, and then it is chosen already.
+        // Adopt the value with the highest ballot, because a majority may have accepted it, in which case it is already
+        // chosen.
         let votes = attempt.prepared.values().flatten();
         let vote =
             votes.max_by_key(|vote| vote.0).filter(|_| !planted!(self, PaxosMutant::InsistsOnItsValue));
@@ -274,7 +275,7 @@ impl Paxos {
             attempt.value = Some(value.clone());
         }
         for peer in self.peers() {
-            // No record is needed first: after a crash the proposer uses a higher ballot.
+            // Nothing has to be persisted before sending, because after a crash the proposer uses a higher ballot.
             out.send(peer, PaxosMessage::Accept(ballot, value.clone()));
         }
         // As an acceptor, this member may have promised a higher ballot since it began this attempt.
@@ -283,7 +284,8 @@ impl Paxos {
         }
     }
 
-    /// Records the chosen value, and tells it to all members that may not know it: the proposer may have crashed.
+    /// Records the chosen value, and announces it to all members that may not know it, because the proposer may have
+    /// crashed.
     fn learn(&mut self, now: Instant, value: &Bytes, out: &mut Outbox<Self>) {
         if self.chosen.is_some() {
             return;
@@ -388,8 +390,8 @@ impl Protocol for Paxos {
                 }
             }
             PaxosMessage::Refused { ballot, promised } => {
-                // The attempt continues, because the others may still be a majority. The next one starts
-                // above this ballot.
+                // The attempt continues, because the other members may still form a majority. The next attempt uses a
+                // ballot above `promised`.
                 if promised.round < ROUND_MAX && self.attempt.as_ref().is_some_and(|own| own.ballot == ballot)
                 {
                     self.seen = self.seen.max(promised);

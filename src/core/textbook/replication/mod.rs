@@ -48,7 +48,7 @@ pub struct WriteVersion {
 /// The messages between members.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum ReplicationMessage {
-    /// Sends a write, which the receiver stores if it is newer than its own.
+    /// Carries a write, which the receiver stores if it is newer than the receiver's last write.
     #[tag(1)]
     Update {
         /// The view of the primary that sends the write.
@@ -123,7 +123,7 @@ pub enum ReplicationError {
     /// The epoch of the view is not greater than the current one.
     #[error("epoch {0} has already begun")]
     Older(u64),
-    /// Another view began before the request was complete. A write may be in that view or not.
+    /// Another view began before the request was complete. A write may or may not have survived into that view.
     #[error("another view has begun, so it is unknown whether the value was written")]
     Unknown,
 }
@@ -227,7 +227,8 @@ impl Replication {
         out.persist(ReplicationRecord::Write(version, value));
     }
 
-    /// Sends the last write once it is on the disk here, so that no other write gets its number after a crash.
+    /// Sends the last write to `members` once it is on the local disk. Waiting for the disk ensures that no other write
+    /// gets the same number after a crash.
     fn tell(&mut self, now: Instant, members: Vec<NodeId>, out: &mut Outbox<Self>) {
         for member in members {
             let (view, version, value) = (self.view.clone(), self.version, self.value.clone());
@@ -250,7 +251,7 @@ impl Replication {
         }
     }
 
-    /// Answers the requests whose writes all members of the view have.
+    /// Answers each request whose write has reached all members of the view.
     fn answer(&mut self, out: &mut Outbox<Self>) {
         let backups = self.view.backups.iter().map(|backup| self.held_by(*backup));
         let reached =
@@ -280,7 +281,7 @@ impl Replication {
             out.send(from, ReplicationMessage::Superseded(self.view.epoch));
             return;
         }
-        // Two different views with the same epoch are a mistake of their creator.
+        // If two different views have the same epoch, whoever created them made a mistake.
         if view.primary != from
             || !view.backups.contains(&self.id)
             || view.epoch == self.view.epoch && view != self.view
@@ -335,7 +336,7 @@ impl Protocol for Replication {
     fn receive(&mut self, _now: Instant, from: NodeId, message: ReplicationMessage, out: &mut Outbox<Self>) {
         match message {
             ReplicationMessage::Update { view, version, value } if from == self.id => {
-                // A write of this member is on the disk now.
+                // This member's message to itself means that its own write has reached the disk.
                 if view.epoch == self.view.epoch {
                     out.notify(ReplicationEvent::Changed(version, value));
                     self.hear_held(from, version, out);
@@ -345,7 +346,7 @@ impl Protocol for Replication {
                 self.update(from, view, version, value, out);
             }
             ReplicationMessage::Held(version) => self.hear_held(from, version, out),
-            // The creator of the next view also tells the members, so there is nothing to do.
+            // Whoever creates the next view also informs the members, so there is nothing to do.
             ReplicationMessage::Superseded(_) => {}
         }
     }
@@ -369,8 +370,8 @@ impl Protocol for Replication {
             }
             ReplicationRequest::View(view) => {
                 self.enter(view, out);
-                // The backups may be new, or hold a write that was never acknowledged. This write makes all
-                // values equal.
+                // The backups may be new, or may hold a write that was never acknowledged. This write gives them all
+                // the primary's value.
                 self.write(now, self.value.clone(), Some((id, ReplicationAnswer::Serves)), out);
             }
             ReplicationRequest::Write(_) | ReplicationRequest::Read if !self.is_primary() => {

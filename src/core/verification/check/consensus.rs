@@ -39,7 +39,7 @@ struct CommittedEntry {
     chain: u64,
     /// The member that applied it first.
     by: NodeId,
-    /// The term in which that member led, if it did: the entry was committed in that term.
+    /// The term in which that member was the leader, if it was. The entry was committed in that term.
     led: Option<u64>,
 }
 
@@ -57,7 +57,7 @@ struct MemberLog {
     leads: Option<u64>,
     /// The member's incarnation: the number of times that it has crashed.
     incarnation: u32,
-    /// The last index that the member has reported as durable, or less if entries below it were replaced since.
+    /// The last index that the member has reported as durable. It is lowered when acknowledged entries are replaced.
     acknowledged: u64,
     /// The index and the chain of the last acknowledged entry, which must be in the log after a restart.
     owed: Option<(u64, u64)>,
@@ -75,8 +75,8 @@ impl MemberLog {
         self.log.get(index.checked_sub(self.base + 1)? as usize).copied()
     }
 
-    /// Returns the last index through which the log is unchanged, given that `replaced` were its earlier
-    /// entries from `first` on.
+    /// Returns the last index through which the log is unchanged. `replaced` holds the entries that the log had before,
+    /// starting at index `first`.
     fn agrees_through(&self, first: u64, replaced: &[(u64, u64)]) -> u64 {
         let differs = (first..).zip(replaced).find(|(index, was)| self.at(*index) != Some(**was));
         differs.map_or(u64::MAX, |(index, _)| index - 1)
@@ -88,7 +88,7 @@ impl MemberLog {
             self.log.drain(..(last - self.base) as usize);
         } else {
             self.log.clear();
-            // It is unknown at which index the old log began to differ.
+            // Reset the acknowledged index, because the index at which the old log began to differ is unknown.
             self.acknowledged = 0;
         }
         (self.base, self.base_term, self.base_chain) = (last, term, chain);
@@ -129,7 +129,7 @@ impl ConsensusChecker {
     /// Records that `member` crashed. Its log and its state are unknown until it has recovered.
     pub fn crashed(&mut self, member: NodeId) {
         let member = self.members.entry(member).or_default();
-        // Recorded before the log is cleared. The chain covers all entries up to that index.
+        // Save the last acknowledged entry before the log is cleared. Its chain covers all entries up to its index.
         member.owed = member.at(member.acknowledged).map(|(_, chain)| (member.acknowledged, chain));
         member.leads = None;
         member.incarnation += 1;
@@ -140,7 +140,7 @@ impl ConsensusChecker {
     /// Records that `member` has told others that its log is durable up to `index`.
     pub fn acknowledged(&mut self, member: NodeId, index: u64) {
         let member = self.members.entry(member).or_default();
-        // Takes the maximum, because the answer to a repeated message may acknowledge less than before.
+        // Keep the maximum, because the answer to a repeated message may acknowledge a lower index than before.
         member.acknowledged = member.acknowledged.max(index.min(member.last()));
     }
 
@@ -190,7 +190,7 @@ impl ConsensusChecker {
         let (incarnation, acknowledged, owed) = (state.incarnation, state.acknowledged, state.owed.take());
         let base_of = MemberLog { base, base_term, base_chain: chain, applied: base, ..MemberLog::default() };
         *state = MemberLog { incarnation, acknowledged, ..base_of };
-        // Treated as an append, so that the recovered entries are checked for log matching, too.
+        // Treat the recovered entries as an append, so that they are checked for log matching too.
         self.appended(member, base + 1, entries)?;
         let state = self.members.entry(member).or_default();
         match owed {
@@ -247,7 +247,7 @@ impl ConsensusChecker {
     /// Records that `member` starts with the state of a snapshot that covers all entries through `last`, an
     /// entry of `term`. The member's log may begin earlier.
     pub fn restored(&mut self, member: NodeId, last: u64, term: u64) -> Result<(), Violation> {
-        // Called only to validate the snapshot: the log stays as it was recovered.
+        // This call only validates the snapshot. The log stays as it was recovered.
         self.snapshot_chain(member, last, term)?;
         let state = self.members.entry(member).or_default();
         state.applied = state.applied.max(last);
@@ -304,8 +304,8 @@ impl ConsensusChecker {
             index += 1;
         }
         self.members.entry(member).or_default().applied = index - 1;
-        // A leader was checked when it was elected, but an entry that is committed by an earlier leader may
-        // be applied only later.
+        // Check the newest leader again. It was checked when it was elected, but an entry that an earlier leader
+        // committed may be applied only after that election.
         if fresh { self.newest_leader_is_complete() } else { Ok(()) }
     }
 
@@ -358,8 +358,8 @@ impl ConsensusChecker {
                 );
                 return Err(Violation::new("leader append-only", detail));
             }
-            // A member that has not heard of the leader that committed the entry may still follow an older
-            // leader, whose term had ended by then, and take replacements from it.
+            // Replacing a committed entry is not always a violation. A member that has not heard from the committing
+            // leader may still follow an older, deposed leader and accept that leader's entries as replacements.
             let newest = state.log.last().map_or(state.base_term, |&(term, _)| term);
             let gives_up = |committed: &CommittedEntry| {
                 committed.chain == chain && committed.led.is_none_or(|led| newest >= led || newest <= term)
@@ -416,7 +416,7 @@ fn recognise(
     }
 }
 
-/// Returns the chain through `entry`, which follows `chain`.
+/// Returns the chain of `entry`, given the `chain` of the entry before it.
 const fn link(chain: u64, entry: LogEntryDigest) -> u64 {
     let word = (chain ^ entry.digest).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     let word = (word ^ (word >> 32) ^ entry.term).wrapping_mul(0xd6e8_feb8_6659_fd93);

@@ -11,7 +11,7 @@ use super::Violation;
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
 
-/// The maximum error of a clock's speed, as a divisor: a tenth. Leases do not allow for more.
+/// The maximum error of a clock's speed, as a divisor: 10 means 10 %. Leases tolerate no larger error.
 const DRIFT: u32 = 10;
 
 /// Checks leases.
@@ -20,7 +20,7 @@ pub struct LeaseChecker {
     granted: BTreeMap<NodeId, GrantedLease>,
     /// By leader: its term, and the time until which it certainly relies on its lease.
     counted: BTreeMap<NodeId, (u64, Instant)>,
-    /// The latest term and round of leases that a leader has relinquished.
+    /// The latest term and round whose leases a leader has relinquished.
     ended: (u64, u64),
 }
 
@@ -46,8 +46,8 @@ impl LeaseChecker {
         margin: Duration,
     ) {
         let whole = length + margin;
-        // Both bounds err in favor of the members: a vote is wrong only before the earliest end of the
-        // promise, and a leader only after the latest.
+        // Both bounds err in favor of the members. A vote is a violation only before the earliest possible end of the
+        // promise, and relying on the lease is a violation only after the latest possible end.
         let fresh = GrantedLease { given, binds_until: at + length, ends: at + whole + whole / DRIFT };
         let granted = self.granted.entry(member).or_insert(fresh);
         // A later grant never shortens an earlier one.
@@ -83,8 +83,8 @@ impl LeaseChecker {
         self.granted.get(&member).map_or(Instant::ZERO, |granted| granted.ends)
     }
 
-    /// Records that `leader` of `term` relies on its lease for `left` on its own clock. `promised` is the
-    /// time until which a quorum has promised to vote for nobody.
+    /// Records that `leader` of `term` relies on its lease for the duration `left`, measured on its own clock.
+    /// `promised` is the time until which a quorum has promised to vote for nobody.
     pub fn counts(
         &mut self,
         leader: NodeId,

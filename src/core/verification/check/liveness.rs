@@ -40,7 +40,8 @@ impl ProgressChecker {
         if self.from.is_some() {
             self.longest = self.longest.max(at - self.last);
         }
-        // `last` is in the future until the time from which progress is expected.
+        // Keep the maximum, because `last` is in the future if the time passed to `expect_from` has not been reached
+        // yet.
         self.last = self.last.max(at);
         Ok(())
     }
@@ -55,7 +56,7 @@ impl ProgressChecker {
         Ok(())
     }
 
-    /// Returns the longest wait for progress since it was expected.
+    /// Returns the longest wait for progress during the time in which progress was expected.
     pub const fn longest(&self) -> Duration {
         self.longest
     }

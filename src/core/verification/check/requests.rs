@@ -1,7 +1,8 @@
 //! Checks that the answers to clients' commands and reads agree with the log.
 //!
-//! The order of the log is the witness: a command takes effect at its index, and a read names the state that it saw.
-//! That takes one look-up per request, while a search for some order that explains all answers would be exponential.
+//! The order of the log is the witness: a command takes effect at its index, and a read reports which state it saw. So
+//! checking takes one lookup per request, whereas a search for an order that explains all answers would take
+//! exponential time.
 
 use std::collections::BTreeMap;
 
@@ -22,7 +23,8 @@ pub struct RequestChecker {
 
 #[derive(Clone, Debug, Default)]
 struct JudgedCommand {
-    /// How often the command may take effect: once per request, but only once for all requests of a session's command.
+    /// How many times the command may take effect: once per request, or once in total if the command belongs to a
+    /// session.
     asked: usize,
     /// How many requests may have had an effect.
     open: usize,
@@ -65,7 +67,8 @@ impl RequestChecker {
         Err(Violation::new("no acknowledged write lost", detail))
     }
 
-    /// Records that a read which began when clients had seen the state `since` was answered from the state `at`.
+    /// Records that a read was answered from the state `at`. `since` is the latest state that clients had seen when the
+    /// read began.
     pub fn read(&mut self, since: u64, at: u64) -> Result<(), Violation> {
         self.reads += 1;
         if since <= at {

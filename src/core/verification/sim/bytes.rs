@@ -1,5 +1,5 @@
-//! A medium of real bytes: messages travel in real frames and records are stored in the real write-ahead log,
-//! and both are damaged as networks and disks damage them.
+//! A medium that uses real bytes. Messages travel in real frames, and records are stored in the real write-ahead log.
+//! Both suffer the kinds of damage that networks and disks cause.
 
 mod journal;
 
@@ -57,12 +57,13 @@ where
         let SentFrame { mut bytes, damaged } = parcel;
         let read = match frame::take_shared(&mut bytes, PAYLOAD_MAX) {
             Ok(Some(frame)) => frame.decode().map_err(|malformed| malformed.to_string()),
-            // A flipped bit in the length. A real receiver would wait for more bytes, but here each frame
+            // A bit in the length field has flipped. A real receiver would wait for more bytes, but here each frame
             // arrives whole.
             Ok(None) => Err("the frame claims to be longer than its bytes".to_owned()),
             Err(bad) => Err(bad.to_string()),
         };
-        // The simulator knows whether it damaged the frame, so it can test the checksum in both directions.
+        // The simulator knows whether it damaged the frame, so it can check that damaged frames are refused and that
+        // intact frames are accepted.
         match (damaged, read) {
             (false, Ok(message)) => Ok(message),
             (true, Err(words)) => Err(Damage::Noticed(words)),

@@ -14,8 +14,8 @@ pub struct ClientWorkload {
     pub operations: Vec<ClientOperation>,
     /// The number of keys. Default 10.
     pub keys: u64,
-    /// The deadline of each request. Afterwards the outcome of a command that was passed on is unknown. A
-    /// client waits between a quarter of this time and twice this time; then it asks another member, with the
+    /// The deadline of each request. After the deadline, the outcome of a command that was forwarded is unknown. A
+    /// client waits between a quarter of this time and twice this time. Then it asks another member, either with the
     /// same command under the same stamp or with a new operation. Default 500 ms.
     pub timeout: Duration,
     /// The maximum number of extra writes that a client sends, without waiting, to a member that timed out.

@@ -5,8 +5,8 @@ use crate::base::time::Instant;
 /// The clock of a process, as a function of the simulated time.
 #[derive(Clone, Debug)]
 pub(super) struct Clock {
-    /// The start of the current stretch without a change, in simulated time (`world`) and as shown by this
-    /// clock (`local`).
+    /// The start of the current segment, in which the clock has not jumped or changed its drift. It is given in
+    /// simulated time (`world`) and in this clock's time (`local`).
     world: u64,
     local: u64,
     /// The drift in parts per million; negative if the clock runs too slow.
@@ -36,7 +36,7 @@ impl Clock {
         if self.drift == 0 {
             return self.local.saturating_add(passed);
         }
-        // In 128 bits, because the product overflows 64 bits after about five hours. Integers give the same
+        // Compute in 128 bits, because the product overflows 64 bits after about five hours. Integers give the same
         // result on every platform.
         let passed = i128::from(passed) * (MILLION + i128::from(self.drift)) / MILLION;
         self.local.saturating_add(u64::try_from(passed).unwrap_or(u64::MAX))
@@ -54,7 +54,7 @@ impl Clock {
             ahead
         } else {
             let (scaled, rate) = (i128::from(ahead) * MILLION, MILLION + i128::from(self.drift));
-            // Rounded up, because `shows` rounds down: a timer must not come before its time.
+            // Round up, because `shows` rounds down and a timer must not fire early.
             u64::try_from((scaled + rate - 1) / rate).unwrap_or(u64::MAX)
         };
         self.world.saturating_add(ahead).max(now)
@@ -62,9 +62,10 @@ impl Clock {
 
     /// Sets the drift from the simulated time `world` on, in parts per million.
     pub(super) fn set_drift(&mut self, world: u64, drift: i64) {
-        // A new stretch begins, so that the new drift does not apply to the time that has passed.
+        // Start a new segment, so that the new drift does not apply to the time that has already passed.
         (self.local, self.world) = (self.shows(world), world);
-        // Drifts add up. The clock must still advance, and `when` divides by its rate.
+        // Clamp the drift, because overlapping drifts add up. The clock must still advance, and `when` divides by its
+        // rate.
         self.drift = drift.clamp(-900_000, 1_000_000);
     }
 

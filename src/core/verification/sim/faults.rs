@@ -39,21 +39,21 @@ pub enum FaultKind {
     },
     /// Messages on these links are lost.
     Drop {
-        /// The share of the messages.
+        /// The fraction of messages that are lost.
         rate: f64,
         /// The links that are affected.
         on: Links,
     },
     /// Messages on these links arrive twice.
     Duplicate {
-        /// The share of the messages.
+        /// The fraction of messages that are duplicated.
         rate: f64,
         /// The links that are affected.
         on: Links,
     },
     /// Messages on these links are held back for up to `by`, so that later ones overtake them.
     Reorder {
-        /// The share of the messages.
+        /// The fraction of messages that are held back.
         rate: f64,
         /// The longest time for which a message is held back.
         by: Duration,
@@ -62,7 +62,7 @@ pub enum FaultKind {
     },
     /// Frames on these links arrive damaged.
     Corrupt {
-        /// The share of the messages.
+        /// The fraction of messages that are damaged.
         rate: f64,
         /// The links that are affected.
         on: Links,
@@ -79,10 +79,10 @@ pub enum FaultKind {
     FalseEvidence {
         /// The member whose connections are reported as lost.
         about: NodeId,
-        /// Whether the others are told that the connection was refused, instead of that it has ended.
+        /// If true, the other processes are told that the connection was refused rather than that it ended.
         refused: bool,
     },
-    /// The process crashes at a random point of its next effects, and starts again when the fault ends.
+    /// The process crashes at a random point in its next batch of effects, and restarts when the fault ends.
     Crash {
         /// The affected member.
         node: NodeId,
@@ -244,7 +244,7 @@ impl FaultKind {
         }
     }
 
-    /// Returns the process that this fault cuts off, so that its connections may be reported as ended.
+    /// Returns the process that this fault isolates, so that its connections can be reported as ended.
     fn cut_off(&self) -> Option<NodeId> {
         match self {
             Self::Partition { side } | Self::OneWay { from: side, .. } => side.first().copied(),
@@ -313,7 +313,8 @@ impl Fault {
         Self { start: Instant::ZERO + start, length, kind, key: 0 }
     }
 
-    /// Returns the fault with a key from a random word. The key is never 0, which means that a fault has none yet.
+    /// Returns the fault with a key derived from a random word. The key is never 0, because 0 means that a fault has no
+    /// key yet.
     pub(super) const fn keyed(mut self, word: u64) -> Self {
         self.key = word | 1;
         self
@@ -329,14 +330,15 @@ impl Fault {
 /// again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct HealedFaults {
-    /// The index of the heal in the plan: it ends all faults before it permanently, even those that have not begun.
+    /// The index of the heal in the plan. All faults with a lower index end permanently, even those that have not
+    /// begun.
     pub(super) before: usize,
-    /// The time of the heal, which also ends the active faults after it in the plan.
+    /// The time of the heal. Faults that began before this time end too, even if they come after the heal in the plan.
     pub(super) began_before: Instant,
 }
 
 impl HealedFaults {
-    /// Returns whether the fault at index `fault_index` of the plan, which begins at `start`, was ended.
+    /// Returns whether the heal has ended the fault that is at index `fault_index` of the plan and begins at `start`.
     pub(super) fn has(&self, fault_index: usize, start: Instant) -> bool {
         fault_index < self.before || start < self.began_before
     }
@@ -366,8 +368,8 @@ impl FaultPlan {
 
     /// Adds a fault.
     pub fn push(&mut self, mut fault: Fault) {
-        // The key stays with the fault from here on, so that the removal of an earlier fault does not change
-        // its draws.
+        // The fault keeps this key from here on, so that removing an earlier fault does not change this fault's random
+        // draws.
         if fault.key == 0 {
             fault.key = self.faults.len() as u64 + 1;
         }
@@ -406,16 +408,16 @@ pub struct Swarm {
     pub jump_max: Duration,
     /// The share of the faults that are aimed at the current leader or the last voter, in thousandths.
     pub aimed: u64,
-    /// The share of the partitions and pauses that also end connections, in thousandths: the other processes
-    /// soon learn of them.
+    /// The share of partitions and pauses that also end connections, in thousandths. The other processes soon notice
+    /// such a fault.
     pub evident: u64,
     /// The longest time between the first and the last crash of processes that crash together.
     pub stagger: Duration,
 }
 
-/// The number of [`FaultKind::Crash`].
+/// The index of [`FaultKind::Crash`] among the kinds of faults.
 const CRASH: u64 = FaultKind::Crash { node: NodeId(0) }.number() as u64;
-/// The number of the last kind that [`Swarm::draw`] draws.
+/// The index of the last kind of fault that [`Swarm::draw`] draws.
 const LAST_DRAWN: u64 = FaultKind::StalledDisk { node: NodeId(0) }.number() as u64;
 
 impl Swarm {
@@ -466,8 +468,8 @@ impl Swarm {
             if at >= self.horizon {
                 return;
             }
-            // Independent crashes would rarely take a quorum down at once, which is what exposes lost
-            // records.
+            // Sometimes crash several processes together. Lost records are exposed when a whole quorum is down at once,
+            // and independent crashes would rarely cause that.
             if kind == CRASH && random.below(3) == 0 {
                 self.crash_together(at, length, random, plan);
                 continue;
@@ -478,7 +480,7 @@ impl Swarm {
             let key = random.word() | 1;
             let drawn = self.aim(drawn, random);
             let evident = random.below(1_000) < self.evident;
-            // Drawn even if unused, so that `evident` does not change the draws of later faults.
+            // Draw these values even if they are unused, so that `evident` does not change the draws of later faults.
             let (after, refused) = (share(Duration::from_millis(20), 0, 1_000, random), random.below(2) == 0);
             if let (true, Some(about)) = (evident, drawn.cut_off()) {
                 let evidence = FaultKind::FalseEvidence { about, refused };
@@ -488,8 +490,8 @@ impl Swarm {
         }
     }
 
-    /// Adds crashes of several processes at once or soon after each other, as after a power failure or by a
-    /// common bug.
+    /// Adds crashes of several processes at once or in quick succession, as a power failure or a shared bug would
+    /// cause.
     fn crash_together(&self, at: Duration, length: Duration, random: &mut Random, plan: &mut FaultPlan) {
         let mut nodes = self.shuffled(random);
         nodes.truncate(1 + random.below(self.members) as usize);
@@ -557,7 +559,7 @@ impl Swarm {
                 3 => FaultKind::OneWay { from: vec![node], to: Vec::new() },
                 4 => FaultKind::OneWay { from: Vec::new(), to: vec![node] },
                 5 => FaultKind::Drop { on: Links { from: None, to: Some(node) }, rate: 0.5 },
-                // Some of the others get no new fault, but nothing heals them either.
+                // Some processes outside the quorum get no new fault, but nothing heals them either.
                 _ => continue,
             };
             plan.push(Fault::new(self.horizon, Fault::FOR_EVER, kind).keyed(random.word()));
@@ -576,7 +578,7 @@ impl Swarm {
         Links { from, to }
     }
 
-    /// Returns a random set of processes that is neither empty nor complete.
+    /// Returns a random subset of the processes that contains at least one of them, but not all.
     fn some(&self, random: &mut Random) -> Vec<NodeId> {
         let mut ids = self.shuffled(random);
         ids.truncate(1 + random.below(self.members.saturating_sub(1)) as usize);
@@ -593,14 +595,15 @@ impl Swarm {
         ids
     }
 
-    /// Returns the fault, which is sometimes aimed at the leader or at the last voter.
+    /// Returns the fault, sometimes retargeted at the leader or at the last voter.
     fn aim(&self, kind: FaultKind, random: &mut Random) -> FaultKind {
         let whom = match (random.below(1_000) < self.aimed, random.below(4)) {
             (false, _) => return kind,
             (true, 0) => VOTER,
             (true, _) => LEADER,
         };
-        // The side has the target and at most one other process, which is a minority in a cluster of five.
+        // The isolated side consists of the target and at most one other process, so it is a minority in a cluster of
+        // five.
         let first = |mut nodes: Vec<NodeId>| {
             nodes.truncate(2);
             nodes[0] = whom;
@@ -630,8 +633,8 @@ const fn links_of(node: NodeId, to: bool) -> Links {
     if to { Links { from: None, to: Some(node) } } else { Links { from: Some(node), to: None } }
 }
 
-/// Returns a random part of a duration, between `from` and `to` thousandths. Integer arithmetic makes it the
-/// same on every platform.
+/// Returns a random fraction of a duration, between `from` and `to` thousandths. Integer arithmetic makes the result
+/// the same on every platform.
 fn share(of: Duration, from: u64, to: u64, random: &mut Random) -> Duration {
     let part = from + random.below(to - from + 1);
     Duration::from_nanos((u128::from(nanos(of)) * u128::from(part) / 1_000) as u64)

@@ -45,7 +45,7 @@ pub struct ProcessView<'a, P, H> {
     pub at: Instant,
     /// The id of the process.
     pub node: NodeId,
-    /// The protocol machine, after the whole batch of inputs whose effects are seen now.
+    /// The protocol machine, in its state after the whole batch of inputs that caused the current effects.
     pub machine: &'a P,
     /// The application of the process.
     pub host: &'a H,
@@ -94,8 +94,8 @@ pub trait WorldWatch<P: Protocol, H> {
         Ok(())
     }
 
-    /// Returns the process for which [`LEADER`](super::LEADER) or [`VOTER`](super::VOTER) stands now, if
-    /// there is one.
+    /// Returns the process that [`LEADER`](super::LEADER) or [`VOTER`](super::VOTER) currently stands for, if there is
+    /// one.
     fn target(&self, whom: NodeId) -> Option<NodeId> {
         let _ = whom;
         None
@@ -169,11 +169,12 @@ impl<P: Protocol> LoadRequests<'_, P> {
 
     /// Sends a request to `node` and returns its id.
     pub fn request(&mut self, node: NodeId, request: P::Request) -> RequestId {
-        // The id is the index of the request's flags. Without `DIRECT`, the answer goes to the load
-        // generator.
+        // The id is the index of the request's flags in `requests`. The `DIRECT` flag is not set, so the answer goes to
+        // the load generator.
         self.requests.push(0);
         let id = RequestId(self.requests.len() as u64 - 1);
-        // The simulation is borrowed while the load generator runs, so it sends the request afterwards.
+        // Queue the request for the simulation to send later, because the simulation is borrowed while the load
+        // generator runs.
         self.actions.push(LoadAction::Request(node.0.wrapping_sub(1) as usize, id, request));
         id
     }

@@ -47,7 +47,8 @@ pub(super) fn nanos(duration: Duration) -> u64 {
     u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
-/// The quantiles of the exponential distribution with mean 1 at the bounds of 256 equal steps, as multiples of 2^-32.
+/// A table of quantiles of the exponential distribution with mean 1, in units of 2^-32. The entries are the boundaries
+/// of 256 equally likely steps.
 pub(super) struct Quantiles([u64; 257]);
 
 impl Quantiles {

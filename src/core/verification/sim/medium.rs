@@ -46,9 +46,9 @@ pub trait SimulatedJournal<P: Protocol> {
     #[inline]
     fn begin_sync(&mut self) {}
 
-    /// Ends the sync in progress, which covers the first `count` appends since the process started. If
-    /// `failing` holds a random word, the sync fails in a way that the word determines. Returns how many of
-    /// these appends are durable.
+    /// Ends the sync in progress, which covers the first `count` appends since the process started, and returns how
+    /// many of these appends are durable. If `failing` holds a random word, the sync fails in a way that the word
+    /// determines.
     fn end_sync(&mut self, count: u64, failing: Option<u64>) -> Result<u64, DiskFailed>;
 
     /// Handles a crash of the process: records that are not durable survive in part, or not at all.
@@ -167,7 +167,7 @@ impl<P: Protocol> SimulatedJournal<P> for ValueJournal<P::Record> {
     }
 
     fn crash(&mut self, random: &mut Random) {
-        // A prefix survives, as in a log: never a record without those before it.
+        // Only a prefix survives, as in a real log: a record never survives without the records before it.
         self.keep(random.below(self.queued.len() as u64 + 1) as usize);
         self.reset();
     }

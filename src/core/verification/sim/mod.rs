@@ -6,9 +6,9 @@
 //!                 └── digest, trace, statistics ◄── watchers ◄───┘
 //! ```
 //!
-//! A [`World`] uses one thread, one event queue and no real clock: the same settings give the same simulation
-//! on every platform. Random draws are keyed by (link | disk | process | fault, n-th draw), so that removing
-//! one fault leaves the draws of all others unchanged.
+//! A [`World`] uses one thread, one event queue and no real clock, so the same settings give the same simulation on
+//! every platform. Each link, disk, process and fault has its own sequence of random draws, so that removing one fault
+//! leaves all other draws unchanged.
 //!
 //! Disk faults are simulated at the level of the disk: a missing sync, a directory that was not synced, or a
 //! snapshot that is gone after a crash.

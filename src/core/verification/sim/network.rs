@@ -23,9 +23,9 @@ pub struct NetworkSettings {
     pub duplicate: f64,
     /// Whether processes get a hint when the connection to a peer ends or is up again.
     pub hints: bool,
-    /// How many bytes per second each link carries. Messages that may overtake others do not wait for them.
-    /// `None`: a message of any size arrives at once. Messages have a size only in simulations that run
-    /// [through bytes](super::ByteMedium).
+    /// How many bytes per second each link carries. Messages that may overtake others do not queue behind them. With
+    /// `None`, the size of a message adds no delay. Messages have a size only in simulations that run [through
+    /// bytes](super::ByteMedium).
     pub bandwidth: Option<u64>,
 }
 
@@ -61,7 +61,7 @@ struct LinkState {
     random: Random,
     /// When the last message arrives, if messages stay in order.
     last: u64,
-    /// For the messages that keep their order: when the link has finished sending them, and when the last one
+    /// Two times for the messages that stay in order: when the link finishes sending them, and when the last of them
     /// arrives.
     busy: (u64, u64),
     /// The number of active partitions that cut this link.
@@ -136,7 +136,7 @@ impl LinkTable {
         if self.duplicate > 0 && mix(word ^ 1) < self.duplicate {
             route.again = Some(self.quantiles.draw(self.latency, mix(word ^ 2)));
         }
-        // The network's own losses end with a heal, as faults do.
+        // A heal ends the network's background message loss too, just as it ends faults.
         if self.drop > 0 && mix(word ^ 3) < self.drop && link.healed == HealedFaults::default() {
             return None;
         }
@@ -147,15 +147,15 @@ impl LinkTable {
                 let Some(active) = &mut self.active_faults[fault as usize] else { continue };
                 overtakes |= active.apply(&mut route, &self.quantiles, self.latency)?;
             }
-            // Checked after the other faults have drawn, so that removing a partition leaves their draws
-            // unchanged.
+            // Check for partitions only after the other faults have drawn, so that removing a partition leaves their
+            // draws unchanged.
             if link.cuts > 0 {
                 return None;
             }
             route.disturbed = route != usual;
         }
-        // A message waits for the one before it. One that a fault holds back is exempt, or all later messages
-        // would wait for it and none could overtake it.
+        // A message waits for the previous message on its link. A message that a fault holds back is exempt, because
+        // otherwise all later messages would wait for it and could not overtake it.
         if self.fifo && !overtakes {
             route.after = route.after.max(link.last.saturating_sub(now));
             link.last = now + route.after;
@@ -203,7 +203,8 @@ impl LinkTable {
     pub(super) fn begin(&mut self, fault_index: usize, start: Instant, kind: &FaultKind, random: Random) {
         let fault = LinkFault::of(kind);
         for (from, to, link) in self.each().filter(|(.., link)| !link.healed.has(fault_index, start)) {
-            // A count, not a flag: partitions overlap, and a link opens only when the last of them ends.
+            // `cuts` is a count rather than a flag, because partitions can overlap and a link opens only when the last
+            // of them ends.
             link.cuts += u32::from(cuts(kind, from, to));
             if fault.as_ref().is_some_and(|(on, _)| on.contains(from, to)) {
                 link.faults.push(fault_index as u32);
@@ -218,7 +219,8 @@ impl LinkTable {
     /// Ends the fault at index `fault_index` of the plan.
     pub(super) fn end(&mut self, fault_index: usize, start: Instant, kind: &FaultKind) {
         for (from, to, link) in self.each() {
-            // If a heal has ended this fault, it has reset the count, which now belongs to later partitions.
+            // Skip a fault that a heal has already ended. The heal reset `cuts`, so the count covers only later
+            // partitions.
             if cuts(kind, from, to) && !link.healed.has(fault_index, start) {
                 link.cuts = link.cuts.saturating_sub(1);
             }
@@ -226,7 +228,7 @@ impl LinkTable {
         }
     }
 
-    /// Ends these faults on all links among the processes whose entry in `core` is true.
+    /// Ends the `healed` faults on all links among the processes whose entry in `core` is true.
     pub(super) fn heal(&mut self, core: &[bool], healed: HealedFaults) {
         let is_core = |node: NodeId| core[node.0 as usize - 1];
         for (.., link) in self.each().filter(|(from, to, _)| is_core(*from) && is_core(*to)) {

@@ -35,7 +35,8 @@ pub(super) struct SimulatedProcess<P: Protocol, H: SimulatedHost<P>, M: Medium<P
     pub(super) inbox: Vec<Input>,
     /// The number of active faults that keep the process down.
     pub(super) outages: u32,
-    /// If set, the process crashes during its next effects; the random word selects at which one.
+    /// If set, the process crashes during its next batch of effects. The random word selects the effect at which it
+    /// crashes.
     pub(super) doomed: Option<u64>,
     /// The faults that no longer affect the process.
     pub(super) healed: HealedFaults,
@@ -83,9 +84,9 @@ impl DiskState {
     }
 }
 
-/// The timers of one incarnation, sorted by name. A timer that is set again to a later time keeps its event
-/// in the queue; the event notices the new time when it is handled. Most timers are set again long before
-/// they expire, and then no new event is pushed.
+/// The timers of one incarnation, sorted by name. A timer that is reset to a later time keeps its event in the queue,
+/// and the new time is noticed when that event is handled. Most timers are reset long before they expire, so most
+/// resets push no new event.
 pub(super) struct ProcessAlarms<T> {
     alarms: Vec<ProcessAlarm<T>>,
     generation: u32,
@@ -95,7 +96,7 @@ struct ProcessAlarm<T> {
     timer: T,
     /// When the timer expires, on the process's clock; `None` if it was canceled.
     at: Option<Instant>,
-    /// The event in the queue that checks this timer: its number, and the simulated time at which it is due.
+    /// The queued event that checks this timer: its generation, and the simulated time at which it is due.
     event: Option<(u32, u64)>,
 }
 
@@ -118,8 +119,8 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
         self.alarms.clear();
     }
 
-    /// Sets a timer that expires at the simulated time `due`. Returns the number of an event that must be
-    /// pushed for `due`, or `None` if an earlier event already checks the timer.
+    /// Sets a timer that expires at the simulated time `due`. Returns the generation of a new event, which the caller
+    /// must push for `due`. Returns `None` if an earlier event already checks the timer.
     #[inline]
     pub(super) fn set(&mut self, timer: T, at: Instant, due: u64) -> Option<u32> {
         let position = match self.alarms.binary_search_by(|alarm| alarm.timer.cmp(&timer)) {
@@ -134,8 +135,8 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
         if alarm.event.is_some_and(|(_, comes)| comes <= due) {
             return None;
         }
-        // An event cannot be removed from the queue. An event that was pushed for a later time is ignored,
-        // because its generation is outdated.
+        // An event cannot be removed from the queue, so start a new generation. An event that was pushed for a later
+        // time is then ignored, because its generation is outdated.
         self.generation = self.generation.wrapping_add(1);
         alarm.event = Some((self.generation, due));
         Some(self.generation)
@@ -160,7 +161,7 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
         if alarm.event.is_none_or(|(number, _)| number != generation) {
             return TimerState::Never;
         }
-        // The event is consumed, so the next `set` pushes a new one, including the `set` that follows
+        // This event is consumed, so the next `set` pushes a new event. That also applies to the `set` that follows
         // `Later`.
         alarm.event = None;
         match alarm.at {
@@ -176,7 +177,7 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
         }
     }
 
-    /// Returns the timers that are set. After a change of the clock, their events come at the wrong time.
+    /// Returns the timers that are set. After the clock changes, their queued events are due at the wrong time.
     pub(super) fn pending(&self) -> impl Iterator<Item = (T, Instant)> + '_ {
         self.alarms.iter().filter_map(|alarm| Some((alarm.timer, alarm.at?)))
     }

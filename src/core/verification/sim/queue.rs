@@ -3,8 +3,8 @@
 use std::cmp::Reverse;
 use std::collections::BinaryHeap;
 
-/// The number of low bits of a key that hold the item's slot. Above them are the count of items pushed so
-/// far, and then the time.
+/// The number of low bits of a key that hold the item's slot. The bits above them hold the count of items pushed so
+/// far, and the highest bits hold the time.
 const SLOT_BITS: u32 = 24;
 const SLOT_MASK: u128 = (1 << SLOT_BITS) - 1;
 /// The maximum length of `soon`, which is searched linearly.
@@ -12,9 +12,9 @@ const SOON_MAX: usize = 32;
 
 /// A priority queue of `T`. Only keys are moved; the items themselves stay in slots, which are reused.
 pub(super) struct EventQueue<T> {
-    /// The keys that are smaller than all keys in `later`, in descending order. Most events are messages that
-    /// arrive before the next timer or fault. In the heap, each would be sifted up past those later events,
-    /// and push them back down.
+    /// The keys that are smaller than all keys in `later`, in descending order. This is a fast path, because most
+    /// events are messages that arrive before the next timer or fault. In the heap, each such message would be sifted
+    /// up past those later events and push them back down.
     soon: Vec<u128>,
     later: BinaryHeap<Reverse<u128>>,
     slots: Vec<Option<T>>,
@@ -37,8 +37,8 @@ impl<T> EventQueue<T> {
         });
         self.slots[slot as usize] = Some(item);
         self.pushed += 1;
-        // One comparison of integers orders by time and then by the count. The count is unique, so the slot
-        // never decides.
+        // With this layout, one integer comparison orders keys by time and then by push count. The count is unique, so
+        // the slot never affects the order.
         let key = u128::from(at) << 64 | u128::from(self.pushed << SLOT_BITS | u64::from(slot));
         // All keys in `soon` must stay below all in `later`.
         if self.later.peek().is_some_and(|Reverse(first)| *first < key) {
@@ -53,7 +53,7 @@ impl<T> EventQueue<T> {
         }
         self.soon[position] = key;
         if self.soon.len() > SOON_MAX {
-            // The greatest key is moved, so the others are still below all keys in `later`.
+            // Move the greatest key to `later`, so that the keys left in `soon` are still below all keys in `later`.
             self.later.push(Reverse(self.soon.remove(0)));
         }
     }

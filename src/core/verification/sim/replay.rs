@@ -54,7 +54,7 @@ where
     }
 }
 
-/// Returns the first rows from step `before` on that differ.
+/// Returns the first pair of rows that differ, starting at step `before`.
 fn part(before: u64, one: &Trace, two: &Trace) -> Divergence {
     let rows = |trace: &Trace| trace.rows().filter(|row| row.step >= before).cloned().collect::<Vec<_>>();
     let (one, two) = (rows(one), rows(two));

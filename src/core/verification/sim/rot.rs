@@ -13,15 +13,14 @@ const SHARE: f64 = 0.5;
 impl FaultPlan {
     /// Adds bit rot to a plan of `members` processes that heals a core of them.
     ///
-    /// A process with a corrupt write-ahead log never starts again, so only processes outside the core are
-    /// affected, each with a probability of one half: the core must make progress in the end. Half of the
-    /// time a crash follows soon, because only a restart detects the damage. A plan that heals no core, or
-    /// all processes, stays unchanged.
+    /// A process with a corrupt write-ahead log never starts again, and the core must make progress in the end. So only
+    /// processes outside the core are affected, each with a probability of one half. Half of the time a crash follows
+    /// soon, because only a restart detects the damage. A plan stays unchanged if it heals no core, or if it heals all
+    /// processes.
     pub fn add_rot(&mut self, members: u64, horizon: Duration, seed: u64) {
         let mut random = Random::new(seed);
         for node in self.spared(members) {
-            // Each process has its own random stream, so that the draws of one leave those of the others
-            // unchanged.
+            // Each process has its own random stream, so that its draws do not affect the other processes.
             let mut random = random.split();
             if random.unit() < SHARE {
                 self.rot_one(node, horizon, &mut random);

@@ -21,8 +21,8 @@ pub struct WorldSettings {
     pub clock: ClockSettings,
     /// The time from an event to the requests that the application makes because of it. Default: zero.
     pub apply: Latency,
-    /// The interval at which a process polls for inputs, rounded up to a power of two in nanoseconds, so that
-    /// several inputs may be due at once. Zero: each input is handled at once. Default 16 µs.
+    /// The interval at which a process polls for inputs, rounded up to a power of two in nanoseconds. Polling lets
+    /// several inputs be due at the same time. If zero, each input is handled immediately. Default 16 µs.
     pub poll: Duration,
     /// The maximum number of inputs that a process handles before `flush`. Each batch draws its limit from 1
     /// to this number. Default 8.

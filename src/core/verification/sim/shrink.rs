@@ -6,9 +6,8 @@
 //! first, by halves (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002), then
 //! reduce the remaining values.
 //!
-//! A change is kept only if the run fails no later than before, so the time to the failure only decreases. It
-//! is also bisected: all faults are moved earlier together, and faults that begin after the failure are
-//! removed.
+//! A change is kept only if the run fails no later than before, so the time to the failure only decreases. That time is
+//! also bisected: all faults are moved earlier together, and faults that begin after the failure are removed.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -61,7 +60,7 @@ pub fn shrink(
         trials: 0,
         stopped: false,
         tried: BTreeSet::new(),
-        // Seeded by the plan, so that the same failure always shrinks to the same result.
+        // Seed the generator from the plan, so that the same failure always shrinks to the same result.
         random: Random::new(of_debug(&plan.faults)),
     };
     if !shrinker.try_plan(shrinker.plan.clone(), length) {
@@ -119,11 +118,11 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         self.round();
     }
 
-    /// Tries a plan for at most `within`. If the plan fails in the same way, it replaces the current plan,
-    /// and the result is true.
+    /// Runs a plan for at most `within`. If it fails in the same way, makes it the current plan and returns true.
     fn try_plan(&mut self, plan: FaultPlan, within: Duration) -> bool {
         let digest = of_debug(&(&plan, within));
-        // A run is a function of its plan, and the passes propose the same plans in each round.
+        // Skip plans that were already tried. A run is a function of its plan, and the passes propose the same plans in
+        // each round.
         if self.stopped || self.tried.contains(&digest) {
             return false;
         }
@@ -191,8 +190,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
             for fault in &mut plan.faults {
                 fault.start = Instant::from_nanos(part(fault.start.as_nanos(), eighths));
             }
-            // The trial gets an eighth more time than the scaled faults need, but always less than before, or
-            // nothing is gained.
+            // The trial gets an eighth more time than the scaled faults need. It always gets less time than the current
+            // run, because otherwise nothing would be gained.
             let within = Duration::from_nanos(part(nanos(self.length), (eighths + 1).min(7)));
             self.try_plan(plan, within);
         }
@@ -206,7 +205,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         while index < self.plan.faults.len() && !self.stopped {
             let before = index.checked_sub(1).map_or(0, |last| self.plan.faults[last].start.as_nanos());
             let gap = self.plan.faults[index].start.as_nanos() - before;
-            // The greatest step comes first. Gaps below a millisecond are not worth a trial.
+            // Try the largest reduction first. Gaps below a millisecond are not worth a trial.
             for eighths in [8, 7, 6, 4, 2] {
                 if gap < 1_000_000 || self.moves(index, part(gap, eighths)) {
                     break;
@@ -225,8 +224,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         self.tries(plan)
     }
 
-    /// Removes many random faults at once. If each fault shifts the moment of the failure a little, no single
-    /// fault can be removed, but half of the faults may still lead to a similar moment.
+    /// Removes many random faults at once. If each fault shifts the timing of the failure a little, no single fault can
+    /// be removed, but half of the faults may still lead to similar timing.
     fn thin(&mut self) {
         for attempt in 0..RANDOM_TRIALS {
             if self.stopped || self.plan.faults.len() <= FEW {
@@ -240,16 +239,16 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         }
     }
 
-    /// Draws new start times. Most failures need certain faults and an unlucky moment, and with other start
-    /// times such a moment may come sooner. Each trial must fail within three quarters of the current time.
+    /// Draws new start times. Most failures need certain faults plus unlucky timing, and with other start times such
+    /// timing may occur sooner. Each trial must fail within three quarters of the current time to failure.
     fn shuffle(&mut self) {
         for attempt in 0..RANDOM_TRIALS {
             if self.stopped || self.length < AT_ONCE {
                 return;
             }
             let mut plan = self.plan.clone();
-            // More faults make an unlucky moment more likely, whether drawn from the current plan or the
-            // original one.
+            // More faults make unlucky timing more likely, so some attempts draw new faults from the current plan or
+            // from the original one.
             match attempt % 4 {
                 1 => plan.faults = self.draw(&plan.faults),
                 3 => plan.faults = self.draw(&self.original.faults.clone()),
@@ -270,7 +269,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         }
     }
 
-    /// Draws `DRAWN` faults from the list, with repetitions, each under a key of its own.
+    /// Draws `DRAWN` faults from the list, with replacement, and gives each its own key.
     fn draw(&mut self, from: &[Fault]) -> Vec<Fault> {
         if from.is_empty() {
             return Vec::new();
@@ -284,7 +283,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         for index in 0..self.plan.faults.len() {
             loop {
                 let fault = &self.plan.faults[index];
-                // The time after the failure is irrelevant, so even an endless fault is short after one step.
+                // Cap the length at the time of the failure, since later time is irrelevant. That way even an endless
+                // fault is short after one step.
                 let left = (Instant::ZERO + self.length).since(fault.start);
                 let shorter = fault.length.min(left) / 2;
                 if self.stopped
@@ -338,8 +338,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         for (fault, key) in plan.faults.iter_mut().zip(1..) {
             fault.key = key;
         }
-        // A new key changes what a fault draws, so the failure may be lost. Then the keys are tried one by
-        // one.
+        // A new key changes a fault's random draws, so the failure may disappear. In that case the keys are replaced
+        // one at a time.
         if self.tries(plan) {
             return;
         }
@@ -386,7 +386,7 @@ fn simpler_kinds(kind: &FaultKind) -> Vec<FaultKind> {
         FaultKind::Drop { on, rate } if *rate < 1.0 || *on != Links::ALL => {
             vec![FaultKind::Drop { on: *on, rate: 1.0 }]
         }
-        // A damaged message is refused, so a loss does the same and is easier to understand.
+        // A damaged message is refused, so dropping the message has the same effect and is easier to understand.
         FaultKind::Corrupt { on, rate } if *rate < 1.0 => vec![FaultKind::Drop { on: *on, rate: 1.0 }],
         FaultKind::Duplicate { on, rate } if *rate < 1.0 => vec![FaultKind::Duplicate { on: *on, rate: 1.0 }],
         _ => Vec::new(),

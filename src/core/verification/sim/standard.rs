@@ -1,9 +1,9 @@
 //! The common parts of the standard simulations: clients, an operator, and checkers for any protocol that
 //! contains Raft.
 //!
-//! There are five members, three clients, ten keys, and a hundred operations per second in all. The seed switches
-//! each kind of fault and of operation on or off. At the horizon a drawn quorum heals permanently while the other
-//! members stay broken, and the quorum must make progress. `tests/scenarios` draws the settings from a seed.
+//! There are five members, three clients, ten keys, and a hundred operations per second in total. The seed switches
+//! each kind of fault and each kind of operation on or off. At the horizon a random quorum heals permanently while the
+//! other members stay broken, and the quorum must make progress. `tests/scenarios` draws the settings from a seed.
 
 mod fingerprint;
 mod keys;
@@ -30,8 +30,8 @@ pub const EPILOGUE: Duration = Duration::from_secs(10);
 /// The longest time for which the healed quorum may go without an acknowledged write.
 pub const PROGRESS_BOUND: Duration = Duration::from_secs(6);
 
-/// A map from process ids to values. Watchers look up a value after each batch of inputs, and a simulation's
-/// ids are small, so they serve as indexes into a vector.
+/// A map from process ids to values, stored as a vector indexed by id. Watchers look up a value after each batch of
+/// inputs, and a simulation's ids are small enough to serve as indexes.
 #[derive(Clone, Debug)]
 struct ByProcess<T>(Vec<Option<T>>);
 

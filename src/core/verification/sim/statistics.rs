@@ -20,7 +20,7 @@ pub struct WorldStatistics {
     /// Messages that a fault affected: they were lost, duplicated, damaged or delayed, or their receiver was
     /// down or paused.
     pub disturbed: u64,
-    /// Inputs of processes that were down, and messages to processes that do not exist.
+    /// Inputs for processes that were down, and messages to processes that do not exist.
     pub astray: u64,
     /// Records that were appended to write-ahead logs.
     pub records: u64,

@@ -47,8 +47,8 @@ pub trait Fingerprint: Protocol {
         of_hash(answer)
     }
 
-    /// Returns the role that a process has from now on, if the event announces a role. Roles serve diagrams
-    /// and are not part of the digest.
+    /// Returns the process's new role, if the event announces one. Roles are used only for diagrams and are not part of
+    /// the digest.
     fn part(event: &Self::Event) -> Option<ProcessRole> {
         let _ = event;
         None
@@ -265,8 +265,8 @@ pub struct Row {
     pub sent: Option<Instant>,
     /// The new role of the process, in a row of the kind [`TraceVerb::Become`].
     pub part: Option<ProcessRole>,
-    /// The event as text. Empty unless the simulation records all events; only the beginning and the end of a
-    /// fault always have a text.
+    /// The event as text. It is empty unless the simulation records all events, except that the beginning and the end
+    /// of a fault always have a text.
     pub text: String,
 }
 
@@ -309,7 +309,8 @@ pub struct Trace {
 impl Trace {
     pub(super) fn new(kept: usize, recording: bool) -> Self {
         Self {
-            // The limit may be millions of rows, which a short simulation never fills.
+            // Cap the initial capacity, because the limit may be millions of rows, which a short simulation never
+            // reaches.
             rows: Vec::with_capacity(if recording { 0 } else { kept.min(1024) }),
             oldest: 0,
             kept,
@@ -346,7 +347,7 @@ impl Trace {
         if self.recording || self.rows.len() < self.kept {
             return self.rows.push(row);
         }
-        // There is no such row if the trace keeps none.
+        // There is no oldest row if the trace keeps no rows at all.
         if let Some(old) = self.rows.get(self.oldest) {
             if old.verb.lasts() {
                 self.retain_state(old.clone());
@@ -372,7 +373,7 @@ impl Trace {
                 }
                 return;
             }
-            // A start or a crash makes the process's earlier rows obsolete: its role does not survive either.
+            // A start or a crash makes the process's earlier rows obsolete, including the row with its role.
             TraceVerb::Start | TraceVerb::Crash => {
                 self.before.retain(|other| other.node.is_none() || other.node != row.node);
             }

@@ -49,7 +49,7 @@ pub struct World<
     active: BTreeMap<usize, FaultKind>,
     sync: Draw,
     apply: Draw,
-    /// A process polls for inputs only at times that equal `phases[node]` in the bits of this mask.
+    /// A process polls for inputs only at times that match `phases[node]` in the bits that this mask selects.
     poll_mask: u64,
     phases: Vec<u64>,
     batch_max: u64,
@@ -112,7 +112,8 @@ enum WorldEvent<P: Protocol, M: Medium<P>> {
 
 /// Request ids from this value on belong to requests of the applications.
 const HOST: u64 = 1 << 63;
-/// The flags in a byte of `requests`: the request was made by [`World::request`]; the request was answered.
+/// The flags in a byte of `requests`. `DIRECT` means that the request was made by [`World::request`], and `ANSWERED`
+/// that it was answered.
 const DIRECT: u8 = 1;
 const ANSWERED: u8 = 4;
 
@@ -137,8 +138,8 @@ enum RandomStream {
 
 fn stream(seed: u64, stream: RandomStream, key: u64) -> Random {
     let word = mix(seed ^ (stream as u64).wrapping_mul(GOLDEN));
-    // Streams are derived from their keys and not from each other, so no draw depends on how many were made
-    // for another purpose.
+    // Each stream is derived from its key, not from another stream, so no draw depends on how many draws were made for
+    // another purpose.
     Random::new(mix(word ^ key.wrapping_mul(0xd6e8_feb8_6659_fd93))).split()
 }
 
@@ -200,7 +201,7 @@ where
     ) -> Self {
         let seed = settings.seed;
         let members = settings.members;
-        // A power of two, so that rounding a time up to the next poll takes a mask and no division.
+        // Round the interval up to a power of two, so that finding the next poll needs only a mask and no division.
         let poll_mask = nanos(settings.poll).checked_next_power_of_two().unwrap_or(1) - 1;
         let mut world = Self {
             seed,
@@ -289,7 +290,7 @@ where
         self.failure.clone().map_or(Ok(()), Err)
     }
 
-    /// Makes a final check of the watcher, and returns the first violation if there is any.
+    /// Runs the final check `last` on the watcher, and returns the first violation if there is one.
     pub fn finish(
         &mut self,
         last: impl FnOnce(&W, Instant) -> Result<(), Violation>,
@@ -349,8 +350,8 @@ where
     pub fn pause(&mut self, node: NodeId) {
         if let Some(index) = self.index(node) {
             let kind = FaultKind::Pause { node };
-            // Only the trace gets the row, for diagrams. The digest shows the pause by the inputs that it
-            // delays.
+            // The row goes only into the trace, for diagrams. The digest reflects the pause through the inputs that the
+            // pause delays.
             self.record_row(TraceVerb::Begin, None, Some(node), kind.number() as u64, None, &kind);
             self.apply_fault(index, &kind);
         }
@@ -369,7 +370,7 @@ where
         }
     }
 
-    /// Starts a fault without an end now. [`World::heal`] ends it if it is a partition of any kind.
+    /// Starts a fault now that lasts indefinitely. If it is a partition of any kind, [`World::heal`] ends it.
     pub fn cut(&mut self, kind: FaultKind) {
         let fault_index = self.plan.faults.len();
         self.plan.push(Fault::new(Instant::from_nanos(self.now) - Instant::ZERO, Fault::FOR_EVER, kind));
@@ -377,7 +378,7 @@ where
         self.begin_fault(fault_index);
     }
 
-    /// Ends all active partitions that have no end of their own.
+    /// Ends all active partitions that have no scheduled end.
     pub fn heal(&mut self) {
         for fault_index in 0..self.plan.faults.len() {
             let fault = &mut self.plan.faults[fault_index];
@@ -386,12 +387,12 @@ where
                 FaultKind::Partition { .. } | FaultKind::OneWay { .. } | FaultKind::Bridge { .. }
             );
             if parts && fault.start.as_nanos() <= self.now && fault.end() == Instant::NEVER {
-                // The plan gets the real length, so that a replay of the plan heals at the same time.
+                // Record the actual length in the plan, so that a replay of the plan heals at the same time.
                 fault.length = Instant::from_nanos(self.now) - fault.start;
                 if self.active.contains_key(&fault_index) {
                     self.end_fault(fault_index);
                 } else {
-                    // Its beginning is due but still in the queue, and the end must come after it.
+                    // The fault's begin event is due but still in the queue, so the end event must be queued behind it.
                     self.schedule(self.now(), WorldEvent::End(fault_index as u32));
                 }
             }

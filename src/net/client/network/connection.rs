@@ -27,8 +27,8 @@ const LOOK_EVERY: Duration = Duration::from_millis(150);
 const SILENT: Duration = Duration::from_millis(300);
 /// The upper bound of [`NetworkTask::lag`], by which a slow member extends the client's waits.
 const LAG_MAX: Duration = Duration::from_secs(2);
-/// The minimum that replaces [`SILENT`] while a large request is in flight: a few lost packets stall a busy
-/// connection for a second or two, and a move would restart the upload.
+/// The minimum silence that the client tolerates while a large request is in flight, in place of [`SILENT`]. A few lost
+/// packets can stall a busy connection for a second or two, and moving to another member would restart the upload.
 const SILENT_UPLOADING: Duration = Duration::from_secs(3);
 /// The longest interval between leader queries. The interval grows while requests wait, because thousands of
 /// clients may wait for one lock.
@@ -56,7 +56,7 @@ pub(super) enum Disconnect {
     Closed,
     /// The connection has ended.
     Lost,
-    /// The client moves to another member, to which this connection is established already.
+    /// The client moves to another member, over this already established connection.
     Moved(Box<OpenConnection>),
 }
 
@@ -88,7 +88,8 @@ impl NetworkTask {
         let mut looked = Instant::ZERO;
         // A member closes connections that have been silent for `rpc::SILENCE_MAX`.
         let mut ping = now() + rpc::PING_EVERY;
-        // Set while a leader query is unanswered: when it was sent, or when bytes last arrived since.
+        // Set while a leader query is unanswered. Holds the time when the query was sent, or when bytes last arrived if
+        // that is later.
         let mut asked: Option<Instant> = None;
         // When the last leader query was sent, and the grace that the client has asked for.
         let (mut sent, mut requested_grace) = (Instant::ZERO, Duration::ZERO);
@@ -98,7 +99,7 @@ impl NetworkTask {
         // Whether the connection is new or the task was woken since the last check. An idle client sends no
         // leader queries.
         let mut fresh = true;
-        // Whether the member has answered that it stops.
+        // Whether the member has answered that it is stopping.
         let mut stopping = false;
         loop {
             if stopping {
@@ -140,7 +141,7 @@ impl NetworkTask {
                 out.ping(None);
             }
             let look = looked + self.look_every(asked.is_some(), time);
-            // The wake-up time stays the same between requests, because an earlier timer costs a system call.
+            // Keep the wake-up time unchanged between requests, because moving the timer earlier costs a system call.
             let wake = if self.waiting.is_empty() && look <= time { ping } else { look.min(ping) };
             let wake = self.next_deadline(wake.min(search));
             tokio::select! {
@@ -150,10 +151,10 @@ impl NetworkTask {
                     if read.is_err() {
                         return Disconnect::Lost;
                     }
-                    // The answer may be behind a large reply, or the member is still receiving a large
-                    // request.
+                    // Restart the silence timer. The answer to the leader query may be queued behind a large reply, or
+                    // the member may still be receiving a large request.
                     asked = asked.map(|_| now());
-                    // The member lives, so the search for another one ends. A move to the leader goes on.
+                    // The member is alive, so stop searching for another member. A move to the leader continues.
                     if std::mem::take(&mut is_suspect) {
                         moving = None;
                     }
@@ -189,8 +190,8 @@ impl NetworkTask {
                                 }
                                 self.search.note_members(hello.id, &reply);
                                 if moving.is_none() {
-                                    // After a move, a large value that is on its way is sent again, so the
-                                    // client moves only if it must.
+                                    // A move would resend a large value that is in flight, so during an upload the
+                                    // client moves only if the member is shutting down.
                                     let leader = self.leader_elsewhere(hello, reply);
                                     moving =
                                         leader.filter(|_| is_closing || self.uploading_since().is_none());
@@ -205,8 +206,8 @@ impl NetworkTask {
                     Ok(None) => break,
                 }
             }
-            // Until the history is confirmed, new requests only wait: their stamps and leases might be those
-            // of other clients.
+            // Until the history is confirmed, new requests are queued but not sent, because their stamps and leases
+            // might belong to other clients.
             let first = self.next;
             if !self.take_asks() {
                 if self.is_known {
@@ -224,9 +225,8 @@ impl NetworkTask {
         }
     }
 
-    /// Handles the member's reply about the current revision. If the cluster has the history that this client
-    /// has seen, sends all waiting requests; if the reply does not say, asks again. Returns `false` if the
-    /// history differs.
+    /// Handles the member's reply about the current revision. If the cluster has the history that this client has seen,
+    /// sends all waiting requests. If the reply is inconclusive, asks again. Returns `false` if the history differs.
     async fn handle_revision(&mut self, out: &ConnectionWriter, history: MemberResult) -> bool {
         match self.shared.judge_history(history) {
             Some(true) => {
@@ -250,8 +250,9 @@ impl NetworkTask {
         (waited.max(self.lag) / 2).clamp(LOOK_EVERY, LOOK_MAX)
     }
 
-    /// Learns the members' addresses from `reply`. Returns an attempt to connect to the leader, if another
-    /// member leads, or to any other address, if the member has known of no leader twice in a row.
+    /// Learns the members' addresses from `reply`, and returns a connection attempt if the client should move. If
+    /// another member is the leader, the attempt goes to that leader. If the member has reported no leader twice in a
+    /// row, the attempt goes to any other address.
     fn leader_elsewhere(&mut self, here: &Hello, reply: MemberResult) -> Option<DialFuture> {
         let Ok(MemberAnswer::Members { leader, members, .. }) = reply else { return None };
         if self.endpoints.stays {
@@ -259,8 +260,8 @@ impl NetworkTask {
         }
         let known = members.iter().filter(|member| !member.address.is_empty());
         let addresses: Vec<String> = known.map(|member| member.address.clone()).collect();
-        // A member that still waits for the others at its first start lists no members. The known addresses
-        // are kept then.
+        // On its first start, a member lists no members while it waits for the others. Keep the known addresses in that
+        // case.
         if !addresses.is_empty() {
             self.addresses = addresses;
         }
@@ -271,8 +272,8 @@ impl NetworkTask {
                 return None;
             }
             Some(leader) => members.into_iter().find(|member| member.id == leader)?.address,
-            // The first time, an election may be under way. The second time, this member may be cut off from
-            // the majority that has a leader.
+            // The first report of no leader may mean that an election is in progress. A second report may mean that
+            // this member is cut off from a majority that has a leader.
             None => {
                 self.leaderless += 1;
                 let missing = if members.is_empty() {
@@ -284,7 +285,7 @@ impl NetworkTask {
                 if self.leaderless < 2 {
                     return None;
                 }
-                // A random address, because a fixed choice might always hit a dead one.
+                // Pick a random address, because a fixed choice might always hit a dead member.
                 let others: Vec<_> = self.addresses.iter().filter(|it| **it != here.address).collect();
                 (*others.get(self.random.below(others.len().max(1) as u64) as usize)?).clone()
             }
@@ -316,8 +317,8 @@ impl NetworkTask {
         }
     }
 
-    /// Returns after how much silence the client looks for another member, if it last heard from this one at
-    /// `heard`.
+    /// Returns how long a silence the client tolerates before it looks for another member. `heard` is when it last
+    /// heard from the current member.
     fn silence_max(&self, heard: Instant) -> Duration {
         // A move restarts a large upload, so the client waits as long as the upload has taken so far. The
         // total is then at most twice the optimum.
@@ -345,8 +346,8 @@ impl ConnectionWriter {
         if asks.is_empty() {
             return;
         }
-        // If the queue is full, the frame is dropped and its requests fail at their deadlines. The client is
-        // about to leave such a member anyway, because it reads nothing.
+        // If the queue is full, the frame is dropped and its requests fail at their deadlines. A full queue means that
+        // the member is not reading, so the client is about to leave that member anyway.
         self.out.push(priority, |out| {
             frame::write_in(self.version, ASKS, 0, out, |payload| asks.encode(payload));
         });
@@ -360,7 +361,7 @@ impl ConnectionWriter {
             query: StoreQuery::Range(range).to_bytes(),
             consistency: Consistency::Lease,
         };
-        // Renewals wait for the answer, so a busy leader must get the time to give one.
+        // Use a long timeout. Lease renewals wait for this answer, so even a busy leader must have time to give it.
         self.write(Priority::Urgent, &[RequestEnvelope { id: REVISION_REQUEST_ID, timeout: LOOK_MAX, ask }]);
     }
 

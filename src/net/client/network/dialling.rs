@@ -21,7 +21,7 @@ use crate::system::{locked, now};
 const DIAL_MAX: Duration = Duration::from_secs(8);
 /// The delay between dialling one endpoint and dialling the next.
 const STAGGER: Duration = Duration::from_millis(4);
-/// The back-off after all endpoints have failed: its initial value and its maximum.
+/// The initial and the maximum back-off after all endpoints have failed.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 /// A warning is logged once a request has waited this long for any member. Requests that fail sooner give the
@@ -49,7 +49,7 @@ pub(super) struct OpenConnection {
     _mark: MarkedDescriptor,
 }
 
-/// An attempt to connect that is under way.
+/// An in-progress attempt to connect.
 pub(super) type DialFuture = Pin<Box<dyn Future<Output = Result<OpenConnection, HandshakeError>> + Send>>;
 
 impl NetworkTask {
@@ -86,12 +86,12 @@ impl NetworkTask {
                 }
                 self.expire();
             }
-            // A single member may be misconfigured, so the client gives up only if all refuse it.
+            // A single member may be misconfigured, so the client gives up only if all members refuse it.
             if refusals == self.addresses.len() {
                 self.give_up_all(&ReplicaError::Unauthorized(why));
             } else if is_first && self.waits && full == self.addresses.len() {
-                // A client that was connected before waits for a free slot instead, so that its watches
-                // continue.
+                // Only a client's first connection fails this way. A client that was connected before waits for a free
+                // slot instead, so that its watches continue.
                 self.give_up_all(&ReplicaError::Overloaded { limit: CLIENTS_LIMIT.into() });
             } else if self.waits {
                 let first = self.waiting.first_key_value();
@@ -101,8 +101,8 @@ impl NetworkTask {
             } else {
                 self.give_up_all(&ReplicaError::TimedOut);
             }
-            // Members may have replaced the addresses that the user gave. The user's addresses are tried
-            // again too, because those from the members may be gone for good.
+            // Addresses learned from the members may have replaced those that the user gave. Try the user's addresses
+            // again too, because the learned addresses may be gone for good.
             for address in &self.endpoints.addresses {
                 if !self.addresses.contains(address) {
                     self.addresses.push(address.clone());
@@ -132,8 +132,8 @@ impl NetworkTask {
         }
     }
 
-    /// Dials these addresses, each [`STAGGER`] after the one before. An address is not waited for before the
-    /// next is dialled: leases may have only milliseconds to be attached to a new connection.
+    /// Dials these addresses, each [`STAGGER`] after the previous one. It does not wait for one attempt to finish
+    /// before starting the next, because there may be only milliseconds to attach the leases to a new connection.
     fn dial_all(&self, addresses: &[String]) -> JoinSet<Result<OpenConnection, (String, HandshakeError)>> {
         let mut dialling = JoinSet::new();
         for (position, address) in addresses.iter().cloned().enumerate() {
@@ -185,15 +185,15 @@ pub(super) async fn dial(
     timeout: Duration,
 ) -> Result<OpenConnection, HandshakeError> {
     if let Some(secret) = &endpoints.secret {
-        // If reloading fails, the previous secret is used. If that is out of date, the members refuse it.
+        // If reloading fails, the previous secret is used. If that secret is out of date, the members refuse it.
         let _ = secret.reload(ConnectionParty::Client);
     }
     let begun = now();
     let (first, fallback) = Protection::of_client(address, endpoints.tls.as_ref(), endpoints.secret.as_ref());
     let reach = first.dial_or(fallback, |protection, secret| async move {
         let mut stream = protection.connect(address).await?;
-        // A forked child's copy of the socket would keep the connection, and so the locks, after this process
-        // has died.
+        // Mark the socket so that a forked child closes its copy. Otherwise the copy would keep the connection open,
+        // and the locks held, after this process has died.
         let mark = MarkedDescriptor::of(stream.tcp());
         let own = Hello {
             party: ConnectionParty::Client,

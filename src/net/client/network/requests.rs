@@ -1,4 +1,4 @@
-//! The requests that wait for answers: sending, repeating and expiring them.
+//! Sends, resends and expires the requests that are waiting for answers.
 
 use std::time::Duration;
 
@@ -34,7 +34,7 @@ const WAITING_MAX: usize = 1 << 17;
 const FRAME_BYTES: usize = 1 << 20;
 /// Requests of at least this many bytes are not resent merely to move to the leader.
 const LARGE: usize = 64 << 10;
-/// The id of the requests for whose replies no caller waits.
+/// The id for requests whose replies no caller waits for.
 pub(super) const UNAWAITED: u64 = u64::MAX - 1;
 /// The first frame version in which a watch gets more than one reply.
 const WATCHES: u16 = 2;
@@ -50,10 +50,10 @@ impl WaitingRequest {
         matches!(self.hears, AnswerListener::Each(..))
     }
 
-    /// When the client gives the request up.
+    /// When the client gives up on the request.
     fn due(&self) -> Instant {
-        // A sent request waits a little longer: the member's reply at the deadline may confirm that it had no
-        // effect, which the client alone cannot know.
+        // A request that was sent waits a little longer, because the member's reply at the deadline may confirm that
+        // the request had no effect. The client cannot know that by itself.
         if self.sent > 0 { self.deadline + SLACK } else { self.deadline }
     }
 
@@ -62,7 +62,8 @@ impl WaitingRequest {
         sent > 0 && !self.ask.only_reads()
     }
 
-    /// Fails a request that has got no reply: with `error` if it certainly had no effect.
+    /// Fails a request that got no reply. The failure is `error` if the request certainly had no effect, and `Unknown`
+    /// otherwise.
     fn give_up(self, error: ReplicaError) {
         let error = if self.may_have_happened(self.sent) { ReplicaError::Unknown } else { error };
         self.hears.last(Err(error));
@@ -100,8 +101,8 @@ impl NetworkTask {
         self.waiting.values().find(large).map(|pending| pending.asked)
     }
 
-    /// Whether the client may move to another member: not while a request is under way that must not be
-    /// repeated.
+    /// Whether the client may move to another member. It may not while a request that must not be repeated is in
+    /// flight.
     pub(super) fn may_move(&self) -> bool {
         self.waiting.values().all(|pending| pending.sent == 0 || pending.ask.is_repeatable())
     }
@@ -126,8 +127,7 @@ impl NetworkTask {
             self.waiting.insert(self.next, pending);
             self.next += 1;
         }
-        // Watches are ended after the new requests are taken, because one may be opened and closed in the
-        // same batch.
+        // End watches only after taking the new requests, because a watch may be opened and closed in the same batch.
         for number in unwatched {
             let Some(id) = self.watches.remove(&number) else { continue };
             // The member knows only those watches whose requests were sent.
@@ -143,15 +143,15 @@ impl NetworkTask {
         // Commands keep their order, and all other requests overtake them, so that a lease can be renewed
         // between two large values.
         let mut commands = Vec::new();
-        // Watches end first, so that they make room for new ones.
+        // Send the unwatch requests first, so that they make room for new watches.
         let unwatch =
             |id| RequestEnvelope { id: UNAWAITED, timeout: Duration::MAX, ask: MemberRequest::Unwatch(id) };
         let mut asks: Vec<_> = self.unwanted.drain(..).map(unwatch).collect();
         let (mut ask_bytes, mut command_bytes) = (0, 0);
         for id in ids {
             let Some(pending) = self.waiting.get_mut(&id) else { continue };
-            // A member closes the connection after a request that it does not know, so such a request fails
-            // here. On this error a watcher asks for each batch instead of subscribing.
+            // A member closes the connection when it gets a request that it does not know, so fail such a request
+            // locally. On this error, a watcher falls back from subscribing to requesting each batch.
             let is_report = matches!(pending.ask, MemberRequest::Report(_));
             if (pending.is_watch() && out.version < WATCHES) || (is_report && out.version < REPORTS) {
                 if let Some(pending) = self.remove(id) {
@@ -160,8 +160,7 @@ impl NetworkTask {
                 continue;
             }
             pending.sent += 1;
-            // The end of a session counts as a command, because it must not overtake the commands of the
-            // session.
+            // Closing a session counts as a command, because it must not overtake the session's commands.
             let (priority, queue, bytes) =
                 if matches!(pending.ask, MemberRequest::Command { .. } | MemberRequest::CloseSession(_)) {
                     (Priority::Bulk, &mut commands, &mut command_bytes)
@@ -224,13 +223,14 @@ impl NetworkTask {
     /// Fails the requests that were sent over the ended connection and must not be repeated. Their outcomes
     /// are unknown.
     pub(super) fn fail_unrepeatable_requests(&mut self) {
-        // A watch may have received events. Only its watcher knows from which revision to continue.
+        // Watches fail too. A watch may have received events, and only its watcher knows from which revision to
+        // continue.
         let ends = |pending: &WaitingRequest| {
             pending.sent > 0 && (pending.is_watch() || !pending.ask.is_repeatable())
         };
         let gone: Vec<u64> =
             self.waiting.iter().filter(|(_, pending)| ends(pending)).map(|(id, _)| *id).collect();
-        // Subscriptions end with their connection, so the next member need not be told.
+        // Subscriptions end with their connection, so the next member need not be told to cancel them.
         self.unwanted.clear();
         for id in gone {
             if let Some(pending) = self.remove(id) {

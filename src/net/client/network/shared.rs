@@ -67,7 +67,7 @@ impl SharedConnection {
 
     /// Sets the sockets to which leases are attached from now on.
     pub(super) fn publish(&self, chosen: Option<ChosenSockets>) {
-        // The observer asks for the sockets, so it is called without their lock.
+        // Call the observer without holding the lock on the sockets, because the observer reads the sockets.
         let has_changed = locked(&self.sockets).choose(chosen);
         if has_changed {
             self.notify_observer();
@@ -88,8 +88,7 @@ impl SharedConnection {
         }
     }
 
-    /// Whether the cluster has the history that this client has seen. Returns `None` if the reply does not
-    /// say.
+    /// Whether the cluster has the history that this client has seen. Returns `None` if the reply is inconclusive.
     pub(super) fn judge_history(&self, reply: MemberResult) -> Option<bool> {
         let Ok(MemberAnswer::Queried(answer)) = reply else { return None };
         let answer = store::StoreAnswer::from_bytes(answer, store::VERSION).ok()?;

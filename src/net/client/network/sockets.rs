@@ -41,8 +41,8 @@ struct SocketState {
     ran: Instant,
     /// The grace that the member has granted for this connection.
     grace: Duration,
-    /// When the connection ended, once the client has closed the socket. The descriptor is invalid from then
-    /// on.
+    /// The time at which the connection ended. It is set when the client closes the socket, and the descriptor is
+    /// invalid from then on.
     closed: Option<Instant>,
     is_direct: bool,
     /// Whether the member is known to have closed its end first. If so, it never reports the disconnect as a
@@ -61,8 +61,8 @@ pub(super) struct ChosenSockets {
 
 /// A connection whose socket is among the client's [`Sockets`].
 pub(super) struct TrackedConnection {
-    /// Declared first, so that it is dropped first: the kernel knows when a connection ended only while its
-    /// socket is open.
+    /// This field is declared first so that it is dropped first, because the kernel knows when a connection ended only
+    /// while its socket is still open.
     pub(super) socket: TrackedSocket,
     pub(super) open: OpenConnection,
 }
@@ -76,14 +76,14 @@ pub(super) struct TrackedSocket {
 
 /// How often the client checks whether a replaced socket can be closed.
 pub(super) const LINGER_EVERY: Duration = Duration::from_secs(2);
-/// A task that has not run for this long treats its connection as lost. It is one ping interval shorter than
-/// the member's timeout, because the last message may have been sent that long before the task last ran.
+/// A task that has not run for this long treats its connection as lost. The value is one ping interval shorter than the
+/// member's timeout, because the last message may have been sent up to one ping interval before the task last ran.
 const STALL_MAX: Duration = Duration::from_secs(rpc::SILENCE_MAX.as_secs() - rpc::PING_EVERY.as_secs());
 /// The resolution with which the client records when its tasks last ran.
 const RAN_EVERY: Duration = Duration::from_millis(1);
 
 impl Sockets {
-    /// Notes that the client is about to have a lease. Returns whether it is the first.
+    /// Notes that the client is about to have a lease. Returns whether this is its first lease.
     pub(super) fn expect_leases(&mut self) -> bool {
         let is_first = !std::mem::replace(&mut self.has_leases, true);
         // The client's thread chooses the sockets again, this time with a witness.
@@ -110,9 +110,9 @@ impl Sockets {
         true
     }
 
-    /// See [`Transport::hold`](crate::client::Transport::hold). The requests go straight to their sockets:
-    /// sent again over another one, they would tie the attachment to a connection that the client does not
-    /// watch for it.
+    /// See [`Transport::hold`](crate::client::Transport::hold). The requests are written directly to their sockets. If
+    /// they were resent over another socket, they would tie the lease's attachment to a connection that the client does
+    /// not monitor for that lease.
     pub(super) fn hold(&self, lease: LeaseId, attachment: u64) -> Option<MemberConnection> {
         let current = self.current?;
         let send = |socket: &SocketState, ask| {
@@ -153,8 +153,8 @@ impl Sockets {
 }
 
 impl SocketState {
-    /// Returns when the connection ended, if it has. Either the kernel says so, or its task has not run for
-    /// so long that the member has given the connection up.
+    /// Returns when the connection ended, if it has. It has ended if the kernel says so, or if the socket's task has
+    /// not run for so long that the member has given up on the connection.
     fn ended(&self, time: Instant) -> Option<Instant> {
         self.closed.or_else(|| {
             let by_kernel = gone_for(self.descriptor).map(|gone| {
@@ -166,8 +166,8 @@ impl SocketState {
         })
     }
 
-    /// Whether the member has closed its end first. Only known on a direct connection: otherwise the FIN may
-    /// mean that a proxy has exited.
+    /// Whether the member has closed its end first. This is known only on a direct connection, because on other
+    /// connections the FIN may mean that a proxy has exited.
     fn has_member_closed(&self) -> bool {
         self.is_closed_by_member
             || self.is_direct && self.closed.is_none() && has_received_fin(self.descriptor)
@@ -194,7 +194,7 @@ impl TrackedConnection {
             is_closed_by_member: false,
         };
         let mut sockets = locked(&shared.sockets);
-        // Entries of sockets that closed longer ago than any grace are no longer needed.
+        // Drop the entries of sockets that have been closed for longer than any grace period.
         sockets.all.retain(|_, socket| socket.closed.is_none_or(|at| ran - at < rpc::SILENCE_MAX));
         sockets.number += 1;
         let number = sockets.number;
@@ -202,7 +202,7 @@ impl TrackedConnection {
         Self { socket: TrackedSocket { number, out, shared: Arc::clone(shared) }, open }
     }
 
-    /// Closes the connection, and tells the leases.
+    /// Closes the connection, and notifies the code that manages the leases.
     pub(super) fn close(self) {
         let shared = Arc::clone(&self.socket.shared);
         drop(self);
@@ -242,8 +242,8 @@ impl TrackedSocket {
         }
     }
 
-    /// Notes that the socket's task runs. Returns `false` if it has not run for so long that the member has
-    /// ended the connection, or is about to.
+    /// Notes that the socket's task is running. Returns `false` if the task had been stalled for so long that the
+    /// member has ended the connection, or is about to.
     pub(super) fn runs_on_time(&self, time: Instant) -> bool {
         let mut sockets = locked(&self.shared.sockets);
         let Some(socket) = sockets.all.get_mut(&self.number) else { return false };
@@ -256,7 +256,7 @@ impl TrackedSocket {
         if !is_late && gone_for(socket.descriptor).is_none() {
             socket.ran = time;
         } else {
-            // Checked now: the task's next write provokes a reset, which hides which end closed first.
+            // Check this now, because the task's next write provokes a reset, which hides which end closed first.
             socket.is_closed_by_member = socket.has_member_closed();
         }
         !is_late

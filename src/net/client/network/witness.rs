@@ -1,9 +1,9 @@
 //! The witness: a second member, to which a client with leases keeps an idle connection.
 //!
-//! The members end the client's leases early only when both connections have closed. So the client can rely
-//! on its leases while one of them is open, however long it takes to replace the other. When the first one
-//! ends, the witness takes the client's requests: all clients of a dead member dial at once, and renewals
-//! must not wait for their handshakes.
+//! The members end the client's leases early only when both connections have closed. So the client can rely on its
+//! leases while one connection is open, however long it takes to replace the other. When the main connection ends, the
+//! witness takes over the client's requests, because all clients of a dead member dial at the same time, and renewals
+//! must not wait for all those handshakes.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -29,7 +29,7 @@ pub(super) struct WitnessSearch {
     /// The ids of the other members, once the connected member has listed them.
     others: Option<Vec<NodeId>>,
     pub(super) dialling: Option<DialFuture>,
-    /// Until when leases wait for a witness, once the search has begun.
+    /// The time until which leases wait for a witness. It is set when the search begins.
     awaited_until: Option<Instant>,
     /// When the next attempt begins, and the pause before it.
     dial_at: Instant,
@@ -41,14 +41,14 @@ struct Witness {
     socket: u64,
     /// Set when the client needs another witness: by the client, or by the connection's task.
     is_retired: Arc<AtomicBool>,
-    /// The connection's task, and the signal on which it returns the connection.
+    /// The task that keeps the connection open, and the signal that makes the task return the connection.
     keeper: Option<(JoinHandle<Option<TrackedConnection>>, oneshot::Sender<()>)>,
 }
 
-/// How long leases wait for a witness before they are attached to a single connection. It is short because
-/// the other members may be permanently unreachable, and the client's first lock waits as long.
+/// How long leases wait for a witness before they are attached to a single connection. It is short because the other
+/// members may be permanently unreachable, and then the client's first lock is delayed by this long.
 const AWAITED_MAX: Duration = Duration::from_millis(250);
-/// The back-off after a search has failed: its initial value and its maximum.
+/// The initial and the maximum back-off after a failed search.
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_secs(5);
 
@@ -59,8 +59,8 @@ impl WitnessSearch {
         *self = Self { witness: self.witness.take(), ..Self::default() };
     }
 
-    /// Returns the witness's connection, to carry the client's requests, unless there is none or it is
-    /// retired.
+    /// Returns the witness's connection, so that it can carry the client's requests. Returns `None` if there is no
+    /// witness or it is retired.
     pub(super) async fn take_over(&mut self) -> Option<TrackedConnection> {
         let mut witness = self.witness.take().filter(|witness| !witness.is_retired.load(Relaxed))?;
         let (task, signal) = witness.keeper.take()?;
@@ -68,7 +68,7 @@ impl WitnessSearch {
         task.await.ok()?
     }
 
-    /// Notes the members that the member `here` has named.
+    /// Records the members that the member `here` has listed in its reply.
     pub(super) fn note_members(&mut self, here: NodeId, reply: &MemberResult) {
         if let Ok(MemberAnswer::Members { members, .. }) = reply {
             self.others = Some(members.iter().map(|member| member.id).filter(|id| *id != here).collect());
@@ -83,8 +83,8 @@ impl Drop for Witness {
 }
 
 impl NetworkTask {
-    /// Publishes to which sockets leases are attached, and looks for a witness if one is needed. The client's
-    /// requests go over `socket` to `member` at `address`. Returns when to call this again at the latest.
+    /// Publishes the sockets to which leases are attached, and looks for a witness if one is needed. The client's
+    /// requests go over `socket` to `member` at `address`. Returns the time by which this must be called again.
     pub(super) fn choose_sockets(
         &mut self,
         time: Instant,
@@ -112,13 +112,14 @@ impl NetworkTask {
             wake = if time < wake { wake } else { Instant::NEVER }.min(self.dial_witness(time, address));
         }
         let awaits_witness = is_missing && self.search.awaited_until.is_none_or(|until| time < until);
-        // If the cluster was rolled back, the client's lease ids might belong to other clients.
+        // Publish no sockets until the history is confirmed. If the cluster was rolled back, the client's lease ids
+        // might belong to other clients.
         self.shared.publish(self.is_known.then_some(ChosenSockets { socket, witness, awaits_witness }));
         wake
     }
 
-    /// Dials the other members if an attempt is due. Returns when the next one is, unless that depends on an
-    /// answer.
+    /// Dials the other members if an attempt is due. Returns when the next attempt is due, unless that depends on an
+    /// answer that is still pending.
     fn dial_witness(&mut self, time: Instant, here: &str) -> Instant {
         let search = &self.search;
         let Some(others) = search.others.clone().filter(|_| search.dialling.is_none()) else {
@@ -143,7 +144,7 @@ impl NetworkTask {
     /// Handles the end of an attempt to connect to a witness.
     pub(super) fn take_witness(&mut self, dialled: Result<OpenConnection, HandshakeError>) {
         let pause = (self.search.pause * 2).clamp(PAUSE_MIN, PAUSE_MAX);
-        // The pause also follows a success, because a member may close each connection at once.
+        // Pause even after a success, because a member may close each connection immediately.
         (self.search.dialling, self.search.dial_at) = (None, now() + pause);
         match dialled {
             Ok(line) => {
@@ -163,8 +164,8 @@ impl NetworkTask {
     }
 }
 
-/// Keeps the connection to a witness open until it ends, or is retired and no lease is attached to it.
-/// Returns the connection if it is `wanted` before that.
+/// Keeps the connection to a witness open until the connection ends, or until the witness is retired and no lease is
+/// attached to the connection. Returns the connection if `wanted` fires before that.
 async fn keep_open(
     mut line: TrackedConnection,
     is_retired: Arc<AtomicBool>,
@@ -178,7 +179,8 @@ async fn keep_open(
     };
     let pinging = async {
         let mut was_retired = false;
-        // A lease may be attached up to the moment of the retirement, so one more interval passes after it.
+        // A lease may be attached right up to the moment the witness is retired, so wait one more interval after that
+        // moment.
         while socket.runs_on_time(now()) && (!was_retired || socket.is_relied_on()) {
             was_retired = is_retired.load(Relaxed);
             socket.out.ping(None);
@@ -200,8 +202,8 @@ async fn keep_open(
         Some(())
     };
     let is_wanted = tokio::select! {
-        // Polled in this order, so that pending frames are sent and read before the handover. If a frame is
-        // left incomplete, the next checksum fails, and the connection ends like any other.
+        // Poll in this order, so that pending frames are sent and read before the handover. If a frame is left
+        // incomplete, the next checksum fails, and the connection ends like any other.
         biased;
         () = socket.out.run(&mut open.sending, open.parts, &shared.counters) => false,
         () = pinging => false,

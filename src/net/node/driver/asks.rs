@@ -26,8 +26,8 @@ use crate::node::requests::RequestKind;
 use crate::node::subscriptions::Subscription;
 use crate::rpc::CertificateOwner;
 
-/// The number of election timeouts after which a silent voter no longer counts toward the majority after a
-/// change.
+/// A voter that has been silent for this many election timeouts does not count toward the majority that must remain
+/// after a membership change.
 const SILENT_TIMEOUTS: u32 = 3;
 
 impl Driver {
@@ -39,8 +39,8 @@ impl Driver {
         mut ask: MemberRequest,
     ) {
         let deadline = now + timeout;
-        // Clients of earlier releases name their member as the home of a lease, although they do not die with
-        // it.
+        // Clear the lease's home. Clients of earlier releases name their member as the home of a lease, although they
+        // do not die with that member.
         if let (MemberRequest::Command { command, .. }, Some(_)) = (&mut ask, asker.connection()) {
             StoreCommand::clear_home(command);
         }
@@ -107,8 +107,8 @@ impl Driver {
         self.executor.request(now, id, request);
     }
 
-    /// Forwards a transfer, if another member is the leader and supports forwarded transfers. Returns the
-    /// reply, after which the client checks which member leads.
+    /// Forwards a leadership transfer, if another member is the leader and supports forwarded transfers. Returns the
+    /// reply for the client, which then checks which member is the leader.
     fn forward_transfer(&mut self, to: NodeId) -> Option<ReplicaError> {
         let raft = self.replica().raft();
         let leader = raft.leader().filter(|leader| ![to, raft.id()].contains(leader))?;
@@ -189,8 +189,8 @@ impl Driver {
 
     pub(super) fn member_infos(&self) -> Vec<MemberInfo> {
         let membership = &self.work.membership;
-        // A promotion counts once it is complete. Until then the former voters need a majority of their own,
-        // so the list must not suggest that one of them can be stopped.
+        // A promoted member is listed as a voter only once its promotion is complete. Until then the former voters
+        // still need a majority among themselves, so the list must not suggest that one of them can be stopped.
         let is_promoted = |id| !membership.is_joint() || membership.outgoing().contains(&id);
         let info = |id| {
             let (name, address) =
@@ -236,8 +236,8 @@ impl Driver {
         });
     }
 
-    /// Refuses to remove or demote a voter unless the leader has recently heard from a majority of the
-    /// remaining voters. The cluster could not even undo such a change.
+    /// Refuses to remove or demote a voter unless the leader has recently heard from a majority of the remaining
+    /// voters. Without that majority, the cluster could not even undo the change.
     pub(super) fn check_majority(&self, now: Instant, request: RaftRequest) -> Result<RaftRequest, String> {
         let raft = self.replica().raft();
         let RaftRequest::Change { changes, .. } = &request else { return Ok(request) };
@@ -264,8 +264,8 @@ impl Driver {
         ))
     }
 
-    /// Handles the end of a client's connection: abandons its requests and, if the client has closed it,
-    /// reports that to its leases, so that they may end.
+    /// Handles the end of a client's connection and abandons its requests. If the client closed the connection, also
+    /// reports its leases as detached, so that they may end.
     pub(super) fn lose_client(
         &mut self,
         now: Instant,
@@ -281,8 +281,8 @@ impl Driver {
         if !is_by_client {
             return;
         }
-        // The leader waits for the usual grace after the report, so only the rest of this client's grace is
-        // spent here. `take_grace` forgets it, so the second `Gone` reports the leases at once.
+        // The leader waits for the usual grace period after the report, so this member waits only for the rest of the
+        // client's grace period. `take_grace` clears that period, so the second `Gone` reports the leases at once.
         let wait = connection.take_grace().saturating_sub(self.config.grace.unwrap_or_default());
         if !wait.is_zero() {
             let inbox = Arc::clone(&self.inbox);
@@ -338,7 +338,7 @@ async fn find(network: &Rc<MemberNetwork>, name: &str, address: &str) -> Result<
             "{name:?} has a restored directory, which begins a new cluster: start it with an empty one"
         ));
     }
-    // Roles would no longer limit the clients that have this certificate.
+    // If this member were added, roles would no longer restrict the clients that use the same certificate.
     if let Some(CertificateOwner::Named(certified)) =
         certificate.as_ref().map(|certificate| &certificate.owner)
         && network.has_roles()

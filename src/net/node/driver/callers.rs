@@ -78,7 +78,8 @@ impl Driver {
             let text = format!("the certificate of {:?} is no longer that of a member", certificate.name());
             return Some(ReplicaError::Unauthorized(text));
         }
-        // Roles do not limit a caller who authenticates as members do: it could append anything as a member.
+        // Roles do not restrict a caller that authenticates as a member, because it could append anything to the log
+        // anyway.
         let caller = Some(self.caller_of(asker)).filter(|caller| !caller.is_trusted)?;
         let (right, is_allowed) = match *ask {
             MemberRequest::Lease { lease, .. }
@@ -140,7 +141,8 @@ impl Driver {
                 return Err(ReplicaError::Malformed);
             }
             ReplicaRequest::Command { command, session, .. } => {
-                // The replica's own limit has room for the header, which must not count for the client.
+                // The replica's size limit includes room for the header. Check the size here, so that the client's
+                // command cannot use that room.
                 let bytes = command.len() + if session.is_some() { HEADER_BYTES } else { 2 };
                 let limit = RaftSettings::ENTRY_BYTES_MAX;
                 if bytes > limit {
@@ -165,9 +167,9 @@ impl Driver {
         Ok(())
     }
 
-    /// Returns whether a request must wait. A member that has not applied its log yet does not know the
-    /// semantics, and in a new cluster they are about to change. The command would lose its caller, and with
-    /// that its rights.
+    /// Returns whether a request must wait. A member that has not applied its log yet does not know the semantics
+    /// version, and in a new cluster that version is about to change. A command proposed at that time would lose the
+    /// header that names its caller, and so the caller's rights.
     #[inline]
     pub(super) fn must_hold(&self, ask: &MemberRequest) -> bool {
         let is_ordered = matches!(
@@ -182,8 +184,8 @@ impl Driver {
         if self.work.semantics >= CALLERS_FROM || self.config.format_version < CALLERS_FROM {
             return true;
         }
-        // An applied entry of the present term means that all entries of earlier terms are applied. The
-        // semantics then stay as they are for as long as some member speaks an earlier version.
+        // Once an entry of the current term is applied, so are all entries of earlier terms. The semantics version then
+        // stays the same for as long as some member speaks an earlier protocol version.
         let term = self.with_machine(|machine| machine.applied().term);
         let is_current = term > 0 && term == self.replica().raft().term();
         is_current && self.network.version_of_all(self.work.membership.each()) < CALLERS_FROM
@@ -208,12 +210,12 @@ impl Driver {
         true
     }
 
-    /// Returns whether a request must wait until the member knows the roles: it may have started from a
-    /// snapshot that is older than they are. Commands are checked in the order of the log, and queries wait
-    /// for a majority anyway.
+    /// Returns whether a request must wait until the member knows the current roles. The member may have started from a
+    /// snapshot that predates them. Commands need not wait, because they are checked in log order, and queries wait for
+    /// a majority anyway.
     #[inline]
     pub(super) fn must_await_roles(&self, asker: &RequestSource, ask: &MemberRequest) -> bool {
-        // The member whose certificate this is may have been removed while this one was out of contact.
+        // The certificate's owner may have been removed from the cluster while this member was out of contact.
         if !self.work.has_caught_up
             && asker.connection().is_some_and(|connection| connection.peer_certificate.is_some())
         {
@@ -270,7 +272,7 @@ impl Driver {
     pub(super) fn doubt_membership(&mut self) {
         if self.config.tls.is_some() && self.network.has_roles() {
             self.work.has_caught_up = false;
-            // A read that is under way may be confirmed by the previous leader.
+            // Discard any read in flight, because the previous leader may confirm it.
             self.work.roles_probe = None;
         }
     }
@@ -282,8 +284,8 @@ impl Driver {
         }
     }
 
-    /// Begins a linearizable read, unless the member has caught up. Whatever it returns, the store is current
-    /// after it.
+    /// Begins a linearizable read, unless the member has caught up. The result is irrelevant: once the read completes,
+    /// the store is up to date.
     pub(super) fn probe_roles(&mut self, now: Instant) {
         if !self.work.has_caught_up
             && self.work.roles_probe.is_none()

@@ -22,9 +22,9 @@ use crate::rpc::Priority;
 pub(super) enum ClosingStage {
     /// The leadership is being transferred to another member.
     HandingOver { request: RequestId, until: Instant },
-    /// The clients move to the leader, and attach their leases there: after the end of a connection, the
-    /// members would soon end its leases. The next notification is due at `again`. `left` clients still hold
-    /// leases over their connections to this member. `round` counts the rounds of notifications.
+    /// The clients are moving to the leader and attaching their leases there, because a lease would end soon after its
+    /// connection does. `again` is when the next notification is due. `left` is the number of clients that still hold
+    /// leases over a connection to this member. `round` counts the rounds of notifications.
     MovingClients { until: Instant, again: Instant, left: usize, round: usize },
     /// The write-ahead log is being made durable.
     Flushing { until: Instant },
@@ -37,8 +37,8 @@ const HAND_OVER_MAX: Duration = Duration::from_millis(800);
 /// longer.
 const MOVE_MAX: Duration = Duration::from_secs(2);
 const MOVE_EVERY: Duration = Duration::from_millis(20);
-/// How many clients with leases, and how many others, are told to move at a time. A thousand that connect,
-/// attach and subscribe at once would keep the new leader from its other work.
+/// How many clients with leases, and how many without, are told to move at a time. If a thousand clients connected,
+/// attached and subscribed at once, they would keep the new leader from its other work.
 const MOVED_AT_ONCE: usize = 16;
 const FLUSH_MAX: Duration = Duration::from_millis(800);
 

@@ -90,18 +90,17 @@ impl Driver {
         self.shared.update(|status| status.awaited = awaited);
     }
 
-    /// Returns a failure if one of the peers in the settings has a cluster of its own, and so has this
-    /// member. A member that is first started without `peers` forms a cluster alone, and so may each of the
-    /// peers that it is given later. This member must not serve then, because the others would not receive
-    /// its writes.
+    /// Returns a failure if this member and one of the peers in its settings have formed separate clusters. That can
+    /// happen because a member that is first started without `peers` forms a cluster alone, and the peers that it is
+    /// given later may have done the same. This member must not serve then, because the others would not receive its
+    /// writes.
     pub(super) async fn look_for_another_cluster(&self) -> Option<MemberFailure> {
         let is_alone = self.work.membership.members().len() == 1;
         let known = self.network.known();
         let strangers = self.config.peers.iter().filter(|(name, _)| {
             is_alone && **name != self.config.name && known.iter().all(|known| known.name != **name)
         });
-        // All are asked at once, so that peers that do not answer delay the start by `PROBE_TIMEOUT` only
-        // once.
+        // Ask all peers concurrently, so that unresponsive peers delay the start by at most one `PROBE_TIMEOUT`.
         let mut asking = tokio::task::JoinSet::new();
         for (name, address) in strangers {
             let (network, name, address) = (Rc::clone(&self.network), name.clone(), address.clone());
@@ -127,9 +126,9 @@ impl Driver {
         None
     }
 
-    /// Returns whether this member and a peer belong to different clusters: both have one, and neither knows
-    /// the other. Also true if this member was restored from a backup and the peer's cluster was not restored
-    /// from the same one.
+    /// Returns whether this member and a peer belong to different clusters: each is in a cluster, and neither knows the
+    /// other. Also true if this member was restored from a backup and the peer's cluster was not restored from the same
+    /// backup.
     fn is_of_another_cluster(&self, hello: &Hello) -> bool {
         let own = self.replica().id();
         if self.work.membership.is_empty() && hello.formed && self.backup().is_some() {
@@ -178,14 +177,15 @@ impl Driver {
         // The leader proposes the new semantics once the replica has seen that all members know them.
         let known = ReplicaRequest::Met { member: hello.id, semantics: version.min(SEMANTICS) };
         self.executor.request(now, RequestId(INTERNAL_REQUEST), known);
-        // Clusters are told apart by the ids that they know. So a cluster and an empty member, which may yet
-        // form another one, learn nothing from each other until it is added.
+        // Clusters are told apart by the member ids that they know. An empty member may still form another cluster, so
+        // it exchanges no ids with an existing cluster until it is added to that cluster.
         if hello.formed || self.work.membership.is_empty() || self.work.membership.contains(hello.id) {
             self.learn(hello.id, hello.members.clone());
         }
         let is_new_peer = hello.formed && !self.config.peers.contains_key(&hello.name);
         if self.work.membership.is_empty() && (self.config.joins || is_new_peer) {
-            // Replies go over a connection that this member has dialled, and no log names the leader yet.
+            // Dial the peer, because replies go only over connections that this member has dialled, and this member has
+            // no log yet that names the leader.
             self.network.dial(&hello.name, &hello.address, None);
         }
         if self.work.membership.is_empty() && !self.config.joins {
@@ -197,21 +197,21 @@ impl Driver {
         }
     }
 
-    /// Publishes that a peer of this empty member has a cluster.
+    /// Records in this empty member's status that one of its peers already belongs to a cluster.
     fn note_cluster(&self) {
         self.shared.update(|status| status.has_met_cluster = true);
     }
 
-    /// Returns whether the messages of a peer are meant for an earlier member of this name. The peer refuses
-    /// this member's connection for as long as that one is in its cluster.
+    /// Returns whether a peer's messages are meant for an earlier member with this member's name. The peer refuses this
+    /// member's connection for as long as the earlier member is in the peer's cluster.
     pub(super) fn is_taken_for_another(&self, peer: NodeId) -> bool {
         self.work.membership.is_empty()
             && self.work.mistaken.contains(&peer)
             && !self.network.connected().contains(&peer)
     }
 
-    /// Drops the messages of a peer of another cluster, which could depose the leader. Stops this member if
-    /// that cluster is the older one, because both would grant the same locks.
+    /// Drops the messages of a peer from another cluster, because they could depose the leader. Stops this member if
+    /// the other cluster is older, because the two clusters would grant the same locks.
     fn meet_another_cluster(&mut self, Hello { id, name, address, members, .. }: &Hello) {
         self.work.foreign.insert(*id);
         let text = format!("{name} ({address}) belongs to a cluster that does not include this member");
@@ -242,7 +242,8 @@ impl Driver {
         }
     }
 
-    /// Stops this member and prevents restarts, after which it would serve clients until a peer reached it.
+    /// Stops this member and prevents it from restarting. After a restart it would serve clients until a peer reached
+    /// it.
     fn stop_for_good(&mut self, complaint: String) {
         if let Err(failure) = self.directory.write_superseded(&complaint) {
             self.fail(failure);
@@ -250,8 +251,8 @@ impl Driver {
         self.fail(MemberFailure::Refused { complaint });
     }
 
-    /// Adds the members that a peer knows to the address book. Stops this member if another copy of its
-    /// directory has run since this one did.
+    /// Adds the members that a peer knows to the address book. Stops this member if another copy of its data directory
+    /// has been started since this copy was last used.
     pub(super) fn learn(&mut self, peer: NodeId, members: Vec<KnownMember>) {
         if self.work.foreign.contains(&peer) || self.is_taken_for_another(peer) {
             return;
@@ -285,7 +286,7 @@ impl Driver {
         // member forms it alone.
         let first = self.config.peers.keys().next();
         let others = || self.config.peers.keys().filter(|name| **name != self.config.name);
-        // If one of them has a cluster already, forming another would give two with the same members.
+        // If a peer already belongs to a cluster, forming another would create two clusters with the same members.
         let is_ready = |hello: &Hello| !hello.formed && backup_of(hello.id) == self.backup();
         let all_met = others().all(|name| self.work.met.get(name).is_some_and(is_ready));
         // A peer that is not in the settings may have a cluster, too, if the cluster has grown.
@@ -312,8 +313,8 @@ impl Driver {
 
     /// Handles a peer's refusal of this member's connection.
     pub(super) fn be_refused(&mut self, refusal: HandshakeRefusal) {
-        // A member that has the cluster's log goes on, because the peer may have an older log. So does one
-        // that joins: the peer has not heard yet that the earlier member of this name was removed.
+        // A member that has the cluster's log keeps running, because the peer's log may be older. A joining member
+        // keeps running too, because the peer has not yet heard that the earlier member with this name was removed.
         if let HandshakeRefusal::NameTaken { name, id } = refusal
             && self.work.membership.is_empty()
             && !self.config.joins
@@ -337,8 +338,8 @@ impl Driver {
     pub(super) fn write_identity(&mut self) {
         let mut members = self.network.known();
         members.sort_by(|one, other| one.name.cmp(&other.name));
-        // Until a peer knows the new address, the file keeps the former one. This directory may be a copy,
-        // and the next start must check whether the original still runs there.
+        // The file keeps this member's former address until a peer knows the new one. This directory may be a copy, so
+        // the next start must check whether the original still runs at the former address.
         if !self.work.has_met_peer
             && members.len() > 1
             && let Some(former) = self.identity.members.iter().find(|known| known.id == self.identity.id)

@@ -23,12 +23,14 @@ enum KnownLeader {
 }
 
 impl Driver {
-    /// Returns when the next round must begin, so that a longer time between two rounds means a pause.
+    /// Returns the deadline for the next round. Rounds run this often so that a longer gap between two of them
+    /// indicates a pause.
     pub(super) fn next_pause_check(&self) -> Option<Instant> {
         self.work.outages.last_round.map(|at| at + self.config.election_timeout / 2)
     }
 
-    /// Looks for the end of an outage. Must come before the timers of a round, which would end the leases.
+    /// Detects the end of an outage. Must be called before the round's timers fire, because they would expire the
+    /// leases.
     pub(super) fn notice_outage(&mut self, now: Instant) {
         // A leader that paused for this long would be replaced, which would also reset the leases' time to
         // live.

@@ -1,8 +1,8 @@
 //! The quota, which is replicated state: a member's setting takes effect only through an entry of the log.
 //!
-//! Commands before the first such entry, which clusters of earlier formats have written, are applied under
-//! the *initial* quota. The directory records it, and a new member takes it over from the peer that sends it
-//! the log.
+//! Clusters of earlier formats wrote commands before the first such entry. These commands are applied under the
+//! *initial* quota. The data directory records that quota, and a new member adopts it from the peer that sends it the
+//! log.
 
 use std::collections::BTreeMap;
 
@@ -45,7 +45,7 @@ impl Driver {
             && let Some(&bytes) = self.work.quota.initial.get(&peer)
             && bytes != self.work.quota.present
         {
-            // It is durable before the entries are, so that a restart applies them in the same way.
+            // The quota is made durable before the entries, so that a restart applies them under the same quota.
             if let Err(failure) = self.directory.write_initial_quota(bytes) {
                 return self.fail(failure);
             }
@@ -78,8 +78,8 @@ impl Driver {
         }
     }
 
-    /// Returns whether this member may be about to set another quota. Commands wait for that, so that the
-    /// first ones after a restart are not checked against the old quota.
+    /// Returns whether this member may be about to change the quota. Commands wait for the change, so that the first
+    /// commands after a restart are not checked against the old quota.
     #[inline]
     pub(super) fn awaits_quota(&self) -> bool {
         let raft = self.replica().raft();

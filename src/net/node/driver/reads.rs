@@ -24,8 +24,8 @@ use crate::node::clock;
 use crate::node::inbox::RequestSource;
 use crate::rpc::Priority;
 
-/// The least time for reads after a batch of inputs. They get as much as the batch has taken, so that writes
-/// cannot starve them.
+/// The minimum time for reads after a batch of inputs. If the batch took longer, reads get as much time as it took, so
+/// that writes cannot starve them.
 const SLICE_MIN: Duration = Duration::from_millis(2);
 /// No query is answered while this many bytes wait for its client. Watches pause at half of it, so that they
 /// leave room for the client's other calls.
@@ -41,8 +41,8 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 /// The interval between groups of progress notifications. They are staggered, because a thousand clients that
 /// wake up together delay everything else on their machine.
 const PROGRESS_STEP: Duration = Duration::from_millis(50);
-/// The greatest number of steps, all of which fit into [`PROGRESS_EVERY`], and the least number of watches in
-/// one.
+/// The maximum number of steps (groups of progress notifications), which all fit into [`PROGRESS_EVERY`]. The next
+/// constant is the minimum number of watches per step.
 const PROGRESS_STEPS_MAX: usize = 80;
 const PROGRESS_WATCHES_MIN: usize = 128;
 
@@ -55,12 +55,13 @@ pub(super) struct ReadLanes {
     /// The last large answer. Equal answers share its memory, as when many clients watch one key.
     latest_large: Bytes,
     progress_at: Instant,
-    /// The watches that are yet to advance, for each step, and when the next step is due.
+    /// The watches that still await a progress notification, grouped by step. `step_at` is when the next step is due.
     lagging: Vec<Vec<(LaneKey, RequestToken)>>,
     step_at: Instant,
 }
 
-/// The address of a connection (0: callers in this process), and whether the lane is that of its watches.
+/// The memory address of a connection (0 for callers in this process), and whether the lane holds that connection's
+/// watches.
 type LaneKey = (usize, bool);
 
 struct ReadLane {
@@ -125,7 +126,8 @@ impl ReadLanes {
 impl Driver {
     /// Takes a query that the replica has cleared to be answered.
     pub(super) fn take_query(&mut self, token: RequestToken, query: Bytes) {
-        // A subscription only registers with the store, which searches nothing before the watch has its turn.
+        // A subscription need not queue: it only registers with the store, which searches for events only when the
+        // watch has its turn.
         if matches!(self.source_of(token), Some(RequestSource::Watcher(..))) {
             self.pass_to_store(ReplicaEvent::Query { token, query });
         } else {
@@ -133,8 +135,8 @@ impl Driver {
         }
     }
 
-    /// Lets the watches without events advance, if that is due. After a reconnection they then have little to
-    /// catch up on.
+    /// Advances the watches without events to the current revision, if that is due. They then have little to catch up
+    /// on after a reconnection.
     pub(super) fn advance_watches(&mut self, now: Instant) {
         if self.work.reads.lagging.is_empty() && self.work.reads.progress_at <= now {
             self.work.reads.progress_at = now + PROGRESS_EVERY;
@@ -233,7 +235,8 @@ impl Driver {
             ReadJob::Progress => self.with_machine(|machine| machine.state_mut().advance_watch(token)),
         };
         match answer {
-            // The events of a revision come in one answer, and one deletion may concern the whole store.
+            // All events of a revision come in one answer, which can be huge because one deletion may cover the whole
+            // store.
             Some(StoreAnswer { revision, reply: CommandOutcome::Events { events, next } })
                 if takes_pieces && events.iter().map(KeyEvent::weight).sum::<usize>() > 2 * PIECE_BYTES =>
             {
@@ -287,7 +290,7 @@ impl Driver {
                 self.work.replied.push(connection);
             }
         }
-        // First in its lane, so that a connection has only one such answer in memory.
+        // The job goes to the front of its lane, so that a connection has only one partly sent answer in memory.
         if let Some(lane) = self.work.reads.lanes.get_mut(&lane) {
             lane.jobs.push_front((token, ReadJob::Pieces(unsent)));
         }

@@ -71,8 +71,8 @@ impl Observations {
 }
 
 impl Driver {
-    /// Returns the report as a JSON object. It has the records of the log from number `first` on, unless the
-    /// caller may not read them: they name keys and users.
+    /// Returns the report as a JSON object. It includes the log records from number `first` on, but only if the caller
+    /// may read them, because they name keys and users.
     pub(super) fn report(&self, caller: &Caller, first: u64) -> String {
         let (now, seen, config) = (clock::now(), &self.work.observations, &self.config);
         let age = |then: Instant| now.since(then).as_secs_f64();
@@ -105,7 +105,7 @@ impl Driver {
             "format": config.format_version,
             "semantics": semantics,
             "disk_free": free_bytes(self.directory.path()),
-            // The next file of the write-ahead log, and the next snapshot.
+            // Space for the next file of the write-ahead log and for the next snapshot.
             "disk_needed": config.segment_bytes + bytes,
             "sync_seconds": seen.sync_time(now).map(|took| took.as_secs_f64()),
             "syncing_for": seen.syncing.map(age),
@@ -132,8 +132,8 @@ impl Driver {
     }
 }
 
-/// Returns the text of a report. A `Value` cannot hold its directory: bytes that are not valid UTF-8 become
-/// lone surrogates, from which Python restores the path.
+/// Returns the report as JSON text, with the directory added. A `Value` cannot hold the path, because bytes that are
+/// not valid UTF-8 are encoded as lone surrogates, from which Python restores the path.
 fn with_directory(fields: &Value, directory: &Path) -> String {
     #[derive(Serialize)]
     struct Report<'a> {

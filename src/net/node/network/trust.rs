@@ -26,7 +26,8 @@ pub(super) struct MemberTrust {
     knows_roles: Cell<bool>,
     /// The owners of the certificates of the members that this one has dialled.
     pub(super) dialled: RefCell<BTreeMap<NodeId, CertificateOwner>>,
-    /// Former members. They stay in the address book, as do members that were added while this one was away.
+    /// The ids of former members. The address book cannot tell them apart, because it holds both former members and
+    /// members that were added while this member was offline.
     pub(super) removed: RefCell<BTreeSet<NodeId>>,
     /// The initial members of a restored cluster, whose roles are on before it is formed.
     expected: RefCell<Vec<KnownMember>>,
@@ -64,7 +65,8 @@ impl MemberNetwork {
     /// Notes that this member has applied all entries that were committed when it started.
     pub(in crate::node) fn confirm_roles(&self) {
         self.trust.knows_roles.set(true);
-        // Its membership is current now, so all others in the address book are former members.
+        // This member's view of the membership is now current, so all other entries in the address book are former
+        // members.
         let members = self.members.borrow();
         self.trust
             .removed
@@ -97,8 +99,8 @@ impl MemberNetwork {
         let may_have_roles = self.has_roles() || !(self.knows_roles() || self.members.borrow().is_empty());
         let Some(certificate) = certificate.filter(|_| may_have_roles) else { return true };
         let dialled = self.trust.dialled.borrow();
-        // The leader may have been added while this member was away, which then knows it only from the other
-        // members.
+        // The leader may have been added while this member was offline. This member then knows of the leader only
+        // through the other members.
         let has_it = |known: &KnownMember| match (dialled.get(&known.id), &certificate.owner) {
             (Some(owner), _) if *owner == certificate.owner => true,
             (_, CertificateOwner::Named(name)) => *name == known.name,
@@ -109,7 +111,7 @@ impl MemberNetwork {
         self.is_of_a_member(Some(certificate))
             || self.address_book.borrow().values().any(|known| !self.is_removed(known.id) && has_it(known))
             || (self.members.borrow().is_empty() && self.trust.expected.borrow().iter().any(has_it))
-            // If all others were replaced meanwhile, only the settings can name them.
+            // If all other members were replaced in the meantime, only the settings can name the new ones.
             || (!self.knows_roles() && self.given.contains_key(certificate.name()))
     }
 
@@ -189,7 +191,7 @@ impl MemberNetwork {
         );
     }
 
-    /// Loads changed certificates also while nobody connects, so that a revocation reaches open connections.
+    /// Reloads changed certificates even while nobody connects, so that a revocation reaches open connections.
     pub(in crate::node) async fn keep_reloading(self: Rc<Self>) {
         let mut announced = 0;
         while let Some(generation) = self.tls.as_ref().map(Tls::generation) {

@@ -16,7 +16,7 @@ from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, RawEntry, Value
 from coterie.exceptions import AuthError, CompactedError
 
-# The greatest number of entries in one answer.
+# The maximum number of entries in one response.
 _PAGE = 10_000
 
 _COMPARISONS = {"==": "EQUAL", "!=": "NOT_EQUAL", ">": "GREATER", "<": "LESS"}
@@ -24,7 +24,7 @@ _TARGETS = {"value": "VALUE", "version": "VERSION", "create_revision": "CREATE",
 
 
 def key_question(low: bytes, high: bytes | None) -> dict[str, str]:
-    """Return the request fields for all keys from `low` on and before `high`."""
+    """Return the request fields for the keys from `low` (inclusive) to `high` (exclusive)."""
     if high in (b"", b"\0"):  # an empty range; in etcd these ends have special meanings
         low = high = b"\1"
     # Keys in etcd are not empty, and the end "\0" stands for no end.
@@ -77,7 +77,7 @@ class EtcdKeys(EtcdServer, Keys):
         }
         until = now() + timeout
         self.check_connection(timeout)
-        # Not repeated once it was sent: etcd cannot tell a copy from a new transaction.
+        # The request is not retried once it was sent, because etcd cannot tell a duplicate from a new transaction.
         response = self.request("kv/txn", question, until - now(), changes=True, repeatable=False)
         succeeded = response.get("succeeded", False)
         steps, results = success if succeeded else failure, list[Any]()

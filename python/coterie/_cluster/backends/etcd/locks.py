@@ -29,7 +29,8 @@ class _Lease:
 
     def __init__(self, id: int, wanted: int, ttl: float, until: float) -> None:
         self.id, self.wanted, self.ttl, self.until = id, wanted, ttl, until
-        # Whether a request that names it was repeated: a late copy could still create a key with it.
+        # Whether a request that uses this lease was retried. If so, a delayed duplicate could still create a key with
+        # the lease.
         self.is_doubtful = False
 
 
@@ -54,18 +55,20 @@ class _EtcdHold(RenewedHold):
 
     def free(self, timeout: float) -> bool:
         name = text_of(self.key)
-        # The revision keeps a late copy of this request from deleting a later waiter with the same lease and key.
+        # Comparing the revision keeps a delayed duplicate of this request from deleting a later waiter with the same
+        # lease and key.
         same = {"key": name, "target": "CREATE", "result": "EQUAL", "create_revision": str(self.token)}
         question = {"compare": [same], "success": [{"request_delete_range": {"key": name}}]}
         freed = bool(self._etcd.request("kv/txn", question, timeout).get("succeeded", False))
-        # Only if the key is known to be gone: the next lock with this lease could have the same key.
+        # Reuse the lease only if the key is known to be gone, because the next lock with this lease could have the same
+        # key.
         if freed:
             self._etcd.reuse(self._lease)
         return freed
 
 
 class _EtcdTicket(Ticket):
-    """A claim to be a waiter whose key names a lease, so that a repeated request finds the same key."""
+    """A claim to join a queue. The waiter's key contains the lease id, so a retry finds the same key."""
 
     def __init__(self, core: EtcdCore, queue: bytes, value: bytes, ttl: float) -> None:
         super().__init__(core, queue, value, ttl)
@@ -75,7 +78,8 @@ class _EtcdTicket(Ticket):
     def take(self, timeout: float) -> tuple[RenewedHold, list[Entry] | None]:
         until = now() + timeout
         if self._lease is not None and self._lease.until <= now():
-            # Its key would block the next one until etcd notices that the lease has expired.
+            # Revoke the old lease, because its key would block the new waiter until etcd notices that the lease has
+            # expired.
             self._etcd.cleanups.add(functools.partial(self._etcd.revoke, self._lease.id))
             self._lease = None
         while True:
@@ -86,7 +90,7 @@ class _EtcdTicket(Ticket):
             except RequestError as error:
                 if "lease not found" not in str(error):
                     raise
-                self._lease = None  # it expired in an outage, or etcd has lost its data
+                self._lease = None  # the lease expired in an outage, or etcd has lost its data
                 if now() >= until:
                     raise UnavailableError(f"the lease expired while etcd did not answer: {error}") from error
             else:
@@ -120,8 +124,8 @@ class EtcdCore(EtcdKeys, Queues):
                     return lease
         response = self.request("lease/grant", {"TTL": str(wanted)}, timeout)
         granted = float(response["TTL"])
-        # The server may grant more than was asked for. The time counts from the request, which is no later
-        # than the server's own start.
+        # The server may grant a longer TTL than was requested. The expiry is counted from when the request was sent,
+        # which is no later than when the server starts counting.
         return _Lease(int(response["ID"]), wanted, granted, asked + granted * (1 - DRIFT))
 
     def reuse(self, lease: _Lease) -> None:
@@ -145,7 +149,7 @@ class EtcdCore(EtcdKeys, Queues):
     def enqueue(
         self, queue: bytes, value: bytes, lease: _Lease, timeout: float
     ) -> tuple[_EtcdHold, list[Entry]]:
-        """Join a queue, and return the new waiter with all waiters."""
+        """Join a queue, and return the new waiter and the list of all waiters."""
         asked = now()
         key = queue + b"/%x" % lease.id
         listing = {"request_range": _queue_range(queue)}
@@ -157,7 +161,7 @@ class EtcdCore(EtcdKeys, Queues):
         try:
             response = self.request("kv/txn", question, timeout)
         finally:
-            # The count also rises with requests of other threads, which at worst costs a lease.
+            # `troubles` also counts unanswered requests of other threads, which at worst wastes a lease.
             lease.is_doubtful = lease.is_doubtful or troubles != self.troubles
         waiters = _waiters(queue, response["responses"][-1]["response_range"])
         token = next(entry.create_revision for entry in waiters if entry.key == key)
@@ -166,7 +170,7 @@ class EtcdCore(EtcdKeys, Queues):
         return waiter, waiters
 
     def await_change(self, waiter: Entry, until: float) -> None:
-        # From the revision after the one that was read, so that a deletion in between is seen.
+        # Watch from the revision after the one that was read, so that a deletion since that read is not missed.
         watch = self.watch(waiter.key, False, waiter.mod_revision + 1, False)
         until = min(until, now() + _POLL_INTERVAL)
         try:
@@ -175,7 +179,7 @@ class EtcdCore(EtcdKeys, Queues):
                 if not all(is_put for is_put, _, _ in events):
                     return
         except (CompactedError, StoppedError):
-            pass  # the waiter may have left in history that was discarded or lost
+            pass  # the waiter's deletion may be in history that was compacted or lost
         finally:
             watch.close()
 
@@ -198,7 +202,7 @@ def _queue_range(name: bytes) -> dict[str, str]:
 def _waiters(name: bytes, response: Json) -> list[Entry]:
     """Return the holder of a lock and the waiting clients, in order.
 
-    Keys of other locks, whose names begin with this name and a slash, are left out.
+    The range also contains the keys of locks whose names begin with this name and a slash. Those keys are left out.
     """
     entries = [Entry(*decode_entry(entry)) for entry in response.get("kvs", [])]
     waiters = [entry for entry in entries if entry.lease and entry.key == name + b"/%x" % entry.lease]

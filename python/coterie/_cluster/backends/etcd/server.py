@@ -38,8 +38,9 @@ _T = TypeVar("_T")
 _FORM = "etcd://user:password@a:2379,b:2379"
 # Seconds after which an idle connection may have gone silent.
 _IDLE = 5.0
-# The greatest request in bytes. Members accept 1.5 MiB, and can be set to more, but etcd advises against more than this.
-# They read such a request for seconds before they refuse it.
+# The maximum request size in bytes. Members accept 1.5 MiB by default and can be configured to accept more, but etcd
+# advises against exceeding this maximum. A member takes seconds to read an oversized request before it refuses the
+# request.
 _BYTES_MAX = 10 << 20
 
 
@@ -96,7 +97,7 @@ class EtcdServer(Server):
         changes: bool = False,
         repeatable: bool = True,
     ) -> Json:
-        """Send a request, and return its answer. The last two parameters are those of `ask`."""
+        """Send a request, and return its answer. `changes` and `repeatable` are passed on to `ask`."""
         return self.ask(
             lambda limit: self.logged_in(
                 limit, lambda member, headers: self._post(member, path, question, limit, headers)
@@ -163,10 +164,11 @@ class EtcdServer(Server):
     def check_connection(self, timeout: float) -> None:
         """Replace connections that have gone silent while the client was idle.
 
-        A request that must not be repeated calls this first, because it could not recover from a silent connection.
+        Call this before a request that must not be retried, because such a request could not recover from a silent
+        connection.
         """
         if now() - self._heard_at > _IDLE:
-            self.request("kv/txn", {}, timeout)  # it needs no permission for any key
+            self.request("kv/txn", {}, timeout)  # an empty transaction needs no permission for any key
 
     def handle(self, error: Exception) -> None:
         """Prepare another attempt after a watch has failed; raise an exception if that would be pointless."""

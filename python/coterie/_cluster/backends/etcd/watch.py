@@ -21,7 +21,7 @@ from coterie.exceptions import CompactedError
 
 # Seconds without data after which a watch asks for a progress report, and seconds that the report may take.
 _QUIET, _SILENT = 0.5, 3.0
-# The least time for opening a connection, in seconds, even if the caller has less left.
+# The minimum timeout for opening a connection, in seconds, even if the caller has less time left.
 _CONNECT_TIMEOUT_MIN = 0.5
 
 
@@ -36,9 +36,9 @@ def decode_entry(entry: dict[str, str]) -> RawEntry:
 class Stream:
     """The connection of one watch.
 
-    The body of its request never ends, so that the client can ask the member for progress. A member answers
-    before the end of a request only if the connection will not be used again, hence ``Connection: close``.
-    This is written with sockets, because HTTP libraries read the answer only after the whole request.
+    The request body never ends, so that the client can keep asking the member for progress reports. A member responds
+    before the request has ended only if the connection will not be reused, hence ``Connection: close``. This class uses
+    raw sockets, because HTTP libraries read the response only after sending the whole request.
     """
 
     def __init__(self, server: EtcdServer, member: str, headers: dict[str, str], limit: float) -> None:
@@ -55,7 +55,8 @@ class Stream:
                 "Host": where.netloc,
                 "Connection": "close",
                 "Transfer-Encoding": "chunked",
-                # The member ends the watch when it has lost the others, and would miss events.
+                # Make the member end the watch if it loses contact with the other members, because the watch would then
+                # miss events.
                 "Grpc-Metadata-Hasleader": "true",
                 **headers,
             }
@@ -99,14 +100,14 @@ class Stream:
     def _ask_for_progress(self) -> None:
         if now() - self._asked_at > _SILENT:
             raise NoAnswer("the connection has gone silent", sent=True)
-        # A member does not answer as long as it has not caught up, so ask again and again.
+        # A member does not answer until it has caught up, so keep asking.
         if now() - self._heard_at >= _QUIET * 0.9:
-            # The silence counts from the first question that has no answer.
+            # The silence is measured from the first unanswered progress request.
             self._asked_at = min(self._asked_at, now())
             self.send({"progress_request": {}})
 
     def _answers(self) -> list[Json]:
-        """Take the complete answers from the data: each is a line of JSON in the chunks of the body."""
+        """Take the complete answers from the received data. Each is one line of JSON in the chunked HTTP body."""
         if not self._status:
             head, end, rest = self._received.partition(b"\r\n\r\n")
             if not end:
@@ -196,12 +197,12 @@ class EtcdWatch(BackendWatch):
             stream.close()
 
     def _events(self, response: Json) -> list[RawEvent]:
-        """Return the events of an answer, and note how far the watch has come."""
+        """Return the events in a response, and record the watch's progress."""
         if response.get("canceled"):
             if "compact_revision" in response:
                 begins = int(response["compact_revision"])
                 if self.next_revision is not None and begins <= self.next_revision:
-                    self._earlier = 0  # only the revision before the first one is missing
+                    self._earlier = 0  # only the extra, earlier revision was compacted
                     self._end_stream()
                     return []
                 raise CompactedError(
@@ -226,8 +227,9 @@ class EtcdWatch(BackendWatch):
         if events:
             self.next_revision = max(self.next_revision, _revision(events[-1]) + 1)
         elif response.get("watch_id") == "-1" and self._stream is not None:
-            # Nothing was missed up to this revision, even if it is compacted soon. Members before 3.4.25 and
-            # 3.5.8 may send this before the last events, so it counts when a second answer has come.
+            # A progress report means that no event was missed up to this revision, even if the revision is compacted
+            # soon. Members before 3.4.25 and 3.5.8 may send the report before the last events, so it is trusted only
+            # once a second report has arrived.
             if revision > self._reached:
                 self._stream.send({"progress_request": {}})
             self.next_revision, self._reached = max(self.next_revision, self._reached + 1), revision
@@ -238,7 +240,7 @@ class EtcdWatch(BackendWatch):
         stream = self._stream
         if stream is not None:
             stream.interrupt()
-        if self._reading.acquire(blocking=False):  # else the waiting thread does it
+        if self._reading.acquire(blocking=False):  # otherwise the reading thread ends the stream
             self._end_stream()
             self._reading.release()
 

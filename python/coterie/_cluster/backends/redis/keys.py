@@ -21,7 +21,7 @@ from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, RawEntry
 from coterie.exceptions import RequestError, UnknownOutcomeError
 
-#: The number of past revisions that a watch can still read, and the greatest size of their changes in bytes.
+#: The number of past revisions that a watch can still read, and the maximum size of their changes in bytes.
 HISTORY, HISTORY_BYTES = 10_000, 100_000_000
 # How many keys, and how many bytes of their values, one script deletes at most.
 _DELETIONS, _DELETED_BYTES = 1_000, 1_000_000
@@ -33,10 +33,10 @@ _WRITTEN = b"coterie:written"
 #: The prefixes of the keys of locks and elections, and of the lists on which clients wait for them.
 LOCK, ELECTION, FREED = b"coterie:lock:", b"coterie:election:", b"coterie:freed:"
 
-# A replica refuses this deletion, although no such key exists. So nobody reads old values from a server that was the
-# primary before.
+# A replica refuses this deletion even though the key does not exist. That keeps clients from reading stale values from
+# a former primary.
 _ONLY_PRIMARY = "redis.call('DEL', 'coterie:none')"
-# The key of a lock appears as a record, so that transactions can require that it is held.
+# `read` presents a lock's key as an ordinary record, so that transactions can require that the lock is held.
 _READ = """
 local function is_lock(key)
     return string.sub(key, 1, 13) == 'coterie:lock:' or string.sub(key, 1, 17) == 'coterie:election:'
@@ -231,7 +231,7 @@ _KEYS = [_NAMES, _RECORDS, _REVISION, _CHANGES, _WRITTEN]
 class RedisKeys(RedisServer, Keys):
     """The key-value store on a Redis server."""
 
-    # Bounded, because a script blocks all other clients of the server while it runs.
+    # The limits are needed because a running script blocks all other clients of the server.
     puts_at_once, bytes_at_once = 1_000, 1_000_000
     # The latest revision that this client has seen.
     _revision = 1
@@ -300,7 +300,7 @@ class RedisKeys(RedisServer, Keys):
         return bool(succeeded), decoded, revision
 
     def delete(self, key: Key, prefix: bool, timeout: float) -> int:
-        """Delete a key, or all keys with a prefix, and return their number. Many keys take several scripts."""
+        """Delete a key, or all keys with a prefix, and return the count. Many keys take several script runs."""
         if not prefix:
             return super().delete(key, prefix, timeout)
         # The script returns a negative count while more keys may be left.
@@ -321,7 +321,8 @@ class RedisKeys(RedisServer, Keys):
         question = ("XREAD", "COUNT", 100, "BLOCK", max(1, round(1000 * block)), "STREAMS", _CHANGES)
         answer = self._wait_for(block, *question, f"{revision}-0")
         if not answer:
-            # If the server has lost data, its revisions begin lower, and the watch would silently miss them.
+            # Check for data loss: a server that has lost data continues from a lower revision, and the watch would
+            # silently miss those changes.
             self._check_age(revision)
             return []
         # The answer is a mapping with protocol RESP3, and a list of pairs with RESP2.

@@ -67,17 +67,17 @@ class _RedisHold(RenewedHold):
 
 
 class _RedisClaim(Claim):
-    """A claim to a lock. All its requests name the same owner, so a repeated one finds the owner's key."""
+    """A claim to a lock. All its requests use the same owner id, so a retry recognizes its own key."""
 
     def __init__(self, core: RedisCore, key: bytes, value: bytes, ttl: float) -> None:
         self._core, self._key, self._value, self._ttl = core, key, value, ttl
         self._owner = secrets.token_hex(16)
-        # Seconds until the present holder's key expires, and whether a request may have been granted unseen.
+        # Seconds until the current holder's key expires, and whether an unanswered request may have acquired the lock.
         self._left, self._is_unsure = 0.0, False
 
     def attempt(self, timeout: float) -> RenewedHold | None:
         arguments = [self._owner, _milliseconds(self._ttl), self._value]
-        # Stays set if the request raises, so that `withdraw` frees what it may have acquired.
+        # The flag stays set if the request raises, so that `withdraw` frees the lock in case the request acquired it.
         self._is_unsure = True
         asked, (token, left) = self._core.run_timed(_ACQUIRE, timeout, [self._key, _TOKENS], arguments)
         self._is_unsure = False
@@ -89,7 +89,7 @@ class _RedisClaim(Claim):
         return hold
 
     def wait(self, until: float) -> None:
-        # Wake up from time to time: the client that was woken may have died before acquiring the lock.
+        # Wake up periodically, because the client that a release woke may have died before acquiring the lock.
         self._core.await_release(self._key, min(max(0.0, until - now()), self._left + PAUSE, BLOCK_MAX))
 
     def withdraw(self, timeout: float) -> None:
@@ -106,7 +106,10 @@ class RedisCore(RedisKeys, Claims):
     def run_timed(
         self, script: str, timeout: float, keys: list[bytes], arguments: Sequence[object]
     ) -> tuple[float, Any]:
-        """Run a script. Return the start of the successful attempt, from which a time to live counts, and the result."""
+        """Run a script, and return the start time of the successful attempt and the result.
+
+        A time to live is counted from that start time.
+        """
         return self.ask(lambda limit: (now(), self.run(script, limit, keys, arguments)), timeout)
 
     def await_release(self, key: bytes, seconds: float) -> None:

@@ -22,8 +22,8 @@ BLOCK_MAX = 1.0
 # Seconds that the first answers on a new connection may take, even if its caller has less time left.
 _HANDSHAKE_TIMEOUT = 0.5
 
-# The errors of a server that cannot serve a request for now, or that another server will replace at this address.
-# Redis-py has classes for some of these codes, and removes them from the message.
+# Errors that mean the server cannot serve a request for now, or that another server will replace it at this address.
+# Redis-py has exception classes for some of these codes, and strips those codes from the message.
 _TRY_LATER = re.compile(r"\b(BUSY|LOADING|TRYAGAIN|NOREPLICAS|CLUSTERDOWN|max number of clients)\b")
 _NOT_PRIMARY = re.compile(r"\b(READONLY|UNBLOCKED|MASTERDOWN)\b")
 
@@ -152,13 +152,14 @@ class RedisServer(Server):
             connection = self._connection(limit)
             answer = self._exchange(connection, limit, command)
         except self._errors.NoScriptError:
-            # The connection is in order, and `run` sends the script's text next.
+            # The connection is still usable. `run` sends the script's text next.
             self._idle.append(connection)
             raise
         except self._errors.RedisError as error:
             raise self._translated(error, connection) from error
         except BaseException as error:
-            # The answer may still come, and the next command would take it for its own.
+            # Drop the connection, because the answer may still arrive, and the next command would mistake it for its
+            # own.
             self._drop(connection)
             if isinstance(error, OSError):
                 raise NoAnswer(error, sent=connection is not None) from error
@@ -175,7 +176,7 @@ class RedisServer(Server):
         return connection.read_response()
 
     def _translated(self, error: Exception, connection: Any) -> Exception:
-        """Return the exception for an error of redis-py, and keep or end the connection on which it came."""
+        """Translate a redis-py error into an exception, and keep or drop the connection on which it occurred."""
         errors, message = self._errors, str(error)
         is_elsewhere = isinstance(error, errors.ReadOnlyError) or _NOT_PRIMARY.search(message)
         # A refusal leaves the connection usable. But if its server is no longer the primary, a new
@@ -200,7 +201,7 @@ class RedisServer(Server):
         return (QuotaError if isinstance(error, errors.OutOfMemoryError) else RequestError)(shown)
 
     def _drop(self, connection: Any) -> None:
-        """End a connection that failed, and all that are not used, because they may have failed, too."""
+        """Close a failed connection, and also all idle connections, because they may have failed too."""
         idle, self._idle = self._idle, []
         for each in (connection, *idle):
             if each is not None:
@@ -221,7 +222,7 @@ class RedisServer(Server):
         try:
             return self._execute(limit, "EVALSHA", _digest(script), *rest)
         except self._errors.NoScriptError:
-            # The server forgets its scripts at a restart. This also stores the script again.
+            # The server forgets its scripts when it restarts. `EVAL` runs the script and also caches it again.
             return self._execute(limit, "EVAL", script, *rest)
 
     def close(self) -> None:

@@ -22,9 +22,9 @@ from coterie.exceptions import RequestError, UnknownOutcomeError
 
 #: The bytes that each key adds to a request, in addition to its name and value.
 BYTES_PER_KEY = 100
-# The greatest size of a request, in bytes. Servers accept messages of about this size.
+# The maximum size of a request, in bytes. Servers accept messages of about this size.
 _BYTES_MAX = 1_000_000
-# Seconds for which a caller waits beyond its time for the reason why a commit has failed.
+# Extra seconds that a caller waits after its deadline, to learn why a commit has failed.
 _ERROR_GRACE = 0.2
 _COMPARISONS = {"==": operator.eq, "!=": operator.ne, ">": operator.gt, "<": operator.lt}
 
@@ -45,13 +45,14 @@ class Transaction:
     ) -> None:
         self.conditions, self.success, self.failure, self.until = conditions, success, failure, until
         self.answer: Future[TransactionReply] = Future()
-        #: Whether it is part of a request that may have reached a server, and whether nobody waits for it any more.
+        #: Whether the transaction is part of a request that may have reached a server, and whether its caller has given
+        #: up.
         self.is_sent = self.is_given_up = False
         #: Whether another client has changed the store before an attempt.
         self.conflicted = False
 
     def touched(self) -> Iterator[tuple[bytes, bool]]:
-        """Return the keys that it may read or change, each with whether it is a prefix."""
+        """Return the keys that the transaction may read or change, each with a flag for whether it is a prefix."""
         yield from ((key, False) for _, _, key, _ in self.conditions)
         for kind, key, more in (*self.success, *self.failure):
             yield encoded(key), kind == "delete" and bool(more)
@@ -86,8 +87,8 @@ class Commits(Background):
 
     def claim(self, transaction: Transaction) -> bool:
         """Mark a transaction as sent, and return True; return False if nobody waits for it any more."""
-        # Under the lock with which a caller gives up. So a caller that finds its transaction unsent knows
-        # that it will never be sent.
+        # A caller gives up under this same lock. So a caller that finds its transaction unsent knows that the
+        # transaction will never be sent.
         with self._lock:
             transaction.is_sent = not transaction.is_given_up
         return transaction.is_sent
@@ -113,7 +114,7 @@ class Batch:
     """Transactions that take effect one after the other, in one request."""
 
     def __init__(self, revision: int, records: dict[bytes, bytes], locks: Collection[bytes]) -> None:
-        #: The revision that the records have, and later the one after the last transaction.
+        #: The revision of the records at first, and then the revision after the last added transaction.
         self.revision = revision
         self._old, self._new, self._locks = records, records, locks
         #: The transactions with their answers.
@@ -130,10 +131,10 @@ class Batch:
         results = [draft.do(*step) for step in (transaction.success if succeeded else transaction.failure)]
         changes = draft.changes()
         history = packed(changes)
-        # Names are quoted in paths, where a byte may need three.
+        # Keys are quoted in paths, where one byte may take three characters.
         size = len(history) + sum(3 * len(key) + len(after) + BYTES_PER_KEY for key, after, _ in changes)
-        # A transaction that is too large by itself fails. One that only does not fit waits for the next
-        # batch.
+        # A transaction that is too large on its own fails. A transaction that merely does not fit into this batch waits
+        # for the next batch.
         check_size(size)
         if self.size + size > _BYTES_MAX:
             return False
@@ -197,7 +198,7 @@ class _Draft:
             self.after[name] = b"%d %d %d " % (created, self._next, version + 1) + value_bytes(more)
             return None
         names = [name]
-        if more:  # the keys of locks are not among those with a prefix
+        if more:  # deleting by prefix skips the keys of locks
             low, high = key_range(name, None, prefix=True)
             names = [key for key in self._before if is_within(key, low, high) and key not in self._locks]
         gone = [key for key in names if self._record(key)]

@@ -1,9 +1,9 @@
 """Keys, transactions and watches in ZooKeeper.
 
-There is a node for each key, a node with the revision, and a node for the changes of each recent revision.
-Each change also sets the revision's node, in the same transaction, and only if that node has not changed
-since the client read it (optimistic locking). So all changes have one order, and a change that is sent again
-after a lost answer is not repeated.
+There is one node for each key, one for the current revision, and one for the changes of each recent revision. Each
+change also updates the revision node in the same transaction, and succeeds only if that node has not changed since the
+client read it (optimistic locking). So changes are totally ordered, and a change that is resent after a lost answer is
+not applied twice.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
     from coterie._cluster.backends.renewals import RenewedHold
 
-    #: The content of a node, and its properties.
+    #: The content of a node, and its metadata.
     _Node = tuple[bytes, ZnodeStat]
 
 
@@ -43,9 +43,9 @@ if TYPE_CHECKING:
 HISTORY = 1_000
 # The number of nodes that are read at a time.
 _READ_BATCH = 100
-# The longest random wait before a read is retried because of a change meanwhile, in seconds.
+# The longest random wait, in seconds, before retrying a read that overlapped with a change.
 _PAUSE = 0.01
-# Seconds after a conflict for which a client takes turns with others.
+# For this many seconds after a conflict, a client takes turns with other clients to commit.
 _CONTENTION_TIME = 5.0
 # Seconds after which a watch checks for changes itself.
 _POLL_INTERVAL = 1.0
@@ -63,8 +63,9 @@ class _Latest(NamedTuple):
 class _Notifications:
     """The changes of nodes that the servers report.
 
-    Kazoo keeps the function of each watch until the node changes, but the same function only once. So all watches
-    have this one, `notify`. It does not refer to the client, which may be forgotten before the node changes.
+    Kazoo keeps each watch's callback until the node changes, but stores the same callback only once. So all watches
+    share one callback, `notify`. This object does not refer to the client, which may be dropped before the node
+    changes.
     """
 
     def __init__(self) -> None:
@@ -99,7 +100,8 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         )
         self.notifications = _Notifications()
         self._commits = Commits(self._commit_waiting)
-        # Until when to wait for a turn before a change, because other clients change the store, too.
+        # Until this time, the client waits for its turn before each change, because other clients are changing the
+        # store too.
         self._contended_until = 0.0
 
     def is_lock(self, key: bytes) -> bool:
@@ -119,7 +121,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
     def range(self, *arguments: Any) -> RangeReply:
         start, end, prefix, limit, descending, keys_only, count_only, revision, timeout = arguments
         self._refuse_history(revision)
-        # Each request has the timeout, because many records may come slowly.
+        # Each request gets the full timeout, because reading many records may be slow.
         until = now() + timeout
         while True:
             present = self._latest(timeout)
@@ -128,8 +130,8 @@ class ZookeeperKeys(ZookeeperServer, Keys):
             records = dict[bytes, bytes]()
             for at in range(0, 0 if count_only else len(chosen), _READ_BATCH):
                 records |= self._records(chosen[at : at + _READ_BATCH], timeout)
-            # ZooKeeper cannot read several nodes atomically. But each change sets the revision's node, so if that
-            # is as before, nothing has changed in between.
+            # ZooKeeper cannot read several nodes atomically. But every change updates the revision node, so if that
+            # node is unchanged, nothing has changed during the read.
             if self._latest(timeout) == present:
                 entries = [decode_record(name, record) for name, record in records.items()]
                 if keys_only:
@@ -142,7 +144,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
             time.sleep(random.uniform(0, _PAUSE))  # noqa: S311 - so that clients do not retry at the same time
 
     def delete(self, key: Key, prefix: bool, timeout: float) -> int:
-        """Delete a key, or all keys with a prefix, and return their number. Many keys take several transactions."""
+        """Delete a key, or all keys with a prefix, and return the count. Many keys take several transactions."""
         if prefix:
             names = self._names(*key_range(key, None, prefix=True), timeout)
             if len(names) > _READ_BATCH:
@@ -173,7 +175,9 @@ class ZookeeperKeys(ZookeeperServer, Keys):
 
     @abstractmethod
     def _turn(self, timeout: float) -> AbstractContextManager[RenewedHold | None]:
-        """Return a context in which few other clients change the store. It waits for `timeout` seconds at most.
+        """Return a context manager that waits up to `timeout` seconds for this client's turn to commit.
+
+        During the turn, few other clients change the store.
 
         The turn ends with the context, or earlier with a commit that deletes the key of the returned waiter.
         """
@@ -187,7 +191,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
             self._commit_batch(waiting, until, turn)
 
     def _commit_batch(self, waiting: Sequence[Transaction], until: float, turn: RenewedHold | None) -> None:
-        # Names with a prefix must be read after the revision, too.
+        # The keys under a prefix must also be listed after the revision is read, so read the revision first.
         has_prefixes = any(is_prefix for each in waiting for _, is_prefix in each.touched())
         earlier = self._latest(until - now()) if has_prefixes else None
         names, accepted = set[bytes](), list[Transaction]()
@@ -212,13 +216,13 @@ class ZookeeperKeys(ZookeeperServer, Keys):
             if is_committed:
                 each.answer.set_result(answer)
             else:
-                # Nothing of the batch took effect, so `Commits` may try it again, on new records.
+                # No part of the batch took effect, so `Commits` may retry it with freshly read records.
                 each.is_sent, each.conflicted = False, True
                 self._contended_until = now() + _CONTENTION_TIME
 
     def _try_commit(self, present: _Latest, batch: Batch, until: float, turn: RenewedHold | None) -> bool:
         """Commit a batch; return False if another client has changed the store first."""
-        # Nothing is written, but the results hold only if all records are of one revision.
+        # The batch writes nothing, but its results are valid only if all records come from the same revision.
         if not batch.history:
             return not batch.answers or self._latest(until - now()) == present
         id, may_be_done = secrets.token_bytes(_ID_SIZE), False
@@ -236,7 +240,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
             # The turn's node expired with its session during an outage. That is no conflict, so commit without it.
             return self._try_commit(present, batch, until, None)
         if any(isinstance(result, Exception) for result in done):
-            # The conflict may be with this request's own first copy, whose answer was lost.
+            # The conflict may be with the first attempt of this same request, whose answer was lost.
             return may_be_done and self._has_committed(present.revision + 1, id)
         if turn is not None:
             turn.was_freed()
@@ -249,7 +253,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
     def _send(
         self, client: KazooClient, present: _Latest, id: bytes, batch: Batch, turn: RenewedHold | None
     ) -> Pending:
-        """Send the request that makes the next revisions, and ends this client's turn."""
+        """Send the request that creates the next revisions and ends this client's turn."""
         transaction = client.transaction()
         transaction.set_data(self._revision, b"%d" % batch.revision, present.version)
         if turn is not None:
@@ -274,7 +278,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         return pending
 
     def _has_committed(self, revision: int, id: bytes) -> bool:
-        """Return whether this client's own request, which has this id, has made a revision."""
+        """Return whether `revision` was created by this client's request with this `id`."""
         try:
             change, _ = self.request(
                 lambda client: client.get_async(f"{self._changes}/{revision}"), self.timeout
@@ -294,7 +298,8 @@ class ZookeeperKeys(ZookeeperServer, Keys):
             except self.errors.NoNodeError:
                 for path in (self._keys, self._changes):
                     self.make(path, until - now())
-                # Last, so that a client that finds this node also finds the other two. An empty store is at revision 1.
+                # Create the revision node last, so that a client that finds it also finds the other two nodes. An empty
+                # store is at revision 1.
                 self.make(self._revision, until - now(), b"1")
 
     def _names(self, low: bytes, high: bytes | None, timeout: float) -> list[bytes]:
@@ -310,7 +315,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         return records
 
     def _latest_records(self, names: Sequence[bytes], timeout: float) -> tuple[_Latest, dict[bytes, bytes]]:
-        """Return the latest revision, and the records of keys, which are at least as new."""
+        """Return the latest revision, and the records of the keys as of that revision or later."""
         until, chunk = now() + timeout, names[:_READ_BATCH]
         while True:
             # Servers answer a client's requests in order.
@@ -361,7 +366,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
                 lambda client: client.get_async(self._revision, self.notifications.notify), self.timeout
             )
             last = int(latest)
-            if last < revision:  # this server may only lag behind the others
+            if last < revision:  # this server may just be lagging behind the others
                 last = self._latest(self.timeout).revision
             if last <= revision:
                 self.check_age(last, revision)
@@ -384,7 +389,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
 
 
 class _ParallelRead:
-    """The contents and properties of many nodes, requested in parallel; None for a missing node."""
+    """The contents and metadata of many nodes, requested in parallel. A missing node gives None."""
 
     def __init__(self, keys: ZookeeperKeys, client: KazooClient, paths: list[str]) -> None:
         self._errors, self._requests = keys.errors, [client.get_async(path) for path in paths]

@@ -64,7 +64,7 @@ class _Waiter(RenewedHold):
 
 
 class _Ticket(Ticket):
-    """A claim to be a waiter. The name of its node begins with an id, by which a repeated request finds it."""
+    """A claim to join a queue. The node's name begins with an id, so that a retry can find the node."""
 
     def __init__(self, core: ZookeeperCore, queue: bytes, value: bytes, ttl: float) -> None:
         super().__init__(core, queue, value, ttl)
@@ -73,7 +73,7 @@ class _Ticket(Ticket):
 
     def _begin(self) -> None:
         self._mine = secrets.token_hex(16) + _MARK
-        # Whether a request without an answer may have created the node, and when the last one was sent.
+        # Whether an unanswered request may have created the node, and when the last request was sent.
         self._is_unsure, self._asked = False, 0.0
 
     def take(self, timeout: float) -> tuple[RenewedHold, list[Entry] | None]:
@@ -88,8 +88,8 @@ class _Ticket(Ticket):
 
     def _create(self, session: Session, limit: float) -> tuple[str, ZnodeStat]:
         core, until = self._zookeeper, now() + limit
-        # Creating a sequential node is not idempotent: a second one would block the queue until the session
-        # ends.
+        # Creating a sequential node is not idempotent, so look for an earlier node first. A duplicate would block the
+        # queue until the session ends.
         if self._is_unsure and (node := self._find(session, limit)) is not None:
             return node
         path = f"{self._parent}/{self._mine}"
@@ -124,7 +124,7 @@ class _Ticket(Ticket):
                 stat = core.request(lambda client: client.exists_async(path), until - now(), session)  # noqa: B023 - called at once
                 if stat is not None and stat.ephemeralOwner == (session.client.client_id or [None])[0]:
                     return path, stat
-                # It belongs to an earlier session, and would disappear with that.
+                # The node belongs to an earlier session, and would disappear when that session ends.
                 core.free(path, session, until - now())
         return None
 
@@ -158,7 +158,7 @@ class ZookeeperCore(ZookeeperKeys, Queues):
             nodes = self.read(lambda client: client.get_children_async(parent), timeout)
         except self.errors.NoNodeError:
             return []
-        # By sequence number, because the names begin with random ids.
+        # Sort by sequence number, because the names begin with random ids.
         numbered = sorted((int(node.rpartition(_MARK)[2]), node) for node in nodes if _MARK in node)
         return [Entry(f"{parent}/{node}".encode(), b"", number, number, 1, 0) for number, node in numbered]
 
@@ -178,8 +178,8 @@ class ZookeeperCore(ZookeeperKeys, Queues):
 
     @contextlib.contextmanager
     def _turn(self, timeout: float) -> Iterator[RenewedHold | None]:
-        # This is only for fairness: a commit out of turn may fail, but does no harm. So a client does not read the queue
-        # again after its predecessor has left, because all others would wait for that read.
+        # Turns exist only for fairness: a commit out of turn may fail, but does no harm. So a client does not reread
+        # the queue after its predecessor has left, because all other clients would have to wait for that read.
         ticket, until = self._claim(_TURNS, b"", SESSION_TTL, elects=False), now() + timeout
         try:
             with contextlib.suppress(CoterieError):
@@ -205,14 +205,16 @@ class ZookeeperCore(ZookeeperKeys, Queues):
     def holder(self, name: Key, timeout: float) -> RawEntry | None:
         queue = self._queue_of(encoded(name), elects=True)
         for waiter in self.waiters(queue, timeout):
-            if (entry := self.entry(waiter.key, None, timeout)) is not None:  # else it was given up meanwhile
+            # Otherwise the waiter has left in the meantime.
+            if (entry := self.entry(waiter.key, None, timeout)) is not None:
                 return entry
         return None
 
     def close(self) -> None:
         self.renewals.release_all()
-        # In an outage, each deletion would wait for its whole timeout.
+        # Skip the deletions during an outage, because each would wait for its whole timeout.
         for parent in self._queues if self.trouble() is None else ():
-            with contextlib.suppress(self.errors.NoNodeError, CoterieError):  # others may have waiters there
+            # Other clients may still have waiters in the queue.
+            with contextlib.suppress(self.errors.NoNodeError, CoterieError):
                 self.request(lambda client: client.delete_async(parent), CLOSE_TIMEOUT)  # noqa: B023 - called at once
         super().close()

@@ -26,7 +26,8 @@ if TYPE_CHECKING:
 _FORM = "zookeeper://user:password@a:2181,b:2181/directory"
 #: The time to live of the session that is used for everything but locks, in seconds.
 SESSION_TTL = 10.0
-# Each session has a connection and some threads, so those of locks with almost the same time to live are shared.
+# The ratio between successive session TTLs. Each session costs a connection and some threads, so locks with almost the
+# same TTL share a session.
 _STEP = 1.1
 
 
@@ -91,11 +92,11 @@ class ZookeeperServer(Server):
         )
         self._sessions: dict[float, Session] = {}
         self._opening = threading.Lock()
-        # Kazoo's threads keep a session alive, though nobody may refer to this client any more.
+        # End the sessions when this client is garbage-collected, because kazoo's threads would keep them alive.
         weakref.finalize(self, _end, self._sessions, os.getpid()).atexit = False
 
     def session(self, ttl: float = SESSION_TTL) -> Session:
-        """Return a session that ends `ttl` seconds after its process, or a little later."""
+        """Return a session that expires `ttl` seconds after its process dies, or a little later."""
         # Round up to a step. The 0.001 keeps a rounding error from lifting an exact step to the next one.
         ttl = SESSION_TTL * _STEP ** ceil(log(ttl / SESSION_TTL, _STEP) - 0.001)
         with self._opening:
@@ -122,7 +123,7 @@ class ZookeeperServer(Server):
         except (self.errors.NoAuthError, self.errors.AuthFailedError) as error:
             raise AuthError(f"{self._shown} does not let this client in: {error!r}") from error
         except (self.errors.NoNodeError, self.errors.NodeExistsError):
-            # These are answers that the callers expect, and no failures.
+            # Callers expect these errors as ordinary answers, so they are not treated as failures.
             raise
         except self.errors.ZookeeperError as error:
             raise RequestError(f"{self._shown}: {error!r}") from error
@@ -134,7 +135,8 @@ class ZookeeperServer(Server):
             try:
                 return pending.get(timeout=max(0.01, until - now()))
             except self._late as error:
-                # A large answer, or many before it, may come slowly. To ask again would only add to them.
+                # A large answer, or many answers queued before it, may arrive slowly. Retrying would only add to the
+                # backlog.
                 until = session.heard_at + limit
                 if until <= now():
                     session.reconnect_if_silent()
@@ -158,7 +160,8 @@ class ZookeeperServer(Server):
     def make(self, path: str, timeout: float, value: bytes = b"") -> None:
         """Create a node and its parents, if they do not exist."""
         until = now() + timeout
-        # Other users may have directories beside the one in the address.
+        # Create the ancestors with access for everybody, because other users may have directories next to the one in
+        # the address.
         parent = self.root.rsplit("/", 2)[0]
         if parent:
             self.request(lambda client: client.ensure_path_async(parent, self._everybody), timeout)
@@ -180,7 +183,7 @@ def _end(sessions: dict[float, Session], process: int) -> None:
 
 
 class _Synced(NamedTuple):
-    """A read after a `sync`, which were sent together."""
+    """A `sync` and a following read, which were sent together."""
 
     sync: Pending
     answer: Pending
@@ -188,5 +191,5 @@ class _Synced(NamedTuple):
     def get(self, timeout: float) -> object:
         """Wait for both answers, and return that of the read."""
         answer = self.answer.get(timeout=timeout)
-        self.sync.get(timeout=timeout)  # it has come already, because answers come in order
+        self.sync.get(timeout=timeout)  # this answer has already arrived, because answers come in order
         return answer

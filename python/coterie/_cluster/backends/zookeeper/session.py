@@ -18,8 +18,8 @@ from coterie._cluster.backends.tls import is_refusal
 
 # Seconds that ending a session may take.
 _END_TIMEOUT = 2.0
-# The part of a session's time that is relied on. Servers report active sessions to their leader every half tick, and
-# a session lasts at least two ticks, so the leader may know of a request up to a quarter of that time late.
+# The fraction of a session's timeout that is relied on. Servers report active sessions to their leader every half tick,
+# and a session lasts at least two ticks, so the leader may learn of a request up to a quarter of the timeout late.
 _RELIABLE_SHARE = 0.74
 # The longest session that the protocol can ask for, in seconds. Servers limit it to much less.
 _TTL_MAX = 2_000_000.0
@@ -42,7 +42,7 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc] # kazoo has no
         self._limit, self._prepare, self._on_data = limit, prepare, on_data
 
     def create_connection(self, *arguments: object, **named: Any) -> object:
-        # Leave time for the other servers before the session ends.
+        # Limit this attempt, so that there is time to try the other servers before the session expires.
         self.began_at = now()
         self._prepare()
         named["timeout"] = min(named.get("timeout") or self._limit, self._limit)
@@ -73,12 +73,12 @@ class Session(logging.LoggerAdapter[logging.Logger]):
 
     def __init__(self, settings: dict[str, object], servers: int, ttl: float) -> None:
         super().__init__(logging.getLogger("kazoo.client"), {})
-        # Set when the session is connected, or cannot be.
+        # Set once the session has connected, or has failed to connect.
         self._settled = threading.Event()
         self.ttl = ttl
         #: Why one side refused the other's certificate at the last attempt to connect; None if none did.
         self.refused: str | None = None
-        # When the first request after the last data was sent.
+        # When the first request was sent since data last arrived.
         self._unanswered_since = inf
         #: When the latest data came.
         self.heard_at = 0.0
@@ -104,10 +104,10 @@ class Session(logging.LoggerAdapter[logging.Logger]):
         super().log(logging.INFO if level == logging.WARNING else level, msg, *args, **named)
 
     def _forget_history(self) -> None:
-        """Let a server accept this client although its history is shorter than the one that the client has seen.
+        """Let this client connect to a server whose history is shorter than the history that the client has seen.
 
-        Servers refuse such a client, which must look for one that is not behind. But after the end of the
-        session, all servers may have lost their data. A read begins with a `sync`, so it still sees everything.
+        Servers normally refuse such a client, so that it looks for a server that is not behind. But once the session
+        has expired, all servers may have lost their data. Each read begins with a `sync`, so it still sees all changes.
         """
         if not self._settled.is_set() and now() - self._connected_at > self.ttl / _RELIABLE_SHARE:
             self.client.last_zxid = 0
@@ -139,8 +139,8 @@ class Session(logging.LoggerAdapter[logging.Logger]):
         self._unanswered_since, self.heard_at = inf, now()
 
     def reconnect_if_silent(self) -> None:
-        """Replace the connection if no data has come for long, unless the server is only slow."""
-        # The time that connecting took stands for the latency of the line.
+        """Replace the connection if no data has arrived for a long time, unless the server is merely slow."""
+        # The time that connecting took serves as an estimate of the network latency.
         if now() - self._unanswered_since > max(_SILENT, 3 * self._connecting_took):
             self._unanswered_since = inf
             self.reconnect()
@@ -153,14 +153,14 @@ class Session(logging.LoggerAdapter[logging.Logger]):
                 connection.shutdown(socket.SHUT_RDWR)
 
     def end(self) -> None:
-        """End the session, and wait for that, but not long if no server answers."""
+        """End the session, and wait until it has ended, but only briefly if no server answers."""
 
         def end() -> None:
             with contextlib.suppress(Exception):  # kazoo complains if a connection has not ended in time
                 self.client.stop()
                 self.client.close()
 
-        # In a thread, because kazoo's `stop` takes no timeout.
+        # Run this in a thread, because kazoo's `stop` takes no timeout.
         ending = threading.Thread(target=end, name="coterie-close", daemon=True)
         ending.start()
         ending.join(_END_TIMEOUT)

@@ -17,7 +17,7 @@ class Context(NamedTuple):
 
     core: Core
     kv: KeyValue
-    #: The default seconds for a request.
+    #: The default request timeout, in seconds.
     timeout: float
     capabilities: Capabilities
     labels: Labels | None
@@ -36,7 +36,8 @@ class BaseClient:
 
     def __init__(self, core: Core, timeout: float, capabilities: Capabilities) -> None:
         self._core, self._timeout, self._capabilities = core, timeout, capabilities
-        # In other backends the value of a lock has other readers, such as etcd's elections.
+        # Only Coterie's members get labels. In other backends, other software reads a lock's value, such as etcd's own
+        # elections.
         self._labels = Labels() if capabilities.has_members else None
         self.kv = KeyValue(core, timeout)
 

@@ -99,7 +99,7 @@ class Election:
             If the leadership was lost already.
         """
         hold = self._leading()
-        # Before the request: this object no longer leads, even if no member answers.
+        # Drop the hold before sending the request, so that this object stops leading even if no member answers.
         self._holds.take(owner())
         if await hold.release(self._request_seconds) is False:
             raise lost_error(self._name, hold.token)
@@ -128,7 +128,8 @@ class Election:
 
     async def _leader_after_outage(self) -> Leader | None:
         while True:
-            with contextlib.suppress(UnavailableError):  # it was raised after the client's timeout
+            # No pause is needed: the error comes only after the client's timeout.
+            with contextlib.suppress(UnavailableError):
                 return await self.leader()
 
     def __repr__(self) -> str:

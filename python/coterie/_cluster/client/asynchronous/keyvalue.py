@@ -106,7 +106,7 @@ class KeyValue:
     async def put_many(
         self, items: Mapping[Any, Value] | Iterable[tuple[Key, Value]], *, timeout: float | None = None
     ) -> int:
-        """Set many keys with concurrent requests, and return the last revision. Each key is set on its own.
+        """Set many keys with concurrent requests, and return the last revision. Each key is set independently.
 
         After an exception, some keys may be set and others not. To set all keys or none, use `transaction`.
         """
@@ -148,16 +148,17 @@ class KeyValue:
         revision: int | None = None,
         timeout: float | None = None,
     ) -> Entries:
-        """Return entries in the order of their keys, all as of one revision, which the list has as `revision`.
+        """Return entries in key order, all as of one revision. The list's `revision` attribute holds that revision.
 
         Parameters
         ----------
         prefix
             Return the keys that begin with this prefix.
         start, end
-            The range of keys: `start` is included, `end` is not. With a `prefix`, both must hold.
+            The range of keys: `start` is included, `end` is not. If `prefix` is also given, a key must match both the
+            prefix and the range.
         limit
-            The greatest number of entries to return; None: no limit.
+            The maximum number of entries to return; None: no limit.
         descending
             Return the entries in reverse order, the last key first.
         keys_only
@@ -179,7 +180,8 @@ class KeyValue:
         entries = Entries()
         begin, stop, is_prefix = range_arguments(prefix, start, end)
         while True:
-            # In a request, the limit 0 means no limit. So for a caller's 0, the request only counts the keys.
+            # In a request, a limit of 0 means no limit. So if the caller passes `limit=0`, the request only counts the
+            # keys.
             left = 0 if limit is None else limit - len(entries)
             part, more, _, seen = await self._core.range(
                 begin, stop, is_prefix, left, descending, keys_only, limit == 0, revision, self._wait(timeout)
@@ -239,7 +241,7 @@ class KeyValue:
     def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[object, ...]:
         if (origin := origin_of(self._core)) is not None:
             return Origin.kv, (origin,)
-        return super().__reduce_ex__(protocol)  # the core refuses
+        return super().__reduce_ex__(protocol)  # pickling the core raises the error
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of a cluster: range() asks for its entries>"

@@ -43,14 +43,14 @@ class KeyLease:
 
     def __init__(self, core: Core, name: str, hold: Hold, timeout: float) -> None:
         self._core, self._name, self._hold, self._timeout = core, name, hold, timeout
-        # The revisions in which this lease has set its keys. A key that somebody else has set since is not ours.
-        # None: the write is not confirmed, but nobody else sets the key.
+        # The revision at which this lease set each of its keys. A key that somebody else has set since then no longer
+        # belongs to the lease. None means that the write is unconfirmed, but that nobody else sets this key.
         self._revisions: dict[Key, int | None] = {}
         self._process = os.getpid()
 
     @property
     def lost(self) -> Lost:
-        """An event that is set when the lease is lost, and with it the keys; see `Lock.lost`."""
+        """An event that is set when the lease, and therefore its keys, are lost; see `Lock.lost`."""
         return Lost(self._hold)
 
     async def put(self, key: Key, value: Value, *, timeout: float | None = None) -> int:
@@ -86,7 +86,7 @@ class KeyLease:
                 await self._core.delete(key, False, self._timeout)
             else:
                 await self._core.compare_and_swap(key, None, revision, None, self._timeout)
-            # Only now, so that a release that has failed can be repeated.
+            # Forget the key only after it is deleted, so that a failed release can be retried.
             self._revisions.pop(key, None)
         await self._hold.release(self._timeout)
 
@@ -108,7 +108,7 @@ class KeyLease:
 
 
 class RecipeLease(KeyLease):
-    """A lease with the further methods that recipes need."""
+    """A lease with the extra methods that recipes need."""
 
     @property
     def hold(self) -> Hold:
@@ -124,7 +124,10 @@ class RecipeLease(KeyLease):
 async def open_lease(
     kind: type[_L], core: Core, ttl: float, timeout: float, *, outlasts_outages: bool = False
 ) -> _L:
-    """Return a new lease. Unless it outlasts outages, it is given up as soon as the members may have ended it."""
+    """Return a new lease.
+
+    Unless `outlasts_outages` is set, the lease is given up as soon as the members may have ended it.
+    """
     # The lock keeps the lease alive, and tells when it is lost. Nobody else uses its name.
     name = f"coterie/lease/{uuid.uuid4().hex}"
     purpose = "lease" if outlasts_outages else "lock"

@@ -13,13 +13,15 @@ from coterie._cluster.client.rules import NO_RECORDS, NO_REPORT, ROLES_KEY, Pref
 from coterie._cluster.client.tasks import sleep
 from coterie.exceptions import ConfigError, RequestError
 
-# The first version of the semantics with roles.
+# The first version of the store's semantics that supports roles.
 _ROLES_FROM = 4
 
 
 @public("coterie.aio")
 class Roles:
-    """The users' permissions to read, write and lock under prefixes, and to administer: `coterie.aio.Client.roles`.
+    """Users' permissions to read, write and lock under prefixes, and to administer.
+
+    This is the attribute `coterie.aio.Client.roles`.
 
     A user is the name in a client's certificate or in its named secret. The rules take effect with `enable`; from
     then on, any request that they do not allow raises `AuthError`, and only administrators may use this object. Members,
@@ -58,16 +60,17 @@ class Roles:
         lock: Prefixes | None = None,
         administer: bool | None = None,
     ) -> None:
-        """Add to the rights of a user. No right includes another, except that of an administrator.
+        """Add to the rights of a user. No right implies another, except `administer`, which implies all.
 
         Parameters
         ----------
         user
             The name in a certificate or in a named secret; ``""``: all clients without a name.
         read, write
-            A prefix of the keys that the user may read and watch, or set and delete; or several. ``""``: all keys.
+            One or more prefixes of the keys that the user may read and watch (`read`), or set and delete (`write`).
+            ``""``: all keys.
         lock
-            A prefix of the names of the locks, semaphores and elections that the user may acquire; or several.
+            One or more prefixes of the names of the locks, semaphores and elections that the user may acquire.
         administer
             Allow everything: all keys and locks, backups, logs, and changes of the members and the roles.
         """
@@ -87,12 +90,13 @@ class Roles:
     ) -> None:
         """Undo a `grant` with the same arguments. Without further arguments, revoke all rights of the user.
 
-        It applies to connected clients and their watches, too. They keep the locks that they hold or wait for.
+        The change also applies to connected clients and their watches. Those clients keep the locks that they hold or
+        wait for.
 
         Raises
         ------
         ConfigError
-            The user does not have such a right, or would keep it by a shorter prefix.
+            The user does not have such a right, or would still have it through a shorter prefix.
         """
         rules = rules_for(user, read=read, write=write, lock=lock, administer=administer)
         await self._change(lambda present: present.remove(user, rules))
@@ -128,7 +132,7 @@ class Roles:
             before = await self._kv.entry(ROLES_KEY)
             rules = Rules.of(before.value if before else b"off")
             change(rules)
-            # Under the first semantics, the key would be an ordinary one that limits nobody.
+            # Under older semantics, the roles key would be an ordinary key that restricts nobody.
             if await self._semantics() < _ROLES_FROM:
                 raise RequestError(
                     "roles need format 4 on every member: upgrade the members that run an earlier release, and start none with a lower `format_version`"
@@ -137,9 +141,10 @@ class Roles:
                 return
 
     async def _semantics(self) -> int:
-        """Return the version of the semantics, which a new cluster raises a moment after its first election."""
+        """Return the semantics version. A new cluster increases it shortly after its first election."""
         version = _ROLES_FROM if self._capabilities.is_in_memory else 0
-        # About a second in all. If the version is still lower then, some member runs an earlier format.
+        # Poll for about a second in total. If the version is still too low after that, some member runs an earlier
+        # format.
         for _ in range(20):
             if version >= _ROLES_FROM:
                 break

@@ -97,7 +97,7 @@ class Election:
             If the leadership was lost already.
         """
         hold = self._leading()
-        # Before the request: this object no longer leads, even if no member answers.
+        # Drop the hold before sending the request, so that this object stops leading even if no member answers.
         self._holds.take(owner())
         if hold.release(self._request_seconds) is False:
             raise lost_error(self._name, hold.token)
@@ -126,7 +126,8 @@ class Election:
 
     def _leader_after_outage(self) -> Leader | None:
         while True:
-            with contextlib.suppress(UnavailableError):  # it was raised after the client's timeout
+            # No pause is needed: the error comes only after the client's timeout.
+            with contextlib.suppress(UnavailableError):
                 return self.leader()
 
     def __repr__(self) -> str:

@@ -22,10 +22,10 @@ from coterie.exceptions import CoterieError, LockTimeoutError, RequestError
 class Lost:
     """An event that is set when a lock is lost, with the reading methods of a `threading.Event`.
 
-    The event is set as soon as this process knows of the loss: when a member reports that the lease has
-    expired, or when the connection has ended and no other member was reached in time. It is set at the latest
-    before any member can have granted the lock to another client. If only the cluster notices that the
-    connection is cut, the fencing token protects what the lock guards.
+    The event is set as soon as this process knows of the loss: when a member reports that the lease has expired, or
+    when the connection has ended and no other member was reached in time. Unless an operator frees the lock, the event
+    is set before any member could grant the lock to another client. If the cluster notices a broken connection and this
+    process does not, the fencing token protects the guarded resource.
 
     Examples
     --------
@@ -77,7 +77,7 @@ class Lock:
     True
     """
 
-    # The kind of lock to request, and the value of its key if it has no label.
+    # The kind of lock to request, and the value that the lock's key gets if there is no label.
     _purpose, _value = "lock", b""
 
     def __init__(
@@ -170,7 +170,8 @@ class Lock:
             if labels is None or labels.is_valid(hold.key, value):
                 self._holds.add(owner(), hold)
                 return True
-            with contextlib.suppress(CoterieError):  # the client keeps trying in the background
+            # The client keeps trying to release the lock in the background.
+            with contextlib.suppress(CoterieError):
                 hold.release(self._request_seconds)
             value, wait = b"", wait and max(began + wait - time.monotonic(), 0.0)
         self._was_refused = True
@@ -212,12 +213,13 @@ class Lock:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        # Read the token first: after the release, it may be that of another caller that shares this object.
+        # Read the token first, because after the release `token` may belong to another caller that shares this object.
         token, was_cancelled = self.token, self._scopes.leave(kind)
         try:
             self.release()
         except CoterieError as problem:
-            # The block's exception is more informative than the failed release, unless the lock's loss has caused it.
+            # The block's own exception is more informative than the failed release, unless that exception was caused by
+            # losing the lock.
             if error is None or was_cancelled:
                 raise
             error.add_note(f"releasing the lock failed, too: {problem}")
@@ -259,12 +261,12 @@ class Semaphore(Lock):
     ) -> None:
         super().__init__(core, name, ttl, timeout, request_seconds)
         self._permits = whole_number("permits", permits, least=1)
-        # The members compare this number with that of the other holders.
+        # The members check that all holders use the same number of permits.
         self._value = str(self._permits).encode()
 
     @property
     def permits(self) -> int:
-        """The greatest number of holders at a time."""
+        """The maximum number of holders at a time."""
         return self._permits
 
     def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
@@ -273,7 +275,7 @@ class Semaphore(Lock):
         Raises
         ------
         RequestError
-            If the semaphore is in use with another number of permits.
+            If the semaphore is in use with a different number of permits.
         """
         try:
             return super().acquire(blocking, timeout)
@@ -330,27 +332,27 @@ class RWLock:
         return self._arguments[1]
 
     def reading(self) -> Lock:
-        """Return a lock that only writers exclude."""
+        """Return the read lock, which waits only for writers."""
         return ReadLock(*self._arguments)
 
     def writing(self) -> Lock:
-        """Return a lock that readers and other writers exclude."""
+        """Return the write lock, which waits for readers and for other writers."""
         return WriteLock(*self._arguments)
 
-    if not TYPE_CHECKING:  # type checkers find this mistake before the program runs
+    if not TYPE_CHECKING:  # hidden, so that type checkers report this misuse before the program runs
 
         def __enter__(self) -> NoReturn:
             raise TypeError(f"{self!r} is held for reading or for writing: add .reading() or .writing()")
 
         def __exit__(self, *_: object) -> None:
-            """Do nothing: without this method, Python would not call the one above."""
+            """Do nothing. This method exists because Python would not call `__enter__` without it."""
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({shown(self.name)})"
 
 
 class RecipeLock(Lock):
-    """A lock with the further method that recipes need."""
+    """A lock with the extra method that recipes need."""
 
     def release_within(self, timeout: float) -> None:
         """Release the lock, and limit this and later requests to `timeout` seconds."""
@@ -359,7 +361,7 @@ class RecipeLock(Lock):
 
 
 class Reentrance(Lock):
-    """The lock behind a client's `RLock` objects of one name, with each owner's count of acquisitions.
+    """The lock that a client's `RLock` objects of one name share. It counts each owner's acquisitions.
 
     An owner that has lost the lock still counts as an owner until it releases the lock.
     """
@@ -387,7 +389,7 @@ class Reentrance(Lock):
         self._scopes.enter(self._acquired())
 
     def count(self, owner: object, change: int) -> int:
-        """Change how often `owner` has acquired the lock, and return the new number."""
+        """Add `change` to the acquisition count of `owner`, and return the new count."""
         count = self.counts.pop(owner, 0) + change
         if count:
             self.counts[owner] = count
@@ -447,7 +449,7 @@ class RLock:
         """
         state, me = self._state, owner()
         if me in state.counts:
-            # Counting up would report success for a lock that another client may hold.
+            # Incrementing the count would report success for a lock that another client may hold.
             if state.lost.is_set():
                 raise lost_error(state.name, state.token)
         elif not state.acquire(blocking, timeout):

@@ -26,9 +26,9 @@ from coterie.exceptions import ConfigError, NotLeaderError, RequestError
 class Members:
     """The members of the cluster, and changes of the membership. The cluster makes one change at a time.
 
-    A member is given by its name, by its id, or as the `MemberInfo` that `list` returns. A change needs a
-    leader and a majority. Beside the exceptions that each method lists, a change may raise those of
-    `KeyValue`. Its `timeout` is in seconds and replaces that of the client.
+    A member is identified by its name, by its id, or by the `MemberInfo` that `list` returns. A change needs a leader
+    and a majority. Besides the exceptions that each method lists, a change may raise the exceptions of `KeyValue`. Each
+    method's `timeout` is in seconds and overrides the client's timeout.
 
     Examples
     --------
@@ -82,18 +82,19 @@ class Members:
         self._change("promote", name, timeout=timeout, settles=False)
 
     def demote(self, name: MemberName, *, timeout: float | None = None) -> None:
-        """Turn a voter into an observer. As `remove`, this raises `RequestError` if it would cost the majority."""
+        """Turn a voter into an observer. Like `remove`, raise `RequestError` if the majority would be lost."""
         self._change("demote", name, timeout=timeout)
 
     def remove(self, name: MemberName, *, timeout: float | None = None) -> None:
         """Remove a member from the cluster, whether it runs or not. Its name can then be used again.
 
-        The leader is demoted first, so after an error it may be an observer.
+        If the member is the leader, it is demoted first, so an error may leave it as an observer.
 
         Raises
         ------
         RequestError
-            The voters that run would be no majority of the remaining ones. Start or remove the stopped ones first.
+            The running voters would not be a majority of the remaining voters. Start or remove the stopped voters
+            first.
         """
         self._change("remove", name, timeout=timeout)
 
@@ -112,12 +113,13 @@ class Members:
         retries, is_demoted = Retries(wait, settles=settles), False
         while True:
             try:
-                # A new member has no id yet. For the others it is looked up anew, because the list may be out
-                # of date.
+                # A new member has no id yet. For any other change, look up the id on each attempt, because the member
+                # list may be out of date.
                 known = [] if change == "add" else self.list()
                 member = name if change == "add" else id_among(known, name)
                 if change == "remove" and not is_demoted and leads_other_voters(known, member):
-                    # The answer to a leader's own removal gets lost. At its demotion it picks a successor that is up to date.
+                    # Demote a leader before removing it, because the answer to a leader's own removal gets lost. When
+                    # demoted, the leader picks an up-to-date successor.
                     self._ask_leader("demote", member, wait)
                     is_demoted = True
                     retries.outlast_election()

@@ -12,7 +12,7 @@ from coterie._cluster.client.values import TransactionResult
 
 @public("coterie.client")
 class Transaction(Conditional):
-    """A transaction: does its steps if all its conditions hold, else the steps of `otherwise`.
+    """A transaction: runs its steps if all its conditions hold, and the steps of `otherwise` if not.
 
     All steps take effect in one revision of the store.
 

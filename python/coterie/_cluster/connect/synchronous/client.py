@@ -82,10 +82,10 @@ def connect(
         Seconds that each request may take, unless you pass a `timeout` to the method. Waiting for a lock has
         a separate limit.
     grace
-        Seconds after the loss of all connections within which a lock counts as lost. Use the same value as
-        the members' `grace`, after which they release the locks of a disconnected client. If reconnecting
-        takes longer, the client and the members agree on a longer time, unless `grace` is 0. With None, a
-        lock is lost only when its `ttl` expires.
+        If all connections are lost, a lock counts as lost within this many seconds. Use the same value as the members'
+        `grace`, after which they release the locks of a disconnected client. If reconnecting takes longer, the client
+        and the members agree on a longer time, unless `grace` is 0. With None, a lock is lost only when its `ttl`
+        expires.
     cluster
         The cluster's name.
     secret
@@ -100,9 +100,9 @@ def connect(
     Returns
     -------
     Client
-        It is thread-safe, and belongs to this process. A forked child, or a process
-        that unpickles the client, opens its own connection. The pickle contains the secret. A ``memory:``
-        client cannot leave its process.
+        The client is thread-safe, and belongs to this process. A forked child, or a process that
+        unpickles the client, opens its own connection. The pickle contains the secret. A ``memory:`` client cannot
+        leave its process.
 
     Raises
     ------
@@ -127,11 +127,12 @@ def connect(
     if url is None:
         options = completed(url := cluster_url(), **options)
     elif secret is None and tls is None and leaves_machine(url):
-        options["secret"] = secret_in("COTERIE_SECRET")  # where `Member` reads it, too
+        options["secret"] = secret_in("COTERIE_SECRET")  # `Member` reads the same variable
     origin = Origin(Client, url, anchored(options))
 
     def new_client() -> Client:
-        # Another process would find an empty store in its own memory, with locks that exclude nobody.
+        # An in-memory client cannot leave its process, because another process would get an empty store of its own,
+        # with locks that exclude nobody.
         if capabilities_of(origin.url).is_in_memory:
             return Client(origin.url, _open(origin), origin.options["timeout"])
         client = origin.new_client(Client)
@@ -176,13 +177,13 @@ class Client(BaseClient):
     def __init__(self, url: str, core: Core, timeout: float) -> None:
         super().__init__(core, timeout, capabilities_of(url))
         self._url = url
-        # Weak, so that a program that uses many names keeps no state for each. `_reentered` keeps those alive
-        # that are held.
+        # The references are weak, so that a program that uses many lock names does not keep state for each name.
+        # `_reentered` keeps the held locks alive.
         self._reentrances: weakref.WeakValueDictionary[bytes, Reentrance] = weakref.WeakValueDictionary()
         self._reentrances_lock = threading.Lock()
         self._reentered: set[Reentrance] = set()
         self._registered: set[ServiceFollower] = set()
-        # By name, and then by settings. Each queue keeps the inner dictionary of its name alive.
+        # The queues, keyed by name and then by settings. Each queue keeps the inner dictionary for its name alive.
         self._queues: weakref.WeakValueDictionary[str, Siblings] = weakref.WeakValueDictionary()
         self._counters: weakref.WeakValueDictionary[str, ObjectFollower] = weakref.WeakValueDictionary()
         self.members = Members(core, timeout)
@@ -223,7 +224,7 @@ class Client(BaseClient):
     def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[builtins.object, ...]:
         if (origin := origin_of(self._core)) is not None:
             return Origin.client, (origin,)
-        return super().__reduce_ex__(protocol)  # the core refuses
+        return super().__reduce_ex__(protocol)  # pickling the core raises the error
 
     def lock(self, name: Key, *, ttl: float = 10.0, timeout: float | None = None) -> Lock:
         """Return a cluster-wide lock.
@@ -344,7 +345,8 @@ class Client(BaseClient):
         """
         keys = watched_keys(prefix, key, exact=exact)
         if start_revision is not None:
-            # Revisions begin with 1. In requests, 0 stands for the next revision, and would skip the history.
+            # Revisions begin at 1. Replace 0 with 1, because in a request 0 means the next revision, which would skip
+            # the history.
             start_revision = max(whole_number("start_revision", start_revision), 1)
         start = first_revision(self._core, start_revision, self._timeout)
         return Watch(self._core.watch(*keys, start, previous))
@@ -375,9 +377,9 @@ class Client(BaseClient):
             A class or a function that returns the initial object. The first change stores that initial state,
             so changing `factory` later does not reset the object.
         linearizable
-            Whether reads see all changes that any process has completed. Each read then asks the cluster for
-            the latest calls. It writes nothing, so it also works in a full store. By default, each process
-            reads its own copy, which contains at least that process's changes.
+            Whether reads see all changes that any process has completed. If true, each read asks the cluster for the
+            latest calls. Such a read writes nothing, so it also works in a full store. By default, each process reads
+            its own copy, which contains at least that process's changes.
         codec
             The format of stored calls and snapshots, which must be the same in all processes. ``"json"``
             allows only plain data (numbers, strings, bytes, lists, tuples, sets, dicts, and the object's own
@@ -389,18 +391,18 @@ class Client(BaseClient):
             A function that takes the stored object and its lower version. It changes the object or returns a
             new object, and must be deterministic.
         replay
-            Applies if the latest calls were made by different code, and no process writes a snapshot of their
-            result within the client's `timeout`. By default, opening the object then raises `StoppedError`.
-            With True, this process runs those calls with its own code, which may change their effect. It
-            skips calls that it cannot read or whose method no longer exists. It does not run calls of a later
-            `version`, or calls of your methods that would have to run before `migrate`.
+            Applies if the latest calls were made by different code, and no process writes a snapshot of their result
+            within the client's `timeout`. By default, opening the object then raises `StoppedError`. With True, this
+            process runs those calls with its own code, which may change their effect. The process skips calls that it
+            cannot read or whose method no longer exists. It does not run calls of a later `version`, or calls of your
+            methods that would have to run before `migrate`.
 
         Returns
         -------
         SharedObject
-            It has the methods and operators of the object that `factory` returns. Methods marked with
-            `coterie.client.reads` run locally. All other methods run in every process that has opened the
-            object, in the same order, so they must depend only on the object and their arguments.
+            The shared object has the methods and operators of the object that `factory` returns. Methods marked with
+            `coterie.client.reads` run locally. All other methods run in every process that has opened the object, in
+            the same order, so they must depend only on the object and their arguments.
 
         Notes
         -----
@@ -482,7 +484,8 @@ class Client(BaseClient):
         """
         if not isinstance(retry_delays, Iterable):
             raise refused("retry_delays", retry_delays, "a list of seconds, such as [1, 10, 60]")
-        # One object for each name, because each is a consumer with a lease and a watch.
+        # Reuse the object for the same name and settings, because each object is a consumer with its own lease and
+        # watch.
         settings = tries, ttl, tuple(retry_delays)
         with self._reentrances_lock:
             siblings = self._queues.get(name)
@@ -535,9 +538,9 @@ class Client(BaseClient):
             The space for all results of this name, in bytes or like ``"1 GiB"``. The oldest results are evicted
             to stay within it. On Coterie's members, a cache also uses at most an eighth of the store's free space.
         ignore
-            The names of parameters that do not affect the result, such as ``["self"]`` or a database
-            connection. Their arguments need not be picklable. `invalidate` takes its arguments in the same
-            positions as the function, so pass any value for these, or pass the others by name.
+            The names of parameters that do not affect the result, such as ``["self"]`` or a database connection. Their
+            arguments need not be picklable. `invalidate` takes its arguments in the same positions as the function, so
+            either pass any value for the ignored parameters, or pass the other arguments by name.
 
         Notes
         -----

@@ -1,1 +1,4 @@
-"""The page of `coterie dashboard`: `server` serves `page.*` and an `overview`, which has the store's `contents`."""
+"""The page of `coterie dashboard`.
+
+`server` serves the files `page.*` and the data from `overview`, which gets the store's contents from `contents`.
+"""

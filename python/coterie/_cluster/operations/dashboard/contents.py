@@ -16,7 +16,8 @@ from coterie.exceptions import AuthError
 #: A JSON object for the page.
 Row = dict[str, Any]
 
-# The most rows of a table, examples in a row, clients of a lock that are read, and bytes of a name that are shown.
+# Limits on the rows in a table, the examples in a row, the clients that are read for a lock, and the bytes that are
+# shown of a name.
 ROWS, _EXAMPLES, _CLIENTS, _SHOWN = 50, 8, 1000, 200
 # The longest key that may be part of a URL, in bytes.
 _LINKED = 8192
@@ -87,7 +88,7 @@ class Contents:
                 return [{"name": shown(name), "kind": kind, "holders": [], "waiting": self._count(prefix)}]
             places |= {entry.key: entry for entry in entries}
         rows: dict[str, Row] = {}
-        # A longer name may contain the separator.
+        # Compare the name exactly, because a longer name that contains the separator also matches the prefix.
         for info in (it for it in lock_infos(places.values()) if it.name == name):
             kind = _KINDS.get(info.kind, info.kind)
             row = rows.setdefault(
@@ -117,7 +118,10 @@ class Contents:
     def _groups(
         self, prefix: bytes, group: Callable[[bytes], bytes], start: bytes = b"", limit: int = ROWS + 1
     ) -> dict[bytes, Entry]:
-        """Return the first groups of keys, each with its first entry. A group is a key, or a prefix that is skipped."""
+        """Return the first groups of keys, each with its first entry.
+
+        A group is either a single key, or a prefix whose remaining keys are skipped.
+        """
         groups: dict[bytes, Entry] = {}
         while len(groups) < limit:
             entries = self._range(prefix, start=start or None, limit=limit, keys_only=True)

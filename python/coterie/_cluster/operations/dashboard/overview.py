@@ -18,9 +18,9 @@ from coterie._cluster.operations.doctor import UPGRADE_TIME, diagnose
 from coterie._cluster.operations.examination import REFUSALS, Facts, gather
 from coterie.exceptions import AuthError, CoterieError
 
-# Seconds for which an answer is reused at least and at most, and seconds that the charts cover.
+# The minimum and the maximum time for which an answer is reused, and the time that the charts cover, in seconds.
 _REUSE, _REUSE_MAX, _HISTORY = 1.0, 30.0, 600
-# A member counts keys one by one. So a table is reused for this many times as long as it took to read.
+# A table is reused for this many times as long as it took to read, because a member has to count keys one by one.
 _REST = 20
 
 
@@ -93,7 +93,8 @@ class Overview:
             point["writes"] = writes / (now - self._examined)
             point["latency"] = seconds / writes if writes else None
         self._history.append(point)
-        # After the reports, `gather` has read the status of the store and the state of the archive.
+        # Count the dashboard's own reads: after fetching the reports, `gather` read the store's status and the
+        # archive's state.
         self._own_reads = 2 * bool(facts.store) + bool(facts.archive)
         self._totals, self._examined = totals, now
 
@@ -118,7 +119,7 @@ class Overview:
         return rows
 
     def _read_tables(self, tables: list[_Table]) -> str | None:
-        """Read these tables, and return why that has failed, if it has."""
+        """Read these tables. Return the reason if reading fails, and otherwise None."""
         if not self._facts.has_majority or self._facts.leader is None:
             self._tables.clear()
             return "reading needs a leader and a majority"

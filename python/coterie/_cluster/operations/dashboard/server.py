@@ -29,7 +29,7 @@ _HEADERS = {
 
 
 class DashboardServer(ThreadingTCPServer):
-    """Listens on a port of loopback; 0: any free one. `url` is the address of the page."""
+    """Listens on a loopback port, or on any free port if the port is 0. `url` is the address of the page."""
 
     allow_reuse_address = daemon_threads = True
 
@@ -85,7 +85,7 @@ class _Handler(BaseHTTPRequestHandler):
             return HTTPStatus.BAD_REQUEST, "text/plain", "prefix and start must be hexadecimal.\n"
         try:
             state = self.server.overview.read(fields.get("search", "").encode(), prefix, start)
-        except (CoterieError, OSError) as error:  # such as a file with credentials that is gone
+        except (CoterieError, OSError) as error:  # for example, a credentials file has been deleted
             return HTTPStatus.SERVICE_UNAVAILABLE, "text/plain", f"{error}\n"
         return HTTPStatus.OK, "application/json", json.dumps(state)
 

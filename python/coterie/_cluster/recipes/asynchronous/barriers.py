@@ -1,7 +1,8 @@
 """Barriers: processes that wait for each other.
 
-Each participant sets a key that vanishes with its process. The participant that completes a group deletes the keys of
-the whole group and names its participants, in one transaction, which fails if one of them has gone.
+Each participant sets a key that vanishes with its process. The participant that completes a group runs one transaction,
+which deletes the keys of the whole group and records the group's participants. The transaction fails if a participant
+has left.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from coterie._cluster.recipes.asynchronous.mirrors import Follower
 from coterie._cluster.recipes.copies import Uncopied
 from coterie.exceptions import ConfigError, LockTimeoutError, UnknownOutcomeError
 
-# A transaction deletes the keys of all participants and sets another one.
+# One transaction must delete the keys of all participants and set one more key.
 _PARTIES_MAX = STEPS_MAX - 1
 
 
@@ -66,7 +67,7 @@ class ClusterBarrier(Uncopied):
         end = None if wait is None else time.monotonic() + wait
         follower, arrivals = self._follower, self._arrivals
         async with self._beginning:
-            # The barrier is followed from its first use on, because its constructor cannot wait for the cluster.
+            # Start following the barrier on first use, because the constructor cannot wait for the cluster.
             if not follower.revision:
                 await follower.follow()
         while True:
@@ -76,12 +77,12 @@ class ClusterBarrier(Uncopied):
             )
             arrivals.positions[me] = None
             try:
-                # Until the copy has this arrival, the key would seem to have vanished.
+                # Wait until the local copy has this arrival. Otherwise the key would seem to have vanished.
                 await follower.wait(await lease.put_unique(arrivals.key(me), str(self._parties)))
                 if await self._is_complete(me, end):
                     return arrivals.positions[me] or 0
-                # The key of this participant is gone. If its lease was lost, it arrives again. If not, the group
-                # may have opened in history that this copy has missed.
+                # This participant's key is gone. If its lease was lost, the participant arrives again. Otherwise the
+                # barrier may have opened in a part of the history that the local copy has missed.
                 if not await lease.lost.wait(self._ttl):
                     raise UnknownOutcomeError(
                         f"the barrier {self._name!r} may or may not have opened: its history was discarded"

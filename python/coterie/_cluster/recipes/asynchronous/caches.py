@@ -40,12 +40,12 @@ _MEASURE_INTERVAL = 1.0
 _LOCAL_RESULTS = 1024
 # Seconds between two attempts to reach the cluster in an outage.
 _RETRY_INTERVAL = 0.1
-# Ends the marker of a computation that has no result to share.
+# The suffix of the marker of a computation that has no result to share.
 _FAILED = b"failed"
 # The errors after which a cached function computes its result locally.
 _TROUBLE = (*OUTAGES, LockLostError, QuotaError)
 
-#: For each client that `connect` has made: its process, and the function that makes another one like it.
+#: For each client that `connect` has created: its process id, and a function that creates an equivalent client.
 origins: weakref.WeakKeyDictionary[BaseClient, tuple[int, Callable[[], BaseClient]]] = (
     weakref.WeakKeyDictionary()
 )
@@ -64,13 +64,13 @@ def cached(
     ttl, stale = seconds("ttl", ttl), seconds("stale", stale, or_zero=True)
 
     def decorate(function: _Function) -> _Function:
-        # Operators wait only in the client whose methods are plain functions, so this tells the clients apart.
+        # `OPERATORS_WAIT` is true only in the blocking client, so it tells which kind of function this client accepts.
         if inspect.iscoroutinefunction(function) is OPERATORS_WAIT:
             plain = "a plain function; for a coroutine function, use an asyncio client"
             raise refused("function", function, plain if OPERATORS_WAIT else "a coroutine function")
         cache = _Cache(client, home, ttl, stale, shared_budget, Keys(home, function, ignore))
 
-        # A real function, so that frameworks see what kind of function it is.
+        # The wrapper is a real function, so that frameworks can see whether it is a coroutine function.
         @functools.wraps(function)
         async def call(*args: object, **named: object) -> object:
             return await cache.call(function, args, named)
@@ -83,7 +83,10 @@ def cached(
 
 
 def _usable(client: BaseClient) -> Context:
-    """Return a client's context, or in a forked child that of its replacement: decorators run before the fork."""
+    """Return a client's context, or in a forked child the context of a replacement client.
+
+    The replacement is needed because decorators run before the fork.
+    """
     if not (context := context_of(client)).core.is_closed() or client not in origins:
         return context
     (process, connect_again), here = origins[client], os.getpid()
@@ -101,21 +104,24 @@ class _Cache:
     ) -> None:
         self._origin, self._home, self._ttl, self._age_max = client, home, ttl, ttl + stale
         self._budget, self._keys, self._is_closed = budget, keys, False
-        # The process that waits for the cluster's return, if any: a forked child has to start over.
+        # The id of the process that is waiting for an outage to end, if any. It is an id because a forked child has to
+        # start over.
         self._waiting: int | None = None
-        # The results that were computed meanwhile. It is replaced, not cleared, so that calls in progress cannot refill it.
+        # The results that were computed during the outage. The dict is replaced, not cleared, so that calls in progress
+        # cannot refill it.
         self._local: dict[str, bytes] = {}
         # The keys that are being computed here, each with its thread or task.
         self._computing: set[tuple[str, object]] = set()
 
     async def invalidate(self, /, *args: object, **named: object) -> None:
-        """Delete the result for these arguments, in all processes. One that is being computed is not stored."""
+        """Delete the result for these arguments, in all processes. A result being computed will not be stored."""
         key, self._local = self._keys.of(args, named)[0], {}
         await self._context().kv.transaction().delete(key).delete(key + results.COMPUTING).commit()
 
     async def invalidate_method(self, instance: object, /, *args: object, **named: object) -> None:
         """Call `invalidate` for a method of an instance."""
-        # Programs for release 0.4.0 pass the instance again. Deleting one result too many does no harm.
+        # Programs written for release 0.4.0 pass the instance explicitly, too. Deleting one result too many does no
+        # harm.
         if "self" in named or (args and isinstance(args[0], type(instance))):
             with contextlib.suppress(TypeError):
                 await self.invalidate(*args, **named)
@@ -136,7 +142,7 @@ class _Cache:
     async def call(self, function: _Function, args: Arguments, named: Keywords) -> object:
         context, call = self._context(), Call(*self._keys.of(args, named), self._age_max)
         if (computation := (call.key, owner())) in self._computing:
-            return await function(*args, **named)  # it calls itself, and would wait for its own lock
+            return await function(*args, **named)  # a recursive call would wait for its own lock
 
         async def compute() -> None:
             call.is_started = True
@@ -156,7 +162,8 @@ class _Cache:
                 if not isinstance(error, QuotaError):
                     self._wait_for_cluster(context, error)
                 elif not call.is_computed:
-                    # No result is kept here, because the `invalidate` of other processes succeeds in a full store.
+                    # The result is not kept locally, because another process's `invalidate` still succeeds in a full
+                    # store, and would miss a local result.
                     log.warning("the results in %s are not stored for now: %s", self._home, error)
                     await compute()
                 if call.is_computed:
@@ -187,8 +194,8 @@ class _Cache:
         while (age := call.read(await context.kv.get(call.key))) >= self._ttl:
             lock, has_old = _lock(context, call), age < self._age_max
             before = await context.kv.get(call.marker)
-            # While one process computes, the others use the old result, or wait. A wait for a lock outlasts any
-            # outage, so it has a limit, after which the read tells whether the cluster is there.
+            # While one process computes, the others use the old result or wait. A wait for a lock would continue
+            # through any outage, so it has a timeout, after which the next read shows whether the cluster is reachable.
             if await lock.acquire(timeout=0 if has_old else context.timeout):
                 try:
                     values = {entry.key.decode(): entry.value for entry in await context.kv.range(call.key)}
@@ -199,10 +206,11 @@ class _Cache:
                         await self._renew(context, call, compute)
                         return
                 finally:
-                    # If the lock was lost, another process may have computed the same. That does no harm.
+                    # If the lock was lost, another process may have computed the same result. That does no harm.
                     with contextlib.suppress(CoterieError):
                         await lock.release_within(_briefly(context))
-                # The computation has failed while this call waited. Under the lock, the waiting calls would fail one by one.
+                # The computation failed while this call was waiting. Compute without the lock, because under the lock
+                # the waiting calls would fail one after another.
                 await compute()
             if has_old or call.is_computed:
                 return
@@ -218,9 +226,9 @@ class _Cache:
             if not has_failed:
                 await write.delete(call.marker).put(call.key, record).commit()
                 is_stored = True
-        except Exception as error:  # not a cancellation, after which one of the waiting calls takes over
+        except Exception as error:  # this excludes a cancellation, after which a waiting call takes over
             has_failed = True
-            if isinstance(error, RequestError) and call.is_computed:  # it is too large, for instance
+            if isinstance(error, RequestError) and call.is_computed:  # the result is too large, for instance
                 error.add_note(f"The result of a cached function could not be stored in {self._home}.")
             raise
         finally:
@@ -233,11 +241,12 @@ class _Cache:
         # Results that nobody asks for again must not stay until the budget is used up.
         for entry in await context.kv.range(self._home, start=f"{call.key}\0", limit=_NEIGHBOURS):
             if Stored.of(entry).is_expired(self._age_max):
-                # Not a plain deletion: another process may have stored a new result since the read.
+                # Use compare-and-swap instead of a plain delete, because another process may have stored a new result
+                # since the read.
                 await context.kv.compare_and_swap(entry.key, entry, None)
 
     async def _make_room(self, context: Context, size: int) -> bool:
-        """Evict results if that is due, and return whether one of this size may be stored."""
+        """Evict results if an eviction is due, and return whether a result of `size` bytes may be stored."""
         budget = self._budget
         if time.monotonic() > budget.measured + _MEASURE_INTERVAL:
             await _measure(context, budget)
@@ -292,7 +301,7 @@ async def _unmark(context: Context, call: Call, marker: bytes) -> None:
 
 
 async def _measure(context: Context, budget: Budget) -> None:
-    """Tell a budget the free space of the store. Other backends and early members do not report it."""
+    """Update a budget with the store's free space, which other backends and older members do not report."""
     budget.measured = time.monotonic()
     with contextlib.suppress(RequestError):
         quota = json.loads(await context.core.report(NO_RECORDS, context.timeout))["quota"]

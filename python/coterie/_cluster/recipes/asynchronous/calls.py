@@ -1,4 +1,7 @@
-"""Sends the calls of a shared object, and stores its snapshots. The module `logs` explains them, and makes the decisions."""
+"""Sends a shared object's calls, and stores its snapshots.
+
+The module `logs` explains calls and snapshots, and makes the decisions.
+"""
 
 from __future__ import annotations
 
@@ -29,7 +32,8 @@ from coterie.exceptions import (
     UnknownOutcomeError,
 )
 
-# Seconds that a snapshot waits for that of a process whose call has raised an exception here.
+# If another process's call has raised an exception here, this process waits this many seconds for that process's
+# snapshot before it takes its own.
 _DOUBT = 0.5
 
 
@@ -47,7 +51,7 @@ class ObjectFollower(Follower):
         self._saving, self._flushing = Mutex(), Mutex()
         self._save_now: Callable[[], None] | None = None
         self._progress = Progress(time.monotonic)
-        # Whether this process deletes calls that a snapshot contains, and whether it has done so before.
+        # Whether this process is deleting calls that a snapshot contains, and whether it has ever done so.
         self._is_deleting = self._has_deleted = False
 
     async def open(self, *, replay: bool = False) -> Self:
@@ -64,7 +68,8 @@ class ObjectFollower(Follower):
                 with contextlib.suppress(AuthError):
                     kind = self.replica.kind_name()
                     await self.core.compare_and_swap(self.log.kind_key, None, None, kind, self.timeout)
-                # Another process may have been first, with another kind. Reading the key checks that.
+                # Another process may have created the object first, with a different kind. Reading the key checks for
+                # that.
                 await self._read()
             if replay:
                 self.log.check_behind(has_waited=True)  # a replay has not helped
@@ -86,12 +91,12 @@ class ObjectFollower(Follower):
         return self
 
     async def is_current(self) -> bool:
-        """Return whether an open counter can serve as a newly opened one, and let it catch up if so."""
+        """Return whether this open counter can be reused instead of opening it again. If so, let it catch up."""
         if self.failure is not None or (entry := await self.kv.entry(self.log.changed_key)) is None:
             return False
         try:
             await self._reach(entry.mod_revision)
-        except StoppedError:  # it was deleted, and created again
+        except StoppedError:  # the counter was deleted and created again
             return False
         self.keep()
         return True
@@ -169,7 +174,7 @@ class ObjectFollower(Follower):
                 if self._goes_on_sending():
                     spawn(self._send_rest)
         try:
-            # The calls before this one, and this one, may each take the time of a request.
+            # The earlier calls and this call may each take one request timeout.
             _, outcome, saved = await reply.take(2 * self.timeout)
         except TimeoutError:
             super().check()
@@ -196,7 +201,8 @@ class ObjectFollower(Follower):
         with self.changed:
             key, value = self.log.next_batch()
         try:
-            super().check()  # a copy that has stopped just now would give these callers no reply
+            # Otherwise a copy that has just stopped would leave these callers without a reply.
+            super().check()
             revision = await self._append(key, value)
         except CoterieError as error:
             with self.changed:
@@ -204,7 +210,8 @@ class ObjectFollower(Follower):
                 self._act()
             return
         with self.changed:
-            # Nothing else has changed since the last event, so there is no need to wait for the next one.
+            # If nothing else has changed since the last event, apply the calls at once instead of waiting for their
+            # event.
             if self.revision == revision - 1:
                 self._take_events([Event("put", Entry(key, value, revision, revision, 1, 0), None)])
 
@@ -212,7 +219,7 @@ class ObjectFollower(Follower):
         """Add calls to the log, and return their revision."""
         end = time.monotonic() + self.timeout
         if not self.log.announced:
-            # With the initial state in the cluster, a later change of the factory changes nothing.
+            # Store the initial state in the cluster, so that a later change of the factory has no effect.
             await self._store()
         if versions := self.replica.skipped_migrations():
             await self._refuse_if_migrated(versions)
@@ -226,7 +233,7 @@ class ObjectFollower(Follower):
         return revision
 
     async def _put_calls(self, key: bytes, value: bytes) -> int:
-        """Add calls if the key `writer` is as it was seen last, and return their revision; else 0."""
+        """Append calls if the key `writer` is unchanged since it was last seen. Return their revision, or else 0."""
         writer = self.log.writer
         if self.revision < writer.revision or self.log.behind:
             await self._reach(writer.revision)
@@ -246,9 +253,9 @@ class ObjectFollower(Follower):
         self.log.writer = Writer(None, 0) if entry is None else Writer(entry.value, entry.mod_revision)
 
     async def _take_over(self, key: bytes, value: bytes) -> int:
-        """Stop the callers with other code, and add calls as `_put_calls` does."""
+        """Stop the callers that run different code, and append calls as `_put_calls` does."""
         hold = None
-        # The lock only lets the processes take turns. Without it they may have to try more often.
+        # The lock only makes the processes take turns. Without the lock, they may need more attempts.
         with contextlib.suppress(AuthError):
             name = f"coterie/lease/{self._home}"
             hold = await self.core.acquire(name, b"", 10.0, self.timeout / 2, self.timeout)
@@ -298,7 +305,8 @@ class ObjectFollower(Follower):
                     self.changed.notify_all()
 
     def _take_events(self, events: list[Event]) -> None:
-        # A call of this process comes twice, as an answer and as an event. Skip it quickly, because its caller may need the GIL.
+        # This process's own calls arrive twice, as an answer and as an event. Skip the duplicate quickly, because the
+        # caller may need the GIL.
         if events[-1].revision > self.revision:
             super()._take_events(events)
 
@@ -349,7 +357,8 @@ class ObjectFollower(Follower):
 
     async def flush(self) -> None:
         if self.log.callers:
-            # A canceled call may still be on its way. A transaction queues behind it, unlike a read.
+            # A canceled call may still be in flight. An empty transaction queues behind that call, which a read would
+            # not do.
             await self.kv.transaction().commit()
             await self._read()
         await self._save_changes()
@@ -400,7 +409,10 @@ class ObjectFollower(Follower):
             await self._delete_before(snapshot)
 
     async def _put_parts(self, saved: Saved) -> bool:
-        """Write a state, unless it is unreadable. Its header comes later, so that it never names missing parts."""
+        """Write the parts of a state, unless the state is unreadable.
+
+        The header is written later, so that it never refers to missing parts.
+        """
         with self._progress.computing(owner()):
             if not self.log.is_readable(saved):
                 return False
@@ -410,7 +422,10 @@ class ObjectFollower(Follower):
         return True
 
     async def _announce(self, saved: Saved) -> bool:
-        """Set the header, unless another process has stored the same calls or more; return whether it was set."""
+        """Set the snapshot's header, and return whether it was set.
+
+        It is not set if another process has already stored a snapshot with at least the same calls.
+        """
         key = self.log.header_key
         while True:
             with self.changed:
@@ -419,7 +434,7 @@ class ObjectFollower(Follower):
                     return False
             change = self._transaction().require(key, mod_revision=announced)
             result = await change.put(key, saved.header()).commit()
-            # An event loop that ends has canceled the reader of the events.
+            # Do not wait if the watch is closed, as happens when an ending event loop has canceled the event reader.
             timeout = 0 if self.watch is not None and self.watch.is_closed else self.timeout
             with self.changed:
                 has_changed = await self.wait_until(lambda: self.log.announced != announced, timeout)  # noqa: B023 - used at once
@@ -478,7 +493,7 @@ class ObjectFollower(Follower):
         parts, prefix = self._home + saved.snapshot.folder, self._home + migrations_to(self.replica.version)
         keys = [entry.key for entry in await self.kv.range(prefix, keys_only=True)]
         headers = [key for key in keys if key.endswith(HEADER.encode())]
-        # Another process may have stored it.
+        # Another process may have stored this migration already.
         latest = await self.kv.get(headers[-1]) if headers else None
         if (latest and Snapshot.of(latest).covers(saved.snapshot)) or not await self._put_parts(saved):
             return

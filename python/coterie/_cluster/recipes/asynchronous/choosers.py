@@ -1,8 +1,8 @@
-"""The two ways to choose a queue's next item: the members choose it, or else the consumer does, from a copy.
+"""The two ways to choose a queue's next item: by the members, or by the consumer from a local copy.
 
-The copy serves etcd and members before format 6. It emulates the members' commands with transactions. A full store refuses
-those, and accepts only deletions. For that case each item has a second key, its ticket: the consumer that deletes the ticket
-works on the item.
+The local copy is used with etcd and with members before format 6. It emulates the members' commands with transactions.
+A full store refuses those transactions, and accepts only deletions. For that case, each item has a second key, its
+ticket: the consumer that deletes the ticket works on the item.
 """
 
 from __future__ import annotations
@@ -67,7 +67,7 @@ class CopyChooser(Follower):
 
     async def take(self, consumer: str, revision: int, *, isolates: bool) -> Offer:
         """As `MemberChooser.take`."""
-        # One caller at a time, or they would all try the same item.
+        # Allow one caller at a time, because concurrent callers would all try the same item.
         async with self._taking:
             if self.watch is None:
                 await self.follow()
@@ -81,7 +81,8 @@ class CopyChooser(Follower):
                         return Offer("empty", None, self._backlog.next_due(), self.revision)
                 if offer := await self._claim(random.choice(items), consumer):  # noqa: S311 - no secret
                     return offer
-                choices = 2 * len(self._backlog.consumers) or 1  # rivals must not all try the next item, too
+                # Widen the choice, so that rivals do not all try the same next item.
+                choices = 2 * len(self._backlog.consumers) or 1
 
     async def give_back(self, item: StoredItem, *, has_failed: bool) -> int | None:
         """As `MemberChooser.give_back`."""
@@ -136,21 +137,24 @@ class CopyChooser(Follower):
             return None
         is_ours = results[0] or item.key in self._backlog.without_ticket
         self._backlog.without_ticket.add(item.key)
-        # There is no way to tell whether the rival with the ticket is alive. The random part keeps the other consumers apart.
+        # There is no way to tell whether the rival that took the ticket is alive. The random jitter keeps the other
+        # consumers from all retrying at the same time.
         due = inf if is_ours else time.time() + self._ttl * (1 + random.random())  # noqa: S311 - no secret
         self._remember(item := item._replace(consumer="", due=due))
         return Offer("taken", item._replace(tries=item.tries + 1), inf, revision) if is_ours else None
 
     async def _change(self, item: StoredItem, steps: list[Step], session: bytes = b"") -> TransactionReply:
-        """Do steps if an item is unchanged, and the key `session` exists; otherwise read that key."""
+        """Run `steps` if the item is unchanged and the key `session` exists. Otherwise read the key `session`."""
         conditions, otherwise = [unchanged(item)], list[Step]()
-        if session:  # without its key, all others would immediately consider this consumer's item free
+        # Require the consumer's key, because without it all other consumers would immediately consider this consumer's
+        # item free.
+        if session:
             conditions.append(("version", ">", session, False, 0))
             otherwise.append(("get", session, False))
         return await self.core.transaction(conditions, steps, otherwise, self.timeout)
 
     def _remember(self, item: StoredItem) -> None:
-        """Note a state of an item that cannot be stored, until the item changes."""
+        """Keep an item's state locally, when it cannot be stored, until the item changes."""
         with self.changed:
             if (known := self._backlog.items.get(item.key)) is not None and known.revision <= item.revision:
                 self._backlog.store(item)

@@ -20,7 +20,8 @@ from coterie._cluster.recipes.proxies import Proxy, class_for
 from coterie._cluster.recipes.replicas import Replica, log
 from coterie.exceptions import AuthError, StoppedError
 
-# By unpickled client and token: the copies of unpickled shared objects, for the next job of a pool.
+# The copies of unpickled shared objects, keyed by unpickled client and then by token. They are kept for a pool's next
+# job.
 _reopened: weakref.WeakKeyDictionary[BaseClient, dict[bytes, ObjectFollower]] = weakref.WeakKeyDictionary()
 
 
@@ -107,12 +108,13 @@ class SharedObject(Proxy):
         if follower is not None:
             try:
                 await follower.update()
-            except StoppedError:  # it was closed or deleted, or comes from the parent or an earlier loop
+            # The copy was closed or deleted, or belongs to the parent or an earlier event loop.
+            except StoppedError:
                 follower = None
         if follower is None:
             opened: SharedObject = await opener(client)
             follower = opened._follower
-            if token:  # the client keeps counters by itself
+            if token:  # counters have no token, because the client caches them itself
                 keep(_reopened[client], token, follower)
         # Another caller may have attached a copy meanwhile, and must keep seeing its own changes in that copy.
         with opening[0]:
@@ -126,7 +128,7 @@ class SharedObject(Proxy):
 
 
 def _unpickled(source: Source, kind: type, reads_locally: bool) -> SharedObject:
-    # No request yet: an error while a worker of `multiprocessing` unpickles its job would lose the job.
+    # Send no request yet, because an error while a `multiprocessing` worker unpickles its job would lose the job.
     return SharedObject(kind, None, source.if_portable(), reads_locally=reads_locally)
 
 

@@ -4,8 +4,8 @@ An item is one key. Its value holds the consumer that has taken it, and the numb
 itself with a key that vanishes with its process. So an item is free if nobody has taken it, or if the key of its
 consumer is gone.
 
-A consumer asks the members for the first free item (see `choosers`). If there is none, it watches the queue, and asks
-again when an event may have freed one, or when the next one is due. It stops watching while it has work.
+A consumer asks the members for the first free item (see `choosers`). If there is none, the consumer watches the queue,
+and asks again when an event may have freed an item, or when the next item is due. It stops watching while it has work.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ from coterie.exceptions import (
     UnavailableError,
 )
 
-# A consumer stops watching after this many events, if it has found an item at each request meanwhile.
+# A consumer stops watching after this many events, if all its requests in the meantime have found an item.
 _EVENTS_MAX = 64
 # Seconds after which a consumer that chooses from a copy asks the members again, because they may have been upgraded.
 _ASK_AGAIN = 60.0
@@ -72,7 +72,7 @@ Settings = tuple[int, float, tuple[float, ...]]
 #: The followers of one queue in one client, by their settings.
 Siblings = weakref.WeakValueDictionary[Settings, "QueueFollower"]
 
-# By the ids of their followers, which may outlive them.
+# The `WorkQueue` objects, keyed by the ids of their followers. A follower may outlive its `WorkQueue`.
 _queues: weakref.WeakValueDictionary[int, WorkQueue] = weakref.WeakValueDictionary()
 
 
@@ -114,7 +114,7 @@ class WorkItem(Uncopied):
         self._queue, self._stored = queue, stored
         self.value, self.tries = stored.value, stored.tries
         self._is_over, self._process = False, os.getpid()
-        # The argument of an `_end` that has failed, in a tuple because it may be None.
+        # The argument of a failed `_end` call. It is wrapped in a tuple because it may itself be None.
         self._decided: tuple[Return | None] | None = None
 
     async def done(self) -> None:
@@ -165,7 +165,8 @@ class WorkItem(Uncopied):
         try:
             await self._queue.finish(self._stored, returned)
         except LockLostError:
-            # The item is another consumer's. After other errors it is still ours, and the call may be repeated.
+            # The item belongs to another consumer. After any other error it is still ours, and the call may be
+            # repeated.
             self._is_over = True
             raise
         except CoterieError:
@@ -175,7 +176,10 @@ class WorkItem(Uncopied):
         self._is_over = True
 
     def _end_later(self, returned: Return | None) -> None:
-        """End the item in the background: a variable of the worker's loop may refer to this object forever."""
+        """Finish or give back the item in the background.
+
+        Garbage collection may never do so, because a variable in the worker's loop may refer to this object forever.
+        """
         self._is_over = self._is_over or self._queue.finish_later(self._stored, returned)
 
     def _check(self) -> None:
@@ -270,9 +274,9 @@ class WorkQueue(Uncopied):
         delay
             Seconds until a consumer may take the item, measured by the machines' clocks.
         key
-            If an item with this key is waiting, add nothing. An item also counts as waiting before a retry,
-            and after its consumer has died. It does not count as waiting while a consumer works on it, or if
-            the dead consumer had its last try or ran an earlier release of Coterie.
+            If an item with this key is already waiting, nothing is added. An item also counts as waiting before a
+            retry, and after its consumer has died. It does not count as waiting while a consumer works on it, or if the
+            dead consumer was on the item's last try or ran an earlier release of Coterie.
         """
         await self._follower.put(value, priority, delay, key)
 
@@ -355,7 +359,7 @@ class WorkQueue(Uncopied):
         """Put all failed items back into the queue with their tries reset, and return how many there were."""
         count, follower = 0, self._follower
         for entry in await self._kv.range(self._keys.failed):
-            # The condition lets only one of several callers move it.
+            # If several callers retry at once, the transaction's condition lets only one of them move the item.
             failure = StoredItem.of(entry)
             steps = [("delete", entry.key, False), *self._keys.addition(self._keys.revived(failure))]
             succeeded, _, revision = await follower.core.transaction(
@@ -405,7 +409,7 @@ class WorkQueue(Uncopied):
 
 
 def queue_of(follower: QueueFollower) -> WorkQueue:
-    """Return the public object for a follower: the same one, as long as the program refers to it."""
+    """Return the `WorkQueue` for a follower. The same object is returned as long as the program refers to it."""
     return _queues.get(id(follower)) or _queues.setdefault(id(follower), WorkQueue(follower))
 
 
@@ -437,13 +441,15 @@ class QueueFollower(Follower):
         self._chooser: MemberChooser | CopyChooser = self.members
         self._asks_again_at = inf
         self._joining, self._consumer = Mutex(), ""
-        # The items in progress, by key and revision, and the owning thread or task of each item in its last try.
+        # `_taken` holds the items in progress, by key and revision. `_last_tries` holds the owning thread or task of
+        # each item that is on its last try.
         self._taken: dict[tuple[bytes, int], StoredItem] = {}
         self._last_tries: dict[tuple[bytes, int], object] = {}
         # The pending requests for items, and those that got no answer but may have taken an item.
         self._open_requests: set[object] = set()
         self._lost_requests: set[object] = set()
-        #: The items whose `done` or `give_back` has failed, each with its owner and the retry for that owner's next `get`.
+        #: The items whose `done` or `give_back` call failed. Each maps to its owning thread or task, and to a function
+        #: that retries the call during that owner's next `get`.
         self.unfinished: weakref.WeakKeyDictionary[WorkItem, tuple[object, Callable[[WorkItem], None]]]
         self.unfinished = weakref.WeakKeyDictionary()
         # The latest known revision that may have freed an item.
@@ -457,7 +463,7 @@ class QueueFollower(Follower):
             at_fork(self, QueueFollower._reset, self.core)
 
     def _reset(self) -> None:
-        """Become a new consumer in a forked child or for the next event loop, unless the queue was closed."""
+        """Start over as a new consumer in a forked child or for the next event loop, unless the queue was closed."""
         if self.was_open if self.is_forked else self.failure is None:
             arguments = self._context, self._name, self._settings, self._siblings, self.source
             vars(self).clear()
@@ -471,9 +477,10 @@ class QueueFollower(Follower):
         key: str | None = None,
         note: tuple[bytes, Entry | None, bytes] | None = None,
     ) -> bytes:
-        """Add an item, and return its name, or that of the item that waits with this key.
+        """Add an item and return its name. If an item with the same `key` is waiting, return that item's name.
 
-        `note` is another key, its present entry, and its new value. The item is added only if that key changes with it.
+        `note` is a tuple of another store key, its current entry, and its new value. That key is updated in the same
+        transaction, and the item is added only if the entry is still current.
         """
         self._check_usable()
         group = b"" if key is None else self.keys.group(key)
@@ -499,7 +506,7 @@ class QueueFollower(Follower):
                 return b""
 
     async def _is_waiting(self, item: StoredItem) -> bool:
-        """Return whether an item waits for its next try: nobody has it, or its consumer is gone."""
+        """Return whether an item is waiting for its next try: no consumer holds it, or its consumer is gone."""
         if not item.consumer:
             return True
         if not item.has_tries_left() or await self.kv.entry(self.keys.consumer(item.consumer)) is not None:
@@ -522,7 +529,8 @@ class QueueFollower(Follower):
                 try:
                     offer = await self._take()
                 except OUTAGES:
-                    # An item that becomes due in an outage must not end a wait that would have outlasted it.
+                    # Keep waiting through the outage. An item that becomes due during an outage must not make `get`
+                    # fail, because `get` would otherwise have waited until the outage was over.
                     if self.watch is None or time.monotonic() >= end:
                         raise
                     await sleep(_RETRY_INTERVAL)
@@ -537,7 +545,8 @@ class QueueFollower(Follower):
         finally:
             self.keep()
             if has_waited:
-                # An event wakes one caller, and only one waits for the next delayed item. So each wakes the next.
+                # An event wakes only one caller, and only one caller waits for the next delayed item. So each caller
+                # wakes the next one when it returns.
                 with self.changed:
                     self.changed.notify()
 
@@ -558,7 +567,7 @@ class QueueFollower(Follower):
             raise RequestError(NO_LEASES)
 
     async def _join(self) -> str:
-        """Announce this consumer, the first time and after its lease was lost. Return its id; "" in a full store."""
+        """Announce this consumer on first use or after a lost lease. Return its id, or "" if the store is full."""
         # This runs once for each item, so the usual case takes no lock.
         if self.failure is None and (consumer := self._announced_id()):
             return consumer
@@ -568,7 +577,7 @@ class QueueFollower(Follower):
                 await self.follow()
             if consumer := self._announced_id():
                 return consumer
-            # A new id, so that the items which were taken under the old one are free for everybody.
+            # Use a new id, so that any consumer can take the items that were held under the old id.
             consumer, lease, self._consumer = new_consumer_id(self._tries), self._lease, ""
             if lease is not None:
                 self._lease = None
@@ -578,7 +587,8 @@ class QueueFollower(Follower):
                 try:
                     await lease.put_unique(self.keys.consumer(consumer), b"")
                 except BaseException:
-                    # Other consumers would leave items to a consumer that does not exist.
+                    # Release the lease, or other consumers might leave items reserved for a consumer that does not
+                    # exist.
                     try_spawn(lease.release)
                     raise
                 self._consumer, self._lease = consumer, lease
@@ -617,16 +627,18 @@ class QueueFollower(Follower):
             if offer.kind in ("taken", "empty"):
                 return offer
             if offer.item is not None:
-                # Its last consumer could not move it to the failures, or allowed more tries than this one.
+                # The item has no tries left. Its last consumer either could not move it to the failures, or allowed
+                # more tries than this consumer does.
                 reason = "its consumer died or was disconnected" if offer.item.consumer else "no tries left"
                 if revision := await self._chooser.give_back(offer.item.failed(reason), has_failed=True):
                     self.announce(revision)
             elif self._consumer == consumer:
-                self._consumer = ""  # it has to announce itself again
+                self._consumer = ""  # this consumer must announce itself again
 
     async def _request(self, consumer: str) -> Offer:
-        """Ask for an item, so that it ends up among the taken ones, or is given back."""
-        # No lock, because its cost would be measurable here. `_leave` waits for the requests that have passed the check.
+        """Request an item, making sure that it is either recorded in `_taken` or given back."""
+        # No lock is taken, because its cost would be measurable here. Instead, `_leave` waits for the requests that
+        # have already passed `self.check()`.
         self._open_requests.add(request := object())
         try:
             self.check()
@@ -648,7 +660,7 @@ class QueueFollower(Follower):
         return offer
 
     async def _ask(self, consumer: str) -> Offer:
-        """Ask the members for an item, or else a copy of the queue."""
+        """Ask the members for an item. If they reject the request, choose one from a local copy of the queue."""
         # A caller that collects several items before it finishes any must not wait for itself.
         isolates = owner() not in [*self._last_tries.values()]
         if self._chooser is self.members or time.monotonic() >= self._asks_again_at:
@@ -678,11 +690,12 @@ class QueueFollower(Follower):
         try:
             held = await self._chooser.held(self._consumer) if self._consumer else []
         except RequestError as error:
-            # Members that do not support this request have refused the lost one, too.
+            # Members that do not support this request also rejected the lost request, so no item was taken.
             if type(error) is not RequestError:
                 raise
             held = []
-        await self._settle()  # the answers of other requests may have been overtaken
+        # Wait for the other pending requests, because their responses may arrive after the response to `held`.
+        await self._settle()
         for key, revision in {(entry.key, entry.mod_revision) for entry in held} - {*self._taken}:
             if (entry := await self.kv.entry(key)) is not None and entry.mod_revision == revision:
                 await self._chooser.give_back(StoredItem.of(entry).untried(), has_failed=False)
@@ -700,7 +713,7 @@ class QueueFollower(Follower):
             revision = await self._chooser.give_back(returned.item, has_failed=returned.has_failed) or 0
             succeeded = revision != 0
         self._taken.pop((item.key, item.revision), None)
-        # The end of a last try frees the items that were passed over.
+        # When a last try ends, the items that were skipped during that try become available.
         if self._last_tries.pop((item.key, item.revision), None) is not None or returned is not None:
             self.announce(revision if succeeded else 0)
         if self.failure is not None and not self._taken:
@@ -714,7 +727,7 @@ class QueueFollower(Follower):
             )
 
     def finish_later(self, item: StoredItem, returned: Return | None) -> bool:
-        """End an item in the background, as soon as the cluster answers; return False if the client is closed."""
+        """Call `finish` in the background, retrying until the cluster answers. Return False if the client is closed."""
         return not (self.core.is_closed() or self.is_forked) and try_spawn(
             persist, self.finish, item, returned
         )
@@ -722,7 +735,7 @@ class QueueFollower(Follower):
     # Waiting for an item
 
     async def _await_item(self, offer: Offer, timeout: float) -> None:
-        """Wait until an item may have become free since the members had none."""
+        """Wait until an item may have become free after `offer` reported that none was."""
         with self.changed:
             self.check()
             if self._events is None:
@@ -745,8 +758,9 @@ class QueueFollower(Follower):
                 self._alarm = inf
 
     def announce(self, revision: int) -> None:
-        """Tell this client's consumers of a change, ahead of its event, so that their next `get` sees it."""
-        for reference in self._siblings.valuerefs():  # a copy, because other threads may add to it
+        """Notify this client's consumers of a change before its event arrives, so that their next `get` sees it."""
+        # `valuerefs` returns a copy, because other threads may add consumers.
+        for reference in self._siblings.valuerefs():
             if (consumer := reference()) is not None and consumer.watch is not None:
                 consumer.wake(revision)
 
@@ -776,7 +790,8 @@ class QueueFollower(Follower):
             if self._events is not None:
                 self._events += len(batch)
                 if self._events > _EVENTS_MAX and not self._waiting:
-                    # Watch a key that never changes. The reader stays, because it keeps this object alive after its last use.
+                    # Switch the watch to a key that never changes. The event reader keeps running, because it keeps
+                    # this object alive after its last use.
                     self._replace_watch(Entry(*batch[-1][1]).mod_revision, is_prefix=False)
                     self._events = None
 

@@ -31,12 +31,14 @@ from coterie.exceptions import (
     StoppedError,
 )
 
-# The maximum seconds between checks of this object's registrations. A check asks the cluster only after a problem.
+# The maximum interval between checks of this object's registrations, in seconds. A check contacts the cluster only
+# after a problem.
 _CHECK_INTERVAL = 0.1
-# The maximum seconds between two reads that probe the cluster. A pause must be noticed before it has
-# lasted two thirds of a server's `ttl`, which may be shorter than this object's.
+# The maximum interval between reads that probe the cluster, in seconds. A paused cluster must be noticed within two
+# thirds of a server's `ttl`, which may be shorter than this object's `ttl`.
 _ASK_INTERVAL = 1.0
-# Seconds that the first pick in a forked child waits for the current list, before it uses the inherited one.
+# How many seconds a balancer's first pick in a forked child waits for the current address list, before it falls back to
+# the inherited list.
 _RESUME_TIMEOUT = 1.0
 
 
@@ -136,7 +138,7 @@ class Service(Uncopied):
 
 
 class ServiceFollower(Follower):
-    """Follows the addresses of a `Service`, and keeps its own ones registered."""
+    """Follows the addresses of a `Service`, and keeps the addresses that were added through it registered."""
 
     def __init__(self, context: Context, name: str, ttl: float, registered: set[ServiceFollower]) -> None:
         super().__init__(context, home_of("service", name).encode())
@@ -145,19 +147,21 @@ class ServiceFollower(Follower):
         # The addresses that this object has registered, and its former keys that may still be in the store.
         self._own: dict[str, _Registration] = {}
         self._obsolete: list[_Registration] = []
-        # Held during each change of `_own` and `_obsolete`, including its requests.
+        # This mutex is held during each change to `_own` and `_obsolete`, including the requests that the change makes.
         self._turn = Mutex()
         self.is_ending = False
-        # Why the addresses cannot be followed while this object waits for read permission.
+        # The error that prevents following the addresses, while this object waits for read permission.
         self._refusal: CoterieError | None = None
-        # The client remembers the services in which it is registered, because they register again after an outage.
+        # The client keeps a reference to each service in which it has registered an address, because those services
+        # must register again after an outage.
         self._registered = registered
         self._pid = os.getpid()
 
     async def register(self, address: str) -> None:
         if not text("address", address):
             raise refused("address", address, "the address of this process")
-        self.check()  # also before the wait: a forked child may have inherited the mutex locked
+        # Check before waiting for the mutex too, because a forked child may have inherited it in the locked state.
+        self.check()
         async with self._turn:
             self.check()
             own = self._own.get(address)
@@ -192,13 +196,15 @@ class ServiceFollower(Follower):
                 self.stop(f"the service {self.name!r}")
 
     async def _add(self, address: str) -> None:
-        """Register an address with a new key and lease. Its former key stays until the new one is there."""
+        """Register an address with a new key and lease. Its previous key is kept until the new key is written."""
         lease = await open_lease(RecipeLease, self.core, self.ttl, self.timeout)
         new = _Registration(self.prefix + uuid.uuid4().hex.encode(), lease)
-        # Obsolete until the write is confirmed: a failed or interrupted call may still set the key.
+        # Treat the new key as obsolete until the write is confirmed, because a failed or interrupted call may still set
+        # it.
         self._obsolete.append(new)
         if self not in self._registered:
-            # An event loop cancels `_maintain` when it ends, and would call `end` also when `_maintain` has returned.
+            # Only threads need `end`. An event loop cancels `_maintain` on shutdown, and would call `end` even if
+            # `_maintain` had already returned.
             spawn(self._maintain, end=self._end if OPERATORS_WAIT else None)
             self._registered.add(self)
         await self.wait(await lease.put(new.key, address))
@@ -208,7 +214,7 @@ class ServiceFollower(Follower):
         self._own[address] = new
 
     async def _withdraw(self, addresses: list[str]) -> None:
-        """Delete this object's addresses from the store, from this copy and its balancers."""
+        """Delete the given addresses of this object from the store, the local copy and the balancers."""
         self._obsolete += [self._own.pop(address) for address in addresses]
         await self._delete_obsolete()
         if addresses:
@@ -224,7 +230,7 @@ class ServiceFollower(Follower):
             await lease.hold.release(self.timeout)
 
     async def _maintain(self) -> None:
-        """Keep this object's addresses registered and delete obsolete keys, until neither are left."""
+        """Keep this object's addresses registered and delete obsolete keys. Return when none of either remain."""
         is_reported = False
         while True:
             with self.changed:
@@ -242,7 +248,7 @@ class ServiceFollower(Follower):
                     is_reported = True
 
     async def _repair(self) -> None:
-        # First, so that failed attempts do not pile up.
+        # Delete obsolete keys first, so that the keys of failed attempts do not pile up.
         await self._delete_obsolete()
         for address, (key, lease) in [*self._own.items()] if self.failure is None else []:
             # This process knows of a lost lease before the cluster deletes its key, so the key is often replaced in time.
@@ -262,7 +268,8 @@ class ServiceFollower(Follower):
 
     async def follow(self) -> Self:
         await super().follow()
-        if not self._is_observing:  # not again after a compaction
+        # A compaction calls `follow` again, which must not start a second observer.
+        if not self._is_observing:
             self._is_observing, reference = True, weakref.WeakMethod(self._end)
 
             def end() -> None:
@@ -275,14 +282,16 @@ class ServiceFollower(Follower):
     async def handle(self, batch: list[RawEvent] | None, failure: CoterieError | None) -> bool:
         if batch or not isinstance(failure, AuthError):
             return await super().handle(batch, failure)
-        # A failure is final, and this object's addresses would never be registered again.
+        # Retry instead of failing, because a failure is permanent and this object's addresses would never be registered
+        # again.
         self._refusal = failure
         while self._own and not (self.failure or self.is_ending or self.core.is_closed()):
             await sleep(min(self.ttl / 4, _ASK_INTERVAL))
             with contextlib.suppress(CoterieError):
-                await self.follow()  # with another reader, so this one ends
+                await self.follow()  # `follow` starts a new reader, so this reader ends.
                 self._refusal = None
-                if self.failure is not None and self.watch is not None:  # `close` came before the new watch
+                # `close` was called before the new watch was created.
+                if self.failure is not None and self.watch is not None:
                     self.watch.close()
                 return False
         self.fail(self.failure or failure)
@@ -295,7 +304,8 @@ class ServiceFollower(Follower):
             self.roster.answer_due = time.monotonic() + min(self.ttl / 4, _ASK_INTERVAL / 2)
             with contextlib.suppress(CoterieError):
                 await self.kv.get(self.prefix)
-        now = time.monotonic()  # before the lock, because a wait for it is no outage
+        # Read the time before taking the lock, so that waiting for the lock does not count as an outage.
+        now = time.monotonic()
         with self.changed:
             self.roster.note_probe(now, is_down=is_down)
 
@@ -334,14 +344,15 @@ class ServiceFollower(Follower):
             is_current.wait(_RESUME_TIMEOUT)
 
     def fail(self, failure: CoterieError) -> None:
-        # Balancers and registrations have no caller who would get this error.
-        # The program knows of the other reasons for a `StoppedError`: it has closed the client, or forked.
+        # Log an unexpected failure, because balancers and registrations have no caller that would receive the error. A
+        # `StoppedError` is expected if the program caused it by closing the client or by forking.
         is_unexpected = self.failure is None and (
             not isinstance(failure, StoppedError) or "put back" in str(failure)
         )
         if is_unexpected and (self._own or any(each() is not None for each in self.roster.balancers)):
             log.error("the service %r is no longer followed or registered: %s", self.name, failure)
-        if not (self.is_forked or is_unexpected):  # else a forked child may resume them
+        # Otherwise keep the balancers, because a forked child may resume them.
+        if not (self.is_forked or is_unexpected):
             self.roster.balancers = []
         super().fail(failure)
 
@@ -354,7 +365,7 @@ class ServiceFollower(Follower):
 
 
 async def _observe(service_of: Callable[[], ServiceFollower | None]) -> None:
-    """Look for outages as long as a service is in use. Nothing here keeps it alive during the pauses."""
+    """Watch for outages as long as a service is in use. No strong reference to the service is held while sleeping."""
     asked = time.monotonic()
     while (service := service_of()) is not None and service.failure is None and not service.is_ending:
         now, pause = time.monotonic(), min(service.ttl / 10, _CHECK_INTERVAL)

@@ -6,10 +6,10 @@ begin each part ── the program's statements ── prepare each part ── 
       roll back <── if the process dies before the decision          from here on: commit
 ```
 
-A part that was prepared survives the death of this process and of its database, and holds its locks until somebody
-ends it. `recover` asks the cluster for the decision, and rolls the part back if there is no decision. Before
-that, `recover` takes the lock that the dead process has held. The decision is only stored together with a check of
-that lock, so a process that was merely paused cannot decide anymore.
+A prepared part (one database's share of a transaction) survives the death of this process and of its database, and
+holds its locks until somebody ends it. `recover` asks the cluster for the decision, and rolls the part back if there is
+no decision. Before that, `recover` takes the lock that the dead process held. A decision is only stored together with a
+check of that lock, so a process that was merely paused can no longer decide.
 """
 
 from __future__ import annotations
@@ -37,13 +37,13 @@ from coterie._cluster.recipes.databases import LAST_STEP, Grace, PartOutcome, Re
 from coterie._cluster.recipes.synchronous.drivers import Part, part_of
 from coterie.exceptions import LockLostError, QuotaError, RequestError, UnavailableError, UnknownOutcomeError
 
-# The decisions. The last one also says that its process is still running, but has left the commit to `recover`.
+# The possible decisions. `_LEFT` is a commit whose process is still running, but has left the commit to `recover`.
 _COMMIT, _ROLL_BACK, _LEFT = b"commit", b"roll back", b"commit, left to others"
 
 _HOME = "coterie/transaction/"
 # How many old decisions a write deletes. It must be less than `STEPS_MAX`.
 _DELETIONS = 100
-# Seconds after which old decisions get a write of their own, if no new decision has deleted them.
+# Seconds after which old decisions are deleted by a separate write, if no new decision's write has deleted them.
 _DELETION_INTERVAL = 0.05
 # Seconds between two attempts to learn whether a decision was stored.
 _RETRY_INTERVAL = 0.2
@@ -66,7 +66,8 @@ class _Coordinator:
     def forget(self, kv: KeyValue, name: str) -> None:
         """Delete the decision about a transaction that has ended everywhere.
 
-        Nobody waits for this: the next decision does it, or else a background write. If it fails, the decision stays, which does no harm.
+        Nobody waits for the deletion: it is done with the next decision, or else by a background write. If the deletion
+        fails, the decision stays, which does no harm.
         """
         self._ended.append(name)
         # The lock only marks that `_delete` is running. That method releases it.
@@ -88,7 +89,8 @@ class _Coordinator:
                 sleep(_DELETION_INTERVAL)
             finally:
                 self._deleting.release()
-            # In this order, so that either this run or a new one sees a name that is added now.
+            # Release first and then check again, so that either this run or a new one sees a name that is added
+            # concurrently.
             if not (self._ended and self._deleting.acquire(blocking=False)):
                 return
 
@@ -215,14 +217,16 @@ def recover(client: BaseClient, *connections: object, timeout: float = 60.0) -> 
 
     is_locked = False
     try:
-        # One process at a time: then a part that has vanished was ended by somebody else.
+        # Only one process recovers at a time, so a part that has vanished must have been ended by hand, not by another
+        # recovery.
         with context.lock("coterie/recovery", timeout):
             is_locked = True
             end_all()
     except QuotaError:
         if is_locked:
             raise
-        # A full store grants no lock, but the databases must not keep their own locks until it has room.
+        # Continue without the cluster lock, which a full store does not grant. The databases must not keep their own
+        # locks until the store has room.
         end_all()
     return outcomes
 
@@ -242,7 +246,8 @@ def _end(context: Context, part: Part, name: str, xid: Xid) -> PartOutcome:
         return "of another cluster"
     key = _HOME + name
     decision = context.kv.get(key)
-    # With these two decisions, the coordinator has given the part up. Otherwise it may still be at work.
+    # With `_LEFT` or `_ROLL_BACK`, the coordinator has given up the part. Otherwise the coordinator may still be
+    # working on it.
     if decision not in (_LEFT, _ROLL_BACK):
         if not _is_free(context, coordinator):
             return "in progress"
@@ -269,7 +274,7 @@ def _end(context: Context, part: Part, name: str, xid: Xid) -> PartOutcome:
 
 
 def _is_free(context: Context, coordinator: str) -> bool:
-    """Return whether nobody holds a coordinator's lock. Then its former holder cannot decide anymore."""
+    """Return whether nobody holds a coordinator's lock. If so, its former holder can no longer decide."""
     lock = _lock_of(context, coordinator)
     try:
         if not lock.acquire(blocking=False):
@@ -339,7 +344,7 @@ class DatabaseTransaction:
             self._finish(error)
 
     def _finish(self, error: BaseException | None) -> None:
-        """Finish all parts. `error` is on its way to the caller, and says more than a failure here would."""
+        """Finish all parts. `error` is propagating to the caller, and is more informative than a failure here."""
         failures = []
         for part in self._parts:
             try:
@@ -373,7 +378,8 @@ class DatabaseTransaction:
             raise
         except BaseException as unknown:  # noqa: BLE001 - raised after all databases have carried out the decision
             self._grace.notice(unknown)
-            # The decision may be stored or not. A rollback now could contradict what `recover` does later.
+            # The decision may or may not be stored. Rolling back at this point could contradict what `recover` does
+            # later.
             is_decided = self._settle(end)
             unexpected = None if isinstance(unknown, UnknownOutcomeError) else unknown
         if not is_decided:
@@ -399,7 +405,8 @@ class DatabaseTransaction:
     def _prepare(self) -> None:
         for part in self._parts:
             part.flush()
-        # PostgreSQL reports no error when it is to prepare a transaction that has ended or failed.
+        # Check first, because PostgreSQL reports no error when it is asked to prepare a transaction that has ended or
+        # failed.
         if ended := self._ended_early():
             raise RequestError(ended)
         for number, part in enumerate(self._parts):
@@ -407,13 +414,13 @@ class DatabaseTransaction:
                 raise RequestError(
                     f"everything was rolled back, because a statement has failed in database {number}, or its transaction was aborted"
                 )
-        # Before the calls, because a database may prepare its part although the answer is lost.
+        # Set the flags before the calls, because a database may prepare its part even if its answer is lost.
         self._may_be_prepared = [True] * len(self._parts)
         failures = self._together([part.prepare for part in self._parts])
         if self._grace.interruption is not None:
             raise self._grace.interruption
         for number, (part, failure) in enumerate(zip(self._parts, failures, strict=True)):
-            if failure is not None:  # over a connection that is still open, the database has refused
+            if failure is not None:  # if the connection is still open, the failure is a refusal
                 self._may_be_prepared[number] = bool(getattr(part.driver, "closed", True))
         for failure in failures:
             if failure is not None:
@@ -429,7 +436,7 @@ class DatabaseTransaction:
         return result.succeeded
 
     def _settle(self, end: float) -> bool:
-        """Find out whether a decision was stored that may still be on its way. If it was not, store the opposite one."""
+        """Return whether the in-flight decision to commit was stored. If it was not, store a rollback instead."""
         kv, key, grace, cause = self._client.kv, _HOME + self.name, self._grace, None
 
         def left() -> float:
@@ -438,14 +445,14 @@ class DatabaseTransaction:
         while (timeout := left()) > 0:
             try:
                 with contextlib.suppress(UnavailableError, UnknownOutcomeError):
-                    # A read alone would prove nothing, because the delayed decision could arrive after it.
-                    # Once the key exists, it cannot.
+                    # A read alone would prove nothing, because the delayed decision could arrive after the read. Once
+                    # the key exists, the delayed decision can no longer take effect.
                     kv.compare_and_swap(key, None, _ROLL_BACK, timeout=timeout)
                     return kv.get(key, timeout=max(left(), LAST_STEP)) == _COMMIT
                 sleep(max(min(left(), _RETRY_INTERVAL), 0))
             except BaseException as error:  # noqa: BLE001 - raised below
                 grace.notice(error)
-                if error is not grace.interruption:  # only the first interruption leaves some time
+                if error is not grace.interruption:  # only the first interruption is given a grace period
                     cause = error
                     break
         # Neither a commit nor a rollback is safe. The prepared parts outlive their connections.
@@ -461,7 +468,7 @@ class DatabaseTransaction:
         try:
             failures = self._together([part.commit for part in self._parts])
             if not any(failures) and not all(part.is_tested for part in self._parts):
-                # Only after all commits, because a server lists the parts of all its databases.
+                # Confirm only after all commits, because a server lists the parts of all its databases.
                 failures = self._together([partial(part.confirm, self.name) for part in self._parts])
         except BaseException as error:  # Ctrl-C, while a helper still uses its connection
             self._grace.notice(error)
@@ -472,7 +479,8 @@ class DatabaseTransaction:
             raise
         left = [failure for failure in failures if failure is not None]
         if not left:
-            # Only now may the decision go: `recover` rolls back a part for which it finds none.
+            # Delete the decision only after all commits, because `recover` rolls back any part for which it finds no
+            # decision.
             self._coordinator.forget(self._client.kv, self.name)
             return
         self._hand_over(_LEFT)
@@ -485,7 +493,10 @@ class DatabaseTransaction:
         )
 
     def _unknown(self, message: str, cause: BaseException | None) -> BaseException:
-        """Return the exception for parts that are left to `recover`. An interruption is kept, and gets a note."""
+        """Return the exception to raise when parts are left to `recover`.
+
+        If there was an interruption, it is returned instead, with `message` as a note.
+        """
         if self._grace.interruption is not None:
             self._grace.interruption.add_note(message)
             return self._grace.interruption
@@ -525,12 +536,15 @@ class DatabaseTransaction:
             self._client.kv.put(_HOME + self.name, decision, timeout=timeout)
         except BaseException as error:  # noqa: BLE001 - the caller raises an interruption
             self._grace.notice(error)
-            # Without the lock, `recover` ends the parts by the decision that is stored, or by its absence.
+            # Once the lock is released, `recover` ends the parts according to the stored decision, or rolls them back
+            # if there is none.
             self._release()
 
     def _release(self) -> None:
         """Give up the coordinator's lock, so that `recover` treats its parts as those of a dead process."""
         try:
-            self._coordinator.lock.release_within(LAST_STEP)  # the client keeps trying in the background
+            self._coordinator.lock.release_within(
+                LAST_STEP
+            )  # the client keeps trying to release the lock in the background
         except BaseException as error:  # noqa: BLE001 - the caller raises an interruption
             self._grace.notice(error)

@@ -73,11 +73,11 @@ class Part:
 
     def begin(self, name: str, number: int) -> None:
         """Begin the part. The number keeps the ids apart if two databases are on one server."""
-        self.state = "open"  # an interrupted call may have begun it
+        self.state = "open"  # set first, because an interrupted call may still have begun the part
         try:
             self.driver.tpc_begin(self.driver.xid(_FORMAT, name, str(number)))
         except Exception:
-            self.state = "new"  # it may be in a transaction of the program's, which must stay
+            self.state = "new"  # the connection may be in the program's own transaction, which must be kept
             raise
         self.has_ended = watch_part(self.driver)
 
@@ -105,7 +105,8 @@ class Part:
 
     def confirm(self, name: str) -> None:
         """Raise an exception if an untested driver has left a part of a transaction prepared."""
-        # By the name alone: a driver that ignores the format, as pg8000 does, lists another one.
+        # Compare only the name, because a driver that ignores the format id, as pg8000 does, lists a different format
+        # id.
         if not self.is_tested and any(name == name_in(xid) for xid in self.driver.tpc_recover()):
             raise RequestError("the driver has reported success, but tpc_recover still lists the transaction")
 
@@ -115,19 +116,24 @@ class Part:
             self.driver.close()
 
     def prepared(self) -> list[tuple[str, Xid]]:
-        """Return the transaction's name and the id of each prepared part of ours that this connection can end."""
+        """Return the transaction name and the id of each prepared Coterie part that this connection can end."""
         xids = [xid for xid in self.driver.tpc_recover() if xid[0] == _FORMAT]
         return [(name_in(xid), xid) for xid in xids if self._is_here(xid)]
 
     def _is_here(self, xid: Xid) -> bool:
-        """PostgreSQL lists the parts of all databases of a server, but ends only those of the connection's."""
+        """Return whether a part belongs to this connection's database.
+
+        PostgreSQL lists the parts of all databases of a server, but a connection can end only the parts of its own
+        database.
+        """
         if (status := status_of(self.driver)) is None or not hasattr(xid, "database"):
             return True
-        # The server is asked, because the name in the address may be an alias of pgbouncer's. The id is in base64.
+        # Ask the server, because the database name in the address may be a pgbouncer alias. The id is in base64.
         query = f"SELECT FROM pg_prepared_xacts WHERE gid = '{xid}' AND database = current_database()"
         with self.driver.cursor() as cursor:
             cursor.execute(query)
-            count: int = cursor.rowcount  # unlike a row, it does not depend on the program's row factory
+            # Unlike a fetched row, the count does not depend on the program's row factory.
+            count: int = cursor.rowcount
         if status == IDLE:
             self.driver.rollback()
         return count > 0
@@ -137,10 +143,11 @@ class Part:
         if not self._is_mariadb:
             (self.driver.tpc_commit if commit else self.driver.tpc_rollback)(xid)
             return True
-        # The driver ends only a part that it has begun itself, and the server takes this only in autocommit mode.
+        # Use SQL, because the driver ends only a part that it has begun itself. The server accepts this statement only
+        # in autocommit mode.
         names = xid[3] if isinstance(xid[3], bytes | bytearray) else xid[3].encode()
         statement = f"XA {'COMMIT' if commit else 'ROLLBACK'} X'{names[: xid[1]].hex()}', X'{names[xid[1] :].hex()}', {_FORMAT}"
-        if self.driver.server_status & 1:  # a change of the mode would commit it
+        if self.driver.server_status & 1:  # changing the autocommit mode would commit the open transaction
             raise RequestError("recover needs connections that are not in a transaction: commit or roll back")
         with self.driver.cursor() as cursor:
             mode = int(self.driver.autocommit)
@@ -159,7 +166,7 @@ class Part:
 
 
 class _SqlalchemyPart(Part):
-    """A connection or session of SQLAlchemy. It sees an ordinary transaction, while its driver has a two-phase one."""
+    """A SQLAlchemy connection or session. SQLAlchemy sees an ordinary transaction, and the driver a two-phase one."""
 
     def __init__(self, wrapper: Any) -> None:
         if not hasattr(wrapper, "in_transaction"):
@@ -168,7 +175,8 @@ class _SqlalchemyPart(Part):
             raise ConfigError(other_kind(wrapper))
         self._wrapper, self._is_session = wrapper, hasattr(wrapper, "flush")
         self._listeners: list[tuple[object, str, Callable[..., None]]] = []
-        # Whether the program has begun the wrapper's transaction. Then it stays, unless the part is begun in it.
+        # Whether the program has already begun the wrapper's transaction. If so, that transaction is left alone, unless
+        # the part is begun in it.
         self._was_begun = wrapper.in_transaction()
 
     def _run(self, function: Callable[[Any], object]) -> None:
@@ -196,7 +204,10 @@ class _SqlalchemyPart(Part):
             import_module("sqlalchemy.event").listen(*listener)
 
     def _give_up(self, connection: Any) -> None:
-        """Roll the part back before SQLAlchemy calls `rollback`, as after a failed flush: the driver would refuse that."""
+        """Roll the part back before SQLAlchemy calls `rollback`, as it does after a failed flush.
+
+        The driver would refuse that call during a two-phase transaction.
+        """
         end = self.roll_back if self.state == "open" else self.driver.rollback
         with contextlib.suppress(Exception):  # a broken connection, which SQLAlchemy discards
             adapter = connection.connection.dbapi_connection
@@ -216,7 +227,8 @@ class _SqlalchemyPart(Part):
 
     def flush(self) -> None:
         if self._is_session and self._plain.in_transaction() and not (self.has_failed() or self.has_ended()):
-            # The first steps of `commit`: its hooks and the flush. The public `prepare` would choose its own ids.
+            # Run the first steps of `commit`: its hooks and the flush. The public `prepare` is not used, because it
+            # would choose its own ids.
             self._run(lambda session: session.get_transaction()._prepare_impl())  # noqa: SLF001 - of SQLAlchemy
 
     def finish(self) -> None:

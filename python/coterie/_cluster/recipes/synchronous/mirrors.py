@@ -42,9 +42,9 @@ class Source(NamedTuple):
     """How another process opens a queue, a shared object or a counter."""
 
     client: BaseClient
-    #: Takes the client, and calls its method.
+    #: A function that takes the client and calls the client's method that opens the object.
     opener: Callable[[BaseClient], Any]
-    #: The same in all pickles of one shared object.
+    #: An id that is the same in all pickles of one shared object.
     token: bytes = b""
 
     def if_portable(self) -> Source | None:
@@ -97,9 +97,9 @@ class Follower(LocalCopy):
     def follow(self) -> Self:
         """Read all keys, and start following their changes."""
         self._read()
-        # From the revision after the read, so that no change is missed or applied twice.
+        # Watch from the revision after the read, so that no change is missed or applied twice.
         watch = self.watch = ReplaceableWatch(self.core.watch(self.prefix, True, self.revision + 1, False))
-        # With a weak reference, so that a copy that nobody uses is collected, which closes its watch.
+        # Pass a weak reference, so that an unused copy is garbage-collected, which closes its watch.
         spawn(_apply_events, weakref.ref(self), watch, self.kept, self.lingers, end=watch.close)
         weakref.finalize(self, watch.close).atexit = False
         self._register()

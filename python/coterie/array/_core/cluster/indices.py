@@ -52,12 +52,15 @@ def moved(indices: Indices, start: int, step: int = 1) -> Indices:
 
 
 def between(indices: Indices, start: int, end: int) -> tuple[int, int]:
-    """Return the first and the end position of the indices that are at least `start` and below `end`."""
+    """Return the start and end positions of the indices that are at least `start` and less than `end`."""
     return bisect_left(indices, start), bisect_left(indices, end)
 
 
 def union(one: Indices, other: Indices) -> Indices:
-    """Return indices that include both. If one is a range, so is the result, which may have further indices."""
+    """Return indices that include both arguments.
+
+    If either argument is a range, the result is a range too, and may include additional indices.
+    """
     if not isinstance(one, range) and not isinstance(other, range):
         return one if one is other else compact(np.union1d(one, other))
     first, last = int(min(one[0], other[0])), int(max(one[-1], other[-1]))
@@ -88,7 +91,7 @@ def within(outer: Selection, inner: Selection) -> Selection:
 
 
 def blocks(cuts: Sequence[int], indices: Indices) -> Indices:
-    """Return the numbers of the blocks that have these indices; `cuts` are the bounds of all blocks."""
+    """Return the indices of the blocks that contain `indices`; `cuts` are the bounds of all blocks."""
     if isinstance(indices, range) and indices.step == 1:
         return range(bisect_right(cuts, indices[0]) - 1, bisect_right(cuts, indices[-1]))
     bounds = np.asarray(cuts)
@@ -100,7 +103,7 @@ def blocks(cuts: Sequence[int], indices: Indices) -> Indices:
 
 
 def covering(ranges: Sequence[tuple[int, int]]) -> Indices:
-    """Return the indices of ranges, which may overlap or be empty."""
+    """Return the indices covered by `ranges`, which may overlap or be empty."""
     runs: list[list[int]] = []
     for start, end in sorted(ranges):
         if runs and start <= runs[-1][1]:

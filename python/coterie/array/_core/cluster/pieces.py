@@ -1,4 +1,4 @@
-"""The elements of a step within one task: which elements of its inputs they need, and the instructions for them."""
+"""Computes a step's elements within one task: finds the input elements needed, and writes the instructions."""
 
 from __future__ import annotations
 
@@ -40,7 +40,7 @@ class Job:
         return slot
 
     def select(self, step: Step, source: int, selection: Selection, slot: int | None = None) -> int:
-        """Add an instruction that selects elements of another one's result."""
+        """Add an instruction that selects elements from another instruction's result."""
         return self.write(step, selecting(source, selection), slot)
 
     def output(self, slot: int) -> int:
@@ -49,7 +49,7 @@ class Job:
         return len(self.program.results) - 1
 
     def input(self, source: Source | Shared) -> int:
-        """Let the task depend on a value, and return its number among the inputs."""
+        """Make the task depend on a value, and return the value's index among the task's inputs."""
         if source not in self._numbers:
             self._numbers[source] = len(self._inputs)
             self._inputs.append(source)
@@ -115,7 +115,7 @@ class Writer:
                 job.select(step, job.write(step, operation), selection, slot)
 
     def write_call(self, call: Call, pickled: Parcel | Shared, request: Request) -> None:
-        """Write the instructions for a request to a call. `pickled` has its function, name and cuts."""
+        """Write the instructions for a request to a call step. `pickled` holds its function, name and cuts."""
         step, (job, selection, slot) = self._step, request
         function = job.input(pickled) if isinstance(pickled, Shared) else pickled
         if not call.is_elastic:
@@ -158,7 +158,8 @@ class Writer:
         step = self._step
         old = step.inputs[0].shape
         read, made = list(ix.everything(old)), list(ix.everything(step.shape))
-        # For each group of axes, the number of elements that are read, and which of them form whole new rows.
+        # For each group of axes, `flat` holds the number of elements that are read, and `kept` says which of those
+        # elements form whole rows in the new shape.
         flat: list[int] = []
         kept: list[Indices] = []
         for before, after in groups(old, step.shape):
@@ -196,7 +197,7 @@ class Writer:
                 self._overlaps
                 and ((starts[later] <= starts[position]) & (stops[later] >= stops[position])).all(1).any()
             ):
-                continue  # an assignment has replaced it
+                continue  # a later assignment has overwritten this part
             (origin, _), part = operation.parts[number], self._step.inputs[number]
             ends = [
                 ix.between(one, start, start + length)
@@ -260,7 +261,7 @@ def _whole_blocks(cuts: Sequence[int], indices: Indices) -> Indices:
 
 
 def with_reduced(fold: Fold, kept: Selection, reduced: Selection) -> Selection:
-    """Return a selection of a reduction's input: `kept` for the axes that stay, and else the axes of `reduced`."""
+    """Return a selection of a reduction's input: `reduced` on the reduced axes, and `kept` on the others."""
     remaining = iter(kept)
     return tuple(one if flag else next(remaining) for one, flag in zip(reduced, fold.reduced, strict=True))
 

@@ -1,8 +1,8 @@
 """Turning expressions into tasks.
 
-The steps are visited from the results back to the sources, so each knows which of its elements each task needs. Usually the
-task computes them itself, fused with its other steps. A step gets tasks of its own, whose results others read, only where
-fusing would repeat costly work or leave it to one worker.
+The steps are visited from the results back to the sources, so each step knows which of its elements each task needs.
+Usually a task computes those elements itself, fused with its other steps. A step gets its own tasks, whose results
+other tasks read, only if fusing would repeat costly work or leave that work to a single worker.
 """
 
 from __future__ import annotations
@@ -31,23 +31,23 @@ from coterie.array._core.homes import Persisted
 
 # The most pieces that one task reads in a shuffle, or merges in a reduction.
 FAN = 32
-# A piece with fewer bytes is sent whole to each task that needs some of it. A function is copied into
-# each task if all copies together are no larger.
+# A piece smaller than this many bytes is sent whole to each task that needs part of it. A function is copied into each
+# task if all the copies together do not exceed this size.
 SMALL = 1 << 18
-# The bytes that a worker may be expected to hold. Beyond them a source is read again instead of kept.
+# How many bytes a worker may be expected to hold. Beyond this limit, a source is read again instead of kept.
 _HELD = 2 << 30
-# The most parts of one step that a task computes, on average.
+# The maximum number of parts of one step that a task computes, averaged over the tasks.
 _PARTS = 16
 # For some reductions, a second reduction that is needed to merge their pieces.
 _ALSO = {"deviations": "sum", "where_minimum": "minimum", "where_maximum": "maximum"}
 
 
 class UnsentError(Exception):
-    """A function or a source cannot be pickled. The argument is its name, and the cause is pickle's error."""
+    """A function or source cannot be pickled. The exception's argument is its name, and the cause is pickle's error."""
 
 
 class _Piece(NamedTuple):
-    """Elements that a worker has: a position in a task's results."""
+    """Elements that a worker holds, identified by a position in a task's results."""
 
     source: Source
     position: int
@@ -55,7 +55,7 @@ class _Piece(NamedTuple):
 
 
 class Plan:
-    """The tasks that compute parts of expressions. Ask for all of them, and then call `finish`."""
+    """The tasks that compute parts of expressions. Request all tasks with `task`, and then call `finish`."""
 
     def __init__(self, expressions: Steps) -> None:
         self._steps = expressions
@@ -115,15 +115,16 @@ class Plan:
         return request.slot
 
     def _pickled(self, step: Step, call: Call, tasks: int) -> Parcel | Shared:
-        """Return the function of a call as it goes into each task, or as an input of all."""
+        """Pickle a call's function, either to embed in each task or as a `Shared` input of all tasks."""
         _warn_of_large_blocks(step, call)
         try:
-            # Unlike that of `packed`, this error names the object that cannot be pickled.
+            # Use `_dump.function` instead of `packed`, because its error names the object that cannot be pickled.
             parcel: Parcel = self._dump.function((call.function, step.name, call.cuts))[0], []
         except Exception as error:
             raise UnsentError(step.name) from error
         size = size_of(parcel)
-        # With few tasks, Dask would run all of them on the worker that has their shared input.
+        # Avoid a shared input if there are few tasks, because Dask would run all of them on the worker that holds that
+        # input.
         return (
             parcel
             if size * tasks <= SMALL or (size <= SMALL and tasks <= 2 * self._steps.workers)
@@ -148,7 +149,7 @@ class Plan:
         """Whether tasks would repeat costly work if each computed its own request."""
         operation = step.operation
         if isinstance(operation, Call) and not operation.is_elastic:
-            # A function may draw random numbers or write, so each block has one call.
+            # The function may generate random numbers or write data, so it must be called only once per block.
             seen = np.zeros([len(cuts) - 1 for cuts in operation.cuts], bool)
             for request in requests:
                 numbers = np.ix_(*map(ix.listed, map(ix.blocks, operation.cuts, request.selection)))
@@ -183,10 +184,10 @@ class Plan:
     def _serve(
         self, step: Step, requests: list[Request], grid: Grid, piece: Callable[[Block, Selection], _Piece]
     ) -> None:
-        """Serve requests from pieces. `piece` gets the position of one in the grid, and its elements that are needed."""
+        """Serve requests from pieces. `piece` is called with a piece's grid position and its needed elements."""
         uses: dict[Block, list[tuple[Gathered, Job, list[int], Selection]]] = {}
         for job, selection, slot in requests:
-            # Its parts are added below, when the pieces are known.
+            # The parts of `gathered` are added below, once the pieces are known.
             job.write(step, gathered := Gathered([], ix.lengths(selection)), slot)
             for overlap in product(*map(_overlaps, grid, selection)):
                 position, origin, inner = zip(*overlap, strict=True) if overlap else ((), (), ())
@@ -199,16 +200,19 @@ class Plan:
             for (parts, _), job, start, inner in users:
                 self.held[job.task] += ix.volume(inner) * step.itemsize
                 if is_large and 2 * ix.volume(inner) < ix.volume(held):
-                    # This runs where the piece is, so that only the part travels.
+                    # The split task runs on the worker that holds the piece, so that only the part is transferred.
                     part = Task("split", programs.part, source, number, ix.within(held, inner))
                     parts.append((start, job.input(part), 0, ix.everything(ix.lengths(inner))))
                 else:
                     parts.append((start, job.input(source), number, ix.within(held, inner)))
 
     def _shuffled(self, step: Step, requests: list[Request]) -> list[Request]:
-        """Put stages between requests and a step's pieces until no task reads many pieces that many others read, too.
+        """Insert shuffle stages between the requests and a step's pieces.
 
-        Each stage has a grid between the two, so the number of parts grows as n log n, and not with the square.
+        Stages are added until no task reads many pieces that many other tasks also read.
+
+        Each stage uses a grid that is intermediate between the step's grid and the requests, so the number of parts
+        grows as n log n instead of quadratically.
         """
         widest = math.inf
         while True:
@@ -241,7 +245,7 @@ class Plan:
         pieces = [
             self.task(values.name, [(values, box)], quantiles.numbers) for box in steps.boxes(values.grid)
         ]
-        # With this share, the sample and the elements between two bounds are about equally many.
+        # With this sampling fraction, the sample has about as many elements as lie between two bounds.
         share = min(5 / values.size ** (1 / 3), 1)
         samples = [
             Task(f"{name} sample", quantiles.draw, one, share, seed) for seed, one in enumerate(pieces)
@@ -252,7 +256,10 @@ class Plan:
         self._serve(step, requests, step.grid, lambda *_: _Piece(task, 0, ix.everything(step.shape)))
 
     def _reduce(self, step: Step, fold: Fold, _position: Block, kept: Selection) -> _Piece:
-        """Return a piece of a reduction across pieces: each is reduced, and the results are merged in a tree."""
+        """Return one result piece of a reduction that spans several input pieces.
+
+        Each input piece is reduced, and the results are merged in a tree.
+        """
         (values,), (_, name, reduced) = step.inputs, fold
         grid = [cuts if flag else [0, 1] for cuts, flag in zip(values.grid, reduced, strict=True)]
         states: list[tuple[Task, StateSlice]] = []
@@ -298,13 +305,16 @@ class Plan:
 
 
 def _overlaps(cuts: list[int], indices: ix.Indices) -> list[tuple[int, int, ix.Indices]]:
-    """Return for each piece that has some of the indices its number, their first position, and those indices."""
+    """Return an entry for each piece that contains some of `indices`.
+
+    Each entry holds the piece's index, the position in `indices` of its first match, and the matching indices.
+    """
     ends = [(int(one), ix.between(indices, cuts[one], cuts[one + 1])) for one in ix.blocks(cuts, indices)]
     return [(number, first, indices[first:end]) for number, (first, end) in ends]
 
 
 def _joined(step: Step, requests: list[Request]) -> list[Request]:
-    """Join the requests of each task that overlap or touch, so that it computes no element twice."""
+    """Merge each task's overlapping or adjacent requests, so that the task computes no element twice."""
     by_job: dict[Job, list[Request]] = {}
     for request in requests:
         by_job.setdefault(request.job, []).append(request)

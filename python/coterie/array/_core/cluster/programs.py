@@ -31,7 +31,7 @@ _JOIN: dict[str, np.ufunc] = {
 
 
 class Sent(NamedTuple):
-    """Elements that travel in the program, and are broadcast to a shape."""
+    """Elements that are embedded in the program, and are broadcast to a shape."""
 
     elements: NDArray
     shape: list[int]
@@ -40,15 +40,16 @@ class Sent(NamedTuple):
 class Gathered(NamedTuple):
     """An array made of the results of other tasks."""
 
-    #: For each part: its origin, the number of the task's input, the position in that list, and the selection.
+    #: For each part: its origin, the index of the task input that holds it, its position in that input's list, and the
+    #: selection.
     parts: list[tuple[list[int], int, int, Selection]]
     shape: list[int]
 
 
 class Elastic(NamedTuple):
-    """A call of an elementwise function, or without inputs a source."""
+    """A call of an elementwise function or, if it has no inputs, a read from a source."""
 
-    #: The pickle of the call's function, name and cuts, or its number among the task's inputs.
+    #: The pickle of the call's function, name and cuts, or the index of that pickle among the task's inputs.
     pickled: Parcel | int
     inputs: list[int]
     shape: list[int]
@@ -56,7 +57,7 @@ class Elastic(NamedTuple):
 
 
 class Blocks(NamedTuple):
-    """A call of a function for the blocks with some numbers."""
+    """A call of a function on the blocks whose indices are in `numbers`."""
 
     pickled: Parcel | int
     inputs: list[tuple[int, list[Span]]]
@@ -78,7 +79,7 @@ class Program:
         self.results: list[int] = []
 
     def add(self, order: float, slot: int, instruction: Instruction) -> None:
-        """Add an instruction whose result goes to a slot. Those of equal `order` run in the order of their addition."""
+        """Add an instruction whose result goes to a slot. Instructions with equal `order` run in the order added."""
         self._instructions.append((order, slot, type(instruction).__name__, tuple(instruction)))
 
     def build(self, inputs: Sequence[Any] = ()) -> tuple[list[ArrayNode], bool]:
@@ -159,7 +160,7 @@ def _call(instruction: Elastic | Blocks, function: BlockFunction, name: str, cut
 
 
 class _SomeBlocks(BlockFunction):
-    """Calls a function for some blocks of its array, with their numbers and regions in the whole array."""
+    """Calls a function on a subset of blocks, passing it their indices and regions in the whole array."""
 
     def __init__(self, function: BlockFunction, numbers: Selection, cuts: list[list[int]]) -> None:
         super().__init__(function.call)
@@ -176,9 +177,10 @@ class _SomeBlocks(BlockFunction):
         return self._function(block, region, blocks)
 
 
-# Reductions across pieces. A piece's state is its own result, and the other values that merging needs.
+# Reductions across pieces. A piece's state consists of its own result and any other values that merging needs.
 
-#: A slice of a task's value that holds a state, with the arguments for `state` unless it was merged before.
+#: The slice of a task's value that holds a state, paired with the arguments for `state`, or with None if the state is
+#: already the result of a merge.
 StateSlice = tuple[slice, tuple[Selection, list[int], list[bool]] | None]
 
 
@@ -190,7 +192,8 @@ def state(
     if name == "deviations":
         return [*arrays, np.asarray(float(np.prod([len(selection[axis]) for axis in axes])))]
     if name.startswith("where"):
-        # An index counts the reduced axes of the piece in C order, and has to count those of the array.
+        # Convert the index, which is a C-order position within the piece's reduced axes, to a position within the whole
+        # array's reduced axes.
         inner = np.unravel_index(arrays[0].ravel(), [len(selection[axis]) for axis in axes])
         index: int | NDArray = 0
         for axis, one in zip(axes, inner, strict=True):
@@ -220,7 +223,7 @@ def _merged(name: str, one: list[NDArray], other: list[NDArray]) -> list[NDArray
         (index, value), (other_index, other_value) = one, other
         is_nan, other_is_nan = np.isnan(value), np.isnan(other_value)
         is_better = (other_value < value) if name == "where_minimum" else (other_value > value)
-        # As in NumPy, nan is the extreme, and of equal elements the first counts.
+        # As in NumPy, NaN counts as both the minimum and the maximum, and the first of several equal elements wins.
         is_equal = (other_value == value) | (is_nan & other_is_nan)
         wins = is_better | (other_is_nan & ~is_nan) | (is_equal & (other_index < index))
         return [np.where(wins, other_index, index), np.where(wins, other_value, value)]

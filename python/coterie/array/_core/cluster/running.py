@@ -39,20 +39,21 @@ from coterie.exceptions import ConfigError
 if TYPE_CHECKING:
     from distributed import Future
 
-#: An expression whose arrays all have fewer elements is computed in this process, unless it has functions to send.
+#: If all arrays in an expression have fewer elements than this, it is computed in this process, unless it has functions
+#: to send.
 FEW = 1 << 18
 #: Fetching more bytes than this causes a warning, unless they are the result.
 PULLED = 1 << 26
 # The number of workers for which work is divided if the cluster is not known.
 _ANY_SIZE = 8
-# Tasks take up to `_JOINED` pieces, as long as each worker keeps this many tasks.
+# A task handles up to `_JOINED` pieces, as long as each worker still gets `_TASKS_PER_WORKER` tasks.
 _TASKS_PER_WORKER, _JOINED = 32, 32
 
 
 def _persisted(
     engine: Engine, grid: steps.Grid, sources: Sequence[Source], dtype: str, futures: Sequence[Future] = ()
 ) -> ArrayNode:
-    """Return the expression that reads pieces on a cluster. If this process computes it, it fetches them."""
+    """Return an expression that reads pieces held by a cluster. Computing it locally fetches the pieces."""
     positions = product(*(range(len(cuts) - 1) for cuts in grid))
     home = Persisted(engine, dict(zip(positions, sources, strict=True)), futures)
     function = BlockFunction(functools.partial(_fetch_region, home, grid, dtype))
@@ -131,7 +132,7 @@ def _as_piece(value: object, check: _Check, shape: tuple[int, ...], kind: str) -
 def chunk_tasks(
     nodes: Sequence[ArrayNode], arrays: Sequence[tuple[str, Chunks, DType]], *, may_write: bool
 ) -> dict[Hashable, Task] | None:
-    """Return a task for each of Dask's keys; None if that needs work in this process.
+    """Return a task for each Dask key; None if computing the expressions needs work in this process.
 
     `arrays` has the name, the chunks and the dtype for each expression. With `may_write`, the workers can write to
     every target.
@@ -163,7 +164,10 @@ def tasks(
     name: str,
     parts: Sequence[tuple[Sequence[Selection], Finish | None]],
 ) -> list[Task]:
-    """Return a task for each part: a selection of each expression, and a function for the list of their elements."""
+    """Return a task for each part.
+
+    A part consists of one selection per expression, and a function that takes the list of the selected elements.
+    """
     expressions = Steps(*_recorded(nodes, engine), engine.size)
     plan = Plan(expressions)
     made = [
@@ -242,7 +246,7 @@ def _finish(plan: Plan) -> None:
 
 
 class _UnpicklableError(ConfigError, TypeError):
-    """Also a `TypeError`, as pickle's own error is."""
+    """A `ConfigError` that is also a `TypeError`, like pickle's own error."""
 
 
 def _start(
@@ -250,7 +254,8 @@ def _start(
 ) -> list[tuple[Step, list[Handle]]]:
     """Compute the pieces of each result, and leave them on the workers.
 
-    If each worker has many tasks, and they only reduce or store their input, each takes several pieces at once.
+    If each worker has many tasks, and those tasks only reduce or store their input, each task handles several pieces at
+    once.
     """
     usual = Steps(recorded, results, engine.size)
     most = max((step.work for step in usual.all), default=0) / usual.workers / _TASKS_PER_WORKER
@@ -266,7 +271,10 @@ def _start(
 
 
 def _planned(expressions: Steps, limit: float) -> list[tuple[Step, list[Task]]]:
-    """Return each result with the tasks for its pieces; nothing if a task would get or return more bytes than `limit`."""
+    """Return each result with the tasks for its pieces.
+
+    Return an empty list if any task would receive or return more than `limit` bytes.
+    """
     plan = Plan(expressions)
     made = [
         (step, [plan.task(step.name, [(step, box)]) for box in steps.boxes(step.grid) if step.size])
@@ -279,7 +287,7 @@ def _planned(expressions: Steps, limit: float) -> list[tuple[Step, list[Task]]]:
 def _fetched(engine: Engine, step: Step, handles: list[Handle]) -> NDArray:
     result = np.empty(step.shape, step.dtype)
     boxes = list(steps.boxes(step.grid))
-    # A few pieces at a time, so that this process needs little more memory than the result.
+    # Fetch a few pieces at a time, so that this process needs little more memory than the result.
     batch = max(int(len(handles) * steps.PIECE / max(result.nbytes, 1)), 1)
     while handles:
         for (piece,) in engine.fetch(handles[:batch]):
@@ -307,7 +315,8 @@ def _partly_here(
         engine.is_local
         and sum(parsed[slot].size * parsed[slot].itemsize for slot in border) > 10 * steps.PIECE
     ):
-        # A pool would keep all of that in this process. Its own threads use the same CPUs, and need little memory.
+        # Compute on local threads instead. A pool would keep all these inputs in this process, whereas this process's
+        # threads use the same CPUs and need little memory.
         return array_compute([nodes[slot] for slot in results], engine.size)
     try:
         kept = persist([nodes[slot] for slot in border], engine, progress)

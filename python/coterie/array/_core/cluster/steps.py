@@ -41,11 +41,11 @@ from coterie.array._core.types import Span
 #: For each axis the start of each piece, and the end of the last one.
 Grid = list[list[int]]
 
-#: The bytes that a task usually works on, and the least that are worth a task.
+#: `PIECE` is the number of bytes that a task usually works on. `LEAST` is the minimum that is worth a task.
 PIECE, LEAST = 100_000_000, 8_000_000
-# Enough that no worker idles long while the last piece is computed.
+# Enough pieces per worker that no worker idles for long while the last piece is computed.
 _PIECES_PER_WORKER = 4
-# Pieces are cut anew only if their number is wrong by this factor, since that makes data move.
+# Pieces are cut again only if their count is off by more than this factor, because cutting them again moves data.
 _TOLERANCE = 2.5
 _NAMES = {View: "view", Reshape: "reshape", Count: "arange", Drawn: "random", Assemble: "concatenate"}
 
@@ -62,7 +62,8 @@ class Step:
     name: str
     number: int = 0
     grid: Grid = field(default_factory=list)
-    #: The bytes that tasks process to compute all elements, and how many of them come from a file or a function.
+    #: `work` is the number of bytes that tasks process to compute all elements. `stored` is how many of those bytes
+    #: come from a file or a function.
     work: float = 0
     stored: float = 0
     #: The length of the longest chain of reductions across pieces that ends at this step.
@@ -87,7 +88,7 @@ class Step:
 
     @property
     def streams(self) -> bool:
-        """Whether a task needs no memory for all elements of its piece, because it uses each stored chunk at once."""
+        """Whether a task can process each stored chunk as it is read, without holding its whole piece in memory."""
         large = [one.size * one.itemsize > PIECE for one in self.inputs]
         match self.operation:
             case Memory():
@@ -163,7 +164,7 @@ class Steps:
         self.results = [steps[slot] for slot in results]
 
     def pieces(self, work: float) -> int:
-        """Return into how many pieces some work is divided."""
+        """Return how many pieces to divide `work` bytes into."""
         wanted = math.ceil(max(work / self._piece, min(work / LEAST, _PIECES_PER_WORKER * self.workers), 1))
         return wanted if wanted < self.workers else -(-wanted // self.workers) * self.workers
 
@@ -224,10 +225,11 @@ class Steps:
             step.stored, step.grid = share * main.stored, _followed(step, main)
         if isinstance(operation, Call) and not operation.is_elastic:
             allowed = [sorted(set(cuts)) for cuts in operation.cuts]
-            # A function may take any time, so each of a few blocks is worth a task.
+            # A function may take arbitrarily long, so if there are only a few blocks, each is worth its own task.
             busy = min(count(operation.cuts), _PIECES_PER_WORKER * self.workers) * LEAST
             if count(operation.cuts) == 1:
-                step.work = step.size * step.itemsize  # one task does it, and others get its result
+                # One task computes the block, and the others receive its result.
+                step.work = step.size * step.itemsize
             step.stored = step.work = max(step.work, busy)
         elif isinstance(operation, Scan):
             step.grid = list(step.inputs[0].grid)
@@ -243,7 +245,7 @@ def parsed(operations: Sequence[Operation]) -> tuple[list[Step], list[ArrayNode]
         nodes.append(node := operation.build(nodes))
         inputs = [steps[slot] for slot in inputs_of(operation)]
         name, shape = _name_and_shape(operation, inputs)
-        # These names would say nothing on a dashboard.
+        # Use the input's name instead, because these names would be uninformative on a dashboard.
         name = inputs[0].name if name in ("view", "reshape", "cast") and inputs else name
         steps.append(Step(operation, inputs, shape, node.kind, name, len(steps), node=node))
     return steps, nodes
@@ -272,7 +274,7 @@ def _name_and_shape(operation: Operation, inputs: list[Step]) -> tuple[str, list
 
 
 def _followed(step: Step, source: Step) -> Grid:
-    """Return the grid whose pieces each need about one piece of an input."""
+    """Return a grid for `step` in which each piece needs about one piece of the input `source`."""
     cuts: list[set[int]] = [{0, length} for length in step.shape]
     match step.operation:
         case View(axes=axes):
@@ -302,7 +304,7 @@ def _followed(step: Step, source: Step) -> Grid:
 def _spanned(
     call: Call, span: int | tuple[int, Sequence[tuple[int, int]]], cuts: list[int]
 ) -> tuple[int, list[int]]:
-    """Return the axis of a call that follows an axis of an input, and its block bounds nearest to the input's cuts."""
+    """Return the call's axis that corresponds to an input axis, and the block bounds nearest to the input's cuts."""
     if isinstance(span, int):
         return span, _nearest(call.cuts[span], cuts)
     along, ranges = span
@@ -311,7 +313,10 @@ def _spanned(
 
 
 def _viewed(axis: ListedAxis, cuts: list[int]) -> list[int]:
-    """Return where an axis of a view passes from one piece of its input to another; nowhere if it jumps about."""
+    """Return the positions at which a view's axis crosses from one input piece to another.
+
+    The list is empty if the view's indices jump between pieces too often.
+    """
     match axis:
         case (_, indices):
             changes = np.flatnonzero(np.diff(np.searchsorted(cuts, indices, "right"))) + 1

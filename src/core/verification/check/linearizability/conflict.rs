@@ -1,11 +1,12 @@
-//! Finds a minimal conflict: a few operations that no order explains, whatever all others did.
+//! Finds a minimal conflict: a few operations that no order explains, whatever the other operations did.
 //!
-//! The history is only ever made *weaker*: an answer is forgotten, so that the operation may have taken
-//! effect at any time after its call or never; or an operation that changes nothing is dropped. If no order
-//! explains the weaker history, none explains the original. (Without an operation that changes something, the
-//! history would not be weaker, because that operation may explain a read.) First the history is cut after
-//! the first answer that no order explains, then answers are forgotten in ever smaller chunks (Zeller and
-//! Hildebrandt, "Simplifying and isolating failure-inducing input", 2002).
+//! The history is only ever made *weaker*, in one of two ways. Either an answer is forgotten, so that its operation may
+//! have taken effect at any time after its call, or never. Or an operation that changes nothing is dropped. (Dropping
+//! an operation that changes the state would not weaken the history, because that operation may explain a read.) If no
+//! order explains the weaker history, no order explains the original either.
+//!
+//! First the history is cut after the first answer that no order explains. Then answers are forgotten in ever smaller
+//! chunks (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002).
 //!
 //! Finally, operations that may not have happened are left out, if all answers but the last can still be
 //! explained without them. The result is a short history in which only the last answer cannot be true.
@@ -24,7 +25,8 @@ pub enum ConflictRole {
     Last,
 }
 
-/// Looks for a small conflict in the history of one object that no order explains. Works in slices.
+/// Looks for a small conflict in one object's history, which must not be linearizable. The work is done incrementally,
+/// in slices.
 #[derive(Clone, Debug)]
 pub struct Conflict<M: Model> {
     model: M,
@@ -45,16 +47,16 @@ pub struct Conflict<M: Model> {
     was_inconclusive: bool,
 }
 
-/// The number of steps after which the check of a candidate is abandoned. A history with many forgotten
-/// answers can be far harder than the original. Without a verdict the candidate is rejected, and the next
-/// smaller chunk is tried.
+/// The number of steps after which the check of a candidate is abandoned. A history with many forgotten answers can be
+/// far harder to check than the original. A candidate without a verdict is rejected, and the next smaller chunk is
+/// tried.
 const TRIAL_STEPS: u64 = 5_000;
-/// The additional steps for each operation.
+/// The additional steps that a check is allowed for each operation in the candidate.
 const TRIAL_STEPS_EACH: u64 = 50;
 
 #[derive(Clone, Debug)]
 enum ConflictStage {
-    /// Finds the first answer that no order explains. It is one of `ends`, from index `low` to `high`.
+    /// Finds the first answer that no order explains. Its position is in `ends`, at an index from `low` to `high`.
     Cut {
         ends: Vec<u32>,
         low: usize,
@@ -68,7 +70,7 @@ enum ConflictStage {
     Done,
 }
 
-/// A walk over items in chunks, whose size is halved after each round until they are single items.
+/// Iterates over items in chunks. The chunk size is halved after each round, until each chunk is a single item.
 #[derive(Clone, Debug)]
 struct Chunks {
     items: Vec<usize>,
@@ -124,12 +126,12 @@ impl<M: Model> Conflict<M> {
         ends.retain(|&end| end != NEVER);
         ends.sort_unstable();
         let count = operations.len();
-        // The search that found `position` also knew later answers of operations that were pending then.
-        // Without those answers, the history up to `position` may be linearizable; every shorter history
-        // certainly is.
+        // The search that found `position` also knew the later answers of the operations that were pending at that
+        // position. Without those answers, the history up to `position` may be linearizable. Every shorter history
+        // certainly is linearizable.
         let low = ends.partition_point(|&end| position.is_some_and(|position| end < position));
-        // With a known position the cut is probably near, so the steps begin small and double. Without one
-        // this is a bisection.
+        // If `position` is known, the cut is probably near it, so the stride starts small and doubles. Otherwise this
+        // is a binary search.
         let stride = if position.is_some() { 1 } else { count.max(1) };
         let stage = ConflictStage::Cut { low, high: ends.len().saturating_sub(1), ends, stride };
         let (forgotten, dropped) = (vec![false; count], vec![false; count]);
@@ -152,8 +154,8 @@ impl<M: Model> Conflict<M> {
         loop {
             if self.trial.is_none() {
                 let Some(history) = self.proposal() else { return true };
-                // Building a candidate counts as work, too. Otherwise, candidates that are decided by sorting
-                // would never end a slice.
+                // Building a candidate counts as work too. Otherwise, a run of candidates that are decided by sorting
+                // would never use up the steps of a slice.
                 steps = steps.saturating_sub(history.len() as u64);
                 self.steps_left = TRIAL_STEPS + TRIAL_STEPS_EACH * history.len() as u64;
                 self.trial = Some(ObjectTrial::new(&self.model, history, self.limits));
@@ -219,8 +221,8 @@ impl<M: Model> Conflict<M> {
             .flatten()
     }
 
-    /// Returns the history up to position `last`. It lacks the answers in `forgotten` and those that were
-    /// forgotten earlier, the operations in `left_out`, and the answer of `pending`.
+    /// Returns the history up to position `last`. It omits the operations in `left_out`. It also omits the answers in
+    /// `forgotten`, the answers that were forgotten earlier, and the answer of `pending`.
     fn until(
         &self,
         last: u32,
@@ -295,8 +297,7 @@ impl<M: Model> Conflict<M> {
         match &mut self.stage {
             ConflictStage::Cut { low, high, stride, .. } => {
                 let probe = probe(*low, *high, *stride);
-                // `high` moves only on a proven violation, so the history up to it is a conflict at all
-                // times.
+                // `high` moves only on a proven violation, so the history up to `high` is always a conflict.
                 if is_wrong {
                     *high = probe;
                 } else {
@@ -313,7 +314,8 @@ impl<M: Model> Conflict<M> {
                 }
             }
             ConflictStage::Drop(chunks) => {
-                // Not `!is_wrong`: a check without a verdict must reject the candidate in this stage, too.
+                // This is not the same as `!is_wrong`, because a check without a verdict must reject the candidate in
+                // this stage too.
                 let is_explained = verdict == Verdict::Linearizable;
                 if is_explained {
                     chunks.chunk().iter().for_each(|&index| self.dropped[index] = true);
@@ -332,7 +334,7 @@ impl<M: Model> Conflict<M> {
     }
 }
 
-/// Returns the index to check next, from `low` on and below `high`: near the beginning first.
+/// Returns the next index to check in `low..high`, preferring indices near `low`.
 fn probe(low: usize, high: usize, stride: usize) -> usize {
     low.midpoint(high).min(low.saturating_add(stride - 1))
 }

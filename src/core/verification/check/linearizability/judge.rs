@@ -1,4 +1,4 @@
-//! The checker of a history: it decides one object after the other, by the object's values or by the search.
+//! Checks a history one object at a time, either from the object's values or by a search.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -27,8 +27,8 @@ pub enum Verdict {
     Linearizable,
     /// No order explains the history; [`Judge::part`] has the operations of the object.
     Violation {
-        /// The position of the first answer that no order explains together with all earlier answers, if the
-        /// search found it.
+        /// The position of the first answer that no order can explain together with all earlier answers. `None` if the
+        /// search did not find that position.
         position: Option<u32>,
     },
     /// The checker gave up.
@@ -40,15 +40,14 @@ pub enum Verdict {
 pub enum UnknownReason {
     /// The checker would have exceeded its memory limit.
     Memory,
-    /// More operations that may change the state are pending at once, or have unknown outcomes, than the
-    /// search can distinguish.
+    /// The search cannot track this many state-changing operations that are pending at once or have unknown outcomes.
     Width {
         /// The number of such operations.
         operations: usize,
     },
     /// The model raised an error.
     Model,
-    /// The steps that the caller allows were used up.
+    /// The caller's step budget was used up.
     Steps,
 }
 
@@ -64,7 +63,8 @@ pub enum JudgeProgress {
 /// The maximum number of operations that the widest search can distinguish.
 const WIDTH_MAX: usize = 64 * 16;
 
-/// A search whose sets of operations are as narrow as the history allows, because they are copied at each step.
+/// A search with the narrowest bit sets that the history allows. Narrow sets matter because they are copied at each
+/// step.
 #[derive(Clone, Debug)]
 pub(super) enum Widths {
     Narrow(Search<1>),
@@ -101,10 +101,10 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
             Some(false) => return Self::Decided(Verdict::Violation { position: None }),
             None => {}
         }
-        // Each operation of unknown outcome permanently occupies a bit of the search's sets, so useless ones
-        // are removed before the plan is made.
+        // Each operation of unknown outcome permanently occupies a bit in the search's sets, so remove the useless
+        // operations before making the plan.
         model.prune(&mut operations);
-        // An entry in the lists of pending operations takes four bytes, so the lists may use half of the
+        // An entry in the lists of pending operations takes four bytes, so dividing by 8 lets the lists use half of the
         // memory.
         let Some(plan) = HistoryPlan::new(model, &operations, limits.memory / 8) else {
             return Self::Decided(Verdict::Unknown(UnknownReason::Memory));
@@ -139,7 +139,7 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
         };
         let (plan, widths) = &mut **searching;
         loop {
-            // The slices are limited, so that the memory is checked in between.
+            // Limit the length of a slice, so that memory use is checked between slices.
             let mut slice = (*steps).min(1 << 14);
             let before = slice;
             let outcome = match widths {
@@ -176,7 +176,7 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
 #[derive(Clone, Debug)]
 pub struct Judge<M: Model> {
     model: M,
-    /// The operations by object and part, each in the order of the calls.
+    /// The operations, sorted by object and part, and within each part by call.
     operations: Vec<Operation<M::Action>>,
     /// The index of the first operation whose part has had no turn yet.
     next: usize,
@@ -199,18 +199,18 @@ struct JudgeTurn<A> {
     trial: ObjectTrial<A>,
     /// The steps left in this turn.
     left: u64,
-    /// The steps of this turn and all earlier ones.
+    /// The total number of steps allotted to this turn and all earlier turns.
     had: u64,
 }
 
-/// The steps of a part's first turn, which most parts do not exceed.
+/// The number of steps in a part's first turn. Most parts need no more.
 const FIRST_TURN: u64 = 4_096;
 
 impl<M: Model> Judge<M> {
     /// Creates a checker of `operations`. Operations that failed, and so have not happened, must be left out.
     pub fn new(model: M, mut operations: Vec<Operation<M::Action>>, limits: JudgeLimits) -> Self {
-        // A single operation on a whole object, such as a read of all members of a set, ties the parts
-        // together.
+        // Split objects into parts only if every operation affects a single part. One operation on a whole object, such
+        // as a read of all members of a set, ties the parts together.
         if operations.iter().all(|operation| model.part(operation.action).is_some()) {
             operations.sort_unstable_by_key(|it| (it.object, model.part(it.action), it.call));
             // Each part counts as an object of its own.
@@ -262,7 +262,7 @@ impl<M: Model> Judge<M> {
                     self.gave_up = Some(reason);
                 }
                 JudgeProgress::Done(verdict) => {
-                    // The turn stays the current one, so that another call gives the same verdict.
+                    // Keep this turn as the current one, so that the next call returns the same verdict.
                     turn.trial = ObjectTrial::Decided(verdict);
                     self.current = Some(turn);
                     return progress;
@@ -279,7 +279,7 @@ impl<M: Model> Judge<M> {
         }
     }
 
-    /// Returns the next turn: of a part that has had none yet, or else of a waiting part.
+    /// Returns the next turn. Parts that have not had a turn yet go before the waiting parts.
     fn take_turn(&mut self) -> Option<JudgeTurn<M::Action>> {
         let rest = &self.operations[self.next..];
         if let Some(first) = rest.first() {
@@ -291,7 +291,7 @@ impl<M: Model> Judge<M> {
         }
         let mut turn = self.waiting.pop_front()?;
         self.held = self.held.saturating_sub(turn.trial.memory());
-        // Each turn is as long as all earlier ones together, so a hard part needs only logarithmically many.
+        // Each turn is as long as all earlier turns together, so a hard part needs only a logarithmic number of turns.
         turn.left = turn.had;
         turn.had *= 2;
         Some(turn)

@@ -30,16 +30,16 @@ pub use models::register::{Register, RegisterAction};
 pub use models::sequences::{SequenceKind, Sequences};
 pub use models::set::{Set, SetAction};
 
-/// The number of a value: equal values have equal numbers. The caller decides what a number means.
+/// An id for a value: equal values have equal numbers. The caller decides which value each number stands for.
 pub type ValueNumber = u32;
 
 /// The number of the value before the first write, such as `None` or `nil`.
 pub const NOTHING: ValueNumber = 0;
 
-/// The number of a state of a model.
+/// An id for a state of a model.
 pub type StateNumber = u32;
 
-/// The end of an operation whose outcome is unknown.
+/// The end position of an operation whose outcome is unknown.
 pub const NEVER: u32 = u32::MAX;
 
 /// An operation: the request, the answer, and their positions in the history.
@@ -73,7 +73,7 @@ pub trait Model {
         0
     }
 
-    /// Returns the state after `action`, or `None` if the action cannot have had its answer in `state`.
+    /// Returns the state after `action`, or `None` if the action's answer is impossible in `state`.
     fn step(&mut self, state: StateNumber, action: Self::Action) -> Option<StateNumber>;
 
     /// Returns whether the action never changes the state, like a read or a refused request.

@@ -32,7 +32,7 @@ pub(super) struct UnansweredOperation<A> {
 struct PendingOperation {
     /// The first impure operation.
     impure: u32,
-    /// The first pure operation, where the impure ones end.
+    /// The index of the first pure operation, which is also the end of the impure operations.
     pure: u32,
     /// The end of the pure operations.
     end: u32,
@@ -57,12 +57,12 @@ pub(super) struct HistoryPlan<A> {
 /// The reads that come after each event, for models whose states grow.
 #[derive(Clone, Debug)]
 struct Foresight {
-    /// The pure operations in the order of their answers. Each comes with the first event at which no reset
-    /// can precede it any more.
+    /// The pure operations in the order of their answers. Each is paired with the first event from which no reset can
+    /// be placed before it.
     reads: Vec<(u32, u32)>,
-    /// By event: the index in `reads` of the first read that is answered then or later.
+    /// By event: the index in `reads` of the first read that is answered at that event or later.
     from: Vec<u32>,
-    /// By event: of the reads that begin after it, the one that saw the smallest state.
+    /// By event: the read that saw the smallest state, among the reads that begin after the event.
     least: Vec<u32>,
     /// The first event after which no operation resets the state.
     clear: u32,
@@ -87,8 +87,8 @@ impl<A: Copy + Ord> HistoryPlan<A> {
                 // An unanswered operation that changes nothing constrains no order, and explains no other
                 // answer.
                 if let Some(action) = model.forget(operation.action) {
-                    // Equal operations of unknown outcome are interchangeable from the later call on, since
-                    // neither has an end. So the earlier one is always used first.
+                    // Equal operations of unknown outcome are interchangeable once both have been called, since neither
+                    // has an end. So the earlier one is always used first.
                     let before = latest.insert(action, unknown.len() as u32).unwrap_or(NONE);
                     unknown.push(UnansweredOperation { action, before, call: operation.call });
                 }
@@ -142,8 +142,8 @@ impl<A: Copy + Ord> HistoryPlan<A> {
             reads.iter().map(|&(read, _)| (self.known[read as usize].call, read)).collect();
         by_call.sort_unstable();
         let mut least = vec![NONE; self.known.len()];
-        // Iterates backwards: the reads that begin after an event include those that begin after any later
-        // one.
+        // Iterate backwards, because the reads that begin after an event include all reads that begin after any later
+        // event.
         let mut smallest = (u64::MAX, NONE);
         for event in (0..self.known.len()).rev() {
             while let Some((_, read)) = by_call.pop_if(|(call, _)| *call > self.known[event].end) {
@@ -154,8 +154,8 @@ impl<A: Copy + Ord> HistoryPlan<A> {
         Foresight { reads, from, least, clear }
     }
 
-    /// Returns upcoming reads that no reset can precede: the next few, and, of those that have not begun, the
-    /// one that saw the smallest state. A read that may already be placed comes with its slot.
+    /// Returns upcoming reads that no reset can precede: the next few reads, plus the read that saw the smallest state
+    /// among those that have not begun. A read that may already be placed is returned with its slot.
     #[inline]
     pub(super) fn ahead(&self, event: u32) -> impl Iterator<Item = (A, Option<u32>)> + '_ {
         let now = self.known[event as usize].end;
@@ -199,7 +199,7 @@ impl<A: Copy + Ord> HistoryPlan<A> {
                 waiting[kind].insert(position, index);
             }
             let kind = usize::from(self.known[event].is_pure);
-            // All other pending operations are answered later, so this one is the first of its kind.
+            // All other pending operations are answered later, so this operation is the first in its list.
             waiting[kind].remove(0);
             free[kind].push(self.known[event].slot);
             while self.unknown.get(begun).is_some_and(|operation| operation.call < end) {

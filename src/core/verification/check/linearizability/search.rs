@@ -1,25 +1,25 @@
 //! The search for an order: Wing and Gong's algorithm, with Lowe's memoization and just-in-time
 //! linearization.
 //!
-//! The search places one operation after the other. A *configuration* describes its progress: the next answer
-//! to explain (all earlier ones are explained), the pending operations that are already placed, and the
-//! state. An operation is placed only when an answer needs it (Lowe, "Testing for linearizability", 2017,
-//! "just-in-time"), and no configuration is visited twice (Wing and Gong, 1993, with Lowe's memoization).
-//! There are seven further reductions, each of which drops an order only if one that is at least as good
-//! remains:
+//! The search places one operation after the other. A *configuration* describes its progress: the next answer to
+//! explain (all earlier ones are explained), the pending operations that are already placed, and the state. An
+//! operation is placed only when an answer needs it (Lowe, "Testing for linearizability", 2017, "just-in-time"), and no
+//! configuration is visited twice (Wing and Gong, 1993, with Lowe's memoization). There are seven further reductions.
+//! Each drops an order only if another order that is at least as good remains:
 //!
 //! 1. **Pure operations first.** A pending operation that changes no state and can have its answer now is placed now.
 //!    An order that places it later explains nothing more, so nothing is lost. Pure operations never branch.
 //! 2. **A pure answer ends the branching.** If (1) explains the next answer at once, all other pending
 //!    operations can wait: they are placed just in time.
-//! 3. **Domination.** Of two configurations with the same next answer, state and placed impure operations, the one
-//!    that has used fewer of the unknown operations, and placed more of the pure ones, can do whatever the other can.
-//! 4. **The earlier of two equal operations.** Of two pending operations that do the same, the one with the
-//!    earlier end goes first; an unknown outcome counts as the latest end. Both have begun, so they can be
-//!    swapped in any order that has them the other way round. Of two unknown operations, the one that began
-//!    earlier goes first, for the same reason.
-//! 5. **An unknown operation must matter to the next one.** If the next operation leads to the same state
-//!    without the unknown one, and no pure operation was placed in between, then omitting the unknown
+//! 3. **Domination.** Take two configurations with the same next answer, state and placed impure operations. If the
+//!    first has used a subset of the second's unknown operations and placed a superset of its pure operations, then the
+//!    first can do whatever the second can.
+//! 4. **The earlier of two equal operations.** If two pending operations do the same thing, the one with the earlier
+//!    end goes first; an unknown outcome counts as the latest end. This loses nothing: both have begun, so they can be
+//!    swapped in any order that has them the other way round. For the same reason, of two equal unknown operations, the
+//!    one that began earlier goes first.
+//! 5. **An unknown operation must matter to the next operation.** If the next operation leads to the same state without
+//!    the unknown operation, and no pure operation was placed in between, then the configuration that omits the unknown
 //!    operation dominates.
 //! 6. **Unknown operations whose effect nobody can have seen** are removed beforehand: [`Model::prune`].
 //! 7. **Looking ahead.** If states only grow (as text does by appends), a state that is not a prefix of what
@@ -48,7 +48,7 @@ struct SearchNode<const N: usize> {
     /// The state before the unknown operation that was placed last, if nothing has observed that operation
     /// yet; else `NONE`.
     before: StateNumber,
-    /// The next node in the list of those with the same event, state and placed operations.
+    /// The next node in the linked list of nodes that share this node's event, state and placed operations.
     next: u32,
 }
 
@@ -59,7 +59,8 @@ pub(super) enum SearchProgress {
     Nothing,
     /// An order explains all answers.
     Order,
-    /// No order explains all answers. `event` is the first answer that none explains together with all earlier ones.
+    /// No order explains all answers. `event` is the first answer that no order can explain together with all earlier
+    /// answers.
     Contradiction { event: u32 },
 }
 
@@ -74,7 +75,7 @@ pub(super) struct Search<const N: usize> {
     started: bool,
 }
 
-/// Marks the event of a node that a later node dominates, so that the search skips it.
+/// A flag that is set in a node's `event` when a later node dominates it, so that the search skips the node.
 const DEAD: u32 = 1 << 31;
 
 impl<const N: usize> Search<N> {
@@ -152,8 +153,8 @@ impl<const N: usize> Search<N> {
     ) -> bool {
         let due = plan.known[node.event as usize];
         let impure = plan.impure(node.event);
-        // The node that is pushed last is visited first: the operation whose answer is due, then those with
-        // the next answers, and unknown operations only when nothing else helps.
+        // The node that is pushed last is visited first. So the search tries the operation whose answer is due first,
+        // then the operations that are answered next, and unknown operations only when nothing else helps.
         for index in (0..plan.unknown_begun(node.event)).rev() {
             let unknown = &plan.unknown[index as usize];
             // Reduction 4: of equal unknown operations, the one that began first is used first.
@@ -164,8 +165,8 @@ impl<const N: usize> Search<N> {
                 let other = &plan.known[other as usize];
                 other.action == unknown.action && !node.placed.has(other.slot)
             };
-            // Reduction 4: an equal operation with an answer goes first. It must be placed anyway, and the
-            // unknown one stays available.
+            // Reduction 4: an equal operation that has an answer goes first. That operation must be placed anyway, and
+            // the unknown operation stays available.
             if due.action == unknown.action || impure.iter().any(is_alike) {
                 continue;
             }
@@ -198,7 +199,7 @@ impl<const N: usize> Search<N> {
                 }
             }
         }
-        // A pure operation whose answer is due would already be placed if that were possible.
+        // Skip a pure operation whose answer is due: if it could be placed, it would have been placed already.
         if !due.is_pure
             && let Some(state) = node.step(model, due.action)
         {
@@ -224,8 +225,8 @@ impl<const N: usize> Search<N> {
             for &other in plan.pure(node.event) {
                 let known = &plan.known[other as usize];
                 if !node.seen.has(known.slot) && model.step(node.state, known.action).is_some() {
-                    // The read may have seen the unknown operation that was placed last, so reduction 5 no
-                    // longer applies to it.
+                    // The read may have seen the unknown operation that was placed last, so reduction 5 no longer
+                    // applies to that operation.
                     node.seen = node.seen.with(known.slot);
                     node.before = NONE;
                 }
@@ -252,7 +253,7 @@ impl<const N: usize> Search<N> {
         }
         // If the search fails, this is the first answer that no order has got past.
         self.deepest = self.deepest.max(node.event);
-        // If states only grow, an upcoming read that cannot be reached from this state makes it a dead end.
+        // If states only grow, this node is a dead end when its state cannot grow into what an upcoming read saw.
         let is_ahead = |slot: Option<u32>| slot.is_none_or(|slot| !node.seen.has(slot));
         let mut ahead = plan.ahead(node.event).filter(|(_, slot)| is_ahead(*slot));
         if ahead.all(|(read, _)| model.grows_to(node.state, read)) {
@@ -286,20 +287,20 @@ impl<const N: usize> Search<N> {
                 if other.dominates(&node) {
                     return;
                 }
-                // The dominated node may be on the stack, so it is only marked and stays in its place.
+                // The dominated node may be on the stack, so mark it as dead instead of removing it.
                 if node.dominates(other) {
                     other.event |= DEAD;
                 }
             }
-            // Lists can get long, so walking them counts as work. Otherwise a slice could take far longer
-            // than its steps say.
+            // Lists can get long, so walking them counts as work. Otherwise a slice could take far longer than its step
+            // count suggests.
             *steps = steps.saturating_sub(1);
             if other.next == NONE {
                 break;
             }
             cursor = other.next;
         }
-        // Inserted after the head, so that the entry in the table stays valid.
+        // Insert the node after the head of the list, so that the entry in the table stays valid.
         node.next = nodes[head as usize].next;
         nodes[head as usize].next = index;
         nodes.push(node);
@@ -308,18 +309,19 @@ impl<const N: usize> Search<N> {
 }
 
 impl<const N: usize> SearchNode<N> {
-    /// Returns the state after `action`. `None` if the action is impossible, or has the same result without
-    /// the unknown operation before it.
+    /// Returns the state after `action`. Returns `None` if the action is impossible, or if it would have the same
+    /// result without the preceding unknown operation.
     #[inline]
     fn step<M: Model>(&self, model: &mut M, action: M::Action) -> Option<StateNumber> {
         let state = model.step(self.state, action)?;
         (self.before == NONE || model.step(self.before, action) != Some(state)).then_some(state)
     }
 
-    /// Returns whether this node can do whatever `other` can, which has the same event, state and placed operations.
+    /// Returns whether this node can do whatever `other` can. Both nodes must have the same event, state and placed
+    /// operations.
     #[inline]
     fn dominates(&self, other: &Self) -> bool {
-        // `before` forbids some next steps (reduction 5), so a node that has it dominates only one with the
+        // `before` forbids some next steps (reduction 5), so a node with `before` set can dominate only a node with the
         // same restriction.
         self.used.is_within(&other.used)
             && other.seen.is_within(&self.seen)

@@ -26,8 +26,8 @@ pub struct ByteJournal<R> {
     /// `None` while the process is down.
     wal: Option<Wal>,
     sync_plan: Option<SyncPlan>,
-    /// The digests of the records that were written, with which the recovered ones are compared. `None` if
-    /// only other checkers are to notice a difference.
+    /// The digests of the written records, for comparison with the recovered records. `None` if detecting a difference
+    /// is left to other checkers.
     written: Option<ValueJournal<u64>>,
     /// The files in which a bit flipped.
     rotten: Vec<String>,
@@ -53,7 +53,8 @@ const INTERRUPT_ONE_IN: u64 = 8;
 impl<R> ByteJournal<R> {
     /// Creates an empty write-ahead log, whose segment size is derived from the random `word`.
     pub fn new(word: u64) -> Self {
-        // The log must recover from files that grow and from files with preallocated space.
+        // Use both kinds of files, because the log must recover from files that grow and from files with preallocated
+        // space.
         let files = if word & 1 == 0 { MemoryFiles::new() } else { MemoryFiles::preallocating() };
         // The sizes range from segments that hold a batch or two to segments that never fill.
         let segment_bytes = 512 << (2 * scale(mix(word), 6));
@@ -166,8 +167,8 @@ where
 
     fn crash(&mut self, random: &mut Random) {
         if let Some(mut sync) = self.sync_plan.take() {
-            // Runs from none to all of the operations, since a crash may also come between the last one and
-            // the report of its completion.
+            // Run a random number of the operations, from none to all. A crash may also come after the last operation,
+            // before its completion is reported.
             let done = random.below(sync.operations().len() as u64 + 1);
             for _ in 0..done {
                 if sync.step(&mut self.files).is_err() {
@@ -239,12 +240,12 @@ const fn action(operation: &FileOperation) -> FileAction {
     }
 }
 
-/// Checks that the recovered records are the durable ones, followed by some of the others in order. After the
-/// restart, all of them count as durable.
+/// Checks that the recovered records are the durable records, followed by a prefix of the other written records. After
+/// the restart, all recovered records count as durable.
 fn check_recovered(written: &mut ValueJournal<u64>, recovered: &[u64]) -> Result<(), Violation> {
     let durable = written.durable.len();
-    // Compares after each record, because a checkpoint replaces the records before it: `recovered` need not
-    // begin with the durable records.
+    // Make the queued records durable one at a time, and compare after each. A prefix check would not work, because a
+    // checkpoint replaces the records before it, so `recovered` need not begin with the durable records.
     while written.durable != recovered {
         if written.queued.is_empty() {
             let detail = format!(

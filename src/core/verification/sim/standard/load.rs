@@ -25,10 +25,10 @@ pub trait SimulatedClient {
     /// Returns the client's own random generator.
     fn random(&mut self) -> &mut Random;
 
-    /// Draws the time for which the client waits for an answer: from a quarter of `timeout` to twice as long.
+    /// Draws the time for which the client waits for an answer: between a quarter of `timeout` and twice `timeout`.
     fn draw_timeout(&mut self, timeout: Duration) -> Duration {
-        // The range spans the request's deadline: some clients give up while the member still works on the
-        // request, and others wait for its error.
+        // The request's deadline lies inside this range. So some clients give up while the member is still working on
+        // the request, and others wait for the member's error.
         let timeout = timeout.as_nanos() as u64;
         Duration::from_nanos(timeout / 4 + self.random().below((timeout / 4 * 7).max(1)))
     }
@@ -54,8 +54,8 @@ pub trait SimulatedClient {
         asks: &mut LoadRequests<'_, P>,
     );
 
-    /// Called with an answer that may belong to a request outside of the regular ones. Returns whether it
-    /// belongs to this client.
+    /// Called with an answer that may be for one of the client's extra requests, made outside its regular ones. Returns
+    /// whether the answer belongs to this client.
     fn answered_beside<P: Serves<Self>>(
         &mut self,
         _id: RequestId,
@@ -121,8 +121,8 @@ const OWN: u64 = 1 << 62;
 const ALARM_SHIFT: u32 = 56;
 const CLIENT_SHIFT: u32 = 48;
 
-/// Returns the token of a wake-up for a client's own use, with the number of the alarm and the request that
-/// it concerns.
+/// Returns the wake-up token for a client's own alarm. The token encodes the client, the alarm's number and the request
+/// that the alarm concerns.
 pub const fn own_alarm(client: u64, alarm: u64, id: RequestId) -> u64 {
     OWN | alarm << ALARM_SHIFT | client << CLIENT_SHIFT | id.0
 }

@@ -65,7 +65,8 @@ impl Operator {
 
     /// Gives an order unless the horizon has passed, and requests the next wake-up with `token`.
     pub(super) fn operate<P: RaftInside>(&mut self, token: u64, asks: &mut LoadRequests<'_, P>) {
-        // Orders disturb the cluster as faults do, and after the horizon it must make progress.
+        // Stop giving orders after the horizon, because orders disturb the cluster as faults do, and the cluster must
+        // then make progress.
         if asks.now().since(Instant::ZERO) > HORIZON {
             return;
         }

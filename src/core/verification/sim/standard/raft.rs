@@ -48,7 +48,7 @@ pub trait RaftInside: Protocol<Record = RaftRecord> {
     /// Returns the Raft message within a message, if there is one.
     fn inner_message(message: &Self::Message) -> Option<&RaftMessage>;
 
-    /// Returns the meaning of an event for the log.
+    /// Returns what an event means for the log.
     fn log_event(event: &Self::Event) -> LogEvent<'_>;
 
     /// Wraps a request to the Raft machine.
@@ -91,7 +91,7 @@ impl RaftInside for Raft {
     }
 }
 
-/// The meaning of an event for the log.
+/// What an event means for the log.
 #[derive(Clone, Copy, Debug)]
 pub enum LogEvent<'a> {
     /// These entries are applied.
@@ -140,8 +140,8 @@ impl RaftChecker {
                 self.gives(at, node, P::inner_message(message))?;
                 self.promised(seen, *to, message)
             }
-            // A vote is checked against leases as soon as it is decided. The vote itself is recorded in
-            // `promised`, because a crash may still drop the message, and then it binds nobody.
+            // A vote is checked against leases as soon as it is decided. The vote itself is recorded later, in
+            // `promised`, because a crash may still drop the message, and an unsent vote binds nobody.
             Effect::SendAfterSync(_, message) => self.gives(at, node, P::inner_message(message)),
             Effect::Notify(event) => {
                 let event = P::log_event(event);
@@ -188,7 +188,7 @@ impl RaftChecker {
         if before != Some(now) {
             self.roles.insert(node, now);
         }
-        // The term is compared, too: within one batch a member may lose its role and gain it again.
+        // Compare the term too, because a member may lose its role and regain it within one batch.
         let stays = before.is_some_and(|before| before.role == role && before.term == term);
         if role != RaftRole::Leader {
             if before.is_some_and(|before| before.role == RaftRole::Leader) {
@@ -203,8 +203,8 @@ impl RaftChecker {
             self.consensus.elected(node, term)?;
             self.leases.elected(node, term, at)?;
         } else if before.is_some_and(|before| before.commit < commit) {
-            // The checker knows the leader's log only up to the previous batch, but that includes all entries
-            // that a quorum stores.
+            // The checker knows the leader's log only up to the previous batch. That is enough, because it includes all
+            // entries that a quorum stores.
             self.consensus.counted(node, commit)?;
         }
         self.counts(at, node, machine)
@@ -236,7 +236,7 @@ impl RaftChecker {
         match *message {
             RaftMessage::Vote { term, granted: true } => self.votes.voted(node, term, to),
             RaftMessage::RequestVote { term, .. } => self.votes.voted(node, term, node),
-            // An acknowledgement of an older term says nothing any more: a later leader may have replaced the
+            // An acknowledgement from an older term means nothing, because a later leader may have replaced the
             // entries.
             RaftMessage::Appended { term, matched: index, .. }
             | RaftMessage::Stored { term, last: index }
@@ -273,7 +273,7 @@ impl RaftChecker {
 
     /// Checks that a leader appends a new membership only if the previous one is committed.
     fn changes(&self, node: NodeId, machine: &Raft, entries: &Entries) -> Result<(), Violation> {
-        // Only an entry of the leader's own term is a change that it has decided on.
+        // A membership entry counts as a change by this leader only if it is from the leader's own term.
         let own =
             |run: &Arc<Run>| matches!(run.payload, RunPayload::Membership(_)) && run.term == machine.term();
         if machine.role() == RaftRole::Leader && entries.runs().iter().any(own) {
@@ -298,7 +298,8 @@ pub(super) fn wrote(
         RaftRecord::Checkpoint(checkpoint) => {
             let base = checkpoint.base;
             consensus.compacted(node, base.index, base.term)?;
-            // The checkpoint replaces the whole write-ahead log, so the mirrored log must end where its entries end.
+            // The checkpoint replaces the whole write-ahead log, so the mirrored log must end at the checkpoint's last
+            // entry.
             let last = checkpoint.entries.last().map_or(base.index, |last| last.index);
             consensus.appended(node, last + 1, [])
         }
@@ -359,8 +360,8 @@ pub(super) fn recall<'a>(
 fn plain(entries: &Entries) -> impl Iterator<Item = LogEntryDigest> + '_ {
     entries.runs().iter().flat_map(|run: &Arc<Run>| {
         let term = run.term;
-        // One iterator type for all kinds of runs, without an allocation. Each command is an entry of its
-        // own.
+        // The two options give all kinds of runs the same iterator type, without an allocation. Each command is a
+        // separate entry.
         let (mut single, mut commands) = match &run.payload {
             RunPayload::Blank => (Some(1), None),
             RunPayload::Membership(membership) => (Some(of_hash(membership)), None),

@@ -34,7 +34,7 @@ pub type Replicated<M = ValueMedium> = World<Replica, Machine<Store>, Replicated
 /// The clients of a replicated store, and the operator.
 pub type StoreClients = LoadGenerator<StoreClient>;
 
-/// The limits of the session table. They are low, so that the sessions of clients that come back late have expired.
+/// The limits of the session table. They are low, so that a client that comes back late finds its session expired.
 pub const LIMITS: SessionLimits =
     SessionLimits { sessions_max: 8, results_max: 8192, result_bytes_max: 64 << 20 };
 
@@ -99,12 +99,12 @@ impl ReplicatedScenario {
         };
         let each = client::clients(seed, self.clients.count);
         let callers = StoreClients::new(each, script, Duration::from_nanos(interval), members, operator);
-        // Elections and timeouts delay progress, so long ones raise the bound.
+        // Elections and client timeouts delay progress, so raise the bound when the timeouts are long.
         let longest_wait = (self.replica.raft.election_timeout * 20).max(self.clients.timeout * 12);
         let bound = PROGRESS_BOUND.max(longest_wait);
         let (from, core) = heals(&self.world.faults);
         let mut progress = ProgressChecker::new(bound);
-        // Progress means an acknowledged command, so there is none to expect without clients.
+        // Progress means an acknowledged command, so expect no progress if there are no clients.
         if let Some(from) =
             from.filter(|_| self.is_live() && self.clients.rate > 0.0 && self.clients.count > 0)
         {
@@ -112,16 +112,16 @@ impl ReplicatedScenario {
         }
         let answer = self.clients.timeout * 2 + Duration::from_secs(4);
         let judge = ReplicatedChecker::new(StoreLimits::default(), progress, core, answer);
-        // A sole member writes its semantics version to the log, so a later version would change the digests
-        // that users have stored.
+        // Cap the semantics version. A sole member writes that version to the log, so a later version would change the
+        // digests that users have stored.
         let settings =
             replica::ReplicaSettings { semantics: self.replica.semantics.min(CALLERS_FROM), ..self.replica };
         World::with(self.world, move |id| make(id, settings.clone()), judge, callers)
     }
 }
 
-/// Builds the simulation of a replicated store with these clients. `settings` has the faults. If they include
-/// a heal, or if there are no faults at all, there must be progress from then on.
+/// Builds the simulation of a replicated store with these clients. `settings` contains the faults. If they include a
+/// heal, progress is required from the heal on. If there are no faults at all, it is required from the start.
 pub fn world(
     settings: WorldSettings,
     replica: replica::ReplicaSettings,
@@ -131,8 +131,8 @@ pub fn world(
     Ok(ReplicatedScenario { world: settings, replica, clients, orders: None }.build())
 }
 
-/// Runs a standard simulation to its end, and makes the checks that are possible only there: that there was
-/// progress, and that every request to a healthy member was answered.
+/// Runs a standard simulation to its end, then makes the final checks: there was progress, and every request to a
+/// healthy member was answered.
 pub fn finish<P, H, M>(
     world: &mut World<P, H, ReplicatedChecker, StoreClients, M>,
 ) -> Result<(), WorldFailure>
@@ -203,7 +203,7 @@ impl RaftInside for Replica {
     }
 }
 
-/// Lets the checker read the application of a member. A test may wrap it.
+/// Lets the checker read a member's application, even if a test has wrapped the application.
 impl<S> AsRef<Self> for Machine<S> {
     fn as_ref(&self) -> &Self {
         self
@@ -227,7 +227,8 @@ where
     }
 }
 
-/// Returns the time from which a plan demands progress, if it does, and the members that must make it (all if empty).
+/// Returns the time from which a plan requires progress, if it does, and the members that must make progress. An empty
+/// list means all members.
 pub fn heals(plan: &super::super::faults::FaultPlan) -> (Option<Duration>, Vec<NodeId>) {
     let heal = plan.faults.iter().find_map(|fault| match &fault.kind {
         FaultKind::Heal { core } => Some((fault.start.since(Instant::ZERO), core.clone())),

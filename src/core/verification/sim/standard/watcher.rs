@@ -71,8 +71,8 @@ impl<P: SpeaksRaft, H> WorldWatch<P, H> for RaftWatcher {
                 P::record(record).map_or(Ok(()), |record| wrote(&mut self.consensus, seen.node, record))
             }
             Effect::Notify(event) => match P::event(event) {
-                // A process in Python shows its role only by this event. For a native machine, the event may
-                // be older than the state that `handled` has seen.
+                // A Python process reveals its role only through this event. Ignore the event for a native machine,
+                // because it may be older than the state that `handled` has seen.
                 Some(RaftEvent::Role { role, term, .. }) if seen.machine.machine().is_none() => {
                     self.plays(seen.node, *role, *term)
                 }
@@ -85,7 +85,7 @@ impl<P: SpeaksRaft, H> WorldWatch<P, H> for RaftWatcher {
 
     fn target(&self, whom: NodeId) -> Option<NodeId> {
         let leaders = self.roles.iter().filter(|(_, (role, _))| whom == LEADER && *role == RaftRole::Leader);
-        // A leader that is cut off may not know yet that there is a later one.
+        // An isolated leader may not know yet that there is a newer leader, so pick the leader with the highest term.
         leaders.max_by_key(|(_, (_, term))| *term).map(|(node, _)| node)
     }
 

@@ -39,7 +39,7 @@ where
                 break;
             }
             left -= 1;
-            // The watcher sees an effect before it happens, since performing it consumes it.
+            // Show the effect to the watcher first, because performing the effect consumes it.
             self.watched(node, |watch, seen| watch.effect(seen, &effect));
             self.perform_one(node, effect);
         }
@@ -55,7 +55,8 @@ where
     fn perform_one(&mut self, node: usize, effect: Effect<P>) {
         match effect {
             Effect::Send(to, message) => {
-                // The content of a message enters the digest when it arrives, so it is hashed only once.
+                // The content of a message is added to the digest on arrival rather than here, so that it is hashed
+                // only once.
                 self.record_effect(TraceVerb::Send, node, Some(to), 0, &message);
                 self.send(node, to, message);
             }
@@ -132,7 +133,7 @@ where
             return;
         }
         self.statistics.sent += 1;
-        // Routed before it is packed, to avoid encoding a message that is lost.
+        // Route the message before packing it, to avoid encoding a message that is lost.
         let Some(mut route) = self.links.route(self.now, node, to) else {
             self.statistics.disturbed += 1;
             self.statistics.lost += 1;
@@ -141,7 +142,7 @@ where
         };
         self.statistics.disturbed += u64::from(route.disturbed);
         let (from, sent) = (node as u32, self.now);
-        // The text is made now, because a damaged message may not be readable any more.
+        // Format the text now, because the message may be unreadable once it is damaged.
         let words = if route.damage.is_some() && self.trace.is_recording() {
             format!("damaged: {message:?}")
         } else {
@@ -150,7 +151,7 @@ where
         let passes = P::may_pass(&message);
         let mut parcel = M::pack(message);
         route.after = self.links.carry(self.now, (node, to), route.after, M::size(&parcel), passes);
-        // Duplicated before the damage, so that the second copy arrives intact.
+        // Duplicate the message before damaging it, so that the second copy arrives intact.
         if let Some(after) = route.again {
             self.statistics.duplicated += 1;
             let pending = WorldEvent::Message { from, sent, parcel: parcel.clone() };
@@ -178,7 +179,7 @@ where
     /// Ends a sync: the records that it covers are durable, and the promises that waited for them are sent.
     pub(super) fn synced(&mut self, node: usize, incarnation: u32, count: u64) {
         let process = &mut self.processes[node];
-        // The process has crashed meanwhile, and the crash has decided what is durable.
+        // Ignore the sync if the process has crashed in the meantime. The crash has already decided what is durable.
         if process.incarnation != incarnation {
             return;
         }
@@ -191,7 +192,7 @@ where
         self.record_effect(TraceVerb::Synced, node, None, count, &count);
         let process = &mut self.processes[node];
         process.disk.syncing = false;
-        // The word is derived and not drawn, so that the fault leaves the disk's random stream as it is.
+        // Derive the random word instead of drawing it, so that the fault does not advance the disk's random stream.
         let failing = std::mem::take(&mut process.disk.failing)
             .then(|| mix(self.seed ^ mix(process.id.0 ^ count << 8)));
         let Ok(durable) = process.journal.end_sync(count, failing) else {
@@ -224,7 +225,7 @@ where
         let (incarnation, count) = (process.incarnation, disk.appended);
         let takes = self.links.quantiles().draw(self.sync, disk.random.word()).saturating_add(disk.slow);
         let at = self.now.saturating_add(takes);
-        // Bypasses `push`: the end of a sync is not an input of the machine, and waits for no poll.
+        // Bypass `push`, because the end of a sync is not an input of the machine and does not wait for a poll.
         self.queue
             .push(at, PlannedEvent { node: node as u32, pending: WorldEvent::Synced { incarnation, count } });
     }

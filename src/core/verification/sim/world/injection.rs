@@ -22,8 +22,8 @@ where
     /// Begins the fault at this index of the plan.
     pub(super) fn begin_fault(&mut self, index: usize) {
         let (kind, start) = (self.aim(index), self.plan.faults[index].start);
-        // The resolved target is stored: another process may lead when the fault ends, and the fault must end
-        // where it began.
+        // Store the resolved target. Another process may be the leader when the fault ends, and the fault must end on
+        // the process where it began.
         self.active.insert(index, kind.clone());
         let node = kind.node().and_then(|node| self.index(node));
         // The process does not exist, or a heal has ended this fault before it began.
@@ -72,7 +72,8 @@ where
         let Some(kind) = self.active.remove(&index) else { return };
         let start = self.plan.faults[index].start;
         let node = kind.node().and_then(|node| self.index(node));
-        // A heal has reset the counts of faults, so ending this fault would wrongly end a later one.
+        // Skip a fault that a heal has already ended. The heal reset the fault counts, so decrementing them here would
+        // wrongly end a later fault.
         if kind.node().is_some() && node.is_none_or(|node| self.processes[node].healed.has(index, start)) {
             return;
         }
@@ -143,15 +144,15 @@ where
         }
     }
 
-    /// Dooms a process: it crashes between two of its next effects, or after `IDLE` if it has none.
+    /// Dooms a process: it crashes during its next batch of effects, or after `IDLE` if it produces no effects.
     fn schedule_crash(&mut self, node: usize, word: u64) {
         /// The longest time in nanoseconds that a doomed process stays up without an effect.
         const IDLE: u64 = 20_000_000;
         let process = &mut self.processes[node];
         process.outages += 1;
         if process.alive.is_some() {
-            // A crash between two inputs would never separate the effects of one batch, such as a record from
-            // the message after it.
+            // Crash in the middle of a batch, because a crash between two inputs would never separate the effects of
+            // one batch, such as a record and the message that follows it.
             process.doomed = Some(word);
             let pending = WorldEvent::Crash { incarnation: process.incarnation };
             self.queue.push(self.now.saturating_add(IDLE), PlannedEvent { node: node as u32, pending });
@@ -208,14 +209,15 @@ where
         }
     }
 
-    /// Repairs these processes and the links among them, by the fault at this index of the plan. An empty
+    /// Heals the processes in `core` and the links among them. `index` is the index of the heal in the plan. An empty
     /// `core` means all processes.
     fn heal_processes(&mut self, core: &[usize], index: usize) {
         let key = self.plan.faults[index].key;
         let healed = HealedFaults { before: index, began_before: Instant::from_nanos(self.now) };
         let members: Vec<bool> =
             (0..self.processes.len()).map(|node| core.is_empty() || core.contains(&node)).collect();
-        // The links are healed first, because a process that starts below notifies only reachable peers.
+        // Heal the links first, because a process that is started in the loop below notifies only the peers that it can
+        // reach.
         self.links.heal(&members, healed);
         for node in (0..members.len()).filter(|&node| members[node]) {
             let process = &mut self.processes[node];
@@ -236,8 +238,8 @@ where
     }
 }
 
-/// Returns the source of an input: the index of a peer, or a number from `peers` on for clients, timers and
-/// the process itself.
+/// Returns the source of an input: the index of a peer, or a number of at least `peers` for clients, timers and the
+/// process itself.
 const fn sender<P: Protocol, M: Medium<P>>(pending: &WorldEvent<P, M>, peers: usize) -> usize {
     match pending {
         WorldEvent::Message { from: peer, .. } | WorldEvent::Hint { peer, .. } => *peer as usize,

@@ -22,8 +22,8 @@ where
         if process.alive.is_some() || process.outages > 0 || process.damaged {
             return;
         }
-        // Keyed by process and incarnation, so that an incarnation's draws do not depend on how much earlier
-        // ones drew.
+        // The stream is keyed by process and incarnation, so that an incarnation's draws do not depend on how many
+        // draws earlier incarnations made.
         let mut random =
             stream(self.seed, RandomStream::Recovery, (process.id.0 << 32) | u64::from(process.incarnation));
         let records = match process.journal.recover(&mut random) {
@@ -42,7 +42,7 @@ where
             &format_args!("life {incarnation}, {count} records"),
         );
         self.statistics.starts += 1;
-        // Called before the machine starts, so that the watcher knows the log to which its first effects
+        // Call the watcher before the machine starts, so that it knows the log to which the machine's first effects
         // refer.
         let verdict = self.watch.recovered(Instant::from_nanos(self.now), id, &records);
         self.judge(node, verdict);
@@ -62,7 +62,8 @@ where
         self.announce_up(node);
     }
 
-    /// Keeps a process down permanently because its write-ahead log is unreadable: a restart would forget promises.
+    /// Keeps a process down permanently because its write-ahead log is unreadable. If it restarted, it would forget its
+    /// promises.
     fn keep_down(&mut self, node: usize, damage: Damage) {
         let process = &mut self.processes[node];
         process.damaged = true;
@@ -83,7 +84,7 @@ where
         process.journal.crash(&mut random);
         process.host_disk = host.crash(&mut random);
         process.alarms.clear();
-        // These promises waited for a sync that never ends now, so they are never sent.
+        // These promises were waiting for a sync that will never end, so they are never sent.
         process.promises.clear();
         process.part = None;
         let inbox = std::mem::take(&mut process.inbox);

@@ -48,7 +48,7 @@ where
         match cell.pending {
             WorldEvent::Start => self.start_process(node),
             WorldEvent::Crash { incarnation } => {
-                // Unless both hold, the process has already crashed, or a heal has spared it.
+                // If either condition is false, the process has already crashed, or a heal has canceled the crash.
                 if process.incarnation == incarnation && process.doomed.is_some() {
                     self.crash_process(node);
                 }
@@ -69,12 +69,12 @@ where
         }
     }
 
-    /// Hands the first input, and a drawn number of others that are due, to a machine as one batch; then
-    /// performs the effects.
+    /// Delivers the first input and a random number of other due inputs to a machine as one batch, then performs the
+    /// effects.
     #[inline]
     fn batch(&mut self, node: usize, first: WorldEvent<P, M>) {
-        // The outbox is taken out and put back, so that the simulation can be changed while it is drained,
-        // and no batch allocates a new one.
+        // Take the outbox out and put it back afterwards. This lets the simulation be mutated while the outbox is
+        // drained, without allocating a new outbox for each batch.
         let mut out = std::mem::take(&mut self.outbox);
         let now = self.clocks[node].read(self.now);
         let before = self.step;
@@ -101,8 +101,8 @@ where
     /// Returns whether the next event is an input of `node` that is due now.
     #[inline]
     fn is_next(&self, node: usize) -> bool {
-        // Only the head of the queue counts: a batch never moves an input ahead of an event of another
-        // process, so the order of all events stays that of the queue.
+        // Look only at the head of the queue. A batch never moves an input ahead of another process's event, so all
+        // events are handled in queue order.
         self.queue.next_at() == Some(self.now)
             && self.queue.peek().is_some_and(|(_, cell)| {
                 cell.node as usize == node

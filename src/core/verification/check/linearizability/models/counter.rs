@@ -38,7 +38,7 @@ impl Counter {
     }
 
     fn number(&mut self, value: i64) -> StateNumber {
-        // Equal values must have the same number, and the initial state is 0.
+        // Equal values must map to the same state number, and the initial value maps to state 0.
         if value == self.initial {
             0
         } else {
@@ -101,11 +101,13 @@ fn reads(operations: &[Operation<CounterAction>]) -> Vec<(i64, &Operation<Counte
     reads
 }
 
-/// Checks a history in which every addition adds one and reports no result. Step `k` of the counter comes
-/// after the calls of all reads that saw less than `k`, and before the ends of all reads that saw `k` or
-/// more; these windows move forward with `k`. So each addition can be any step in a range, and the addition
-/// with the earliest last step goes first (Glover 1967, "Maximum matching in a convex bipartite graph"). Once
-/// windows and additions are matched, an order exists, because two crossing pairs can be swapped.
+/// Checks a history in which every addition adds one and reports no result.
+///
+/// Step `k` of the counter has a time window: after the calls of all reads that saw less than `k`, and before the ends
+/// of all reads that saw `k` or more. The windows move forward as `k` grows, so each addition can be matched to a
+/// contiguous range of steps. The addition whose range ends first is matched first (Glover 1967, "Maximum matching in a
+/// convex bipartite graph"). Once windows and additions are matched, an order exists, because two crossing pairs can be
+/// swapped.
 fn counts(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
     let mut adds: Vec<_> =
         operations.iter().filter(|operation| matches!(operation.action, Add(..))).collect();
@@ -113,8 +115,8 @@ fn counts(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
     let Some(highest) = reads.last().map_or(Some(0), |(value, _)| value.checked_sub(initial)) else {
         return false;
     };
-    // No read can see less than the initial value, or more than all additions give. This also bounds the size
-    // of the tables below.
+    // No read can see less than the initial value, or more than the value after all additions. This check also bounds
+    // the size of the tables below.
     if highest < 0
         || highest as usize > adds.len()
         || reads.first().is_some_and(|(value, _)| *value < initial)
@@ -147,12 +149,12 @@ fn counts(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
             let high = from[1..].partition_point(|&from| from < add.end);
             open.push(Reverse(high));
         }
-        // No addition is left for this step, or one has missed its last step.
+        // Fail if no addition is left for this step, or if an addition has missed the last step that it could match.
         if open.pop().is_none_or(|Reverse(high)| high < step) {
             return false;
         }
     }
-    // The remaining additions come after all reads, if their ends permit it.
+    // The remaining additions are placed after all reads, provided that they end late enough.
     open.into_iter().all(|Reverse(high)| high > steps) && adds.all(|add| from[steps + 1] < add.end)
 }
 
@@ -177,8 +179,8 @@ fn ascends(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
         return false;
     }
     for (reported, amount, add) in steps {
-        // The amounts are positive and all outcomes are known, so the answers in ascending order must follow
-        // from each other without a gap.
+        // The amounts are positive and all outcomes are known, so in ascending order each answer must equal the
+        // previous answer plus its own amount.
         if value.checked_add(amount) != Some(reported) || !earliest.place(add) {
             return false;
         }

@@ -1,11 +1,13 @@
 //! Checks a fenced lock without a search: the tokens determine the order of the grants.
 //!
-//! If a holder may lose the lock without a release, that order is all there is to check. Otherwise each grant begins
-//! a *section*, which a release by the same process ends. A sweep finds out which release that is, and which acquires
-//! of unknown outcome began sections of their own. It places each acquire at the earliest possible moment (a moment
-//! is an instant right after a position of the history). If the sweep succeeds, it has found an order. If it fails,
-//! there may still be an order, and the search must decide. A history is rejected only for reasons that hold for
-//! every order: the tokens contradict the times, or a process has too few releases for its grants, or too many.
+//! If a holder may lose the lock without a release, only that order has to be checked. Otherwise each grant begins a
+//! *section*, which ends with a release by the same process. A sweep determines which release ends each section, and
+//! which acquires of unknown outcome began sections of their own. It places each acquire at the earliest possible
+//! *moment*, which is an instant right after a position of the history.
+//!
+//! If the sweep succeeds, it has found an order. If it fails, there may still be an order, and the search must decide.
+//! A history is rejected only for reasons that hold for every order: the tokens contradict the times, or a process has
+//! too few or too many releases for its grants.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -57,11 +59,11 @@ struct Grant {
     span: OperationSpan,
     /// The earliest moment at which any order can place the grant.
     earliest: u32,
-    /// Every order places the next grant before this position; [`NEVER`] if there is none.
+    /// Every order places the next grant before this position; [`NEVER`] if there is no next grant.
     next_before: u32,
 }
 
-/// Returns the known grants by token, or `None` if a grant has no token.
+/// Returns the known grants sorted by token, or `None` if a grant has no token.
 fn grants(operations: &[Operation<LockAction>]) -> Option<Vec<Grant>> {
     let mut grants = Vec::new();
     for operation in operations.iter().filter(|operation| operation.is_known()) {
@@ -85,7 +87,7 @@ fn grants(operations: &[Operation<LockAction>]) -> Option<Vec<Grant>> {
     Some(grants)
 }
 
-/// Returns whether each token was granted once, and no grant ended before one with a smaller token was requested.
+/// Returns whether each token was granted once, and no grant ended before a grant with a smaller token was requested.
 fn are_in_order(grants: &[Grant]) -> bool {
     grants.first().is_none_or(|grant| grant.token > 0)
         && grants.windows(2).all(|pair| pair[0].token < pair[1].token)
@@ -97,12 +99,12 @@ fn are_in_order(grants: &[Grant]) -> bool {
 struct LockClient {
     /// The indices of its known grants.
     grants: Vec<usize>,
-    /// The known releases, by call.
+    /// The known releases, in the order of their calls.
     releases: Vec<OperationSpan>,
-    /// The releases that were refused, by call.
+    /// The refused releases, in the order of their calls.
     refusals: Vec<OperationSpan>,
-    /// The calls of its acquires and releases of unknown outcome, and how many of each the sweep has used.
-    /// The calls of one kind are interchangeable, so they are used in order.
+    /// The call positions of the process's acquires and releases of unknown outcome, and how many of each the sweep has
+    /// used. Calls of the same kind are interchangeable, so they are used in order.
     perhaps_acquired: Vec<u32>,
     acquired: usize,
     perhaps_released: Vec<u32>,
@@ -144,10 +146,10 @@ impl LockClient {
         !are_matched(followed, self.releases.iter().copied().chain(perhaps).collect())
     }
 
-    /// Returns whether some known release has no acquire: neither a grant that may last until the release,
-    /// nor an acquire of unknown outcome. Returns false if releases overlap.
+    /// Returns whether some known release has no matching acquire. A match is either a grant that may last until the
+    /// release, or an acquire of unknown outcome. Returns false if releases overlap.
     fn lacks_acquires(&self, grants: &[Grant]) -> bool {
-        // The greedy matching needs the releases to be in the same order by call and by end.
+        // The greedy matching works only if sorting the releases by call and by end gives the same order.
         if !self.releases.windows(2).all(|pair| pair[0].end < pair[1].call) {
             return false;
         }
@@ -160,17 +162,17 @@ impl LockClient {
         self.grants.iter().map(|&it| OperationSpan { call: grants[it].earliest, end: grants[it].next_before })
     }
 
-    /// Returns the earliest moment, from `at` on, at which a section can begin if its release is called at
-    /// `released`. A refused release that ended before that call must have preceded the section, so the
-    /// section begins after the refusal's call.
+    /// Returns the earliest moment, from `at` on, at which a section can begin, given that its release is called at
+    /// `released`. A refused release that ended before `released` must have preceded the section, so the section begins
+    /// after that refused release was called.
     fn earliest_start(&self, at: u32, released: u32) -> u32 {
         let from = self.refusals.partition_point(|refusal| refusal.call <= at);
         let within = self.refusals[from..].iter().take_while(|refusal| refusal.call < released);
         within.filter(|refusal| refusal.end <= released).map(|refusal| refusal.call).max().unwrap_or(at)
     }
 
-    /// Returns the last moment of a section: before `next`, and before the end of a refused release within
-    /// the section. `None` if its own release comes too late for that.
+    /// Returns the last moment of a section: no later than `next`, and before the end of any refused release within the
+    /// section. Returns `None` if the section's own `release` is called too late for that.
     fn until(&self, since: u32, release: OperationSpan, next: u32) -> Option<u32> {
         // A moment is right after its position, so the last one within an operation is `end - 1`.
         let latest = next.min(release.end - 1);
@@ -180,7 +182,8 @@ impl LockClient {
         first.map_or(Some(latest), |first| (release.call <= first).then_some(first))
     }
 
-    /// Returns whether the process's operations of unknown outcome can hold the lock, as in [`Sweep::between`].
+    /// Returns whether the process can hold the lock through its operations of unknown outcome, as [`Sweep::between`]
+    /// requires.
     fn can_hold(&self, free: u32, refused: OperationSpan, next: u32) -> bool {
         let Some(&acquire) = self.perhaps_acquired.get(self.acquired) else { return false };
         let release = self.perhaps_released.get(self.released).copied().unwrap_or(NEVER);
@@ -194,8 +197,8 @@ impl LockClient {
     }
 }
 
-/// Returns whether each of `spans`, which are in order, overlaps a partner of its own. Of the possible
-/// partners, the one that ends first is used, since it is the least useful for later spans.
+/// Returns whether each of `spans`, which are sorted, can be matched with a distinct partner that overlaps it. Each
+/// span takes the possible partner that ends first, since that partner is the least useful for later spans.
 fn are_matched(mut spans: impl Iterator<Item = OperationSpan>, mut partners: Vec<OperationSpan>) -> bool {
     partners.sort_unstable_by_key(|partner| partner.call);
     let mut partners = partners.into_iter().peekable();
@@ -246,7 +249,7 @@ impl Sections {
                 }
             }
         }
-        // Reversed, because the sweep pops them from the back.
+        // Sort in descending order, because the sweep pops the releases from the back.
         sections.unmatched.sort_unstable_by_key(|(release, _)| Reverse(release.end));
         Some(sections)
     }
@@ -306,7 +309,8 @@ impl<'a> Sweep<'a> {
                 self.perhaps(process, Some(first))?;
             }
             self.begin(grant.process, grant.span, release)?;
-            // The sections of unknown acquires have each taken a token, and must have left this one free.
+            // Each section of an unknown acquire has taken a token. Fail if those sections have used up this grant's
+            // token.
             self.token = (self.token < grant.token).then_some(grant.token)?;
         }
         self.next_token = NEVER;
@@ -318,9 +322,9 @@ impl<'a> Sweep<'a> {
         if is_late { None } else { self.close(release, NEVER) }
     }
 
-    /// Returns whether a release whose acquire has an unknown outcome comes before `grant`. It does if it
-    /// would be too late afterwards, if it does not delay the grant, or if its section explains refused
-    /// acquires. After the grant it fits from `room` on.
+    /// Returns whether to place a release, whose acquire has an unknown outcome, before `grant`. That is the case if
+    /// the release would be too late after the grant, if it does not delay the grant, or if its section explains
+    /// refused acquires. `room` is the earliest moment at which the section would fit after the grant.
     fn comes_first(
         &self,
         (first, process): (OperationSpan, u32),
@@ -336,12 +340,12 @@ impl<'a> Sweep<'a> {
         let client = &self.clients[&process];
         let Some(&acquire) = client.perhaps_acquired.get(client.acquired) else { return false };
         let by = acquire.max(first.call);
-        // The section needs a token of its own between the last one and that of the grant.
+        // The section needs a token of its own, between the last granted token and the token of `grant`.
         let fits = self.token + 1 < grant.token && by < grant.span.end;
         fits && (by <= granted || self.leaves_refusals(granted))
     }
 
-    /// Returns whether some refused acquire is not explained if the next section begins at moment `next`.
+    /// Returns whether starting the next section at moment `next` would leave a refused acquire unexplained.
     fn leaves_refusals(&self, next: u32) -> bool {
         let until = match self.held {
             Some(held) => match self.clients[&held.process].until(held.since, self.release(), next) {
@@ -406,8 +410,9 @@ impl<'a> Sweep<'a> {
         self.explain_refusals(Some(until), next)
     }
 
-    /// Checks that all refused acquires that were called by moment `next` can have seen the lock held: in the section
-    /// that ends at moment `until`, in the one that begins at `next`, or by operations of unknown outcome in between.
+    /// Checks that every refused acquire that was called by moment `next` can have seen the lock held. The holder may
+    /// be the section that ends at moment `until`, the section that begins at `next`, or operations of unknown outcome
+    /// in between.
     fn explain_refusals(&mut self, until: Option<u32>, next: u32) -> Option<()> {
         let (explained, refused) = self.unexplained(until, next);
         self.explained = explained;
@@ -417,8 +422,8 @@ impl<'a> Sweep<'a> {
         }
     }
 
-    /// Returns the number of refused acquires called by moment `next`, and the last call and the first end of
-    /// those that no section explains.
+    /// Returns the number of refused acquires that were called by moment `next`. If no section explains some of them,
+    /// also returns a span with the latest call and the earliest end among those.
     fn unexplained(&self, until: Option<u32>, next: u32) -> (usize, Option<OperationSpan>) {
         let called = self.refusals[self.explained..].iter().take_while(|refusal| refusal.call <= next);
         let (mut count, mut all): (usize, Option<OperationSpan>) = (0, None);
@@ -432,8 +437,8 @@ impl<'a> Sweep<'a> {
         (self.explained + count, all)
     }
 
-    /// Lets one process hold the lock by operations of unknown outcome, after moment `free` and before
-    /// `next`: from the first end of the refused acquires until their last call.
+    /// Lets one process hold the lock through operations of unknown outcome, between the moments `free` and `next`. The
+    /// process must hold the lock from the earliest end of the refused acquires until their latest call.
     fn between(&mut self, free: u32, refused: OperationSpan, next: u32) -> Option<()> {
         self.token = (self.token + 1 < self.next_token).then_some(self.token + 1)?;
         // The first suitable process is chosen. That may be the wrong choice for later refusals, and then the

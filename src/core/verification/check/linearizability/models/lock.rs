@@ -45,7 +45,7 @@ impl Lock {
         Self { states: Interned::default(), fenced, expires }
     }
 
-    /// Returns the holder plus one (0 if the lock is free) and the last token.
+    /// Returns the holder's process number plus one (0 if the lock is free), and the last token.
     fn state(&self, state: StateNumber) -> (u32, u32) {
         match *self.states.content(state) {
             [holder, token] => (holder, token),
@@ -69,8 +69,8 @@ impl Model for Lock {
                 // tokens.
                 let token = token.unwrap_or(if self.fenced { last + 1 } else { 0 });
                 let free = holder == 0 || self.expires;
-                // The holder of a lock that expires constrains nothing. Leaving it out makes more states
-                // equal.
+                // If the lock can expire, its holder constrains nothing. Leaving the holder out of the state makes more
+                // states equal.
                 let holder = if self.expires { 0 } else { process + 1 };
                 (free && (!self.fenced || token > last)).then(|| self.number(holder, token))
             }

@@ -12,7 +12,7 @@ use hashbrown::HashTable;
 
 use super::{Operation, StateNumber};
 
-/// Assigns numbers to the contents of states, for models whose states are more than a number.
+/// Interns the contents of states, for models whose states do not fit in a single number.
 #[derive(Clone, Debug)]
 struct Interned {
     contents: Vec<Box<[u32]>>,
@@ -72,24 +72,25 @@ impl Interned {
 
 /// Places operations whose order is known, each at the earliest possible moment.
 ///
-/// This leaves the most room for the other operations. A moment is an instant between two positions of the
-/// history: right after position `now`.
+/// Placing an operation early leaves the most room for the other operations. A moment is an instant between two
+/// positions of the history. The current moment is right after position `now`.
 #[derive(Clone, Copy, Debug, Default)]
 struct Earliest {
     now: u32,
 }
 
 impl Earliest {
-    /// Places the next operation. Returns whether it had not ended by then.
+    /// Places the next operation. Returns false if the operation has already ended by the current moment.
     fn place<A>(&mut self, operation: &Operation<A>) -> bool {
         self.now = self.now.max(operation.call);
         self.now < operation.end
     }
 
-    /// Places operations that do not affect each other, such as reads of one state: each as early as
-    /// possible, and the next operation after all of them. Returns false if one had ended by then.
+    /// Places operations that do not affect each other, such as reads of one state. Each is placed as early as
+    /// possible, and the next operation will be placed after all of them. Returns false if any of them has already
+    /// ended by the current moment.
     fn place_beside<'a, A: 'a>(&mut self, alike: impl Iterator<Item = &'a Operation<A>>) -> bool {
-        // All start from the same moment, since they may occur in any order among themselves.
+        // All these operations start from the same moment, since they may occur in any order among themselves.
         let since = *self;
         for operation in alike {
             let mut own = since;

@@ -50,12 +50,13 @@ impl Model for Queue {
     }
 
     fn forget(&self, action: QueueAction) -> Option<QueueAction> {
-        // This includes a dequeue that found nothing: without its answer, it may have taken a value.
+        // Even a dequeue that found the queue empty becomes `DequeueUnheard`, because without its answer it may have
+        // taken a value.
         Some(if matches!(action, Enqueue(_)) { action } else { DequeueUnheard })
     }
 
-    /// Removes enqueues of unknown outcome whose values were never dequeued, as far as is known. They cannot
-    /// help to explain any answer.
+    /// Removes enqueues of unknown outcome whose values no known dequeue returned. Such enqueues cannot help to explain
+    /// any answer.
     fn prune(&self, operations: &mut Vec<Operation<QueueAction>>) {
         let taken = |operation: &Operation<_>| match operation.action {
             Dequeue(value) if operation.is_known() => Some(value),
@@ -103,7 +104,7 @@ impl Model for Queue {
                 }
             }
         }
-        // An enqueue of unknown outcome whose value was never dequeued counts as not done.
+        // An enqueue of unknown outcome whose value was never dequeued is treated as if it never happened.
         spans.retain(|_, span| {
             span.dequeued.is_some() || span.enqueued.is_some_and(|(_, end)| end != u32::MAX)
         });
@@ -145,9 +146,12 @@ impl ValueSpan {
     }
 }
 
-/// Matches dequeues of unknown outcome, whose calls are `perhaps`, with values that must be gone although no known
-/// dequeue took them: a value that was enqueued later came out, or a dequeue found the queue empty. Returns whether
-/// there are enough dequeues in time. The value with the earliest deadline gets the dequeue with the earliest call.
+/// Matches dequeues of unknown outcome with values that must have left the queue although no known dequeue returned
+/// them. `perhaps` holds the call positions of those dequeues. A value must have left if a value that was enqueued
+/// later came out, or if a later dequeue found the queue empty.
+///
+/// The value with the earliest deadline gets the dequeue with the earliest call. Returns whether every such value gets
+/// a dequeue before its deadline.
 fn take_away(spans: &mut [ValueSpan], operations: &[Operation<QueueAction>], perhaps: &[u32]) -> bool {
     let mut after: Vec<(u32, u32)> = found_empty(operations).collect();
     after.extend(spans.iter().filter_map(|span| Some((span.enqueued?.0, span.dequeued?.1))));
@@ -212,7 +216,7 @@ fn empty_was_possible(spans: &[ValueSpan], operations: &[Operation<QueueAction>]
         }
     }
     found_empty(operations).all(|(call, end)| {
-        // The intervals are merged, so a single one must cover the whole dequeue to contradict it.
+        // The intervals are merged, so the dequeue is impossible only if a single interval covers all of it.
         let next = full.partition_point(|&(from, _)| from <= call);
         next == 0 || full[next - 1].1 < end
     })

@@ -85,9 +85,9 @@ impl Model for Register {
         }
     }
 
-    /// Removes writes of unknown outcome whose value no operation expects, since they explain nothing.
-    /// Removes none if a swap failed, which such a write could explain, or if there are appends, by which its
-    /// value could be part of a later one.
+    /// Removes writes of unknown outcome whose value no operation expects, since they explain nothing. Removes nothing
+    /// if a swap failed, because such a write could explain the failure. Also removes nothing if there are appends,
+    /// because the written value could then be part of a later value.
     fn prune(&self, operations: &mut Vec<Operation<RegisterAction>>) {
         if operations.iter().all(Operation::is_known) {
             return;
@@ -183,8 +183,8 @@ fn zones(initial: ValueNumber, operations: &[Operation<RegisterAction>]) -> Opti
         CompareAndSwap { .. } | Append(..) => unreachable!("reads and writes only"),
     };
     let highest = operations.iter().map(|operation| value_of(operation.action)).fold(initial, u32::max);
-    // Values are numbered over the whole history. A table of all numbers for each of many keys would take
-    // quadratic time, so the values of a key that has few of them are renumbered.
+    // Values are numbered across the whole history. Building a table of all numbers for each of many keys would take
+    // quadratic time, so renumber the values if this key uses only a few of the numbers.
     if highest as usize > 16 * operations.len() {
         let mut numbers = BTreeMap::from([(initial, 0)]);
         let mut renumbered = operations.to_vec();
@@ -198,8 +198,8 @@ fn zones(initial: ValueNumber, operations: &[Operation<RegisterAction>]) -> Opti
     }
     let nobody = Cluster { written: None, end: u32::MAX, call: 0, is_read: false };
     let mut clusters = vec![nobody; highest as usize + 1];
-    // The initial value was written before everything. Positions begin at 0, so all of them are moved up by
-    // one.
+    // The initial value counts as written at position 0, before everything else. Real positions also begin at 0, so
+    // they are all shifted up by one.
     clusters[initial as usize] = Cluster { written: Some((0, 0)), end: 0, call: 0, is_read: false };
     for operation in operations {
         let (call, end) = (operation.call + 1, operation.end.saturating_add(1));
@@ -271,7 +271,7 @@ fn growing_list(sequences: &Sequences, operations: &[Operation<RegisterAction>])
     let mut reads = reads.into_iter().peekable();
     for length in 0..=longest.len() {
         if let Some(last) = length.checked_sub(1) {
-            // The append is removed, so that an item that is in the list twice is not found again.
+            // Remove the append from the map, so that the lookup fails if the item appears in the list a second time.
             let Some(append) = appends.remove(&longest[last]) else { return Some(false) };
             if !earliest.place(append) {
                 return Some(false);

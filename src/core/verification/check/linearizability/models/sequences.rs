@@ -1,8 +1,8 @@
 //! Interned values that grow by appends: strings, bytes and lists.
 //!
-//! An append does not copy the state: the new state refers to its predecessor and the appended piece. States that
-//! were built from different pieces are equal if their symbols are equal; a rolling hash (Karp and Rabin 1987) tells
-//! when to compare them.
+//! An append does not copy the state: the new state refers to its predecessor and the appended piece. States that were
+//! built from different pieces are equal if their symbols are equal. The symbols are compared only if the states have
+//! the same rolling hash (Karp and Rabin 1987).
 
 use hashbrown::HashTable;
 
@@ -25,8 +25,8 @@ pub enum SequenceKind {
 #[derive(Clone, Debug)]
 struct SequenceEntry {
     kind: SequenceKind,
-    /// The previous state, and the piece that was appended to it. For a value that the caller gave, these are
-    /// 0 and the value itself.
+    /// The previous state, and the piece that was appended to it. For a value that the caller supplied, `parent` is 0
+    /// and `piece` is the value itself.
     parent: StateNumber,
     piece: ValueNumber,
     length: u64,
@@ -35,7 +35,8 @@ struct SequenceEntry {
     shift: u64,
 }
 
-/// The values that the caller gave, by number, and the states that appends produce from them.
+/// The values that the caller supplied (the *given* values), indexed by number, and the states that appends produce
+/// from them.
 #[derive(Clone, Debug)]
 pub struct Sequences {
     entries: Vec<SequenceEntry>,
@@ -71,7 +72,7 @@ impl Sequences {
             let (mut hash, mut shift) = (0_u64, 1_u64);
             let mut beginnings = vec![0];
             for &symbol in &symbols {
-                // Plus one, because leading zero symbols would otherwise leave the hash unchanged.
+                // Add one to each symbol, because leading zero symbols would otherwise leave the hash unchanged.
                 hash = hash.wrapping_mul(MULTIPLIER).wrapping_add(u64::from(symbol) + 1);
                 shift = shift.wrapping_mul(MULTIPLIER);
                 beginnings.push(hash);
@@ -111,7 +112,7 @@ impl Sequences {
         if left.kind == SequenceKind::Opaque || left.kind != right.kind {
             return None;
         }
-        // The search tries the same append many times. Finding it by its parts avoids the comparison of
+        // The search tries the same append many times. A lookup by `state` and `piece` avoids the comparison of
         // contents below.
         let parts = parts_hash(state, piece);
         let entries = &self.entries;
@@ -129,7 +130,7 @@ impl Sequences {
             hash: left.hash.wrapping_mul(right.shift).wrapping_add(right.hash),
             shift: left.shift.wrapping_mul(right.shift),
         };
-        // Equal contents must have one number, because a read compares numbers only.
+        // Equal contents must have the same state number, because a read compares only the numbers.
         let alike = self.by_content.find(content_hash(&entry), |&index| self.is_equal(index, &entry));
         if alike.is_some() {
             return alike.copied();
@@ -143,8 +144,8 @@ impl Sequences {
         Some(index)
     }
 
-    /// Returns whether the given value may begin with `state`, according to the hash: a true result may be
-    /// wrong, a false one is certain. The absent value is a prefix of every value.
+    /// Returns whether `state` may be a prefix of `value`, judging by the hash. False positives are possible, but false
+    /// negatives are not. The absent value is a prefix of every value.
     pub(super) fn may_begin(&self, state: StateNumber, value: ValueNumber) -> bool {
         let (start, whole) = (&self.entries[state as usize], &self.entries[value as usize]);
         if state == 0 || state == value {
@@ -193,8 +194,8 @@ impl Sequences {
     }
 }
 
-// Both hashes are mixed, because `HashTable` uses the highest and the lowest bits, which would often collide
-// here.
+// This hash and `content_hash` both go through `mix`, because `HashTable` uses the highest and the lowest bits, which
+// would otherwise often collide.
 const fn parts_hash(parent: StateNumber, piece: ValueNumber) -> u64 {
     mix((parent as u64) << 32 | piece as u64)
 }

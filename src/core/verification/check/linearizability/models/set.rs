@@ -37,7 +37,7 @@ impl Set {
         for members in &mut seen {
             members.sort_unstable();
         }
-        // States are sorted lists with one number each, so a read of all members is one comparison of
+        // Each state is a sorted list with a unique number, so checking a read of all members only compares two
         // numbers.
         let seen_as = seen.iter().map(|members| states.number(members)).collect();
         Self { states, seen, seen_as }
@@ -95,9 +95,9 @@ impl Model for Set {
         }
     }
 
-    /// If each element is inserted once and none is removed, the set only grows. The reads are then in the
-    /// order of the number of members that they saw. Each read is placed as early as possible, after the
-    /// insertions that it saw and before all others.
+    /// If each element is inserted once and none is removed, the set only grows. The reads are then ordered by how many
+    /// members they saw. Each read is placed as early as possible, after the insertions that it saw and before all
+    /// other insertions.
     fn by_values(&self, operations: &[Operation<SetAction>]) -> Option<bool> {
         let mut inserts = BTreeMap::new();
         let mut reads = Vec::new();
@@ -144,7 +144,7 @@ fn grows(mut inserts: Inserts<'_>, mut reads: Vec<(&[ValueNumber], &Operation<Se
         if !earliest.place_beside(fresh.into_iter()) || !earliest.place(read) {
             return false;
         }
-        // All insertions that have ended by then must have been seen.
+        // The read must have seen every insertion that ended before the moment at which the read is placed.
         while let Some((_, element)) = ended.next_if(|(end, _)| *end <= earliest.now) {
             if seen.binary_search(&element).is_err() {
                 return false;

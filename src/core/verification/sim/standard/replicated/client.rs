@@ -17,7 +17,7 @@ use crate::store::{
     StoreCommand, StoreQuery,
 };
 
-/// The length in bytes at which an append starts a new value instead.
+/// Once a value has this many bytes, an append replaces the value instead of extending it.
 const APPENDED_MAX: usize = 64;
 
 /// A client with sessions and timeouts.
@@ -166,7 +166,7 @@ impl StoreClient {
             ClientOperation::Get => Some(Consistency::Linearizable),
             ClientOperation::LeaseGet => Some(Consistency::Lease),
             ClientOperation::StaleGet => Some(Consistency::Stale),
-            // The store has no command that appends: the client reads the value, and later sets a longer one.
+            // The store has no append command, so the client reads the value first and later sets a longer value.
             ClientOperation::Append if !self.seen.contains_key(&key) => Some(Consistency::Linearizable),
             _ => None,
         };
@@ -222,8 +222,8 @@ impl StoreClient {
         *tags += 1;
         let seen = self.seen.get(&key).cloned().flatten();
         let value = match (kind, &seen) {
-            // A long value is started afresh: the command holds all of it, and would outgrow the limits of a
-            // small log.
+            // Extend only short values, and replace long ones. The command holds the whole value, so it would otherwise
+            // outgrow the limits of a small log.
             (ClientOperation::Append, Some(seen)) if seen.len() < APPENDED_MAX => {
                 format!("{} {tags}", String::from_utf8_lossy(seen))
             }

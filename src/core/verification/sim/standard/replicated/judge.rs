@@ -25,7 +25,7 @@ use crate::store::{
 };
 use crate::verification::check::{AnswerChecker, Asked, ProgressChecker, RequestChecker, Violation};
 
-/// Applies the log to a store of its own, and compares each answer and the state of each member with it.
+/// Applies the log to its own reference store, and compares each answer and each member's state with that store.
 #[derive(Clone, Debug)]
 pub struct ReplicatedChecker {
     /// Checks the properties that Raft guarantees.
@@ -40,7 +40,7 @@ pub struct ReplicatedChecker {
     /// By index: the result of the command there, once it is known.
     results: BTreeMap<Index, Bytes>,
     answers: AnswerChecker<AskedRequest>,
-    /// By running member: the index that it had applied at the last check, and its revision then.
+    /// By running member: the index that it had applied at the last check, and its revision at that check.
     members: ByProcess<(Index, Revision)>,
     /// By index: the digest of the sessions in a snapshot at that index.
     sessions: BTreeMap<Index, u64>,
@@ -82,7 +82,7 @@ impl ReplicatedChecker {
             raft: RaftChecker::default(),
             requests: RequestChecker::default(),
             progress,
-            // Index 0 is the empty store, so the length is always the next index to apply.
+            // Index 0 holds the digest of the empty store, so the vector's length is always the next index to apply.
             digests: vec![reference.state().digest()],
             reference,
             results: BTreeMap::new(),
@@ -94,7 +94,7 @@ impl ReplicatedChecker {
         }
     }
 
-    /// Returns the number of checks that were made besides those of requests.
+    /// Returns the counts of the checks that were made, other than the checks of requests.
     pub const fn counts(&self) -> JudgedCounts {
         self.counts
     }
@@ -123,16 +123,17 @@ impl ReplicatedChecker {
 
 /// The log and the states of the members.
 impl ReplicatedChecker {
-    /// Splits off the entries that no member has applied before, as runs of one entry.
+    /// Returns the entries that no member has applied before, each as a run of one entry.
     pub fn fresh(&self, entries: &Entries) -> impl Iterator<Item = Run> + use<> {
         let next = self.digests.len() as Index;
-        // Only the first member to apply an entry finds it here, so the others copy nothing.
+        // An entry passes this filter only for the first member that applies it, so nothing is cloned for the other
+        // members.
         let runs: Vec<_> = entries.runs().iter().filter(|run| run.last() >= next).cloned().collect();
         runs.into_iter()
             .flat_map(move |run| (run.first.max(next)..=run.last()).map(move |index| run.slice(index, index)))
     }
 
-    /// Applies the next entry to the reference store. Returns the entry, if it holds a command, and its outcome.
+    /// Applies the next entry to the reference store. If the entry holds a command, returns the entry and its outcome.
     pub fn apply(&mut self, run: Run) -> Result<Option<(Bytes, EntryOutcome)>, Violation> {
         let index = run.first;
         let entry = match &run.payload {
@@ -145,8 +146,8 @@ impl ReplicatedChecker {
         for request in Application::<Replica>::hear(&mut self.reference, event) {
             match request {
                 ReplicaRequest::Applied { mut outcomes, .. } => outcome = outcomes.pop().unwrap_or(outcome),
-                // Commands that have waited, as for a lock, get their results from this later entry, under
-                // their own indexes.
+                // This entry completes earlier commands that were waiting, for example for a lock. Their results are
+                // stored under their own indexes.
                 ReplicaRequest::Woken(woken) => {
                     let woken = woken.into_iter().filter_map(|(ticket, result)| Some((ticket, result?)));
                     self.results.extend(woken);
@@ -172,8 +173,8 @@ impl ReplicatedChecker {
         };
         if let Some((stamp, command)) = command {
             match &outcome {
-                // A retry gets the result of the first entry, with that entry's index. So only an entry that
-                // names its own index has taken effect.
+                // A retry gets the result and the index of the command's first entry. So an entry has taken effect only
+                // if its outcome carries the entry's own index.
                 EntryOutcome::Result { index: first, result } if *first == index => {
                     self.results.insert(index, result.clone());
                     self.requests.applied(name_of(stamp, command), index)?;
@@ -187,7 +188,7 @@ impl ReplicatedChecker {
         Ok(Some((entry, outcome)))
     }
 
-    /// Checks that a member has the state that the log gives at the same index.
+    /// Checks that a member's state equals the state that the log produces at the same index.
     fn state_agrees(&mut self, node: NodeId, host: &Machine<Store>) -> Result<(), Violation> {
         let (index, revision) = (host.applied().index, host.state().revision());
         // This runs after each batch, and most batches apply nothing.
@@ -203,8 +204,7 @@ impl ReplicatedChecker {
             let detail = format!("the state of {node:?} at index {index} differs from what the log gives");
             return Err(Violation::new("state-machine safety", detail));
         }
-        // The sessions must be encoded to be compared, so that happens only where some member made a
-        // snapshot.
+        // Comparing sessions requires encoding them, so compare them only at indexes where some member made a snapshot.
         if self.sessions.contains_key(&index) { self.sessions_agree(node, host) } else { Ok(()) }
     }
 
@@ -230,7 +230,7 @@ impl ReplicatedChecker {
                 self.requests.asked(name_of(*session, command), session.is_some());
                 0
             }
-            // A stale read may miss what other clients have seen, but not what its own member had applied.
+            // A stale read may miss what other clients have seen, but not what the queried member had already applied.
             ReplicaRequest::Query { consistency: Consistency::Stale, .. } => there.map_or(0, |known| known.1),
             ReplicaRequest::Query { .. } => self.requests.seen(),
             ReplicaRequest::OpenSession { .. }
@@ -330,7 +330,7 @@ impl ReplicatedChecker {
         Err(Violation::new("reads return what was written", detail))
     }
 
-    /// Checks that a session is closed, because a client was told so.
+    /// Checks that a session is really closed, after a client was told that it is.
     fn is_closed(&self, session: SessionId) -> Result<(), Violation> {
         if self.reference.sessions().is_open(session) {
             let detail = format!("a client was told that {session} is closed, but it is open");
@@ -340,7 +340,8 @@ impl ReplicatedChecker {
     }
 }
 
-/// Returns the number of a command for the checker of requests. Retries of a session's command have the same number.
+/// Returns the number that identifies a command in the request checker. Retries of a session's command have the same
+/// number.
 fn name_of(stamp: Option<SessionStamp>, command: &[u8]) -> u64 {
     xxh3_64_with_seed(command, stamp.map_or(0, |stamp| mix(stamp.session ^ stamp.sequence.rotate_left(32))))
 }
