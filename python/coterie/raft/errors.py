@@ -78,7 +78,7 @@ class Overloaded(Error):
     Attributes
     ----------
     limit : str
-        The setting whose bound was reached.
+        The setting whose limit was reached.
     """
 
     _words = "overloaded: {0.limit}"
@@ -88,14 +88,14 @@ class Overloaded(Error):
 
 @dataclass(frozen=True, slots=True)
 class TooLarge(Error):
-    """A command is larger than an entry may be, or the batch is empty.
+    """A command exceeds the maximum size of an entry, or the batch is empty.
 
     Attributes
     ----------
     bytes : int
         The command's size, in bytes.
     limit : int
-        The bound, in bytes.
+        The limit, in bytes.
     """
 
     _words = "a command of {0.bytes} bytes; an entry may have {0.limit}"
@@ -106,12 +106,12 @@ class TooLarge(Error):
 
 @dataclass(frozen=True, slots=True)
 class Transferring(Error):
-    """The leader is handing over its leadership. Try again soon.
+    """The leader is transferring its leadership. Try again soon.
 
     Attributes
     ----------
     to : int
-        The voter that is to lead.
+        The target of the transfer.
     """
 
     _words = "the leadership is being transferred to {0.to}"
@@ -121,12 +121,12 @@ class Transferring(Error):
 
 @dataclass(frozen=True, slots=True)
 class NoTarget(Error):
-    """The member cannot take over: it leads already, is no voter, or has weight 0.
+    """The member cannot become the leader: it leads already, is not a voter, or has weight 0.
 
     Attributes
     ----------
     to : int
-        The member that cannot take over.
+        The member that cannot become the leader.
     """
 
     _words = "the leadership cannot be transferred to {0.to}"
@@ -143,7 +143,7 @@ class ChangeInProgress(Error):
 
 @dataclass(frozen=True, slots=True)
 class InvalidChange(Error):
-    """The change does not fit the current membership.
+    """The change is not valid for the current membership.
 
     Attributes
     ----------
@@ -183,7 +183,7 @@ class Bootstrapped(Error):
 
 @dataclass(frozen=True, slots=True)
 class Overwritten(Error):
-    """A later leader's entry has taken the place of the proposed entry."""
+    """A later leader's entry has replaced the proposed entry."""
 
     _words = "overwritten by a later leader"
 
@@ -197,7 +197,7 @@ class TimedOut(Error):
 
 @dataclass(frozen=True, slots=True)
 class Stale(Error):
-    """The request refers to something that is unknown or out of date."""
+    """The request refers to a snapshot or an entry that is unknown or out of date."""
 
     _words = "the request is outdated"
 

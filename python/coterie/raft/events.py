@@ -49,7 +49,7 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class Restore(Event):
-    """At a start: load this snapshot as the state. The entries after the snapshot follow.
+    """The member has restarted: load this snapshot as the state. Later events deliver the entries after it.
 
     Attributes
     ----------
@@ -115,12 +115,12 @@ class MakeSnapshot(Event):
 
 @dataclass(frozen=True, slots=True)
 class Read(Event):
-    """A follower needs part of a snapshot: read the bytes, then send ``requests.Chunk``.
+    """A follower needs a chunk of a snapshot: read the bytes, then send ``requests.Chunk``.
 
     Attributes
     ----------
     snapshot : SnapshotId
-        The snapshot's name.
+        The snapshot's id.
     offset : int
         The offset of the first byte.
     length : int
@@ -137,12 +137,12 @@ class Read(Event):
 
 @dataclass(frozen=True, slots=True)
 class Write(Event):
-    """Store this part of an arriving snapshot. Once the part is durable, send ``requests.Written``.
+    """Store this chunk of an incoming snapshot. Once it is durable, send ``requests.Written``.
 
     Attributes
     ----------
     snapshot : Snapshot
-        The snapshot's name, size and membership.
+        The snapshot's id, size and membership.
     offset : int
         The position of ``data`` in the snapshot, in bytes.
     data : bytes
@@ -156,7 +156,7 @@ class Write(Event):
 
 @dataclass(frozen=True, slots=True)
 class Install(Event):
-    """The arriving snapshot is complete: load it as the state, in place of everything applied so far.
+    """The incoming snapshot is complete: load it as the state, in place of everything applied so far.
 
     Attributes
     ----------
@@ -174,7 +174,7 @@ class Discard(Event):
     Attributes
     ----------
     snapshot : SnapshotId
-        The snapshot's name.
+        The snapshot's id.
     """
 
     snapshot: SnapshotId

@@ -58,15 +58,14 @@ class Message:
 
 @dataclass(frozen=True, slots=True)
 class Heartbeat:
-    """A leader's heartbeat, carried by an append: asks whether the receiver still follows (§6.4).
+    """A leader's heartbeat, carried by an append. It checks that the receiver still follows the leader (§6.4).
 
     Attributes
     ----------
     round : int
         The leader's round of heartbeats to which this heartbeat belongs.
     sent : float
-        The time on the leader's clock when the heartbeat was sent, returned in the response. A lease counts from this
-        time.
+        The time on the leader's clock when the heartbeat was sent. The response echoes it, and a lease counts from it.
 
     Examples
     --------
@@ -90,7 +89,7 @@ class RequestPreVote(Message):
     Attributes
     ----------
     term : int
-        The term that the candidate would open.
+        The term that the candidate would start.
     last : Position
         The last entry of the candidate's log.
     """
@@ -106,7 +105,7 @@ class PreVote(Message):
     Attributes
     ----------
     term : int
-        The term asked about if the vote is granted, else the term of the answering member.
+        The requested term if the pre-vote is granted; otherwise the term of the answering member.
     granted : bool
         Whether the vote would be granted.
     """
@@ -122,13 +121,13 @@ class RequestVote(Message):
     Attributes
     ----------
     term : int
-        The term that the candidate has opened.
+        The term that the candidate has started.
     last : Position
         The last entry of the candidate's log.
     transfer : tuple of int, or None
-        Set if the leader asked the candidate to campaign (§3.10): the leader's term, and the last round of heartbeats
-        whose leases that leader no longer counts. Lets the receiver vote although it hears a leader or has granted a
-        lease in that round or earlier.
+        Set only in a leadership transfer (§3.10). Holds the leader's term and the last heartbeat round whose leases
+        that leader has given up. The receiver may then vote even if it hears from a leader, or has granted a lease in
+        that round or earlier.
     """
 
     term: int
@@ -145,7 +144,7 @@ class Vote(Message):
     term : int
         The term of the answering member.
     granted : bool
-        Whether the vote is given.
+        Whether the vote is granted.
     """
 
     term: int
@@ -154,7 +153,7 @@ class Vote(Message):
 
 @dataclass(frozen=True, slots=True)
 class Append(Message):
-    """Replicates the entries that follow ``previous``. Without entries, tells that the leader is alive (§3.5).
+    """Replicates the entries that follow ``previous``. Without entries, it shows that the leader is alive (§3.5).
 
     Attributes
     ----------
@@ -165,11 +164,11 @@ class Append(Message):
     commit : int
         The leader's commit index; 0 if the follower needs a snapshot first.
     matched : int
-        The index up to which the leader knows the follower's stored log to match its own. In an append that names no
-        entry, the greatest index that the follower has ever acknowledged to this leader.
+        The index up to which the follower's stored log is known to match the leader's. If the append names no entry,
+        this is instead the greatest index that the follower has ever acknowledged to this leader.
     joined : int
-        The index of the membership entry at which the leader began to track the follower. The leader ignores answers
-        that belong to an earlier membership of the follower.
+        The index of the membership entry at which the leader began to track the follower. The leader uses it to ignore
+        answers sent before the follower was removed and added again.
     beat : Heartbeat or None
         A heartbeat, which the follower answers at once.
     entries : tuple of Run
@@ -196,8 +195,8 @@ class Appended(Message):
     matched : int
         The last index up to which the follower's stored log equals the leader's.
     joined : int
-        The ``joined`` index that the leader sent. The leader ignores answers that belong to an earlier membership of
-        the follower.
+        The ``joined`` index that the leader sent. The leader uses it to ignore answers sent before the follower was
+        removed and added again.
     """
 
     term: int
@@ -218,8 +217,8 @@ class Rejected(Message):
     hint : Position
         The last entry where the logs may agree: no entry between ``hint`` and ``previous`` can match.
     joined : int
-        The ``joined`` index that the leader sent. The leader ignores answers that belong to an earlier membership of
-        the follower.
+        The ``joined`` index that the leader sent. The leader uses it to ignore answers sent before the follower was
+        removed and added again.
     beat : Heartbeat or None
         The heartbeat that the rejected append carried, if any.
     """
@@ -240,9 +239,9 @@ class HeartbeatResponse(Message):
     term : int
         The leader's term; if the sender knows a later term, that term.
     beat : Heartbeat
-        The heartbeat that is answered.
+        The heartbeat that this message answers.
     lease : bool
-        Whether the sender also promises to vote for nobody until the lease has run out.
+        Whether the sender also promises to vote for nobody until the lease has expired.
     """
 
     term: int
@@ -252,21 +251,21 @@ class HeartbeatResponse(Message):
 
 @dataclass(frozen=True, slots=True)
 class Install(Message):
-    """Sends part of a snapshot to a follower that needs entries which the log no longer holds (§5).
+    """Sends a chunk of a snapshot to a follower that needs entries which the log no longer holds (§5).
 
     Attributes
     ----------
     term : int
         The leader's term.
     snapshot : Snapshot
-        The snapshot's name, size and membership.
+        The snapshot's id, size and membership.
     offset : int
         The position of ``data`` in the snapshot, in bytes.
     data : bytes
-        The bytes of this part.
+        The bytes of this chunk.
     joined : int
-        The index of the membership entry at which the leader began to track the follower. The leader ignores answers
-        that belong to an earlier membership of the follower.
+        The index of the membership entry at which the leader began to track the follower. The leader uses it to ignore
+        answers sent before the follower was removed and added again.
     """
 
     term: int
@@ -285,12 +284,12 @@ class Installed(Message):
     term : int
         The leader's term.
     snapshot : SnapshotId
-        The snapshot's name.
+        The snapshot's id.
     offset : int
         How many bytes of the snapshot the follower has stored, counted from the start.
     joined : int
-        The ``joined`` index that the leader sent. The leader ignores answers that belong to an earlier membership of
-        the follower.
+        The ``joined`` index that the leader sent. The leader uses it to ignore answers sent before the follower was
+        removed and added again.
     """
 
     term: int
@@ -308,7 +307,7 @@ class TimeoutNow(Message):
     term : int
         The leader's term.
     round : int
-        The last round of heartbeats whose leases the leader no longer counts.
+        The last heartbeat round whose leases the leader has given up.
     """
 
     term: int
@@ -324,7 +323,7 @@ class RequestRead(Message):
     term : int
         The term in which the sender follows the leader.
     token : int
-        The follower's number for these reads.
+        The follower's token for these reads.
     """
 
     term: int
@@ -342,7 +341,7 @@ class Read(Message):
     term : int
         The leader's term.
     token : int
-        The follower's number for these reads.
+        The follower's token for these reads.
     index : int
         The index that the follower must have applied before it serves the reads.
     """
@@ -377,7 +376,7 @@ class Superseded(Message):
     term : int
         The member's term when the snapshot was replaced.
     snapshot : SnapshotId
-        The snapshot's name.
+        The snapshot's id.
     """
 
     term: int

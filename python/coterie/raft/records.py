@@ -43,7 +43,7 @@ class Record:
 
 @dataclass(frozen=True, slots=True)
 class Identity(Record):
-    """The first record of a write-ahead log: which member of which cluster the write-ahead log belongs to.
+    """The first record of a write-ahead log, which identifies its cluster and its member.
 
     Attributes
     ----------
@@ -64,9 +64,9 @@ class HardState(Record):
     Attributes
     ----------
     term : int
-        The latest term seen.
+        The latest term that the member has seen.
     vote : int or None
-        The member that got the vote in ``term``, if any.
+        The candidate that the member voted for in ``term``, if any.
 
     Examples
     --------
@@ -102,13 +102,14 @@ class Checkpoint(Record):
     id : int
         The member's id.
     hard : HardState
-        Term and vote.
+        The member's term and vote.
     snapshot : Snapshot or None
         The latest snapshot of the state; None while the log still holds everything.
     base : Position
         The entry that precedes the retained log.
     membership : tuple
-        The index of the entry that set the membership at ``base`` (0: none did), and that membership.
+        The membership in effect at ``base``, preceded by the index of the entry that set it (0 if there is no such
+        entry).
     entries : tuple of Run
         The retained entries of the log.
 

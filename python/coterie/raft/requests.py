@@ -79,13 +79,13 @@ class Propose(Request):
 
 @dataclass(frozen=True, slots=True)
 class Read(Request):
-    """Ask which index the application must have applied before a read sees every acknowledged write.
+    """Ask for the read index: the entry that must be applied before a read sees every acknowledged write.
 
     Attributes
     ----------
     lease : bool
-        Whether a valid lease may confirm the leader (a cluster-wide opt-in). Without a valid lease, a round of
-        heartbeats does.
+        Whether a valid lease is enough to confirm the leader. Leases must be enabled in the whole cluster. Without a
+        valid lease, a round of heartbeats confirms the leader.
     deadline : float
         The time at which the caller gives up.
     """
@@ -103,7 +103,7 @@ class Change(Request):
     Attributes
     ----------
     changes : tuple of Change
-        The changes, which are made together.
+        The changes, which are applied atomically.
     deadline : float
         The time at which the caller gives up. The answer is then ``errors.Unknown``, or ``errors.Behind`` if a new
         voter still lacks entries.
@@ -115,12 +115,12 @@ class Change(Request):
 
 @dataclass(frozen=True, slots=True)
 class Transfer(Request):
-    """Hand leadership to a voter. Only the leader accepts this.
+    """Transfer leadership to a voter. Only the leader accepts this.
 
     Attributes
     ----------
     to : int
-        The voter that is to lead.
+        The voter that should become the leader.
     """
 
     to: int
@@ -128,9 +128,9 @@ class Transfer(Request):
 
 @dataclass(frozen=True, slots=True)
 class Campaign(Request):
-    """Campaign now, as if no leader had been heard for long.
+    """Campaign now, as if the election timeout had expired.
 
-    The usual rules apply: the member asks for pre-votes first, and voters that hear a leader refuse.
+    The usual rules apply: the member asks for pre-votes first, and voters that hear from a leader refuse.
     """
 
 
@@ -152,12 +152,12 @@ class Snapshotted(Request):
 
 @dataclass(frozen=True, slots=True)
 class Chunk(Request):
-    """Hand over the part of a snapshot that ``events.Read`` asked for.
+    """Provide the chunk of a snapshot that ``events.Read`` asked for.
 
     Attributes
     ----------
     snapshot : SnapshotId
-        The snapshot's name.
+        The snapshot's id.
     offset : int
         The offset of the first byte.
     to : int
@@ -174,12 +174,12 @@ class Chunk(Request):
 
 @dataclass(frozen=True, slots=True)
 class Written(Request):
-    """Report that the application has durably stored an arriving snapshot up to ``offset``.
+    """Report that the application has durably stored an incoming snapshot up to ``offset``.
 
     Attributes
     ----------
     snapshot : SnapshotId
-        The snapshot's name.
+        The snapshot's id.
     offset : int
         How many bytes are stored, counted from the start.
     """
