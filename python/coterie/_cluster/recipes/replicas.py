@@ -96,7 +96,7 @@ class CannotFollowError(Exception):
 
 
 class _Unmigrated(NamedTuple):
-    """A stored state of an earlier version, and that version's commands since."""
+    """A state stored by an earlier version, and the commands of that version that came after it."""
 
     version: int
     data: bytes
@@ -202,7 +202,7 @@ class Replica:
         self.compared = 0
         # The digests of the state, by the number of commands applied.
         self._digests: dict[int, str] = {}
-        # The methods that were called since the last snapshot, each with the latest revision.
+        # For each method called since the last snapshot, the revision of its most recent call.
         self._called: dict[str, int] = {}
         self._reads, self._has_warned = _Reads(), False
         # An object that cannot be stored is refused here, and not at the first snapshot.

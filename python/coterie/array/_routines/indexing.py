@@ -149,7 +149,7 @@ def _get_parts(x: Array, parts: list[Any]) -> Array:
 
 
 def _field(x: Array, key: Any) -> Array:
-    """Return a field of records, or records of several fields."""
+    """Select one field of a structured array, or several fields if `key` is a list of names."""
     one = np.zeros(1, x.dtype)[key]  # raises NumPy's error if there is no such field
     inner = [(length,) for length in one.shape[1:]]
     if x.dtype.hasobject:

@@ -32,7 +32,7 @@ _EVENT_TIMEOUT = 2.0
 
 
 class MemberChooser:
-    """Sends the members' commands for items."""
+    """Sends queue commands to the cluster's members, which choose the next item."""
 
     def __init__(self, context: Context, home: bytes, tries: int, ttl: float) -> None:
         self.core, self.timeout = context.core, context.timeout
