@@ -338,7 +338,7 @@ class RaftNode:
         now : float
             The time in seconds on the caller's clock.
         timer : {"Election", "Heartbeat", "Quorum", "Transfer", "Deadline"}
-            The name of the timer. The machine may put the timer off, and then sets it again.
+            The name of the timer. The machine may postpone the timer by setting it again.
 
         Returns
         -------
@@ -411,7 +411,7 @@ class RaftNode:
         now : float
             The time in seconds on the caller's clock.
         id : int
-            The caller's number for the request, which no other request has.
+            A unique number that the caller assigns to the request.
         request : coterie.raft.requests.Request
             The request.
 
@@ -422,7 +422,7 @@ class RaftNode:
         """
     def start(self, /, now: float, seed: int, records: Any | None = None) -> list[Any]:
         """
-        Start the machine. This is the first call of all, and happens only once.
+        Start the machine. This must be the first call, and is made only once.
 
         Parameters
         ----------
@@ -431,7 +431,7 @@ class RaftNode:
         seed : int
             The seed for random election timeouts.
         records : sequence of coterie.raft.records.Record, default ()
-            The records that the write-ahead log kept of earlier runs; none at the first start.
+            The records that the write-ahead log holds from earlier runs; empty at the first start.
 
         Returns
         -------
@@ -469,7 +469,7 @@ class Ring:
         Parameters
         ----------
         key : str, bytes or int
-            The key. A text is hashed as its UTF-8, and an integer as its decimal text (in `Jump` as its 64
+            The key. A string is hashed as its UTF-8 bytes, and an integer as its decimal digits (in `Jump`, as its 64
             bits), so ``7``, ``"7"`` and ``b"7"`` have the same owner.
 
         Returns
@@ -596,7 +596,7 @@ class Ring:
 @final
 class SimOutbox:
     """
-    The effects that a process wants, in the order in which they must happen.
+    The effects that a process requests, in the order in which they must happen.
 
     A world passes a new outbox to each method of a process. Values are encoded when they are pushed, so later
     changes of an object have no effect. A value is None, a bool, int, float, str, bytes, list, tuple or dict,
@@ -616,8 +616,9 @@ class SimOutbox:
         """
         Answer a request at once. Each request must be answered exactly once.
 
-        An answer does not wait for records that are not durable yet. If a crash must not undo what it says,
-        promise a message to the process itself after the record, and answer when that message arrives.
+        An answer does not wait for records to become durable. If a crash must not undo what the answer says, first
+        persist the record, then use ``promise`` to send a message to the process itself, and answer when that message
+        arrives.
 
         Parameters
         ----------
@@ -683,7 +684,7 @@ class SimOutbox:
         """
     def send(self, /, to: int, message: Any) -> None:
         """
-        Send a message at once, which must promise nothing that a crash could undo.
+        Send a message at once. The message must not promise anything that a crash could undo.
 
         Parameters
         ----------
@@ -701,8 +702,8 @@ class SimOutbox:
         timer : str
             The timer's name, of 31 bytes at most.
         at : float
-            When the timer expires, in seconds on the process's clock: ``now + 0.5`` for half a second. A time
-            that has passed means at once.
+            When the timer expires, in seconds on the process's clock: ``now + 0.5`` for half a second. If the time has
+            already passed, the timer expires at once.
         """
 
 @final
