@@ -20,7 +20,7 @@ const MAY_USE: &[(&str, &str)] = &[
     ("core/verification", "base"),
     ("net/descriptors", ""),
     ("net/system", ""),
-    ("net/proxy", "descriptors"),
+    ("net/proxy", "descriptors system"),
     ("net/rpc", "descriptors system"),
     ("net/node", "rpc system"),
     ("net/client/local", "node rpc system"),
