@@ -92,7 +92,9 @@ def default_engine() -> Engine | None:
 def scheduling(engine: object, settings: Mapping[str, object]) -> contextlib.AbstractContextManager[None]:
     """Validate the `retries` and `resources` settings. Return a context manager that applies them to tasks."""
     options = {name: settings[name] for name in ("retries", "resources") if settings.get(name)}
-    if options and getattr(engine, "is_local", True):
+    if not options:
+        return contextlib.nullcontext()
+    if getattr(engine, "is_local", True):
         raise ConfigError(f"{min(options)}= applies only to a cluster: pass its address as engine=")
     if type(retries := options.get("retries", 0)) is not int or retries < 0:
         raise ConfigError(f"retries must be a whole number, at least 0, not {retries!r}")

@@ -185,18 +185,18 @@ def compute(
 
     def run(arrays: list[Array]) -> Sequence[ArrayBlock | NDArray]:
         nodes = [node(array) for array in arrays]
-        with contextlib.ExitStack() as stack:
-            bar = bars.bar(
-                progress or stack.enter_context(dask_settings.progress_bars()) or False, 100, "array"
-            )
-            if bar is not None:
-                stack.callback(bar.close)
+        with contextlib.nullcontext(progress) if progress else dask_settings.progress_bars() as setting:
+            bar = bars.bar(setting or False, 100, "array")
             report = None if bar is None else lambda share: bar.to(int(share * 100))
-            blocks = (
-                array_compute(nodes, workers, limit, report, this_thread.spills, waiting) if nodes else []
-            )
-            if bar is not None:
-                bar.to(100)
+            try:
+                blocks = (
+                    array_compute(nodes, workers, limit, report, this_thread.spills, waiting) if nodes else []
+                )
+                if bar is not None:
+                    bar.to(100)
+            finally:
+                if bar is not None:
+                    bar.close()
         return blocks
 
     return _results(
