@@ -44,6 +44,16 @@ fn every_policy() -> Vec<(&'static str, Box<dyn Policy>)> {
     ]
 }
 
+#[test]
+fn an_invalid_weight_is_refused() {
+    for weight in [0.0, -1.0, f64::NAN, f64::INFINITY] {
+        let new = || balancer(LeastConnections::default(), &[1.0]);
+        assert!(std::panic::catch_unwind(|| new().add(at(0.0), weight, true)).is_err());
+        assert!(std::panic::catch_unwind(|| new().resume(at(0.0), 0, weight)).is_err());
+        assert!(std::panic::catch_unwind(|| new().weigh(0, weight)).is_err());
+    }
+}
+
 fn settings() -> HealthSettings {
     HealthSettings {
         consecutive_failures: 3,

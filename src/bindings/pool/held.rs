@@ -36,7 +36,7 @@ impl HeldOffers {
         })
     }
 
-    /// Removes and returns the next offer of a job that has `count` items. Returns `None` if the submitting
+    /// Removes and returns the next offer of `job`, which has already submitted `count` items. Returns `None` if the submitting
     /// thread has not stored that offer yet.
     fn take_next(&self, py: Python<'_>, job: JobId, count: u64) -> PyResult<Option<(u64, HeldOffer)>> {
         guard::attached(py, &self.0, |offers| {

@@ -276,7 +276,12 @@ impl Balancer {
 
     /// Adds a backend, and returns its slot. `first` marks the backends that a balancer starts with, which
     /// need no warm-up.
+    ///
+    /// # Panics
+    ///
+    /// If the weight is not a finite number above 0.
     pub fn add(&mut self, now: Instant, weight: f64, first: bool) -> BackendIndex {
+        assert_weight(weight);
         // Reuse a free slot only after `take_gone` has returned it: until then the caller still maps the slot
         // to the old backend.
         let free = (0..self.backends.len())
@@ -288,7 +293,12 @@ impl Balancer {
     }
 
     /// Returns a draining backend to service, as if it were new. Returns false if the backend is not draining.
+    ///
+    /// # Panics
+    ///
+    /// If the weight is not a finite number above 0.
     pub fn resume(&mut self, now: Instant, slot: BackendIndex, weight: f64) -> bool {
+        assert_weight(weight);
         let Some(backend) = self.backend_mut(slot).filter(|backend| backend.draining) else { return false };
         backend.draining = false;
         backend.weight = weight;
@@ -299,7 +309,12 @@ impl Balancer {
     }
 
     /// Changes the weight of a backend.
+    ///
+    /// # Panics
+    ///
+    /// If the weight is not a finite number above 0.
     pub fn weigh(&mut self, slot: BackendIndex, weight: f64) {
+        assert_weight(weight);
         if let Some(backend) = self.backend_mut(slot) {
             backend.weight = weight;
             self.policy.weigh(slot, weight);
@@ -562,4 +577,8 @@ impl Balancer {
         self.healthy.iter_mut().for_each(|layer| layer.forget(slot));
         self.gone.push(slot);
     }
+}
+
+fn assert_weight(weight: f64) {
+    assert!(weight.is_finite() && weight > 0.0, "a weight must be a finite number above 0, not {weight}");
 }

@@ -9,7 +9,7 @@ use crate::base::random::Random;
 use crate::base::time::Instant;
 
 /// The settings of a [`Healthy`] layer.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug)]
 pub struct HealthSettings {
     /// Number of failures in a row that eject a backend; 0 turns this rule off.
     pub consecutive_failures: u32,
@@ -30,6 +30,23 @@ pub struct HealthSettings {
     pub panic_threshold: f64,
     /// How long a returning backend takes to warm up to its full share of requests.
     pub slow_start: Duration,
+}
+
+impl Default for HealthSettings {
+    /// Returns the defaults of `coterie.balance.Healthy` in Python.
+    fn default() -> Self {
+        Self {
+            consecutive_failures: 5,
+            success_rate_min: 0.5,
+            window: Duration::from_secs(30),
+            window_requests_min: 20,
+            ejection_time: Duration::from_secs(10),
+            ejection_time_max: Duration::from_secs(300),
+            ejected_max: 1.0,
+            panic_threshold: 0.5,
+            slow_start: Duration::ZERO,
+        }
+    }
 }
 
 /// A layer that ejects failing backends. It reports an event when its ejection limit or its panic threshold

@@ -13,6 +13,26 @@
 //! removed. The caller keeps the mapping from slots to the actual backends.
 //!
 //! Callers pass the time, and random numbers are seeded, so simulated requests always give the same result.
+//!
+//! ```
+//! use std::time::Duration;
+//! use coterie_core::{balance::*, base::time::Instant};
+//!
+//! let now = Instant::ZERO;
+//! let mut balancer = Balancer::new(policy("RoundRobin", PolicySettings::default()).unwrap());
+//! let [_, broken] = [1.0, 1.0].map(|weight| balancer.add(now, weight, true));
+//! // The default view has no layers.
+//! let view = balancer.watch(&LayerView::default(), Healthy::new(HealthSettings::default(), 0));
+//! let mut failures = 0;
+//! for _ in 0..100 {
+//!     let slot = balancer.pick(BackendRequest { now, key: None, exclude: &[] }, &view).unwrap();
+//!     let outcome = if slot == broken { RequestOutcome::Failed } else { RequestOutcome::Answered };
+//!     balancer.done(now, slot, outcome(Duration::from_millis(1)), &view);
+//!     failures += u32::from(slot == broken);
+//! }
+//! assert_eq!(failures, 5); // then the backend was ejected
+//! ```
+
 use std::time::Duration;
 
 mod alias;
@@ -42,7 +62,7 @@ pub use two_choices::TwoChoices;
 pub use weighted_round_robin::WeightedRoundRobin;
 
 /// The settings of policies. Each policy uses only its own.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 pub struct PolicySettings {
     /// The seed of random choices.
     pub seed: u64,
@@ -52,7 +72,14 @@ pub struct PolicySettings {
     pub penalty: Duration,
 }
 
-/// Returns the policy with this name, which is its class name in Python.
+impl Default for PolicySettings {
+    fn default() -> Self {
+        Self { seed: 0, decay: Duration::from_secs(10), penalty: Duration::from_secs(1) }
+    }
+}
+
+/// Returns the policy with this name, which is its class name in Python: `RoundRobin`, `WeightedRoundRobin`, `Random`,
+/// `WeightedRandom`, `LeastConnections`, `PowerOfTwoChoices` or `PeakEwma`.
 pub fn policy(name: &str, settings: PolicySettings) -> Option<Box<dyn Policy>> {
     let PolicySettings { seed, decay, penalty } = settings;
     Some(match name {

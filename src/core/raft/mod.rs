@@ -1,5 +1,13 @@
 //! The Raft consensus algorithm of Ongaro's thesis ("Consensus: Bridging Theory and Practice", Stanford
-//! 2014), as one deterministic state machine without I/O.
+//! 2014), as one deterministic state machine without I/O. The [crate's tutorial](crate#raft) drives three members.
+//!
+//! | Task | Steps |
+//! |---|---|
+//! | Restart a member | Pass its last checkpoint and all later records to `start`. Begin with an empty application state, which [`RaftEvent::Restore`] and [`RaftEvent::Committed`] rebuild. |
+//! | Add a member | Start it without records and without [`RaftRequest::Bootstrap`]. Then send [`RaftRequest::Change`] to the leader. |
+//! | Take a snapshot | Store the bytes durably, and send [`RaftRequest::Snapshotted`]. Later events name the snapshot by a [`SnapshotId`], which holds its last index and the id of the member that took it. |
+//!
+//! The examples that start with `>>>` show the Python classes in `coterie.raft`, which are generated from these types.
 
 /// Whether this machine has the given bug planted. Always false without the feature `mutants`.
 macro_rules! mutant {

@@ -25,6 +25,24 @@
 //!
 //! **Bounds.** [`StoreLimits`] bound the size of one command, of one answer and of the whole store, and the
 //! number of revisions of history that are kept.
+//!
+//! A store can be used without Raft. The caller then numbers the commands, and decides when a lease has expired:
+//!
+//! ```
+//! use std::time::Duration;
+//! use coterie_core::{replica::StateMachine, store::*};
+//!
+//! let mut store = Store::default();
+//! store.upgrade(SEMANTICS); // a new store starts at version 1
+//! let grant = StoreCommand::Grant { lease: 7, ttl: Duration::from_secs(5), home: 0 };
+//! let Deferrable::Now(answer) = store.operate(1, grant) else { unreachable!("only locks wait") };
+//! let CommandOutcome::Granted { lease, attachment } = answer.reply else { panic!("{answer:?}") };
+//! let put = Put { lease: PutLease::With(lease), ..Put::new("color".into(), "green".into()) };
+//! store.operate(2, StoreCommand::Put(put));
+//! assert_eq!(store.get(b"color").unwrap().value, "green"); // keys and values are `bytes::Bytes`
+//! store.expire(lease, attachment);
+//! assert_eq!(store.get(b"color"), None);
+//! ```
 
 /// Returns whether a test has planted this bug in the store. Always `false` without the feature `mutants`.
 macro_rules! mutant {
