@@ -45,6 +45,15 @@ fn every_policy() -> Vec<(&'static str, Box<dyn Policy>)> {
 }
 
 #[test]
+fn dropping_an_absent_backend_does_nothing() {
+    let mut balancer = balancer(LeastConnections::default(), &[1.0]);
+    for slot in [0, 0, 99] {
+        balancer.drop_now(slot);
+    }
+    assert_eq!(balancer.take_gone(), [0]);
+}
+
+#[test]
 fn an_invalid_weight_is_refused() {
     for weight in [0.0, -1.0, f64::NAN, f64::INFINITY] {
         let new = || balancer(LeastConnections::default(), &[1.0]);

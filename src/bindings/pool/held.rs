@@ -36,8 +36,8 @@ impl HeldOffers {
         })
     }
 
-    /// Removes and returns the next offer of `job`, which has already submitted `count` items. Returns `None` if the submitting
-    /// thread has not stored that offer yet.
+    /// Removes and returns the next offer of `job`, which has already submitted `count` items. Returns `None` if
+    /// the submitting thread has not stored that offer yet.
     fn take_next(&self, py: Python<'_>, job: JobId, count: u64) -> PyResult<Option<(u64, HeldOffer)>> {
         guard::attached(py, &self.0, |offers| {
             let (&(_, position), held) = offers.range((job, 0)..=(job, u64::MAX)).next()?;

@@ -341,7 +341,8 @@ impl Balancer {
         }
     }
 
-    /// Removes a draining backend if it has no open requests. Returns whether it was removed.
+    /// Removes a draining backend if it has no open requests. Returns whether this call removed it. Otherwise
+    /// [`Balancer::done`] removes the backend after its last request, and [`Balancer::take_gone`] reports that.
     pub fn remove_if_drained(&mut self, slot: BackendIndex) -> bool {
         let idle = self
             .backend_mut(slot)
@@ -571,7 +572,9 @@ impl Balancer {
     }
 
     fn forget(&mut self, slot: BackendIndex) {
-        self.backends[slot as usize] = None;
+        if self.backends.get_mut(slot as usize).and_then(Option::take).is_none() {
+            return;
+        }
         self.policy.forget(slot);
         self.trusted.iter_mut().for_each(|layer| layer.forget(slot));
         self.healthy.iter_mut().for_each(|layer| layer.forget(slot));

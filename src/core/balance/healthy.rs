@@ -8,7 +8,7 @@ use super::policy::{RequestOutcome, cell};
 use crate::base::random::Random;
 use crate::base::time::Instant;
 
-/// The settings of a [`Healthy`] layer.
+/// The settings of a [`Healthy`] layer. Fractions must be between 0 and 1.
 #[derive(Clone, Debug)]
 pub struct HealthSettings {
     /// Number of failures in a row that eject a backend; 0 turns this rule off.

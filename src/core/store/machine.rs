@@ -219,7 +219,7 @@ impl Store {
         CallerHeader::split(command).filter(|_| self.semantics() >= CALLERS_FROM)
     }
 
-    /// Executes the command at `index` of the log.
+    /// Executes the command at `index` of the log. Each command needs a greater index than the previous command.
     pub fn operate(&mut self, index: CommandTicket, command: StoreCommand) -> Deferrable<StoreAnswer> {
         // One commit for the whole command gives all its changes one revision. It comes before the answer,
         // which carries that revision.
