@@ -9,7 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::base::id::{NodeId, RequestId};
-use coterie_core::base::protocol::{Effect, Outbox, Protocol};
+use coterie_core::base::protocol::{Effect, Outbox, Promises, Protocol};
 use coterie_core::base::random::Random;
 use coterie_core::base::time::Instant;
 use coterie_core::raft::{
@@ -195,7 +195,7 @@ mod lost_entries {
 
     fn votes_for(mut member: Member, last: Position) -> bool {
         member.receive(3, request_vote(3, last));
-        member.raft.hard_state().vote.is_some()
+        member.raft.promised().hard.vote.is_some()
     }
 
     #[test]
@@ -554,7 +554,7 @@ mod safety {
     fn a_vote_survives_a_restart() {
         let mut member = Member::of(3, 1, &[1]);
         member.receive(2, request_vote(2, at(1, 1)));
-        let hard = member.raft.hard_state();
+        let hard = member.raft.promised().hard;
         assert_eq!(hard, HardState { term: 2, vote: Some(NodeId(2)) });
         let mut again = Raft::new(NodeId(1), settings()).expect("valid");
         let mut out = Outbox::new();
@@ -1027,7 +1027,7 @@ mod pre_vote {
         let ask = RaftMessage::RequestPreVote { term: 9, last: at(1, 1) };
         assert_eq!(member.receive(2, ask.clone()), ["→2 PreVote term=9 granted"]);
         assert_eq!(member.receive(3, ask), ["→3 PreVote term=9 granted"]);
-        assert_eq!(member.raft.hard_state(), HardState { term: 1, vote: None });
+        assert_eq!(member.raft.promised().hard, HardState { term: 1, vote: None });
     }
 
     /// §9.6: granted "if the candidate's log is sufficiently up-to-date, and the voters have not received

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use super::leader::Transfer;
 use super::machine::Raft;
 use super::progress::ProgressState;
-use super::{Membership, MembershipChange, RaftAnswer, RaftError, RaftMessage, RaftTimer, RunPayload};
+use super::{MembershipChange, RaftAnswer, RaftError, RaftMessage, RaftTimer, RunPayload};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::Outbox;
 use crate::base::time::Instant;
@@ -22,8 +22,8 @@ impl Raft {
         deadline: Instant,
         out: &mut Outbox<Self>,
     ) {
-        // A deferred change waits for new members that may never catch up. So a request that removes one of
-        // those members is accepted even while the change is pending.
+        // Refuse a second change while one is deferred, unless it removes one of the deferred change's new members.
+        // That member may never catch up, and would then block all changes.
         if !self.deferred_changes.is_empty() && !self.gives_up_newcomers(changes) {
             out.answer(id, Err(RaftError::ChangeInProgress));
             return;
@@ -53,17 +53,23 @@ impl Raft {
         out: &mut Outbox<Self>,
     ) -> Result<(), RaftError> {
         self.check_leadership()?;
-        let (index, membership) = self.membership_entry().clone();
+        let (index, membership) = self.log.membership().clone();
         // A change may begin only after the previous change and an entry of this term are committed. Then no earlier
         // leader's change can reappear (Ongaro's correction of the single-server change, raft-dev 2015).
         let settled = !membership.is_joint() && index <= self.commit && self.commit >= self.term_start;
         if !settled && !mutant!(self, ChangeOverChange) {
             return Err(RaftError::ChangeInProgress);
         }
-        // The whole change is checked first, even if only its learners are added for now.
+        // Validate the whole change now, even if most of it is deferred below.
         let joint = membership.begin(changes).map_err(RaftError::InvalidChange)?;
         self.learners_have_caught_up(changes)?;
-        let new_learners = Self::new_learners(&membership, changes);
+        let as_learner = |change: &MembershipChange| match *change {
+            MembershipChange::AddVoter(id, _) => {
+                (!membership.contains(id)).then_some(MembershipChange::AddLearner(id))
+            }
+            _ => None,
+        };
+        let new_learners: Vec<_> = changes.iter().filter_map(as_learner).collect();
         let voters = joint.voters().len();
         // New members may be unreachable. If a quorum depended on them, nothing could be committed any more,
         // not even their removal. In that case, the new members first catch up as learners, and only then
@@ -78,17 +84,6 @@ impl Raft {
         let joint = if mutant!(self, ChangeOverChange) { joint.leave() } else { joint };
         self.append_entry(RunPayload::Membership(Arc::new(joint)), out);
         Ok(())
-    }
-
-    /// Returns an `AddLearner` change for each new voter that is not a member yet.
-    fn new_learners(membership: &Membership, changes: &[MembershipChange]) -> Vec<MembershipChange> {
-        let as_learner = |change: &MembershipChange| match *change {
-            MembershipChange::AddVoter(id, _) if !membership.contains(id) => {
-                Some(MembershipChange::AddLearner(id))
-            }
-            _ => None,
-        };
-        changes.iter().filter_map(as_learner).collect()
     }
 
     /// Continues a deferred change if its new voters have caught up as learners.
@@ -134,8 +129,8 @@ impl Raft {
             // `matched` is unreliable until the peer has accepted an append, so a learner must also be in the
             // `Replicate` state.
             let entries = self.log.last().index - peer.matched;
-            // A peer that reconnects with the whole log does not acknowledge any probe. It counts as caught
-            // up if it has answered the latest round of heartbeats.
+            // A peer that reconnects with the whole log has nothing to acknowledge, so it stays in the `Probe` state.
+            // It counts as caught up if it has answered the latest round of heartbeats.
             let is_back = entries == 0 && peer.round == self.round;
             let follows = peer.stage == ProgressState::Replicate || is_back;
             if !follows && !self.membership().is_voter(id) || entries > BEHIND_MAX {
@@ -148,7 +143,7 @@ impl Raft {
     /// Handles a new commit index: leaves a committed joint membership, or completes the change once its
     /// final membership is committed.
     pub(super) fn membership_may_be_committed(&mut self, out: &mut Outbox<Self>) {
-        let (index, membership) = self.membership_entry().clone();
+        let (index, membership) = self.log.membership().clone();
         if index > self.commit {
             return;
         }
@@ -166,7 +161,7 @@ impl Raft {
     /// Steps down once the removal of this leader from the voters is committed (§4.2.2), and asks another
     /// voter to take over.
     pub(super) fn leave_if_removed(&mut self, out: &mut Outbox<Self>) {
-        let (index, membership) = self.membership_entry();
+        let (index, membership) = self.log.membership();
         // The leader stays until its removal is committed, because until then it might be the only member
         // that can win an election (§4.2.2).
         if *index > self.commit || membership.is_voter(self.id) {
@@ -198,7 +193,7 @@ impl Raft {
     pub(super) fn begin_transfer(&mut self, to: NodeId, request: Option<RequestId>, out: &mut Outbox<Self>) {
         self.transfer = Some(Transfer { to, request, sent_timeout_now: false });
         // Proposals are refused during a transfer, so it may take at most one election timeout (§3.10).
-        self.set(RaftTimer::Transfer, self.now + self.settings.election_timeout, out);
+        self.timers.set(RaftTimer::Transfer, self.now + self.settings.election_timeout, out);
         self.target_may_be_ready(to, out);
     }
 
@@ -213,23 +208,12 @@ impl Raft {
             && self.peers.iter().any(|progress| progress.id == peer && progress.matched == last);
         if ready {
             transfer.sent_timeout_now = true;
-            // From here on, voters may ignore the leases granted up to this round. So the leader stops relying on those
-            // leases, even if the transfer fails before they expire.
+            // `TimeoutNow` allows the voters to break the leases that they granted up to this round. So the leader
+            // must never rely on those leases again, even if the transfer fails.
             self.lease_floor = self.round;
             self.peers.iter_mut().for_each(|progress| progress.leased = Instant::ZERO);
             out.send(peer, RaftMessage::TimeoutNow { term: self.hard.term, round: self.round });
         }
-    }
-
-    /// Resends `TimeoutNow` to the target of a transfer, in case it was lost. Called for each heartbeat.
-    /// Returns whether it was resent. If so, the caller must not begin a new round, because the leases of
-    /// that round would keep the voters from voting for the target.
-    pub(super) fn repeat_timeout_now(&self, out: &mut Outbox<Self>) -> bool {
-        let announced = self.transfer.filter(|transfer| transfer.sent_timeout_now);
-        if let Some(transfer) = announced {
-            out.send(transfer.to, RaftMessage::TimeoutNow { term: self.hard.term, round: self.round });
-        }
-        announced.is_some()
     }
 
     /// Aborts a transfer that has timed out. This member remains the leader, but the target may still receive
@@ -248,7 +232,7 @@ impl Raft {
     pub(super) fn answer_transfer(&mut self, out: &mut Outbox<Self>) {
         let Some(leader) = self.leader else { return };
         if let Some(id) = self.transfer_request.take() {
-            self.unset(RaftTimer::Transfer);
+            self.timers.unset(RaftTimer::Transfer);
             // If this member itself was elected again, the outcome is unknown, because the target may still receive its
             // `TimeoutNow`.
             let handed_over = leader != self.id;

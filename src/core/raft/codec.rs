@@ -18,10 +18,7 @@ impl Encode for Entries {
     fn encode(&self, out: &mut Vec<u8>) {
         // The size is known in advance, so that a long append costs one allocation.
         out.reserve(size_of::<u32>() + self.bytes());
-        write_count(self.runs().len(), out);
-        for run in self.runs() {
-            run.encode(out);
-        }
+        self.runs().encode(out);
     }
 }
 
@@ -71,11 +68,7 @@ impl Decode for CommandBatch {
 
 impl Encode for Membership {
     fn encode(&self, out: &mut Vec<u8>) {
-        write_count(self.voters().len(), out);
-        for (id, weight) in self.voters() {
-            id.encode(out);
-            weight.encode(out);
-        }
+        self.voters().encode(out);
         self.outgoing().encode(out);
         self.learners().encode(out);
     }

@@ -1,6 +1,6 @@
 //! One-line text formats for Raft values. For example, `2/9` is a log position, and `1/9@2(4)` is a snapshot.
 
-use std::fmt::{Display, Formatter, Result};
+use std::fmt::{Debug, Display, Formatter, Result};
 
 use super::{
     CommandBatch, Entries, Heartbeat, Membership, Position, RaftRequest, Run, RunPayload, Snapshot,
@@ -8,22 +8,22 @@ use super::{
 };
 use crate::base::line::{LineDisplay, LineValue, displayed};
 
-/// Requests have no one-line text; traces show their `Debug` form.
-impl Display for RaftRequest {
-    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        std::fmt::Debug::fmt(self, f)
-    }
+/// Implements `Display` for types whose `Debug` form is also their text.
+macro_rules! display_as_debug {
+    ($($type:ty),*) => {$(
+        impl Display for $type {
+            fn fmt(&self, f: &mut Formatter<'_>) -> Result {
+                Debug::fmt(self, f)
+            }
+        }
+    )*};
 }
+
+display_as_debug!(Membership, Position, RaftRequest, SnapshotId);
 
 impl Display for Snapshot {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
         write!(f, "{}({})", self.id, self.length)
-    }
-}
-
-impl Display for SnapshotId {
-    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        write!(f, "{}@{}", self.last, self.by)
     }
 }
 
@@ -45,29 +45,28 @@ impl Display for Entries {
 
 impl Display for Run {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        write!(f, "{}/{}", self.term, self.first)?;
-        // A run from the network may be malformed: without entries, or with a last index beyond `u64`.
-        if self.len() > 1 {
-            write!(f, "..{}", self.first.saturating_add(self.len() - 1))?;
-        }
-        match &self.payload {
-            RunPayload::Blank => f.write_str(" blank"),
-            RunPayload::Membership(membership) => write!(f, " {membership}"),
-            RunPayload::Commands(batch) => write!(f, "{batch}"),
-        }
+        write_run(self, f, |batch, f| {
+            batch.iter().try_for_each(|command| write!(f, " {}", LineDisplay(command)))
+        })
     }
 }
 
-impl Display for CommandBatch {
-    /// Writes each command after a space.
+impl Debug for Run {
     fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        self.iter().try_for_each(|command| write!(f, " {}", LineDisplay(command)))
+        write_run(self, f, |batch, f| write!(f, " {batch:?}"))
     }
 }
 
-impl Display for Membership {
-    fn fmt(&self, f: &mut Formatter<'_>) -> Result {
-        std::fmt::Debug::fmt(self, f)
+fn write_run(run: &Run, f: &mut Formatter, commands: fn(&CommandBatch, &mut Formatter) -> Result) -> Result {
+    write!(f, "{}/{}", run.term, run.first)?;
+    // A run from the network may be malformed: without entries, or with a last index beyond `u64`.
+    if run.len() > 1 {
+        write!(f, "..{}", run.first.saturating_add(run.len() - 1))?;
+    }
+    match &run.payload {
+        RunPayload::Blank => f.write_str(" blank"),
+        RunPayload::Membership(membership) => write!(f, " {membership}"),
+        RunPayload::Commands(batch) => commands(batch, f),
     }
 }
 

@@ -28,20 +28,13 @@ pub(super) struct LeasePromise {
     forgotten_until: Instant,
 }
 
-impl LeasePromise {
-    /// Returns when this member may vote again.
-    fn end(&self) -> Instant {
-        self.until.max(self.forgotten_until)
-    }
-}
-
 impl Raft {
     /// Returns a random time for this member to wait for a leader before it campaigns: one to two election
     /// timeouts, plus up to one more timeout for a voter of low weight.
     fn election_wait(&mut self) -> Duration {
         let timeout = self.settings.election_timeout.max(self.vote_round()).as_nanos() as u64;
         // Random waits make it unlikely that two members campaign at once and split the vote (§3.4).
-        let drawn = timeout + self.random.below(timeout);
+        let drawn = timeout + self.timers.random.below(timeout);
         let weight = u64::from(self.membership().weight(self.id).unwrap_or(0));
         let heaviest = u64::from(self.membership().weight_max());
         // The voters of the highest weight get no extra delay, so they tend to campaign first. `heaviest` is
@@ -57,13 +50,13 @@ impl Raft {
     fn backoff(&mut self) -> Duration {
         let timeout = self.settings.election_timeout.as_nanos() as u64;
         let (least, most) = (timeout / 60, timeout / 15);
-        let drawn = least + self.random.below(most - least);
+        let drawn = least + self.timers.random.below(most - least);
         // Five doublings raise the longest back-off to about two election timeouts, which is also the cap.
         Duration::from_nanos((drawn << self.attempts.min(5)).min(timeout * 2)) + self.vote_round()
     }
 
-    /// Returns how long a candidate and its voters need to store their votes, assuming that their disks are as slow as
-    /// this member's disk was at its latest vote.
+    /// Estimates how long an election waits for disks: one write by the candidate, then one by its voters. Each write
+    /// is assumed to take as long as this member needed to store its latest vote for itself.
     fn vote_round(&self) -> Duration {
         self.vote_stored_in * 2
     }
@@ -78,15 +71,15 @@ impl Raft {
 
     pub(super) fn await_leader(&mut self, out: &mut Outbox<Self>) {
         let wait = self.election_wait();
-        self.set(RaftTimer::Election, self.now + wait, out);
+        self.timers.set(RaftTimer::Election, self.now + wait, out);
     }
 
     /// Schedules a campaign for shortly after `earliest`. The delay is random, because other members may
     /// suspect the leader at the same moment, or be waiting for the same lease to expire.
     pub(super) fn campaign_after(&mut self, earliest: Instant, out: &mut Outbox<Self>) {
         let window = self.settings.election_timeout.as_nanos() as u64 / 30;
-        let pause = Duration::from_nanos(self.random.below(window));
-        self.set(RaftTimer::Election, earliest + pause, out);
+        let pause = Duration::from_nanos(self.timers.random.below(window));
+        self.timers.set(RaftTimer::Election, earliest + pause, out);
     }
 
     /// Lets a deposed leader campaign again soon, because it may be the only member that can win at once. Its
@@ -95,21 +88,25 @@ impl Raft {
     /// harmless: the followers hear from that leader and refuse the pre-vote.
     pub(super) fn campaign_again_soon(&mut self, out: &mut Outbox<Self>) {
         self.attempts = 0;
+        self.campaign_after_backoff(out);
+    }
+
+    fn campaign_after_backoff(&mut self, out: &mut Outbox<Self>) {
         let pause = self.backoff();
-        self.set(RaftTimer::Election, self.now + pause, out);
+        self.timers.set(RaftTimer::Election, self.now + pause, out);
     }
 
     /// Whether this member may campaign. Learners and voters of weight 0 may not. A voter whose removal is
     /// not committed yet may, because it could be the only member that has the removal entry (thesis §4.2.2).
     fn may_campaign(&self) -> bool {
         let may = |membership: &Membership| {
-            // An outgoing voter has no weight, and may campaign.
+            // A voter that is being removed has no entry among the weights, but may still campaign.
             membership.weight(self.id).map_or_else(|| membership.is_voter(self.id), |weight| weight > 0)
         };
         // It is enough to be eligible in the last committed membership or in any uncommitted one.
-        let uncommitted = self.memberships.iter().rev().take_while(|(index, _)| *index > self.commit).count();
+        let uncommitted = self.log.memberships().take_while(|(index, _)| *index > self.commit).count();
         self.log.last() >= self.lost
-            && self.memberships.iter().rev().take(uncommitted + 1).any(|(_, membership)| may(membership))
+            && self.log.memberships().take(uncommitted + 1).any(|(_, membership)| may(membership))
     }
 
     pub(super) fn election_expired(&mut self, out: &mut Outbox<Self>) {
@@ -117,13 +114,13 @@ impl Raft {
             RaftRole::Leader => {}
             // The vote requests have not been sent yet, because this member's own vote is not durable.
             // Starting another term would not be faster.
-            RaftRole::Candidate if self.votes.iter().all(|(voter, _)| *voter != self.id) => {
-                self.await_leader(out);
-            }
+            RaftRole::Candidate if !self.votes.contains_key(&self.id) => self.await_leader(out),
             // The timer keeps running, because a later membership may let this member campaign.
             _ if !self.may_campaign() => self.await_leader(out),
             // A lease forbids any vote, including a candidate's vote for itself.
-            _ if self.is_leased(None) => self.campaign_after(self.lease_promise.end(), out),
+            _ if self.is_leased(None) => {
+                self.campaign_after(self.lease_promise.until.max(self.lease_promise.forgotten_until), out);
+            }
             _ if self.settings.pre_vote => self.ask_for_pre_votes(out),
             _ => self.campaign(None, out),
         }
@@ -155,8 +152,7 @@ impl Raft {
         for voter in self.other_voters() {
             out.send(voter, message.clone());
         }
-        let pause = self.backoff();
-        self.set(RaftTimer::Election, self.now + pause, out);
+        self.campaign_after_backoff(out);
         // Answers to earlier requests for pre-votes are out of date (raft-rs#83).
         self.votes.clear();
         // Count this member's own pre-vote last: a sole voter wins at once, and its campaign resets the timer.
@@ -219,30 +215,24 @@ impl Raft {
         // Wait between half an election timeout and a whole one. The wait grows with each attempt, because disks and
         // links may be slow.
         let half = self.settings.election_timeout.as_nanos() as u64 / 2;
-        let wait = (half + self.random.below(half)) << self.attempts.min(3);
-        self.set(RaftTimer::Election, self.now + Duration::from_nanos(wait), out);
+        let wait = (half + self.timers.random.below(half)) << self.attempts.min(3);
+        self.timers.set(RaftTimer::Election, self.now + Duration::from_nanos(wait), out);
     }
 
-    /// Extends a candidate's wait to twice the time that its own disk took to store the vote, because the voters' disks
-    /// may be just as slow. The extension is capped for two reasons. A long delay, such as from a full disk, says
-    /// nothing about the other disks. And if only this candidate can win, the whole cluster waits with it.
+    /// Gives the voters more time to answer if this candidate's disk was slow, because their disks may be just as slow.
+    /// The candidate waits at least twice as long as it needed to store its own vote.
+    ///
+    /// The wait is capped for two reasons. A very long write, such as to a full disk, says nothing about the other
+    /// disks. And if only this candidate can win, the whole cluster has no leader while it waits.
     pub(super) fn wait_for_slow_disks(&mut self, out: &mut Outbox<Self>) {
-        // The member's own vote has just won the election, so there is nothing to wait for.
+        // If this member's own vote has completed the quorum, it already leads and needs no more answers.
         if self.role == RaftRole::Leader {
             return;
         }
         self.vote_stored_in = (self.now - self.campaigns_since).min(self.settings.election_timeout * 2);
         let answered_by = self.now + self.vote_round();
-        if self.role == RaftRole::Candidate && self.due(RaftTimer::Election) < answered_by {
-            self.set(RaftTimer::Election, answered_by, out);
-        }
-    }
-
-    pub(super) fn vote_answered(&mut self, from: NodeId, term: Term, granted: bool, out: &mut Outbox<Self>) {
-        if term > self.hard.term {
-            self.become_follower(term, None, out);
-        } else if term == self.hard.term {
-            self.count_vote(from, granted, out);
+        if self.role == RaftRole::Candidate && self.timers.due(RaftTimer::Election) < answered_by {
+            self.timers.set(RaftTimer::Election, answered_by, out);
         }
     }
 
@@ -264,28 +254,22 @@ impl Raft {
                 // The vote is split: campaign again soon, not after a whole timeout.
                 self.lost_term = self.hard.term;
                 self.attempts += 1;
-                let pause = self.backoff();
-                self.set(RaftTimer::Election, self.now + pause, out);
+                self.campaign_after_backoff(out);
             }
         }
     }
 
     fn note_vote(&mut self, from: NodeId, granted: bool) {
-        match self.votes.iter_mut().find(|(voter, _)| *voter == from) {
-            // Keep a grant: a refusal that arrives after it is a late answer to an earlier request.
-            Some((_, vote)) => *vote |= granted,
-            None => self.votes.push((from, granted)),
-        }
+        // Keep a grant: a refusal that arrives after it is a late answer to an earlier request.
+        *self.votes.entry(from).or_default() |= granted;
     }
 
     /// Returns the result of the vote so far. Members that seem to be gone count as refusals. For example, if one of
     /// three members is dead and the other two have voted for themselves, the vote is split, and there is no need to
     /// wait for the dead member.
     fn vote_result(&self) -> VoteStatus {
-        let answered =
-            |voter| self.votes.iter().find(|(from, _)| *from == voter).map(|(_, granted)| *granted);
-        let answer = |voter| answered(voter).or_else(|| self.suspected.contains(&voter).then_some(false));
-        self.membership().vote(answer)
+        let assumed = |voter| self.suspected.contains(&voter).then_some(false);
+        self.membership().vote(|voter| self.votes.get(&voter).copied().or_else(|| assumed(voter)))
     }
 
     /// Whether this member ignores `candidate` because it has recently heard from a leader, or is the leader.
@@ -307,8 +291,8 @@ impl Raft {
     /// granted up to that term and round are ignored.
     fn is_leased(&self, transfer: Option<(Term, Round)>) -> bool {
         let LeasePromise { until, given, forgotten_until } = self.lease_promise;
-        // A lease granted after the transfer's round still applies: the later round shows that the leader has
-        // aborted the transfer and relies on its leases again.
+        // A lease from a later heartbeat round than the transfer's still applies. The leader begins a new round only
+        // after it has aborted the transfer, and it then relies on its leases again.
         self.now < forgotten_until || self.now < until && transfer.is_none_or(|ended| given > ended)
     }
 
@@ -328,9 +312,9 @@ impl Raft {
             && !self.is_leased(None);
         if granted {
             self.yield_to_candidate(term, out);
-            // Two members that request pre-votes from each other at the same time would both campaign, and split the
-            // vote. So one of them yields. It does so only once per term, because the other member may be unable to
-            // receive answers and keep asking forever.
+            // If two members ask each other for pre-votes at the same time, both would campaign and split the vote.
+            // So the one with the older log, or else the lower id, gives up. It gives up only once per term, because
+            // the other member may be unable to receive answers, and would then keep asking forever.
             if self.role == RaftRole::PreCandidate
                 && term > self.pre_voted
                 && (last, from) > (self.log.last(), self.id)
@@ -346,17 +330,17 @@ impl Raft {
         out.send(from, RaftMessage::PreVote { term, granted });
     }
 
-    /// Postpones this member's own campaign, so that another candidate for `term` can go first. Only the
-    /// first request for that term adds extra time for slow disks. Otherwise a candidate that receives no
-    /// answers and keeps asking would block all other elections for as long as the members believe their
-    /// disks to be slow.
+    /// Postpones this member's own campaign, so that another candidate for `term` can go first.
+    ///
+    /// Only the first pre-vote request for `term` adds the time that slow disks need. A candidate that receives no
+    /// answers keeps asking, and with that long a pause after each request, no other member could ever campaign.
     fn yield_to_candidate(&mut self, term: Term, out: &mut Outbox<Self>) {
         let mut pause = self.backoff();
         if term <= self.pre_voted && !mutant!(self, EveryPreVoteCountsAsAnElection) {
             pause -= self.vote_round();
         }
-        if self.role != RaftRole::Leader && self.due(RaftTimer::Election) < self.now + pause {
-            self.set(RaftTimer::Election, self.now + pause, out);
+        if self.role != RaftRole::Leader && self.timers.due(RaftTimer::Election) < self.now + pause {
+            self.timers.set(RaftTimer::Election, self.now + pause, out);
         }
     }
 
@@ -373,10 +357,10 @@ impl Raft {
             out.send(from, RaftMessage::Vote { term: self.hard.term, granted: false });
             return;
         }
-        // If this member hears from a leader, it neither answers the request nor adopts the term, so that a
-        // removed or partitioned member cannot depose a working leader (§4.2.3). The exception is a candidate
-        // to which this member granted a pre-vote for this term. A quorum allowed that candidate to start the
-        // term, so the leader is already deposed, even if this member has heard from it since.
+        // While this member hears from a leader, it ignores vote requests and their terms. That keeps a removed or
+        // partitioned member from deposing a working leader (§4.2.3). There are two exceptions: a leadership
+        // transfer, and a term for which this member has granted a pre-vote. In the second case, a quorum has let
+        // the candidate start the term, so the leader is already deposed, even if this member still hears from it.
         let wanted = transfer.is_some() || self.pre_voted == term && !mutant!(self, PreVoteIsForgotten);
         if self.is_leased(transfer) || !wanted && self.is_sticky(from) {
             return;
@@ -390,8 +374,9 @@ impl Raft {
         // The election restriction (§3.6.1): each committed entry is stored on a majority of the voters, and
         // those voters refuse a candidate that lacks the entry.
         let granted = free && last >= self.log.last().max(self.lost);
+        let vote = RaftMessage::Vote { term, granted };
         if !granted {
-            out.send(from, RaftMessage::Vote { term, granted });
+            out.send(from, vote);
             return;
         }
         // Answers to this member's own requests no longer count, because it votes for another candidate.
@@ -402,13 +387,13 @@ impl Raft {
         // The vote is sent only once it is durable. Otherwise this member could vote again after a crash, and
         // the term could have two leaders (§3.8).
         if mutant!(self, VoteBeforeItsRecord) {
-            out.send(from, RaftMessage::Vote { term, granted });
+            out.send(from, vote);
         } else {
-            out.send_after_sync(from, RaftMessage::Vote { term, granted });
+            out.send_after_sync(from, vote);
         }
         // Wait twice as long as usual, because a slow disk may delay this vote on its way to the candidate.
         let wait = self.election_wait() * 2;
-        self.set(RaftTimer::Election, self.now + wait, out);
+        self.timers.set(RaftTimer::Election, self.now + wait, out);
     }
 
     /// Returns whether `from` is accepted as the leader of `term`. A leader of an earlier term is told the
@@ -448,7 +433,7 @@ impl Raft {
         self.last_contact = Some(self.now);
         // Keep the current deadline while it is at least `election_wait_min` away, so that most appends need
         // neither a new random timeout nor a new timer.
-        if self.due(RaftTimer::Election) < self.now + self.election_wait_min {
+        if self.timers.due(RaftTimer::Election) < self.now + self.election_wait_min {
             self.await_leader(out);
         }
     }

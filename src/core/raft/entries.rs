@@ -35,12 +35,6 @@ impl fmt::Debug for Position {
     }
 }
 
-impl fmt::Display for Position {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.term, self.index)
-    }
-}
-
 /// Commands that are stored contiguously in a shared buffer, each preceded by its length (u32,
 /// little-endian).
 #[derive(Clone, PartialEq, Eq, Hash)]
@@ -138,9 +132,7 @@ impl CommandBatch {
         if from == 0 && to == self.len() {
             return self.clone();
         }
-        let start = self.offset(from);
-        let end = if to == self.len() { self.bytes.len() } else { self.offset(to) };
-        Self { bytes: self.bytes.slice(start..end), count: (to - from) as u32 }
+        Self { bytes: self.bytes.slice(self.offset(from)..self.offset(to)), count: (to - from) as u32 }
     }
 
     /// Returns how many leading commands fit into `bytes` bytes when encoded.
@@ -148,12 +140,10 @@ impl CommandBatch {
         if self.bytes.len() <= bytes {
             return self.len();
         }
-        let mut left = bytes;
+        let mut size = 0;
         let fits = move |command: &&[u8]| {
-            let size = PREFIX + command.len();
-            let fits = size <= left;
-            left = left.saturating_sub(size);
-            fits
+            size += PREFIX + command.len();
+            size <= bytes
         };
         self.iter().take_while(fits).count()
     }
@@ -263,7 +253,7 @@ impl Run {
         match &self.payload {
             RunPayload::Blank => 1,
             RunPayload::Membership(membership) => 16 * membership.len().max(1),
-            // The sizes of a run's slices add up to the size of the whole run, so byte counts never drift.
+            // Add no overhead per run. Splitting a run then keeps the total size, so running totals stay exact.
             RunPayload::Commands(batch) => batch.bytes().len(),
         }
     }
@@ -288,20 +278,6 @@ impl Run {
             other => other.clone(),
         };
         Self { term: self.term, first: from, payload }
-    }
-}
-
-impl fmt::Debug for Run {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}/{}", self.term, self.first)?;
-        if self.len() > 1 {
-            write!(f, "..{}", self.last())?;
-        }
-        match &self.payload {
-            RunPayload::Blank => f.write_str(" blank"),
-            RunPayload::Membership(membership) => write!(f, " {membership:?}"),
-            RunPayload::Commands(batch) => write!(f, " {batch:?}"),
-        }
     }
 }
 

@@ -23,13 +23,17 @@ impl Raft {
     ) {
         // The consistency check of §3.5: if this entry matches, so do all entries before it.
         let agrees = self.has(previous);
-        // `matched` is the index that this member acknowledged earlier. If the log lacks it, the disk has lost entries.
+        // This member has acknowledged all entries up to `matched`. If one is missing now, the disk has lost it.
         let has_lost = matched > self.log.last().index || !agrees && matched >= previous.index;
         if has_lost && !mutant!(self, LostEntriesAreForgotten) {
             self.lost = self.lost.max(Position { term: self.hard.term, index: matched });
         }
         if !agrees {
-            self.reject(from, previous, joined, beat, out);
+            // The hint is the last entry at which the logs may agree. It lets the leader skip whole terms, instead of
+            // going back one entry for each rejection.
+            let hint = self.log.agreement(previous.index, previous.term).unwrap_or_else(|| self.log.base());
+            let term = self.hard.term;
+            out.send(from, RaftMessage::Rejected { term, previous: previous.index, hint, joined, beat });
             return;
         }
         if let Some(beat) = beat {
@@ -45,14 +49,14 @@ impl Raft {
         #[cfg(feature = "mutants")]
         if mutant!(self, TruncationBelowCommit) && end < self.log.last().index && end >= self.log.base().index
         {
-            self.truncate(end + 1);
+            self.log.truncate(end + 1);
             self.commit = self.commit.min(end);
         }
         if !entries.is_empty() && !self.take(entries, out) {
             return;
         }
-        // The commit index must not pass the end of these entries, because beyond them this log may differ from the
-        // leader's committed log (etcd#14143).
+        // Commit only up to the last entry of this append. Later entries of this log have not been checked against
+        // the leader's log, and may differ from it (etcd#14143).
         let known = if mutant!(self, CommitBeyondALostTail) { self.log.last().index } else { end };
         self.commit = self.commit.max(commit.min(known));
         if asks {
@@ -99,24 +103,6 @@ impl Raft {
         entry.index <= self.commit || self.log.term_at(entry.index) == Some(entry.term)
     }
 
-    /// Rejects an append. The hint names the last entry at which the logs may agree, that is, the last entry up to
-    /// `previous` whose term is not later than the term of `previous`.
-    fn reject(
-        &self,
-        to: NodeId,
-        previous: Position,
-        joined: Index,
-        beat: Option<Heartbeat>,
-        out: &mut Outbox<Self>,
-    ) {
-        // With a hint the leader skips whole terms, instead of going back one entry for each rejection.
-        let hint = self.log.agreement(previous.index, previous.term).unwrap_or_else(|| self.log.base());
-        out.send(
-            to,
-            RaftMessage::Rejected { term: self.hard.term, previous: previous.index, hint, joined, beat },
-        );
-    }
-
     /// Appends the new entries. Truncates the log only where a term differs, and never removes a committed
     /// entry (nebula PR 2483). Returns false if the entries contradict committed ones.
     fn take(&mut self, entries: Entries, out: &mut Outbox<Self>) -> bool {
@@ -130,11 +116,10 @@ impl Raft {
                 return false; // contradicts committed entries, which no correct leader does
             }
             if from <= self.log.last().index {
-                changed |= self.truncate(from);
+                changed |= self.log.truncate(from);
             }
             let run = if from == run.first { run } else { Arc::new(run.slice(from, run.last())) };
-            changed |= self.note_membership(&run);
-            self.log.append(Arc::clone(&run));
+            changed |= self.log.append(Arc::clone(&run));
             fresh.push(run);
         }
         if changed {

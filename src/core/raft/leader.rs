@@ -56,7 +56,7 @@ impl Raft {
         self.leader = Some(self.id);
         self.attempts = 0;
         self.votes.clear();
-        self.unset(RaftTimer::Election);
+        self.timers.unset(RaftTimer::Election);
         // Proposals from this member's earlier terms as leader may still be committed. They are kept in a
         // separate list, because their indexes are not ordered relative to those of new proposals.
         self.earlier_proposals.extend(self.pending.drain(..));
@@ -80,9 +80,9 @@ impl Raft {
         // leader appends one at once.
         self.append_entry(RunPayload::Blank, out);
         // The first check comes after a whole timeout, so that the peers have time to answer.
-        self.set(RaftTimer::Quorum, self.now + self.settings.election_timeout, out);
+        self.timers.set(RaftTimer::Quorum, self.now + self.settings.election_timeout, out);
         self.send_heartbeats(out);
-        // These reads waited for a leader. They need the new `term_start`, so they come last.
+        // Queue the reads that were waiting for a leader. This must follow the update of `term_start`, which they use.
         for read in std::mem::take(&mut self.local_reads) {
             self.gather_read(ReadOrigin::Local(read));
         }
@@ -91,7 +91,7 @@ impl Raft {
     /// Adapts the tracked peers to the membership: keeps the progress of remaining members and starts to
     /// track new members.
     pub(super) fn sync_peers(&mut self) {
-        let (joined, membership) = self.membership_entry().clone();
+        let (joined, membership) = self.log.membership().clone();
         self.peers.retain(|peer| membership.contains(peer.id));
         // Assume at first that a new peer has all entries of earlier terms. If it does not, its rejection
         // tells the leader how far to go back (§3.5).
@@ -117,18 +117,19 @@ impl Raft {
             out.answer(id, Err(RaftError::Unknown));
         }
         if mutant!(self, TransferOutlivesItsTerm) {
-            self.unset(RaftTimer::Transfer);
+            self.timers.unset(RaftTimer::Transfer);
         } else if let Some(Transfer { request: Some(id), .. }) = self.transfer.take() {
             // The outcome of the transfer is known once the next leader is known.
             self.transfer_request = Some(id);
         }
-        // A read changes nothing, so it need not fail: the next leader can confirm it.
-        self.reads_to_local();
+        // Keep the reads of this member's own clients, because the next leader can confirm them. Drop the reads of
+        // followers, which ask the next leader themselves.
+        self.local_reads.extend(self.reads.drain(..).filter_map(|read| read.local()));
         self.peers.clear();
-        // This must come after the peers are cleared, because snapshot transfers to peers keep older snapshots in use.
+        // Clear `peers` first: an older snapshot is not discarded while a peer is receiving it.
         self.discard_unused(out);
-        self.unset(RaftTimer::Heartbeat);
-        self.unset(RaftTimer::Quorum);
+        self.timers.unset(RaftTimer::Heartbeat);
+        self.timers.unset(RaftTimer::Quorum);
     }
 
     pub(super) fn peer_at(&self, id: NodeId) -> Option<usize> {
@@ -225,8 +226,7 @@ impl Raft {
         let run = Arc::new(Run { term: self.hard.term, first: self.log.last().index + 1, payload });
         self.uncommitted_bytes += run.bytes();
         // A new membership determines the quorum as soon as it is appended, before it is committed (§4.1).
-        let changed = self.note_membership(&run);
-        self.log.append(Arc::clone(&run));
+        let changed = self.log.append(Arc::clone(&run));
         out.persist(RaftRecord::Append(Entries::one(run)));
         if changed {
             self.sync_peers();
@@ -327,38 +327,23 @@ impl Raft {
         } else {
             Entries::new()
         };
-        let sent = entries.last().map(|last| (last.index, entries.bytes()));
-        let message = RaftMessage::Append {
-            term: self.hard.term,
-            previous,
-            commit: self.commit,
-            matched: peer.matched,
-            joined: peer.joined,
-            beat,
-            entries,
-        };
-        out.send(peer.id, message);
         let peer = &mut self.peers[at];
-        peer.commit_sent = self.commit;
-        match sent {
-            Some((last, bytes)) => peer.sent(last, bytes),
-            // An empty append also counts as a probe, and only one probe may be in flight at a time.
-            None if matches!(peer.stage, ProgressState::Probe { .. }) => {
-                peer.stage = ProgressState::Probe { sent: true }
-            }
-            None => {}
-        }
+        peer.sent(&entries, self.commit);
+        let (term, commit, matched, joined) = (self.hard.term, self.commit, peer.matched, peer.joined);
+        out.send(peer.id, RaftMessage::Append { term, previous, commit, matched, joined, beat, entries });
         true
     }
 
     /// Sends a heartbeat to all members, which shows that the leader is alive and checks that they still
     /// follow it.
     pub(super) fn send_heartbeats(&mut self, out: &mut Outbox<Self>) {
-        self.set(RaftTimer::Heartbeat, self.now + self.settings.heartbeat_interval, out);
+        self.timers.set(RaftTimer::Heartbeat, self.now + self.settings.heartbeat_interval, out);
         self.forget_slow_vote();
-        // No new round begins while the target of a transfer may campaign, because leases granted in that round would
-        // keep the voters from voting for the target.
-        if !self.repeat_timeout_now(out) {
+        if let Some(Transfer { to, sent_timeout_now: true, .. }) = self.transfer {
+            // Repeat `TimeoutNow`, in case it was lost. Begin no new round, because the leases of a new round would
+            // keep the voters from voting for the transfer's target.
+            out.send(to, RaftMessage::TimeoutNow { term: self.hard.term, round: self.round });
+        } else {
             self.round += 1;
         }
         for at in 0..self.peers.len() {
@@ -375,9 +360,11 @@ impl Raft {
         }
     }
 
-    /// Sends a heartbeat to one peer. Normally the heartbeat is an append that names the last entry sent, so the answer
-    /// shows whether that entry has arrived. A peer that needs a snapshot gets a *bare* append instead, which names no
-    /// entry. A peer with many bytes in flight gets both, because the bare append may overtake those bytes.
+    /// Sends a heartbeat to one peer.
+    ///
+    /// Normally this is an append whose `previous` is the last entry sent, so the answer shows whether that entry has
+    /// arrived. A peer that needs a snapshot gets a *bare* heartbeat instead: an append whose `previous` is index 0.
+    /// A peer with many bytes in flight gets both kinds, because a bare heartbeat may overtake those bytes.
     fn send_beat(&mut self, at: usize, beat: Heartbeat, out: &mut Outbox<Self>) {
         let peer = &self.peers[at];
         let in_reach =
@@ -385,8 +372,8 @@ impl Raft {
         if in_reach {
             // The first probe carries entries, in the hope that the logs agree; repeated probes carry none.
             let first = peer.stage == ProgressState::Probe { sent: false };
-            // A bare heartbeat also tells a peer that it has lost entries. The peer forgets this when it
-            // restarts, so the leader repeats it until the entries are replicated again.
+            // A bare heartbeat carries `acknowledged`, from which a peer learns that its disk has lost entries. The
+            // peer forgets that when it restarts, so keep sending bare heartbeats until it has the entries again.
             if peer.in_flight_bytes() >= LARGE || peer.matched < peer.acknowledged {
                 self.send_bare_beat(at, beat, out);
             }
@@ -394,8 +381,8 @@ impl Raft {
             return;
         }
         if peer.stage == ProgressState::Replicate {
-            // The entries in flight may be lost. The leader cannot check that with an append, because the
-            // entries that it would need are compacted. So the peer gets the snapshot once it answers.
+            // The entries in flight may be lost. An append cannot check that, because its `previous` entry has been
+            // compacted. So switch to probing, which sends the peer a snapshot once it answers.
             let peer = &mut self.peers[at];
             peer.probe(peer.next);
             peer.stage = ProgressState::Probe { sent: true };
@@ -403,7 +390,7 @@ impl Raft {
         self.send_bare_beat(at, beat, out);
     }
 
-    /// Sends a heartbeat that names no entry.
+    /// Sends a bare heartbeat: an empty append whose `previous` is index 0.
     fn send_bare_beat(&self, at: usize, beat: Heartbeat, out: &mut Outbox<Self>) {
         let peer = &self.peers[at];
         let (term, matched, joined) = (self.hard.term, peer.acknowledged, peer.joined);
@@ -461,8 +448,8 @@ impl Raft {
         peer.matched = peer.matched.min(hint.index);
         // Entries of a later term than the hint's cannot match, so whole terms are skipped at once.
         let agreement = self.log.agreement(hint.index.min(previous.saturating_sub(1)), hint.term);
-        // If the logs can agree only before the log's base, probe there. `send_append` then finds no previous
-        // entry, and starts a snapshot instead.
+        // `None` means that the logs can agree only at compacted entries. In that case probe at the base, so that
+        // `send_append` finds no previous entry and sends a snapshot instead.
         let next = agreement.map_or_else(|| self.log.base().index, |position| position.index + 1);
         peer.probe(next);
     }
@@ -513,12 +500,12 @@ impl Raft {
         // Reset even without check-quorum: snapshots and the choice of a successor use these flags, too.
         self.peers.iter_mut().for_each(|peer| peer.active = false);
         if self.settings.check_quorum && !followed {
-            // Keep the current term: this member cannot win an election now, and a new term would only
-            // disturb the others.
+            // Step down without starting a new term. This member cannot win an election now, so a new term would
+            // only disturb the others.
             self.become_follower(self.hard.term, None, out);
             return;
         }
-        self.set(RaftTimer::Quorum, self.now + self.settings.election_timeout, out);
+        self.timers.set(RaftTimer::Quorum, self.now + self.settings.election_timeout, out);
         self.transfer_if_disk_stalls(out);
     }
 
@@ -549,8 +536,8 @@ impl Raft {
         }
     }
 
-    /// Transfers leadership if the local disk has not confirmed a write for an election timeout, although a majority
-    /// has stored those entries. Without that majority, all disks may be slow, and another leader would do no better.
+    /// Transfers leadership if the local disk has not confirmed a write for an election timeout. A majority must have
+    /// stored the same entries by then. Otherwise all disks may be slow, and another leader would do no better.
     fn transfer_if_disk_stalls(&mut self, out: &mut Outbox<Self>) {
         let timeout = self.settings.election_timeout;
         let stalled = self

@@ -3,10 +3,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use super::{Entries, Index, Position, Run, Term};
+use super::{Entries, Index, Membership, Position, Run, RunPayload, Term};
 
-/// The stride, in runs, beyond which the backward search turns into a binary search.
+/// [`Log::run_at`] searches backwards in growing steps. Beyond a step of this many runs, it uses a binary search.
 const STRIDE_MAX: usize = 8;
+
+/// A membership, with the index of the entry that set it.
+pub(super) type MembershipEntry = (Index, Arc<Membership>);
 
 /// The entries after `base`. The entries through `base` are applied.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -15,6 +18,10 @@ pub(super) struct Log {
     last: Position,
     runs: VecDeque<Arc<Run>>,
     bytes: usize,
+    /// The membership in effect at `base`.
+    base_membership: MembershipEntry,
+    /// The memberships in `runs`, in order.
+    memberships: VecDeque<MembershipEntry>,
 }
 
 impl Log {
@@ -37,6 +44,27 @@ impl Log {
     /// The size of the entries, in bytes.
     pub(super) const fn bytes(&self) -> usize {
         self.bytes
+    }
+
+    /// The effective membership. A membership takes effect as soon as it is in the log (thesis §4.1).
+    pub(super) fn membership(&self) -> &MembershipEntry {
+        self.memberships.back().unwrap_or(&self.base_membership)
+    }
+
+    /// All memberships, from the effective one back to the one at the base.
+    pub(super) fn memberships(&self) -> impl Iterator<Item = &MembershipEntry> {
+        self.memberships.iter().rev().chain([&self.base_membership])
+    }
+
+    /// Returns the membership that was effective at `index`.
+    pub(super) fn membership_at(&self, index: Index) -> MembershipEntry {
+        self.memberships().find(|(at, _)| *at <= index).unwrap_or(&self.base_membership).clone()
+    }
+
+    /// Replaces all memberships by that of a snapshot or a checkpoint.
+    pub(super) fn reset_membership(&mut self, membership: MembershipEntry) {
+        self.base_membership = membership;
+        self.memberships.clear();
     }
 
     /// Returns the position in `runs` of the run that holds `index`.
@@ -79,17 +107,26 @@ impl Log {
         self.term_at(index).map(|term| Position { term, index })
     }
 
-    /// Appends a run, which must start right after the last entry.
+    /// Appends a run, which must start right after the last entry. Returns whether it sets a membership.
     #[inline]
-    pub(super) fn append(&mut self, run: Arc<Run>) {
+    pub(super) fn append(&mut self, run: Arc<Run>) -> bool {
         debug_assert_eq!(run.first, self.last.index + 1);
         self.last = Position { term: run.term, index: run.last() };
         self.bytes += run.bytes();
+        let sets_membership = matches!(run.payload, RunPayload::Membership(_));
+        if let RunPayload::Membership(membership) = &run.payload {
+            self.memberships.push_back((run.first, Arc::clone(membership)));
+        }
         self.runs.push_back(run);
+        sets_membership
     }
 
-    /// Removes the entry at `from` and all after it.
-    pub(super) fn truncate(&mut self, from: Index) {
+    /// Removes the entry at `from` and all after it. Returns whether a membership was among them, in which case an
+    /// earlier membership is in effect again (§4.1).
+    pub(super) fn truncate(&mut self, from: Index) -> bool {
+        if from > self.last.index {
+            return false;
+        }
         while let Some(run) = self.runs.pop_back() {
             self.bytes -= run.bytes();
             if run.first < from {
@@ -102,6 +139,9 @@ impl Log {
             }
         }
         self.last = self.runs.back().map_or(self.base, |run| Position { term: run.term, index: run.last() });
+        let before = self.memberships.len();
+        self.memberships.retain(|(index, _)| *index < from);
+        self.memberships.len() < before
     }
 
     /// Removes the entries through `through`, which becomes the base.
@@ -118,11 +158,12 @@ impl Log {
         }
         // The base keeps its term, for the consistency check of the first entry after it (chapter 5).
         self.base = base;
+        self.forget_memberships();
     }
 
     /// Removes runs from the front, none beyond `through`, until the rest takes at most `bytes` bytes.
     pub(super) fn shrink(&mut self, through: Index, bytes: usize) {
-        // Whole runs only: a slice would keep the run's buffer in memory anyway.
+        // Remove whole runs only. Removing part of a run would free nothing, because the rest shares its buffer.
         while let Some(run) = self.runs.front()
             && self.bytes > bytes
             && run.last() <= through
@@ -130,6 +171,14 @@ impl Log {
             self.base = Position { term: run.term, index: run.last() };
             self.bytes -= run.bytes();
             self.runs.pop_front();
+        }
+        self.forget_memberships();
+    }
+
+    /// Forgets the memberships before the one in effect at the base.
+    fn forget_memberships(&mut self) {
+        while self.memberships.front().is_some_and(|(index, _)| *index <= self.base.index) {
+            self.base_membership = self.memberships.pop_front().unwrap_or_default();
         }
     }
 
@@ -177,8 +226,8 @@ impl Log {
         entries
     }
 
-    /// Returns the last entry at or before `index` whose term is at most `term`. This is the last entry where this log
-    /// may agree with a log that has `term` at `index`. Returns `None` if that entry is before the base.
+    /// Returns the last entry where this log may agree with another log, which has `term` at `index`. That is the last
+    /// entry up to `index` whose term is at most `term`. Returns `None` if that entry is before the base.
     pub(super) fn agreement(&self, index: Index, term: Term) -> Option<Position> {
         if index < self.base.index {
             return None;

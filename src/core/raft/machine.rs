@@ -1,7 +1,7 @@
 //! The Raft state machine: its state, its protocol methods, its terms and its timers. The sibling modules
 //! implement each role.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -32,12 +32,12 @@ const INDEX_LIMIT: u64 = 1 << 62;
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A member of a Raft group.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Raft {
     pub(super) id: NodeId,
     pub(super) settings: RaftSettings,
-    pub(super) random: Random,
     pub(super) now: Instant,
+    pub(super) timers: RaftTimers,
     halted: Option<&'static str>,
 
     // Persistent state, which the write-ahead log holds.
@@ -45,9 +45,6 @@ pub struct Raft {
     /// Whether `hard` has changed and is not yet in the outbox.
     hard_changed: bool,
     pub(super) log: Log,
-    /// The memberships, each with the index of the entry that set it. The first is the membership at the log's base,
-    /// and the last is the effective membership.
-    pub(super) memberships: VecDeque<(Index, Arc<Membership>)>,
     pub(super) snapshot: Option<Arc<Snapshot>>,
     /// Older snapshots that are still being sent to a follower.
     pub(super) older_snapshots: Vec<Arc<Snapshot>>,
@@ -61,16 +58,11 @@ pub struct Raft {
     pub(super) last_applied: Index,
     /// The size of the delivered entries that no snapshot covers, in bytes.
     delivered_bytes: usize,
-    /// When the application was last asked for a snapshot, and the applied index when it was first asked for
-    /// that snapshot. `None` if no request is outstanding.
+    /// The unanswered request to the application for a snapshot, if any: the time when the request was last
+    /// repeated, and the applied index when it was first made.
     pub(super) snapshot_asked: Option<(Instant, Index)>,
     /// Whether a follower needs a snapshot that is newer than the latest one.
     pub(super) snapshot_needed: bool,
-
-    /// `due` holds each timer's deadline. `alarm` holds the time at which the driver will fire the timer, which is
-    /// earlier than `due` if the timer has since been postponed.
-    due: [Instant; TIMERS],
-    alarm: [Instant; TIMERS],
 
     // Elections.
     /// When the leader was last heard from; `None` after evidence that the leader is gone.
@@ -79,7 +71,7 @@ pub struct Raft {
     /// The latest term for which this member has given a pre-vote.
     pub(super) pre_voted: Term,
     /// The answers that the candidate or pre-candidate has received.
-    pub(super) votes: Vec<(NodeId, bool)>,
+    pub(super) votes: BTreeMap<NodeId, bool>,
     /// Members whose process seems to be gone. The suspicion may be wrong, and lasts until the member is
     /// heard from again.
     pub(super) suspected: Vec<NodeId>,
@@ -96,12 +88,11 @@ pub struct Raft {
     pub(super) election_wait_min: Duration,
 
     // Follower state.
-    /// The append to acknowledge at the end of this batch of inputs: the last matching index, and the
-    /// leader's `joined` index.
+    /// The `matched` and `joined` fields of the [`RaftMessage::Appended`] to send at the end of this batch of inputs.
     pub(super) acknowledge: Option<(Index, Index)>,
     pub(super) installing: Option<ArrivingSnapshot>,
-    /// If the disk has lost acknowledged entries, this holds the leader's term and the acknowledged index. This member
-    /// then refuses to vote for any candidate (itself included) whose log ends before this position.
+    /// Set if the disk has lost acknowledged entries: the leader's term, and the last acknowledged index. This member
+    /// then votes for no candidate whose log ends before this position, not even for itself.
     pub(super) lost: Position,
 
     // Leader state.
@@ -122,8 +113,8 @@ pub struct Raft {
     /// Proposals from earlier terms in which this member led. The log will decide their outcome.
     pub(super) earlier_proposals: Vec<PendingProposal>,
     pub(super) change: Option<(RequestId, Instant)>,
-    /// The requested membership changes that are deferred until their new voters have caught up as learners.
-    /// Changes are deferred if a quorum may depend on the new voters.
+    /// Membership changes that wait until their new voters have caught up as learners. A change waits here if the
+    /// new membership could not form a quorum without the new voters.
     pub(super) deferred_changes: Vec<MembershipChange>,
     pub(super) transfer: Option<Transfer>,
     /// The request for a leadership transfer, which is answered once the next leader is known.
@@ -140,8 +131,6 @@ pub struct Raft {
     pub(super) local_reads: Vec<LocalRead>,
     pub(super) forwarded_reads: FollowerReads,
 }
-
-const TIMERS: usize = 5;
 
 /// A summary of a member's state.
 #[derive(Clone, Debug, PartialEq, Dataclass)]
@@ -171,62 +160,8 @@ impl Raft {
     /// Creates a member. All members of a cluster should have the same settings.
     pub fn new(id: NodeId, settings: RaftSettings) -> Result<Self, InvalidSetting> {
         settings.check()?;
-        Ok(Self {
-            id,
-            settings,
-            random: Random::new(id.0),
-            now: Instant::ZERO,
-            halted: None,
-            hard: HardState::default(),
-            hard_changed: false,
-            log: Log::default(),
-            memberships: VecDeque::from([(0, Arc::default())]),
-            snapshot: None,
-            older_snapshots: Vec::new(),
-            role: RaftRole::Follower,
-            leader: None,
-            announced_role: (RaftRole::Follower, 0, None),
-            commit: 0,
-            last_applied: 0,
-            delivered_bytes: 0,
-            snapshot_asked: None,
-            snapshot_needed: false,
-            due: [Instant::NEVER; TIMERS],
-            alarm: [Instant::NEVER; TIMERS],
-            last_contact: None,
-            lease_promise: LeasePromise::default(),
-            pre_voted: 0,
-            votes: Vec::new(),
-            suspected: Vec::new(),
-            lost_term: 0,
-            attempts: 0,
-            campaigns_since: Instant::ZERO,
-            vote_stored_in: Duration::ZERO,
-            election_wait_min: Duration::ZERO,
-            acknowledge: None,
-            installing: None,
-            lost: Position::default(),
-            peers: Vec::new(),
-            term_start: 0,
-            stored: 0,
-            storing: 0,
-            storing_since: None,
-            uncommitted_bytes: 0,
-            proposal_batch: Vec::new(),
-            gathered_bytes: 0,
-            pending: VecDeque::new(),
-            earlier_proposals: Vec::new(),
-            change: None,
-            deferred_changes: Vec::new(),
-            transfer: None,
-            transfer_request: None,
-            round: 0,
-            lease_floor: 0,
-            reads: VecDeque::new(),
-            confirmed_round: 0,
-            local_reads: Vec::new(),
-            forwarded_reads: FollowerReads::default(),
-        })
+        let timers = RaftTimers { random: Random::new(id.0), ..RaftTimers::default() };
+        Ok(Self { id, settings, timers, ..Self::default() })
     }
 
     /// The member's id.
@@ -242,11 +177,6 @@ impl Raft {
     /// The member's term.
     pub const fn term(&self) -> Term {
         self.hard.term
-    }
-
-    /// The member's term and vote.
-    pub const fn hard_state(&self) -> HardState {
-        self.hard
     }
 
     /// The member's role.
@@ -286,12 +216,7 @@ impl Raft {
 
     /// The effective membership, which is the last one in the log.
     pub fn membership(&self) -> &Arc<Membership> {
-        &self.membership_entry().1
-    }
-
-    /// The effective membership, with the index of the entry that set it.
-    pub fn membership_entry(&self) -> &(Index, Arc<Membership>) {
-        self.memberships.back().expect("the base's membership at least")
+        &self.log.membership().1
     }
 
     /// The latest snapshot.
@@ -347,10 +272,12 @@ impl Protocol for Raft {
 
     fn start(&mut self, now: Instant, mut random: Random, records: Vec<RaftRecord>, out: &mut Outbox<Self>) {
         self.now = now;
-        // The answer to a read from before a restart may still be in flight. That answer must not match any new token,
-        // because its index may be older than a write that has since finished.
-        self.forwarded_reads = FollowerReads::new(random.word(), mutant!(self, ReusedReadRound));
-        self.random = random;
+        // The leader's answer to a read from before the restart may still arrive, with an outdated read index. Read
+        // tokens start at a random number, so that this answer matches no new read.
+        let token = random.word();
+        self.forwarded_reads =
+            FollowerReads::starting_at(if mutant!(self, ReusedReadRound) { 0 } else { token });
+        self.timers.random = random;
         if records.is_empty() {
             // If this member started with another member's write-ahead log, it would adopt votes and acknowledgements
             // that are not its own. This first record lets every later start detect such a mix-up.
@@ -366,7 +293,7 @@ impl Protocol for Raft {
         // The write-ahead log does not hold the commit index: only the snapshot is known to be committed.
         self.commit = self.snapshot.as_ref().map_or(self.log.base().index, |snapshot| snapshot.id.last.index);
         self.last_applied = self.commit;
-        // Restoring the term is not a change, so it must not cause a `Role` event at the first input.
+        // Treat the restored term as already announced, so that the first input does not cause a `Role` event.
         self.announced_role = (RaftRole::Follower, self.hard.term, None);
         if let Some(snapshot) = &self.snapshot {
             out.notify(RaftEvent::Restore(Arc::clone(snapshot)));
@@ -393,7 +320,7 @@ impl Protocol for Raft {
     }
 
     fn expire(&mut self, now: Instant, timer: RaftTimer, out: &mut Outbox<Self>) {
-        if !self.begin_input(now) || !self.is_due(timer, out) {
+        if !self.begin_input(now) || !self.timers.is_due(self.now, timer, out) {
             return;
         }
         match timer {
@@ -654,7 +581,9 @@ impl Raft {
             RaftMessage::RequestVote { term, last, transfer } => {
                 self.vote_requested(from, term, last, transfer, out);
             }
-            RaftMessage::Vote { term, granted } => self.vote_answered(from, term, granted, out),
+            RaftMessage::Vote { term, granted } if term == self.hard.term => {
+                self.count_vote(from, granted, out);
+            }
             RaftMessage::Append { term, previous, commit, matched, joined, beat, entries } => {
                 // Entries and snapshots are taken only from the leader of the current term (§3.3).
                 if self.accepts_leader(from, term, beat, out) {
@@ -666,14 +595,16 @@ impl Raft {
                     self.install(snapshot, offset, data, joined, out);
                 }
             }
-            // A member sends this response to a leader of an earlier term, to tell that leader that it was deposed.
-            RaftMessage::HeartbeatResponse { term, .. } if term > self.hard.term => {
+            // These answers tell a candidate or a leader of an earlier term that its term is over.
+            RaftMessage::Vote { term, .. } | RaftMessage::HeartbeatResponse { term, .. }
+                if term > self.hard.term =>
+            {
                 self.become_follower(term, None, out);
             }
             RaftMessage::TimeoutNow { term, round } if term == self.hard.term => {
                 self.handle_timeout_now(from, round, out);
             }
-            // The term does not matter: a quorum confirmed the sender as leader after these reads had begun.
+            // Accept a read index of any term: a quorum confirmed the sender as leader after the reads had begun.
             RaftMessage::Read { token, index, .. } => self.forwarded_read_answered(token, index, out),
             // An answer from an earlier term says nothing about this term's log, even if this member led both terms.
             answer if self.role == RaftRole::Leader && answer.term() == self.hard.term => {
@@ -718,7 +649,7 @@ impl Raft {
                 self.snapshot = snapshot.map(Arc::new);
                 // A checkpoint replaces all records before it, so nothing that they restored is kept.
                 self.log = Log::after(base);
-                self.memberships = VecDeque::from([membership]);
+                self.log.reset_membership(membership);
                 self.replay_entries(entries)
             }
         }
@@ -737,41 +668,15 @@ impl Raft {
             return Err("the write-ahead log has a gap");
         }
         // The write-ahead log has no record for a truncation: an append replaces all entries from its first index on.
-        self.truncate(first);
+        self.log.truncate(first);
         for run in entries {
-            self.note_membership(&run);
             self.log.append(run);
         }
         Ok(())
     }
 
-    /// Removes the entry at `from` and all after it, with the memberships among them. Returns whether a
-    /// membership was removed.
-    pub(super) fn truncate(&mut self, from: Index) -> bool {
-        if from <= self.log.last().index {
-            self.log.truncate(from);
-        }
-        let before = self.memberships.len();
-        // A membership takes effect before it is committed, so if its entry is overwritten, the previous membership is
-        // restored (§4.1). The first membership always stays, because it belongs to the base and is committed.
-        while self.memberships.len() > 1 && self.membership_entry().0 >= from {
-            self.memberships.pop_back();
-        }
-        before != self.memberships.len()
-    }
-
-    /// Records the membership of a run, which takes effect as soon as it is in the log (thesis §4.1). Returns
-    /// whether the run sets one.
-    pub(super) fn note_membership(&mut self, run: &Run) -> bool {
-        if let RunPayload::Membership(membership) = &run.payload {
-            self.memberships.push_back((run.first, Arc::clone(membership)));
-            return true;
-        }
-        false
-    }
-
     pub(super) fn notify_membership(&self, out: &mut Outbox<Self>) {
-        let (index, membership) = self.membership_entry().clone();
+        let (index, membership) = self.log.membership().clone();
         out.notify(RaftEvent::Membership(index, membership));
     }
 
@@ -786,11 +691,10 @@ impl Raft {
             out.answer(id, Err(RaftError::Bootstrapped));
             return;
         }
-        // The entry gets the term from before any election, so that all members with the same initial
-        // membership start with the same log.
+        // The first entry gets the base's term, which precedes all elections. So all members that bootstrap with
+        // the same membership start with the same log.
         let payload = RunPayload::Membership(Arc::new(membership));
         let run = Arc::new(Run { term: base.term, first: base.index + 1, payload });
-        self.note_membership(&run);
         self.log.append(Arc::clone(&run));
         out.persist(RaftRecord::Append(Entries::one(run)));
         self.notify_membership(out);
@@ -848,11 +752,11 @@ impl Raft {
         let due = self.snapshot_needed
             || self.delivered_bytes >= self.scaled(settings.snapshot_log_bytes)
             || self.last_applied - snapshotted >= self.scaled(settings.snapshot_log_entries as usize) as u64;
-        // An application cannot report that a snapshot failed, so the request is repeated after a while.
+        // The application has no way to report a failed snapshot, so ask again after a timeout.
         let asked = self.snapshot_asked.is_some_and(|(asked, _)| self.now < asked + SNAPSHOT_TIMEOUT);
         if due && !asked {
-            // Keep the index of the first request. The application may still answer that request, and the log
-            // from that index on is then needed.
+            // Keep the applied index of the first request. The application may still deliver a snapshot at that
+            // index, and the checkpoint for that snapshot needs all later entries.
             let first = self.snapshot_asked.map_or(self.last_applied, |(_, first)| first);
             self.snapshot_asked = Some((self.now, first));
             out.notify(RaftEvent::MakeSnapshot);
@@ -866,50 +770,10 @@ impl Raft {
         self.delivered_bytes = self.log.entries(last + 1, self.last_applied, usize::MAX).bytes();
     }
 
-    /// Sets `timer` to fire at `at`. If the driver's alarm is already set for an earlier time, it is left
-    /// alone, and `is_due` sets it again when it fires. This way, a follower can postpone its election timer
-    /// on every append without resetting the alarm.
-    #[inline]
-    pub(super) fn set(&mut self, timer: RaftTimer, at: Instant, out: &mut Outbox<Self>) {
-        let slot = timer as usize;
-        self.due[slot] = at;
-        if at < self.alarm[slot] {
-            self.alarm[slot] = at;
-            out.set(timer, at);
-        }
-    }
-
-    /// Stops `timer`. The driver's alarm may still fire, and is then ignored.
-    pub(super) const fn unset(&mut self, timer: RaftTimer) {
-        self.due[timer as usize] = Instant::NEVER;
-    }
-
-    pub(super) const fn due(&self, timer: RaftTimer) -> Instant {
-        self.due[timer as usize]
-    }
-
-    /// Returns whether `timer` is due. If its alarm fires too early, sets the alarm again.
-    fn is_due(&mut self, timer: RaftTimer, out: &mut Outbox<Self>) -> bool {
-        let slot = timer as usize;
-        // A driver may deliver an alarm that was replaced or has already fired. That must have no effect.
-        if self.now < self.alarm[slot] || self.alarm[slot] == Instant::NEVER {
-            return false;
-        }
-        self.alarm[slot] = Instant::NEVER;
-        let due = self.due[slot];
-        // The timer was postponed or stopped after its alarm was set. A stopped timer gets no new alarm.
-        if due > self.now {
-            self.set(timer, due, out);
-            return false;
-        }
-        self.due[slot] = Instant::NEVER;
-        true
-    }
-
     /// Ensures that the deadline timer fires no later than `deadline`.
     pub(super) fn await_deadline(&mut self, deadline: Instant, out: &mut Outbox<Self>) {
-        if deadline < self.due(RaftTimer::Deadline) {
-            self.set(RaftTimer::Deadline, deadline, out);
+        if deadline < self.timers.due(RaftTimer::Deadline) {
+            self.timers.set(RaftTimer::Deadline, deadline, out);
         }
     }
 
@@ -966,5 +830,66 @@ impl Raft {
             return Err(self.not_leader());
         }
         self.transfer.map_or(Ok(()), |transfer| Err(RaftError::Transferring { to: transfer.to }))
+    }
+}
+
+const TIMERS: usize = 5;
+
+/// The timers of a member.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct RaftTimers {
+    /// Each timer's deadline.
+    due: [Instant; TIMERS],
+    /// When the driver will fire each timer. This is earlier than `due` if the timer has since been postponed.
+    alarm: [Instant; TIMERS],
+    /// The source of random timeouts.
+    pub(super) random: Random,
+}
+
+impl Default for RaftTimers {
+    fn default() -> Self {
+        Self { due: [Instant::NEVER; TIMERS], alarm: [Instant::NEVER; TIMERS], random: Random::new(0) }
+    }
+}
+
+impl RaftTimers {
+    /// Sets `timer` to fire at `at`. If the driver's alarm is already set for an earlier time, it is left
+    /// alone, and `is_due` sets it again when it fires. This way, a follower can postpone its election timer
+    /// on every append without resetting the alarm.
+    #[inline]
+    pub(super) fn set(&mut self, timer: RaftTimer, at: Instant, out: &mut Outbox<Raft>) {
+        let slot = timer as usize;
+        self.due[slot] = at;
+        if at < self.alarm[slot] {
+            self.alarm[slot] = at;
+            out.set(timer, at);
+        }
+    }
+
+    /// Stops `timer`. The driver's alarm may still fire, and is then ignored.
+    pub(super) const fn unset(&mut self, timer: RaftTimer) {
+        self.due[timer as usize] = Instant::NEVER;
+    }
+
+    pub(super) const fn due(&self, timer: RaftTimer) -> Instant {
+        self.due[timer as usize]
+    }
+
+    /// Returns whether `timer` is due. If its alarm fires too early, sets the alarm again.
+    fn is_due(&mut self, now: Instant, timer: RaftTimer, out: &mut Outbox<Raft>) -> bool {
+        let slot = timer as usize;
+        // A driver may deliver an alarm that was replaced or has already fired. That must have no effect.
+        if now < self.alarm[slot] || self.alarm[slot] == Instant::NEVER {
+            return false;
+        }
+        self.alarm[slot] = Instant::NEVER;
+        let due = self.due[slot];
+        // The timer was postponed or stopped after its alarm was set. A stopped timer gets no new alarm.
+        if due > now {
+            self.set(timer, due, out);
+            return false;
+        }
+        self.due[slot] = Instant::NEVER;
+        true
     }
 }

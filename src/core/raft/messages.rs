@@ -14,8 +14,8 @@ use crate::base::time::Instant;
 /// began after the read arrived (thesis §6.4). Rounds of one term never repeat.
 pub type Round = u64;
 
-/// The token that a follower assigns to the reads that it forwards in one message. The first token after a
-/// start is random, so that answers to requests from before a restart match nothing.
+/// The id of a group of reads that a follower forwards to the leader in one message. Tokens start at a random
+/// number, so that a late answer from before a restart is not mistaken for the answer to a new group.
 pub type ReadToken = u64;
 
 /// A leader's heartbeat, carried by an append. It checks that the receiver still follows the leader (§6.4).
@@ -72,9 +72,9 @@ pub enum RaftMessage {
         term: Term,
         /// The last entry of the candidate's log.
         last: Position,
-        /// Set only in a leadership transfer (§3.10). Holds the leader's term and the last heartbeat round whose leases
-        /// that leader has given up. The receiver may then vote even if it hears from a leader, or has granted a lease
-        /// in that round or earlier.
+        /// Set only if the leader has told the candidate to take over (§3.10): the `term` and `round` of the leader's
+        /// [`RaftMessage::TimeoutNow`]. The receiver may then vote although it still hears from the leader. It may also
+        /// ignore the leases that it granted up to that heartbeat round.
         transfer: Option<(Term, Round)>,
     },
     /// The answer to [`RaftMessage::RequestVote`]. A granted vote is sent once its record is durable.
@@ -96,12 +96,13 @@ pub enum RaftMessage {
         previous: Position,
         /// The leader's commit index; 0 if the follower needs a snapshot first.
         commit: Index,
-        /// The index up to which the follower's stored log is known to match the leader's. If the append names no
-        /// entry, this is instead the greatest index that the follower has ever acknowledged to this leader.
+        /// The index up to which the leader knows that the follower has stored its log. Some heartbeats, which have
+        /// `previous` at index 0, send the greatest index that the follower has ever acknowledged to this leader
+        /// instead. A follower whose log ends before `matched` learns that its disk has lost entries.
         #[line(usual)]
         matched: Index,
-        /// The index of the membership entry at which the leader began to track the follower. The leader uses it to
-        /// ignore answers sent before the follower was removed and added again.
+        /// The index of the membership entry at which the leader began to track the follower. The follower echoes it.
+        /// If the follower is removed and added again, the index changes, so the leader can ignore older answers.
         #[line(usual)]
         joined: Index,
         /// A heartbeat, which the follower answers at once.
@@ -117,8 +118,7 @@ pub enum RaftMessage {
         term: Term,
         /// The last index up to which the follower's stored log equals the leader's.
         matched: Index,
-        /// The `joined` index that the leader sent. The leader uses it to ignore answers sent before the follower was
-        /// removed and added again.
+        /// A copy of the `joined` field of the leader's message. See [`RaftMessage::Append`].
         #[line(usual)]
         joined: Index,
     },
@@ -129,10 +129,10 @@ pub enum RaftMessage {
         term: Term,
         /// The index of the append's `previous` entry.
         previous: Index,
-        /// The last entry where the logs may agree: no entry between `hint` and `previous` can match.
+        /// The follower's last entry that may match the leader's log. Its later entries, up to `previous`, cannot
+        /// match, so the leader skips them when it retries.
         hint: Position,
-        /// The `joined` index that the leader sent. The leader uses it to ignore answers sent before the follower was
-        /// removed and added again.
+        /// A copy of the `joined` field of the leader's message. See [`RaftMessage::Append`].
         #[line(usual)]
         joined: Index,
         /// The heartbeat that the rejected append carried, if any.
@@ -161,8 +161,7 @@ pub enum RaftMessage {
         offset: u64,
         /// The bytes of this chunk.
         data: Bytes,
-        /// The index of the membership entry at which the leader began to track the follower. The leader uses it to
-        /// ignore answers sent before the follower was removed and added again.
+        /// The same as the `joined` field of [`RaftMessage::Append`].
         #[line(usual)]
         joined: Index,
     },
@@ -176,8 +175,7 @@ pub enum RaftMessage {
         snapshot: SnapshotId,
         /// How many bytes of the snapshot the follower has stored, counted from the start.
         offset: u64,
-        /// The `joined` index that the leader sent. The leader uses it to ignore answers sent before the follower was
-        /// removed and added again.
+        /// A copy of the `joined` field of the leader's message. See [`RaftMessage::Append`].
         #[line(usual)]
         joined: Index,
     },
@@ -186,11 +184,11 @@ pub enum RaftMessage {
     TimeoutNow {
         /// The leader's term.
         term: Term,
-        /// The last heartbeat round whose leases the leader has given up.
+        /// The leader's latest heartbeat round. The leader no longer relies on leases granted up to this round.
         #[line(usual)]
         round: Round,
     },
-    /// Asks which index the follower must have applied before its pending reads can be served (§6.4).
+    /// Asks the leader for a read index (§6.4). The follower serves its reads once it has applied that index.
     #[tag(12)]
     RequestRead {
         /// The term in which the sender follows the leader.
@@ -201,7 +199,7 @@ pub enum RaftMessage {
     },
     /// The answer to [`RaftMessage::RequestRead`].
     ///
-    /// Sent once a quorum has confirmed that the leader still led when it received the request.
+    /// The leader first checks with a quorum that it was still the leader when the request arrived.
     #[tag(13)]
     Read {
         /// The leader's term.
@@ -220,7 +218,7 @@ pub enum RaftMessage {
         /// The index of the last stored entry.
         last: Index,
     },
-    /// A member's message to itself: the checkpoint that replaces this snapshot is durable.
+    /// A member's message to itself: a newer snapshot is durably recorded, so this snapshot can be deleted.
     #[tag(15)]
     Superseded {
         /// The member's term when the snapshot was replaced.
@@ -231,11 +229,11 @@ pub enum RaftMessage {
 }
 
 impl RaftMessage {
-    /// Whether the message may overtake larger messages that were sent earlier. Entries and chunks of
-    /// snapshots keep their order, because a gap would look like a loss.
+    /// Whether the message may overtake larger messages that were sent earlier. Entries and snapshot chunks must
+    /// stay in order. Otherwise the receiver would see a gap, and assume that a message was lost.
     pub const fn may_pass(&self) -> bool {
         match self {
-            // An append with `previous` at index 0 names no earlier entry, so the receiver cannot see a gap before it.
+            // An append that starts at index 0 fits any log, so it is accepted even if it arrives out of order.
             Self::Append { previous, .. } => previous.index == 0,
             Self::Install { .. } => false,
             _ => true,
@@ -334,8 +332,7 @@ pub struct Checkpoint {
     pub snapshot: Option<Snapshot>,
     /// The entry that precedes the retained log.
     pub base: Position,
-    /// The membership in effect at `base`, preceded by the index of the entry that set it (0 if there is no such
-    /// entry).
+    /// A pair: the index of the last membership entry up to `base` (0 if there is none), and that membership.
     pub membership: (Index, Arc<Membership>),
     /// The retained entries of the log.
     #[line(bare)]
@@ -365,7 +362,7 @@ impl fmt::Debug for SnapshotId {
 pub struct Snapshot {
     /// The snapshot's id.
     pub id: SnapshotId,
-    /// The membership in effect at the snapshot's last entry, preceded by the index of the entry that set it.
+    /// A pair: the index of the last membership entry that the snapshot covers, and that membership.
     pub membership: (Index, Arc<Membership>),
     /// The snapshot's size, in bytes.
     pub length: u64,
@@ -519,10 +516,10 @@ pub enum RaftRequest {
         #[python(default = "inf")]
         deadline: Instant,
     },
-    /// Ask for the read index: the entry that must be applied before a read sees every acknowledged write.
+    /// Ask for the read index. Once the entry at that index is applied, a read sees every acknowledged write.
     Read {
-        /// Whether a valid lease is enough to confirm the leader. Leases must be enabled in the whole
-        /// cluster. Without a valid lease, a round of heartbeats confirms the leader.
+        /// Whether a leader that holds a valid lease may answer at once. Leases must be enabled in the whole
+        /// cluster. Otherwise the leader first checks, with a round of heartbeats, that it still leads.
         lease: bool,
         /// The time at which the caller gives up.
         #[python(default = "inf")]

@@ -41,4 +41,5 @@ pub use messages::{
 };
 #[cfg(feature = "mutants")]
 pub use settings::RaftMutant;
+pub(crate) use settings::require;
 pub use settings::{InvalidSetting, LeaderLease, RaftSettings};

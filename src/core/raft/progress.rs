@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use super::{Index, Round, SnapshotId};
+use super::{Entries, Index, Round, SnapshotId};
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
 
@@ -27,13 +27,19 @@ pub(super) enum ProgressState {
     },
 }
 
+impl Default for ProgressState {
+    fn default() -> Self {
+        Self::Probe { sent: false }
+    }
+}
+
 /// A leader's view of one other member.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct FollowerProgress {
     pub(super) id: NodeId,
-    /// The index of the membership entry at which the leader began to track the member. Acknowledgements must
-    /// repeat this index. That lets the leader ignore those sent before the member was removed and added
-    /// again (drmingdrmer/raft-rejoin-bug).
+    /// The index of the membership entry at which the leader began to track the member. The member echoes it in each
+    /// acknowledgement. If the member is removed and added again, the index changes, so the leader can recognize and
+    /// ignore older acknowledgements (drmingdrmer/raft-rejoin-bug).
     pub(super) joined: Index,
     /// The index up to which the member's disk holds the leader's log.
     pub(super) matched: Index,
@@ -57,22 +63,9 @@ pub(super) struct FollowerProgress {
 }
 
 impl FollowerProgress {
-    pub(super) const fn new(id: NodeId, joined: Index, next: Index) -> Self {
-        Self {
-            id,
-            joined,
-            matched: 0,
-            acknowledged: 0,
-            next,
-            stage: ProgressState::Probe { sent: false },
-            commit_sent: 0,
-            in_flight: VecDeque::new(),
-            in_flight_bytes: 0,
-            // A new peer starts as active, because it may have no time to answer before the next quorum check.
-            active: true,
-            round: 0,
-            leased: Instant::ZERO,
-        }
+    pub(super) fn new(id: NodeId, joined: Index, next: Index) -> Self {
+        // A new peer starts as active, because it may have no time to answer before the next quorum check.
+        Self { id, joined, next, active: true, ..Self::default() }
     }
 
     /// Whether another append may be sent.
@@ -93,18 +86,21 @@ impl FollowerProgress {
         self.in_flight_bytes
     }
 
-    /// Records that an append with entries through `last` was sent.
+    /// Records that an append with these entries and this commit index was sent.
     #[inline]
-    pub(super) fn sent(&mut self, last: Index, bytes: usize) {
-        match &mut self.stage {
-            ProgressState::Probe { sent } => *sent = true,
-            ProgressState::Replicate => {
+    pub(super) fn sent(&mut self, entries: &Entries, commit: Index) {
+        self.commit_sent = commit;
+        match (&mut self.stage, entries.last()) {
+            // An empty append also counts as a probe, and only one probe may be in flight at a time.
+            (ProgressState::Probe { sent }, _) => *sent = true,
+            (ProgressState::Replicate, Some(last)) => {
                 // Pipelining (§10.2.2): the next append assumes that this one arrives.
-                self.next = last + 1;
-                self.in_flight.push_back((last, bytes));
+                self.next = last.index + 1;
+                let bytes = entries.bytes();
+                self.in_flight.push_back((last.index, bytes));
                 self.in_flight_bytes += bytes;
             }
-            ProgressState::Snapshot { .. } => {}
+            _ => {}
         }
     }
 
@@ -120,7 +116,7 @@ impl FollowerProgress {
         self.matched = self.matched.max(matched);
         self.acknowledged = self.acknowledged.max(matched);
         match self.stage {
-            // An old acknowledgement below the probed entry does not show where the logs agree.
+            // Probing ends at a new acknowledgement, or one that reaches the probed entry. Others are late duplicates.
             ProgressState::Probe { .. } if has_advanced || matched + 1 >= self.next => self.replicate(),
             // Replication from the log resumes once the member has all entries that the snapshot covers,
             // whether they came by the snapshot or by appends.

@@ -63,8 +63,8 @@ struct ReadGroup {
 }
 
 impl FollowerReads {
-    pub(super) const fn new(drawn: ReadToken, counts_from_zero: bool) -> Self {
-        Self { next: if counts_from_zero { 0 } else { drawn }, groups: VecDeque::new() }
+    pub(super) const fn starting_at(next: ReadToken) -> Self {
+        Self { next, groups: VecDeque::new() }
     }
 
     pub(super) fn len(&self) -> usize {
@@ -107,7 +107,7 @@ impl Raft {
         }
         // Under a lease no other leader can exist (§6.4.1). The commit index covers all acknowledged writes
         // only once an entry of this term is committed.
-        if lease && self.commit >= self.term_start && self.holds_lease() {
+        if lease && self.readable_until().is_some() {
             out.answer(id, Ok(RaftAnswer::Read(self.commit)));
             return;
         }
@@ -158,7 +158,7 @@ impl Raft {
         for read in self.reads.iter_mut().rev().take_while(|read| read.round.is_none()) {
             read.round = Some(self.round);
         }
-        // Confirm now, because a sole voter is its own quorum and will get no answer that triggers the check.
+        // Check for a quorum now. A sole voter is its own quorum, and no answer will arrive to trigger the check.
         self.confirm_reads();
         true
     }
@@ -191,12 +191,6 @@ impl Raft {
         }
     }
 
-    /// Moves the reads of this member's own clients to `local_reads` when it steps down, so that the next leader can
-    /// confirm them. Reads from followers are dropped, because the followers ask the next leader themselves.
-    pub(super) fn reads_to_local(&mut self) {
-        self.local_reads.extend(self.reads.drain(..).filter_map(|read| read.local()));
-    }
-
     pub(super) fn forward_reads(&mut self, leader: NodeId, out: &mut Outbox<Self>) {
         // New reads get their own group, because the read index for a group that was sent earlier may be too old for
         // them.
@@ -215,8 +209,8 @@ impl Raft {
 
     pub(super) fn forwarded_read_answered(&mut self, token: ReadToken, index: Index, out: &mut Outbox<Self>) {
         let groups = &mut self.forwarded_reads.groups;
-        // The group may be gone, because a repeated request may be answered twice, or because the group's deadlines
-        // have passed.
+        // The group no longer exists if it has been answered already (requests may be repeated), or if all its
+        // reads have timed out.
         let Some(at) = groups.iter().position(|group| group.token == token && group.forwarded.is_some())
         else {
             return;

@@ -120,23 +120,16 @@ impl RaftSettings {
 
     /// Returns an error if a setting is invalid.
     pub fn check(&self) -> Result<(), InvalidSetting> {
-        let complain = |setting, complaint| Err(InvalidSetting { setting, complaint });
-        if self.heartbeat_interval.is_zero() {
-            return complain("heartbeat_interval", "must be positive");
-        }
+        require(!self.heartbeat_interval.is_zero(), "heartbeat_interval", "must be positive")?;
         // With a shorter timeout, a single late heartbeat would start an election.
-        if self.election_timeout < self.heartbeat_interval * 2 {
-            return complain("election_timeout", "must be at least twice heartbeat_interval");
-        }
+        let is_long_enough = self.election_timeout >= self.heartbeat_interval * 2;
+        require(is_long_enough, "election_timeout", "must be at least twice heartbeat_interval")?;
         if let Some(lease) = self.lease {
-            if lease.length.is_zero() {
-                return complain("lease", "its length must be positive");
-            }
+            require(!lease.length.is_zero(), "lease", "its length must be positive")?;
             // A member does not vote while its lease promise lasts, so a promise longer than the election timeout would
             // delay every election.
-            if lease.length + lease.drift > self.election_timeout {
-                return complain("lease", "its length and drift must not exceed election_timeout");
-            }
+            let ends_in_time = lease.length + lease.drift <= self.election_timeout;
+            require(ends_in_time, "lease", "its length and drift must not exceed election_timeout")?;
         }
         for (setting, value) in [
             ("entry_bytes_max", self.entry_bytes_max),
@@ -150,21 +143,21 @@ impl RaftSettings {
             ("pending_max", self.pending_max),
             ("snapshot_log_entries", self.snapshot_log_entries.try_into().unwrap_or(usize::MAX)),
         ] {
-            if value == 0 {
-                return complain(setting, "must be positive");
-            }
+            require(value > 0, setting, "must be positive")?;
         }
-        if self.log_bytes_max > GIBIBYTE {
-            return complain(
-                "log_bytes_max",
-                "must not exceed 1 GiB: a checkpoint holds the log as one record",
-            );
-        }
-        if self.entry_bytes_max > u32::MAX as usize / 4 {
-            return complain("entry_bytes_max", "must be below 1 GiB");
-        }
-        Ok(())
+        let fits = self.log_bytes_max <= GIBIBYTE;
+        require(fits, "log_bytes_max", "must not exceed 1 GiB: a checkpoint holds the log as one record")?;
+        require(self.entry_bytes_max < GIBIBYTE, "entry_bytes_max", "must be below 1 GiB")
     }
+}
+
+/// Returns the complaint about a setting as an error, unless the setting is valid.
+pub(crate) fn require(
+    is_valid: bool,
+    setting: &'static str,
+    complaint: &'static str,
+) -> Result<(), InvalidSetting> {
+    if is_valid { Ok(()) } else { Err(InvalidSetting { setting, complaint }) }
 }
 
 /// Planted bugs, each of a kind that a real Raft implementation has had. They are not built into the Python wheels.
@@ -200,9 +193,8 @@ pub enum RaftMutant {
     TruncationBelowCommit,
     /// A follower adopts the leader's commit index although it lacks the last entries up to that index (etcd#14143).
     CommitBeyondALostTail,
-    /// A member that granted a pre-vote and then hears from the leader again ignores the candidate's vote
-    /// request, although the candidate has already deposed that leader. A false suspicion then costs an
-    /// election timeout.
+    /// A member grants a pre-vote, hears from the leader again, and then ignores the candidate's vote request. The
+    /// candidate's new term has already deposed that leader, so the cluster has no leader for an election timeout.
     PreVoteIsForgotten,
     /// A member postpones its campaign by the length of a whole election at every pre-vote request. A candidate that
     /// receives no answers keeps asking, and so blocks all members whose disks seem slow.

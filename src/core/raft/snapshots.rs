@@ -35,7 +35,7 @@ impl Raft {
     /// entries for slow followers.
     pub(super) fn snapshotted(&mut self, id: RequestId, last: Index, length: u64, out: &mut Outbox<Self>) {
         let newest = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.id.last.index);
-        // A snapshot from the leader may have been installed while the application made this one.
+        // Refuse an outdated snapshot: a newer one from the leader may have been installed while it was being made.
         let Some(position) =
             self.log.position(last).filter(|at| at.index > newest && at.index <= self.last_applied)
         else {
@@ -43,23 +43,22 @@ impl Raft {
             return;
         };
         // Store the membership as of `last`, not the effective membership, which may be uncommitted.
-        let membership = self.membership_at(last);
+        let membership = self.log.membership_at(last);
         let snapshot = Snapshot { id: SnapshotId { last: position, by: self.id }, membership, length };
         self.older_snapshots.extend(self.snapshot.replace(Arc::new(snapshot)));
         self.snapshot_made(last);
-        let retained = self.retained(last);
-        self.log.compact(retained);
-        self.forget_memberships();
+        self.log.compact(self.retained(last));
         self.checkpoint(out);
         // Must follow the checkpoint, so that the old snapshot is deleted only once that record is durable.
         self.discard_unused(out);
         out.answer(id, Ok(RaftAnswer::Done));
     }
 
-    /// Returns the last entry to remove from the log after a snapshot through `last`. Some entries, limited in number
-    /// and size, stay for followers that are slightly behind. If a follower is receiving an older snapshot and the log
-    /// has room, the entries after that snapshot also stay. Otherwise that follower would need another snapshot at
-    /// once.
+    /// Returns the index through which to compact the log after a snapshot through `last`.
+    ///
+    /// The newest entries stay, up to a number and a size, for followers that are slightly behind. If the log has room,
+    /// it also keeps the entries that follow an older snapshot which a follower is still receiving. Without those
+    /// entries, the follower would need a second snapshot right after the first.
     fn retained(&self, last: Index) -> Index {
         let settings = &self.settings;
         let entries = last.saturating_sub(settings.retained_entries);
@@ -97,20 +96,6 @@ impl Raft {
         self.log.shrink(everywhere, newest);
         // Release even entries that a follower lacks, or a dead follower would fill the log and block proposals.
         self.log.shrink(applied, self.log_bytes_max() / 2);
-        self.forget_memberships();
-    }
-
-    /// Forgets the memberships before the one at the log's base.
-    fn forget_memberships(&mut self) {
-        while self.memberships.get(1).is_some_and(|(index, _)| *index <= self.log.base().index) {
-            self.memberships.pop_front();
-        }
-    }
-
-    /// Returns the membership that was effective at `index`, with the index of the entry that set it.
-    fn membership_at(&self, index: Index) -> (Index, Arc<super::Membership>) {
-        let latest = self.memberships.iter().rev().find(|(at, _)| *at <= index);
-        latest.or_else(|| self.memberships.front()).cloned().unwrap_or_default()
     }
 
     /// Replaces all records of the write-ahead log by one checkpoint of the persistent state.
@@ -122,7 +107,7 @@ impl Raft {
             hard: self.hard,
             snapshot: self.snapshot.as_deref().cloned(),
             base,
-            membership: self.membership_at(base.index),
+            membership: self.log.membership_at(base.index),
             entries: self.log.entries(base.index + 1, Index::MAX, usize::MAX),
         };
         out.checkpoint(RaftRecord::Checkpoint(Box::new(checkpoint)));
@@ -211,8 +196,8 @@ impl Raft {
                 let snapshot = Arc::clone(snapshot);
                 out.send(to, RaftMessage::Install { term, snapshot, offset: from, data, joined });
             }
-            // If the snapshot cannot be read, switch to a newer snapshot. If there is no newer snapshot, request one,
-            // unless it would be identical to the unreadable one.
+            // The snapshot cannot be read. Send a newer one if it exists. Otherwise ask the application for a new
+            // one, but only if entries have been applied since the unreadable snapshot.
             _ if self.snapshot.as_ref().is_some_and(|newest| newest.id != chunk) => {
                 self.begin_snapshot(at, out);
             }
@@ -282,14 +267,15 @@ impl Raft {
         is_obsolete: impl Fn(SnapshotId) -> bool,
         out: &mut Outbox<Self>,
     ) {
-        let id =
-            self.installing.as_ref().map(|installing| installing.snapshot.id).filter(|id| is_obsolete(*id));
-        if let Some(id) = id {
-            self.installing = None;
-            // The same id may belong to a snapshot that is installed or being sent, which must stay.
-            if self.known_snapshot(id).is_none() {
-                out.notify(RaftEvent::Discard(id));
-            }
+        if let Some(arriving) = self.installing.take_if(|arriving| is_obsolete(arriving.snapshot.id)) {
+            self.discard_chunks(arriving.snapshot.id, out);
+        }
+    }
+
+    fn discard_chunks(&self, id: SnapshotId, out: &mut Outbox<Self>) {
+        // The same id may belong to a snapshot that is installed or being sent, which must stay.
+        if self.known_snapshot(id).is_none() {
+            out.notify(RaftEvent::Discard(id));
         }
     }
 
@@ -321,24 +307,20 @@ impl Raft {
     fn installed(&mut self, out: &mut Outbox<Self>) {
         let Some(ArrivingSnapshot { snapshot, joined }) = self.installing.take() else { return };
         let last = snapshot.id.last;
-        // While the last chunk was being stored, appends may have brought the log up to `last` or beyond.
-        // They came from a leader whose commit index lags, and which relies on the acknowledged entries after
-        // `last`. So keep the log.
+        // While the last chunk was being stored, a leader with a lagging commit index may have appended entries up to
+        // `last` or beyond. That leader relies on the entries that this member has acknowledged, so keep the log.
         if self.acknowledge_if_logged(last, joined) {
-            if self.known_snapshot(snapshot.id).is_none() {
-                out.notify(RaftEvent::Discard(snapshot.id));
-            }
+            self.discard_chunks(snapshot.id, out);
             return;
         }
-        let kept = mutant!(self, ConflictingLogUnderSnapshot) && self.log.last().index > last.index;
-        if kept {
+        if mutant!(self, ConflictingLogUnderSnapshot) && self.log.last().index > last.index {
             self.log.compact(last.index);
         } else {
             // The entries after the snapshot are removed too. The entry at `last` conflicts with the snapshot, so all
             // later entries also conflict (hashicorp/raft#697).
             self.log = Log::after(last);
         }
-        self.memberships = [snapshot.membership.clone()].into();
+        self.log.reset_membership(snapshot.membership.clone());
         self.commit = last.index;
         self.last_applied = last.index;
         self.acknowledge = Some((last.index, joined));
