@@ -11,8 +11,8 @@ pub const SEMANTICS: u16 = 7;
 /// The first version of the semantics in which log entries set the quota.
 pub const LOGGED_QUOTA_FROM: u16 = 5;
 
-/// The format version in which backups and whole snapshots are written, unless their semantics need a later version.
-/// Later versions have the same layout, but writing this earlier version number lets more releases read the files.
+/// The format version of backups, and of snapshots that are written in one piece, unless the store's semantics need a
+/// later version. The layout has not changed since this version, and a lower number lets more releases read the files.
 pub const SNAPSHOT_LAYOUT: u16 = 4;
 
 /// The revision of the store, which grows with each change. An empty store is at revision 1.
@@ -26,9 +26,9 @@ pub type LeaseId = u64;
 pub struct LeaseTerms {
     /// How long the lease lasts without being renewed.
     pub ttl: Duration,
-    /// The id of the member whose process runs the lease's holder, or 0 if the holder runs in another process. In
-    /// release 0.4.0 and earlier, a holder in another process has the id of the member to which it is connected. See
-    /// also [`LeaseTerms::NO_HOLDER`].
+    /// If the lease's holder runs inside a member's process, the id of that member; otherwise 0. Release 0.4.0 and
+    /// earlier wrote the id of the member to which the holder was connected instead of 0. See also
+    /// [`LeaseTerms::NO_HOLDER`].
     pub home: u64,
     /// The index of the log entry that granted the lease or last attached its holder. This index identifies one
     /// connection of the holder.

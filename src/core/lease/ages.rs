@@ -57,8 +57,8 @@ impl RevisionAges {
     /// Records history that exceeds the size limit. Returns the revision before which to compact now, if any.
     pub(crate) fn note_excess(&mut self, now: Instant, excess: HistoryExcess) -> Option<Revision> {
         if !self.leads {
-            // A follower keeps the report in case the leader fails before it has compacted, because the
-            // report is not repeated.
+            // The application does not repeat this report. So a follower keeps it, in case the leader fails before
+            // compacting and this member takes over.
             self.excess = Some((now + DELIVERY_TIME, excess));
             return None;
         }
@@ -66,8 +66,8 @@ impl RevisionAges {
             self.excess = None;
             return Some(excess.revision);
         }
-        // A pending report keeps its deadline; otherwise steady writes would postpone the compaction forever. The new
-        // report raises the pending revision only as far as watches can deliver by that deadline.
+        // If a compaction is already scheduled, keep its deadline, or steady writes would postpone it forever. Let it
+        // drop more history, but only up to its `awaited` revision: watches get too little time to deliver later ones.
         let (_, waiting) = self.excess.get_or_insert((now + DELIVERY_TIME, excess));
         waiting.revision = excess.revision.min(waiting.awaited.unwrap_or(excess.revision));
         None

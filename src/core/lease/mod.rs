@@ -18,14 +18,12 @@
 
 mod ages;
 mod connection;
-mod renewals;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 pub(crate) use ages::RevisionAges;
 pub use connection::{ConnectionLeases, cut_off_at};
-pub(crate) use renewals::{Renewal, Renewals};
 
 use crate::base::id::NodeId;
 use crate::base::protocol::PeerLink;
@@ -36,6 +34,8 @@ use crate::state::{LeaseChange, LeaseId, LeaseTerms};
 /// The deadlines and attachments of all leases, as one member knows them.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct LeaseTimes {
+    /// How long a lease survives once its holder seems to be dead; `None` if only its TTL ends a lease.
+    pub(crate) grace: Option<Duration>,
     terms: BTreeMap<LeaseId, LeaseTerms>,
     /// The greatest attachment that the application has reported, of any lease.
     attachment_max: u64,
@@ -52,8 +52,8 @@ pub(crate) struct LeaseTimes {
     /// The members whose process has ended, each with the commit index at that time. A lease attached after
     /// that index is spared, because it may belong to the member's restarted process.
     dead: BTreeMap<NodeId, u64>,
-    /// For each member, the longest time that its clients need to reconnect. Only members of release 0.4.0
-    /// report a non-zero time, because they name themselves as the home of their clients' leases.
+    /// For each member, the longest time that its clients need to reconnect. Only release 0.4.0 reports a non-zero
+    /// time. Its members put their own id in [`LeaseTerms::home`], so their death endangers their clients' leases.
     pub(crate) graces: BTreeMap<NodeId, Duration>,
     /// The time at which the latest outage ended, and the last log index at that time. Attachments are log
     /// indexes, so an attachment up to that index was made before the outage ended.
@@ -93,24 +93,18 @@ const OUTAGE_GRACE: Duration = Duration::from_secs(2);
 
 impl LeaseTimes {
     /// Applies the changes that the application has reported. If `anew` is true, they replace all known leases.
-    pub(crate) fn note(
-        &mut self,
-        now: Instant,
-        anew: bool,
-        changes: Vec<LeaseChange>,
-        grace: Option<Duration>,
-    ) {
+    pub(crate) fn note(&mut self, now: Instant, anew: bool, changes: Vec<LeaseChange>) {
         if anew {
             for lease in std::mem::take(&mut self.terms).into_keys() {
-                self.change(now, LeaseChange { lease, terms: None }, grace);
+                self.change(now, LeaseChange { lease, terms: None });
             }
         }
         for change in changes {
-            self.change(now, change, grace);
+            self.change(now, change);
         }
     }
 
-    fn change(&mut self, now: Instant, LeaseChange { lease, terms }: LeaseChange, grace: Option<Duration>) {
+    fn change(&mut self, now: Instant, LeaseChange { lease, terms }: LeaseChange) {
         if let Some(lead) = &mut self.lead {
             lead.forget(lease);
         }
@@ -133,14 +127,14 @@ impl LeaseTimes {
         if self.half_closed.get(&lease).is_some_and(|(attachment, _)| *attachment < terms.attachment) {
             self.half_closed.remove(&lease);
         }
-        self.count(now, lease, terms, grace);
+        self.count(now, lease, terms);
     }
 
     /// Starts the countdown of a lease, if this member leads.
-    fn count(&mut self, now: Instant, lease: LeaseId, terms: LeaseTerms, grace: Option<Duration>) {
+    fn count(&mut self, now: Instant, lease: LeaseId, terms: LeaseTerms) {
         let ended = self.detached.get(&lease) == Some(&terms.attachment);
         // The grace period only ever shortens the time to live.
-        let span = grace.filter(|_| ended).map_or(terms.ttl, |grace| grace.min(terms.ttl));
+        let span = self.grace.filter(|_| ended).map_or(terms.ttl, |grace| grace.min(terms.ttl));
         if let Some(lead) = &mut self.lead {
             lead.set(lease, now + span);
         }
@@ -148,7 +142,7 @@ impl LeaseTimes {
 
     /// Records the term that this member leads; `None` if it does not lead. A new leader grants each lease
     /// its full TTL.
-    pub(crate) fn lead(&mut self, now: Instant, term: Option<Term>, grace: Option<Duration>, no_time: bool) {
+    pub(crate) fn lead(&mut self, now: Instant, term: Option<Term>, no_time: bool) {
         if self.lead.as_ref().map(|lead| lead.term) == term {
             return;
         }
@@ -162,22 +156,22 @@ impl LeaseTimes {
         }
         for (lease, terms) in self.terms.clone() {
             let terms = if no_time { LeaseTerms { ttl: terms.ttl / 16, ..terms } } else { terms };
-            self.count(now, lease, terms, grace);
+            self.count(now, lease, terms);
         }
         // The dead members may include the previous leader. The grace period of their leases starts now.
         for peer in self.dead.clone().into_keys() {
-            self.lose(now, peer, grace);
+            self.lose(now, peer);
         }
     }
 
     /// Records the end of an outage, during which no holder could renew or attach. Each lease gets its full
     /// TTL again. Leases attached by entries up to `last_index` also get a longer grace period.
-    pub(crate) fn resume(&mut self, now: Instant, last_index: u64, grace: Option<Duration>) {
+    pub(crate) fn resume(&mut self, now: Instant, last_index: u64) {
         // A follower records the outage, too, because it may be elected in a moment.
         self.resumed = Some((now, last_index));
         for (lease, terms) in self.terms.clone() {
             if self.lead.as_ref().is_some_and(|lead| !lead.ending.contains(&lease)) {
-                self.count(now, lease, terms, grace);
+                self.count(now, lease, terms);
             }
         }
     }
@@ -190,8 +184,8 @@ impl LeaseTimes {
     /// Whether the lease has ended, or has an attachment later than `attachment`. A lease whose log entry is not
     /// applied yet does not count as ended.
     pub(crate) fn is_outdated(&self, lease: LeaseId, attachment: u64) -> bool {
-        // Attachments are log indexes, so an attachment up to `attachment_max` has been applied. If its lease
-        // is unknown nonetheless, the lease has ended.
+        // An attachment is the index of a log entry, and all entries up to `attachment_max` are applied. So an unknown
+        // lease with an attachment in that range has ended.
         self.attachment(lease).map_or(attachment <= self.attachment_max, |latest| attachment < latest)
     }
 
@@ -213,20 +207,13 @@ impl LeaseTimes {
 
     /// Records that a lease's holder has closed all its connections without releasing the lease. `here` is
     /// true if this member observed that, and false if a peer reported it.
-    pub(crate) fn detach(
-        &mut self,
-        now: Instant,
-        (lease, attachment): (LeaseId, u64),
-        here: bool,
-        grace: Option<Duration>,
-    ) {
-        let known = self.terms.get(&lease).copied();
-        // A connection may also report leases that have already ended. They are ignored, because nothing would ever
-        // remove them and they would fill up `detached`.
-        if self.is_outdated(lease, attachment) || self.detached.len() >= DETACHED_MAX {
-            return;
-        }
-        if self.detached.get(&lease).is_some_and(|later| *later > attachment) {
+    pub(crate) fn detach(&mut self, now: Instant, (lease, attachment): (LeaseId, u64), here: bool) {
+        // Ignore reports about leases that have already ended. Nothing would ever remove them from `detached`, so
+        // they would fill it up.
+        if self.is_outdated(lease, attachment)
+            || self.detached.len() >= DETACHED_MAX
+            || self.detached.get(&lease).is_some_and(|later| *later > attachment)
+        {
             return;
         }
         let is_new = self.detached.insert(lease, attachment) != Some(attachment);
@@ -237,9 +224,8 @@ impl LeaseTimes {
         // Shorten the deadline only for the first report about the current attachment. If the attachment's
         // entry is not applied yet, `count` starts the grace period later.
         if is_new
-            && let (Some(terms), Some(grace)) = (known, grace)
-            && terms.attachment == attachment
-            && let Some(lead) = &mut self.lead
+            && self.attachment(lease) == Some(attachment)
+            && let (Some(lead), Some(grace)) = (&mut self.lead, self.grace)
         {
             lead.set_if_earlier(lease, now + grace);
         }
@@ -256,20 +242,14 @@ impl LeaseTimes {
     }
 
     /// Records a change of the connection to a peer. `commit` is the current commit index.
-    pub(crate) fn link(
-        &mut self,
-        now: Instant,
-        (peer, link): (NodeId, PeerLink),
-        commit: u64,
-        grace: Option<Duration>,
-    ) {
+    pub(crate) fn link(&mut self, now: Instant, (peer, link): (NodeId, PeerLink), commit: u64) {
         match link {
             PeerLink::Up => self.heard(peer),
             // Only the first report starts the grace period. Otherwise each failed attempt to connect would
             // restart it.
             PeerLink::Refused if !self.dead.contains_key(&peer) => {
                 self.dead.insert(peer, commit);
-                self.lose(now, peer, grace);
+                self.lose(now, peer);
             }
             // A closed connection proves nothing: the network may have failed while the peer's process keeps using its
             // locks.
@@ -288,8 +268,8 @@ impl LeaseTimes {
         }
     }
 
-    fn lose(&mut self, now: Instant, peer: NodeId, grace: Option<Duration>) {
-        if let (Some(lead), Some(grace)) = (&mut self.lead, grace) {
+    fn lose(&mut self, now: Instant, peer: NodeId) {
+        if let (Some(lead), Some(grace)) = (&mut self.lead, self.grace) {
             // The peer's clients may have been promised more time than usual to connect to another member.
             let needed = self.graces.get(&peer).copied().unwrap_or_default();
             lead.lost.insert(peer, now + grace.max(needed));
@@ -406,9 +386,9 @@ mod tests {
     }
 
     fn leading() -> LeaseTimes {
-        let mut leases = LeaseTimes::default();
-        leases.lead(at(0), Some(1), GRACE, false);
-        leases.note(at(0), false, vec![granted(7, 3)], GRACE);
+        let mut leases = LeaseTimes { grace: GRACE, ..LeaseTimes::default() };
+        leases.lead(at(0), Some(1), false);
+        leases.note(at(0), false, vec![granted(7, 3)]);
         leases
     }
 
@@ -422,7 +402,7 @@ mod tests {
         assert_eq!(leases.standing(7), Some(LeaseStatus::Ending));
         leases.renew(at(19_100), 7);
         assert_eq!(leases.take_due(at(19_300), AGAIN_AFTER), [(7, 3)], "the proposal may be lost");
-        leases.note(at(19_400), false, vec![LeaseChange { lease: 7, terms: None }], GRACE);
+        leases.note(at(19_400), false, vec![LeaseChange { lease: 7, terms: None }]);
         assert_eq!(leases.standing(7), Some(LeaseStatus::Over));
         assert_eq!(leases.next_due(), None);
     }
@@ -430,16 +410,16 @@ mod tests {
     #[test]
     fn a_new_leader_grants_the_full_ttl() {
         let mut leases = leading();
-        leases.lead(at(9_999), None, GRACE, false);
+        leases.lead(at(9_999), None, false);
         assert_eq!((leases.standing(7), leases.next_due()), (None, None));
-        leases.lead(at(12_000), Some(3), GRACE, false);
+        leases.lead(at(12_000), Some(3), false);
         assert_eq!(leases.next_due(), Some(at(22_000)));
     }
 
     #[test]
     fn a_leader_that_resumes_grants_the_full_ttl() {
         let mut leases = leading();
-        leases.resume(at(60_000), 3, GRACE);
+        leases.resume(at(60_000), 3);
         assert_eq!(leases.take_due(at(60_000), AGAIN_AFTER), []);
         assert_eq!(leases.next_due(), Some(at(70_000)));
     }
@@ -447,9 +427,9 @@ mod tests {
     #[test]
     fn only_holders_from_before_an_outage_have_a_longer_grace_after_it() {
         let mut leases = leading();
-        leases.resume(at(60_000), 3, GRACE);
-        leases.note(at(60_000), false, vec![granted(8, 4)], GRACE);
-        leases.link(at(60_000), (HOME, PeerLink::Refused), 4, GRACE);
+        leases.resume(at(60_000), 3);
+        leases.note(at(60_000), false, vec![granted(8, 4)]);
+        leases.link(at(60_000), (HOME, PeerLink::Refused), 4);
         assert_eq!(leases.take_due(at(60_030), TTL), [(8, 4)]);
         assert_eq!(leases.take_due(at(61_999), TTL), []);
         assert_eq!(leases.take_due(at(62_000), TTL), [(7, 3)]);
@@ -458,29 +438,29 @@ mod tests {
     #[test]
     fn a_disconnected_holder_may_attach_again_within_the_grace_period() {
         let mut leases = leading();
-        leases.detach(at(100), (7, 3), true, GRACE);
+        leases.detach(at(100), (7, 3), true);
         assert_eq!(leases.next_due(), Some(at(130)));
         leases.renew(at(110), 7);
         assert_eq!(leases.next_due(), Some(at(130)), "that may have left before the connection ended");
-        leases.note(at(120), false, vec![granted(7, 5)], GRACE);
+        leases.note(at(120), false, vec![granted(7, 5)]);
         assert_eq!(leases.next_due(), Some(at(10_120)));
-        leases.detach(at(200), (7, 3), false, GRACE);
+        leases.detach(at(200), (7, 3), false);
         assert_eq!(leases.next_due(), Some(at(10_120)), "the attachment is outdated");
-        leases.detach(at(300), (7, 9), false, GRACE);
-        leases.note(at(310), false, vec![granted(7, 9)], GRACE);
+        leases.detach(at(300), (7, 9), false);
+        leases.note(at(310), false, vec![granted(7, 9)]);
         assert_eq!(leases.next_due(), Some(at(340)), "it ended before the leader knew that it began");
     }
 
     #[test]
     fn local_disconnections_are_reported_to_every_new_leader() {
-        let mut leases = LeaseTimes::default();
-        leases.note(at(0), false, vec![granted(7, 3), granted(8, 4)], GRACE);
-        leases.detach(at(5), (7, 3), true, GRACE);
+        let mut leases = LeaseTimes { grace: GRACE, ..LeaseTimes::default() };
+        leases.note(at(0), false, vec![granted(7, 3), granted(8, 4)]);
+        leases.detach(at(5), (7, 3), true);
         assert!(leases.unreported);
         assert_eq!(leases.ended_here(), [(7, 3)]);
-        leases.lead(at(10), Some(4), GRACE, false);
+        leases.lead(at(10), Some(4), false);
         assert_eq!(leases.take_due(at(40), AGAIN_AFTER), [(7, 3)]);
-        leases.note(at(50), true, vec![granted(8, 4)], GRACE);
+        leases.note(at(50), true, vec![granted(8, 4)]);
         assert_eq!(leases.ended_here(), []);
     }
 
@@ -489,10 +469,10 @@ mod tests {
         let mut leases = leading();
         for lease in 10..10 + DETACHED_MAX as u64 {
             let changes = vec![granted(lease, lease), LeaseChange { lease, terms: None }];
-            leases.note(at(0), false, changes, GRACE);
-            leases.detach(at(0), (lease, lease), true, GRACE);
+            leases.note(at(0), false, changes);
+            leases.detach(at(0), (lease, lease), true);
         }
-        leases.detach(at(100), (7, 3), true, GRACE);
+        leases.detach(at(100), (7, 3), true);
         assert_eq!(leases.next_due(), Some(at(130)));
         assert_eq!(leases.ended_here(), [(7, 3)]);
     }
@@ -506,36 +486,36 @@ mod tests {
         assert!(!leases.close_half((7, 3), false), "the earlier pair");
         assert!(leases.close_half((7, 5), true));
         assert!(!leases.close_half((7, 5), true));
-        leases.note(at(0), false, vec![granted(7, 9)], GRACE);
+        leases.note(at(0), false, vec![granted(7, 9)]);
         assert!(leases.half_closed.is_empty());
     }
 
     #[test]
     fn a_lost_connection_to_a_member_ends_no_lease() {
         let mut leases = leading();
-        leases.link(at(1_000), (HOME, PeerLink::Down), 3, GRACE);
+        leases.link(at(1_000), (HOME, PeerLink::Down), 3);
         assert_eq!(leases.next_due(), Some(at(10_000)));
     }
 
     #[test]
     fn the_death_of_a_member_ends_no_lease_of_its_next_process() {
         let mut leases = leading();
-        leases.link(at(1_000), (HOME, PeerLink::Refused), 3, GRACE);
-        leases.lead(at(1_000), None, GRACE, false);
-        leases.note(at(2_000), false, vec![granted(8, 4)], GRACE);
-        leases.lead(at(3_000), Some(3), GRACE, false);
+        leases.link(at(1_000), (HOME, PeerLink::Refused), 3);
+        leases.lead(at(1_000), None, false);
+        leases.note(at(2_000), false, vec![granted(8, 4)]);
+        leases.lead(at(3_000), Some(3), false);
         assert_eq!(leases.take_due(at(3_030), AGAIN_AFTER), [(7, 3)]);
     }
 
     #[test]
     fn leases_in_the_process_of_a_dead_member_end_unless_it_is_heard_from() {
         let mut leases = leading();
-        leases.link(at(1_000), (HOME, PeerLink::Refused), 3, GRACE);
+        leases.link(at(1_000), (HOME, PeerLink::Refused), 3);
         assert_eq!(leases.next_due(), Some(at(1_030)));
         leases.heard(HOME);
         assert_eq!(leases.next_due(), Some(at(10_000)));
-        leases.link(at(2_000), (HOME, PeerLink::Refused), 3, GRACE);
-        leases.lead(at(2_010), Some(2), GRACE, false);
+        leases.link(at(2_000), (HOME, PeerLink::Refused), 3);
+        leases.lead(at(2_010), Some(2), false);
         assert_eq!(leases.next_due(), Some(at(2_040)), "a new leader knows it, too, and waits as long");
         assert_eq!(leases.take_due(at(2_040), AGAIN_AFTER), [(7, 3)]);
     }
@@ -544,19 +524,19 @@ mod tests {
     fn clients_of_a_dead_member_get_its_reported_grace_period() {
         let mut leases = leading();
         leases.graces.insert(HOME, Duration::from_millis(200));
-        leases.link(at(1_000), (HOME, PeerLink::Refused), 3, GRACE);
+        leases.link(at(1_000), (HOME, PeerLink::Refused), 3);
         assert_eq!(leases.next_due(), Some(at(1_200)));
         leases.heard(HOME);
         leases.graces.insert(HOME, Duration::ZERO);
-        leases.link(at(2_000), (HOME, PeerLink::Refused), 3, GRACE);
+        leases.link(at(2_000), (HOME, PeerLink::Refused), 3);
         assert_eq!(leases.next_due(), Some(at(2_030)));
     }
 
     #[test]
     fn without_a_grace_period_only_the_ttl_ends_a_lease() {
-        let mut leases = leading();
-        leases.detach(at(100), (7, 3), true, None);
-        leases.link(at(100), (HOME, PeerLink::Refused), 3, None);
+        let mut leases = LeaseTimes { grace: None, ..leading() };
+        leases.detach(at(100), (7, 3), true);
+        leases.link(at(100), (HOME, PeerLink::Refused), 3);
         assert_eq!(leases.next_due(), Some(at(10_000)));
     }
 }

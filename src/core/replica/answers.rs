@@ -8,7 +8,6 @@ use super::{
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::Outbox;
 use crate::base::time::Instant;
-use crate::lease::Renewal;
 use crate::raft::Term;
 
 /// The origin of a command, which is also where its answer goes.
@@ -102,12 +101,12 @@ impl AnswerTracker {
     /// Answers a lease request.
     pub(super) fn answer_lease(
         &mut self,
-        renewal: &Renewal<CommandSource>,
+        asker: CommandSource,
         reply: LeaseReply,
         out: &mut Outbox<Replica>,
     ) {
         self.pending -= 1;
-        match (renewal.asker, reply) {
+        match (asker, reply) {
             (CommandSource::Client(id), LeaseReply::Alive { ttl, left }) => {
                 out.answer(id, Ok(MemberAnswer::Lease { ttl, left }));
             }
@@ -160,8 +159,7 @@ fn client_answer(outcome: EntryOutcome) -> Result<MemberAnswer, ReplicaError> {
         EntryOutcome::SessionExpired => Err(ReplicaError::SessionExpired),
         EntryOutcome::TooManyResults => Err(ReplicaError::Overloaded { limit: "results_max".into() }),
         EntryOutcome::Malformed => Err(ReplicaError::Malformed),
-        // Either the client has already acknowledged the answer, so its result is no longer kept, or the
-        // command has no result yet.
+        // No result is available: it was dropped after the client acknowledged it, or it does not exist yet.
         EntryOutcome::Answered | EntryOutcome::Nothing | EntryOutcome::Waiting { .. } => {
             Err(ReplicaError::Unknown)
         }
@@ -176,8 +174,8 @@ fn peer_reply(completion: Completion) -> Option<ForwardReply> {
         Err(ReplicaError::NotLeader { term, leader }) => Some(ForwardReply::Refused { term, leader }),
         Err(ReplicaError::TimedOut) => None,
         Err(ReplicaError::Unknown) => Some(ForwardReply::Unknown),
-        // All other errors mean that the command had no effect. `Overloaded` is the only reply that says so without
-        // making the peer send the command again.
+        // All other errors mean that the command had no effect. Reply with `Overloaded`, because `Refused` would
+        // make the peer send the command again.
         Err(_) => Some(ForwardReply::Overloaded),
     }
 }

@@ -1,18 +1,18 @@
 //! The state machine of a replica.
 
 mod leasing;
-mod upgrade;
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::answers::{AnswerTracker, CommandSource, CommandWaiter, Completion};
+use super::answers::{AnswerTracker, CommandSource, CommandWaiter};
 use super::asks::MemberStatus;
 use super::forward_dedup::ForwardDedup;
 use super::pending::{CommandParcel, ForwardedParcel, Forwards, GatheredCommands, Proposal, Proposals};
 use super::queries::{PendingQueries, PendingQuery};
 use super::releases::MemberReleases;
+use super::renewals::{Renewal, Renewals};
 use super::{
     Consistency, EntryOutcome, ForwardReply, LogCommand, MemberAnswer, ReplicaError, ReplicaEvent,
     ReplicaMessage, ReplicaRequest, ReplicaSettings, ReplicaTimer, RequestToken,
@@ -21,12 +21,12 @@ use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Effect, Outbox, PeerLink, Promises, Protocol};
 use crate::base::random::{Random, mix};
 use crate::base::time::Instant;
-use crate::lease::{LeaseTimes, Renewals, RevisionAges};
+use crate::lease::{LeaseTimes, RevisionAges};
 use crate::raft::{self, CommandBatch, Entries, Index, InvalidSetting, Raft, RaftRole, Snapshot, Term};
 use crate::state::LeaseId;
 
 /// A member of a replicated state machine. Create a new `Replica` for each restart.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct Replica {
     settings: ReplicaSettings,
     raft: Raft,
@@ -46,7 +46,7 @@ pub struct Replica {
     /// Whether a snapshot was installed, so that results of parked commands may have been missed.
     results_missed: bool,
     queries: PendingQueries,
-    renewals: Renewals<CommandSource>,
+    renewals: Renewals,
     leases: LeaseTimes,
     ages: RevisionAges,
     releases: MemberReleases,
@@ -111,39 +111,7 @@ impl Replica {
     /// Creates member `id`, which is yet to be started.
     pub fn new(id: NodeId, settings: ReplicaSettings) -> Result<Self, InvalidSetting> {
         settings.check()?;
-        Ok(Self {
-            raft: Raft::new(id, settings.raft.clone())?,
-            settings,
-            inner: RaftOutbox::default(),
-            asked: RequestId(0),
-            passed: BTreeMap::new(),
-            answers: AnswerTracker::default(),
-            gathered: GatheredCommands::default(),
-            proposals: Proposals::default(),
-            committed: VecDeque::new(),
-            parked: BTreeMap::new(),
-            results_missed: false,
-            queries: PendingQueries::default(),
-            renewals: Renewals::starting_at(0),
-            leases: LeaseTimes::default(),
-            ages: RevisionAges::default(),
-            releases: MemberReleases::default(),
-            forwards: Forwards::default(),
-            forwarded: ForwardDedup::default(),
-            first_token: 0,
-            token: 0,
-            hint: None,
-            blocked: false,
-            handed: 0,
-            applied: 0,
-            deadline_at: None,
-            retry_at: None,
-            lease_at: None,
-            history_at: None,
-            halted: None,
-            malformed_count: 0,
-            scratch: Vec::new(),
-        })
+        Ok(Self { raft: Raft::new(id, settings.raft.clone())?, settings, ..Self::default() })
     }
 
     /// The member's id.
@@ -225,6 +193,7 @@ impl Protocol for Replica {
         self.token = self.first_token;
         self.queries = PendingQueries::starting_at(random.word() >> 1);
         self.renewals = Renewals::starting_at(mix(self.first_token) >> 1);
+        self.leases.grace = self.settings.grace;
         self.raft.start(now, random.split(), records, &mut self.inner.0);
         // This must follow `Raft::start`, which loads the stored term.
         self.forwarded = ForwardDedup::after(self.raft.term());
@@ -251,14 +220,13 @@ impl Protocol for Replica {
             ReplicaMessage::Detached(leases) => {
                 self.update_leadership(now);
                 for lease in leases {
-                    self.leases.detach(now, lease, false, self.settings.grace);
+                    self.leases.detach(now, lease, false);
                 }
             }
             ReplicaMessage::HalfClosed(leases) => self.close_halves(now, &leases, false),
             ReplicaMessage::Transfer { term, to } if term == self.raft.term() => {
                 let asked = self.next_request();
-                self.raft.request(now, asked, raft::RaftRequest::Transfer { to }, &mut self.inner.0);
-                self.relay(out);
+                self.ask_raft(now, asked, raft::RaftRequest::Transfer { to }, out);
             }
             // Ignore a transfer request for another term, so that a delayed request cannot depose a later leader.
             ReplicaMessage::Transfer { .. } => {}
@@ -275,7 +243,7 @@ impl Protocol for Replica {
                 self.relay(out);
             }
             ReplicaTimer::Deadline if self.deadline_at.is_some_and(|at| at <= now) => {
-                self.expire_deadlines(now, out);
+                self.expire_deadlines(now, |_| false, out);
             }
             ReplicaTimer::Retry if self.retry_at.is_some_and(|at| at <= now) => self.retry(now),
             ReplicaTimer::Lease if self.lease_at.is_some_and(|at| at <= now) => {
@@ -310,10 +278,21 @@ impl Protocol for Replica {
                 return self.take_command(now, id, LogCommand::Close(session), deadline, out);
             }
             ReplicaRequest::Query { query, consistency, deadline } => {
-                return self.take_query(now, PendingQuery { id, bytes: query, deadline }, consistency, out);
+                return self.take_query(now, PendingQuery { id, bytes: query, consistency, deadline }, out);
             }
             ReplicaRequest::Lease { lease, renew, deadline } => {
-                return self.take_lease(now, id, (lease, renew), deadline, out);
+                if self.admit(now, id, 0, deadline, out) {
+                    let asker = CommandSource::Client(id);
+                    self.renewals.gathered.push(Renewal {
+                        asker,
+                        lease,
+                        renew,
+                        deadline,
+                        came: now,
+                        due: None,
+                    });
+                }
+                return;
             }
             ReplicaRequest::Raft(request) => return self.pass(now, id, request, out),
             // All other requests are reports, which are acknowledged at once unless they are out of date.
@@ -340,17 +319,20 @@ impl Protocol for Replica {
             }
             ReplicaRequest::Detached { lease, attachment } => {
                 self.update_leadership(now);
-                self.leases.detach(now, (lease, attachment), true, self.settings.grace);
+                self.leases.detach(now, (lease, attachment), true);
             }
             ReplicaRequest::HalfClosed { other, leases } => self.take_half_closed(now, other, &leases, out),
-            ReplicaRequest::Abandon(asked) => self.abandon(now, &asked.into_iter().collect(), out),
+            ReplicaRequest::Abandon(asked) => {
+                let asked = BTreeSet::from_iter(asked);
+                self.expire_deadlines(now, |id| asked.contains(&id), out);
+            }
             ReplicaRequest::Woken(woken) => self.take_woken(woken, out),
             ReplicaRequest::Noted { anew, leases, revision } => {
                 self.update_leadership(now);
-                self.leases.note(now, anew, leases, self.settings.grace);
+                self.leases.note(now, anew, leases);
                 self.ages.note(now, revision, self.settings.history);
                 // Decide the lease requests that were waiting for the outcome of a proposed expiry.
-                let undecided = self.renewals.take_undecided();
+                let undecided = std::mem::take(&mut self.renewals.undecided);
                 self.decide_leases(undecided, out);
             }
             ReplicaRequest::Crowded(excess) => {
@@ -363,11 +345,9 @@ impl Protocol for Replica {
                 }
             }
             ReplicaRequest::Quota { present, wanted } => self.releases.quota = Some((present, wanted)),
-            ReplicaRequest::Met { member, semantics } => self.releases.met(member, semantics),
-            ReplicaRequest::Grace { member, grace } => {
-                self.leases.graces.insert(member, grace);
-            }
-            ReplicaRequest::WorksBy(semantics) => self.releases.works_by(semantics),
+            ReplicaRequest::Met { member, semantics } => _ = self.releases.known.insert(member, semantics),
+            ReplicaRequest::Grace { member, grace } => _ = self.leases.graces.insert(member, grace),
+            ReplicaRequest::WorksBy(semantics) => self.releases.present = semantics,
             ReplicaRequest::Damaged(why) => self.halt(why, out),
         }
         out.answer(id, Ok(MemberAnswer::Done));
@@ -378,7 +358,7 @@ impl Protocol for Replica {
             return;
         }
         self.update_leadership(now);
-        self.leases.link(now, (peer, link), self.raft.commit(), self.settings.grace);
+        self.leases.link(now, (peer, link), self.raft.commit());
         if link != PeerLink::Up {
             self.forwards.disconnected(peer);
         }
@@ -446,56 +426,50 @@ impl Replica {
         deadline: Instant,
         out: &mut Outbox<Self>,
     ) {
-        let mut entry = std::mem::take(&mut self.scratch);
-        command.encode(&mut entry);
-        match self.may_take(now, entry.len(), deadline) {
-            Ok(()) => {
-                self.answers.pending += 1;
-                let waiter = CommandWaiter::new(CommandSource::Client(id), deadline, command.is_repeatable());
-                self.gathered.push(&entry, waiter);
-                self.arm_deadline(deadline, out);
-            }
-            Err(error) => out.answer(id, Err(error)),
+        command.encode(&mut self.scratch);
+        if self.admit(now, id, self.scratch.len(), deadline, out) {
+            let waiter = CommandWaiter::new(CommandSource::Client(id), deadline, command.is_repeatable());
+            self.gathered.push(&self.scratch, waiter);
         }
-        entry.clear();
-        self.scratch = entry;
+        self.scratch.clear();
     }
 
-    fn may_take(&self, now: Instant, bytes: usize, deadline: Instant) -> Result<(), ReplicaError> {
-        let limit = self.settings.raft.entry_bytes_max;
-        if bytes > limit {
-            return Err(ReplicaError::TooLarge { bytes: bytes as u64, limit: limit as u64 });
-        }
-        if deadline <= now {
-            return Err(ReplicaError::TimedOut);
-        }
-        if self.answers.pending - self.queries.held >= self.settings.pending_max {
-            return Err(ReplicaError::Overloaded { limit: "pending_max".into() });
-        }
-        // Proposed commands do not count: they are in the log, for which Raft has limits of its own.
-        if self.gathered.bytes() + self.forwards.bytes() + bytes > self.settings.pending_bytes_max {
-            return Err(ReplicaError::Overloaded { limit: "pending_bytes_max".into() });
-        }
-        Ok(())
-    }
-
-    fn take_query(
+    /// Counts a client's request as pending and arms its deadline, or else refuses it. Returns whether it was accepted.
+    #[inline]
+    fn admit(
         &mut self,
         now: Instant,
-        query: PendingQuery,
-        consistency: Consistency,
+        id: RequestId,
+        bytes: usize,
+        deadline: Instant,
         out: &mut Outbox<Self>,
-    ) {
-        if let Err(error) = self.may_take(now, query.bytes.len(), query.deadline) {
-            out.answer(query.id, Err(error));
+    ) -> bool {
+        let limit = self.settings.raft.entry_bytes_max;
+        let refusal = if bytes > limit {
+            ReplicaError::TooLarge { bytes: bytes as u64, limit: limit as u64 }
+        } else if deadline <= now {
+            ReplicaError::TimedOut
+        } else if self.answers.pending - self.queries.held >= self.settings.pending_max {
+            ReplicaError::Overloaded { limit: "pending_max".into() }
+        } else if self.gathered.bytes() + self.forwards.bytes() + bytes > self.settings.pending_bytes_max {
+            // Proposed commands do not count: they are in the log, for which Raft has limits of its own.
+            ReplicaError::Overloaded { limit: "pending_bytes_max".into() }
+        } else {
+            self.answers.pending += 1;
+            self.arm_deadline(deadline, out);
+            return true;
+        };
+        out.answer(id, Err(refusal));
+        false
+    }
+
+    fn take_query(&mut self, now: Instant, query: PendingQuery, out: &mut Outbox<Self>) {
+        if !self.admit(now, query.id, query.bytes.len(), query.deadline, out) {
             return;
         }
-        self.answers.pending += 1;
-        self.arm_deadline(query.deadline, out);
-        match consistency {
+        match query.consistency {
             // Queued queries share one request to Raft, and so one round of messages (thesis §6.4).
-            Consistency::Linearizable => self.queries.gather(false, query),
-            Consistency::Lease => self.queries.gather(true, query),
+            Consistency::Linearizable | Consistency::Lease => self.queries.gather(query),
             Consistency::Stale => self.hand_queries(vec![query], out),
         }
     }
@@ -509,11 +483,9 @@ impl Replica {
         }
         let asked = self.next_request();
         self.passed.insert(asked, id);
-        self.raft.request(now, asked, request, &mut self.inner.0);
-        self.relay(out);
+        self.ask_raft(now, asked, request, out);
         if !self.passed.contains_key(&asked) {
-            // Raft answered at once, so release the id. That way, a refused request leaves the state
-            // unchanged.
+            // Raft has answered at once, so undo `next_request`. A refused request must leave the state unchanged.
             self.asked.0 -= 1;
         }
     }
@@ -521,6 +493,11 @@ impl Replica {
     fn next_request(&mut self) -> RequestId {
         self.asked.0 += 1;
         self.asked
+    }
+
+    fn ask_raft(&mut self, now: Instant, id: RequestId, request: raft::RaftRequest, out: &mut Outbox<Self>) {
+        self.raft.request(now, id, request, &mut self.inner.0);
+        self.relay(out);
     }
 }
 
@@ -555,12 +532,9 @@ impl Replica {
             return;
         }
         let route = self.route();
-        // Checking the count avoids a scan of the queued commands in the usual case.
-        if self.answers.own > 0 {
-            self.drop_stale(out);
-        }
-        if route != CommandRoute::Propose {
-            self.refuse_peers(out);
+        // In the usual case, a leader has only clients' commands and need not scan them.
+        if self.answers.own > 0 || route != CommandRoute::Propose {
+            self.refuse_unroutable(route, out);
         }
         if route == CommandRoute::Wait {
             return;
@@ -580,39 +554,75 @@ impl Replica {
         ReplicaError::NotLeader { term: self.raft.term(), leader: self.raft.leader() }
     }
 
-    /// Refuses the commands that other members have forwarded. Those members look for the leader themselves,
-    /// so that no command is forwarded more than once.
-    fn refuse_peers(&mut self, out: &mut Outbox<Self>) {
-        let refusal = self.not_leader();
+    /// Returns the current term if this member leads it.
+    fn led_term(&self) -> Option<Term> {
+        (self.raft.role() == RaftRole::Leader).then(|| self.raft.term())
+    }
+
+    /// Removes the queued commands that must not take this route.
+    fn refuse_unroutable(&mut self, route: CommandRoute, out: &mut Outbox<Self>) {
+        let (led_term, not_leader) = (self.led_term(), self.not_leader());
         for waiter in self.gathered.waiters_mut() {
-            if matches!(waiter.asker, CommandSource::Peer(..)) {
-                self.answers.answer_caller(waiter, Err(refusal.clone()), out);
-            }
+            let error = match waiter.asker {
+                // This member created the command as the leader of an earlier term. It was triggered by that term's
+                // timers, which a new leader restarts.
+                CommandSource::Own(term) if Some(term) != led_term => ReplicaError::Unknown,
+                // The peer looks for the leader itself, so that no command is forwarded more than once.
+                CommandSource::Peer(..) if route != CommandRoute::Propose => not_leader.clone(),
+                _ => continue,
+            };
+            self.answers.answer_caller(waiter, Err(error), out);
         }
     }
 
-    /// Drops the commands that this member generated as the leader of an earlier term. They were triggered by
-    /// that term's timers, which a new leader restarts.
-    fn drop_stale(&mut self, out: &mut Outbox<Self>) {
-        let term = Some(self.raft.term()).filter(|_| self.raft.role() == RaftRole::Leader);
-        for waiter in self.gathered.waiters_mut() {
-            if matches!(waiter.asker, CommandSource::Own(wanted) if Some(wanted) != term) {
-                self.answers.answer_caller(waiter, Err(ReplicaError::Unknown), out);
-            }
+    /// Queues a command that the leader itself proposes, together with the clients' commands.
+    fn propose_own(&mut self, command: &LogCommand) {
+        let mut entry = Vec::new();
+        command.encode(&mut entry);
+        // The command depends on this leader's clock, so it is tagged with the term and dropped if the term changes.
+        let asker = CommandSource::Own(self.raft.term());
+        self.answers.pending += 1;
+        self.answers.own += 1;
+        self.gathered.push(&entry, CommandWaiter::new(asker, Instant::NEVER, false));
+    }
+
+    /// If this member leads, proposes its quota. Also proposes the switch to later semantics once all members support
+    /// them.
+    fn propose_upgrade(&mut self, now: Instant) {
+        if self.raft.role() != RaftRole::Leader || now < self.releases.again_at {
+            return;
+        }
+        let known = self.settings.semantics;
+        let next = self.releases.next((self.id(), known), self.raft.membership());
+        let next = next.or_else(|| self.releases.later(known).filter(|_| mutant!(self, UpgradeOfAMajority)));
+        let quota = self.releases.quota_to_set(next);
+        // Wait until an entry of this term is applied. Unapplied entries of earlier terms may still change
+        // the quota, and a proposal made now could overwrite that change with an outdated value.
+        if quota.is_some() && self.raft.term_at(self.applied) != Some(self.raft.term()) {
+            return;
+        }
+        if quota.is_some() || next.is_some() {
+            // The proposal may be lost when this leader's term ends, so allow it to be repeated after a delay.
+            self.releases.again_at = now + self.settings.raft.election_timeout * 2;
+        }
+        // The quota is proposed first, so that no log contains the upgrade without the quota.
+        if let Some(bytes) = quota {
+            self.propose_own(&LogCommand::Quota(bytes));
+        }
+        if let Some(semantics) = next {
+            self.propose_own(&LogCommand::Upgrade { semantics });
         }
     }
 
     fn propose(&mut self, now: Instant, parcel: CommandParcel, out: &mut Outbox<Self>) {
         let commands = parcel.commands.clone();
         let id = self.next_request();
-        // Raft appends the commands at the end of this batch of inputs, and only the replica proposes, so
-        // their position in the log is known.
+        // Nothing else proposes to this Raft machine, so the commands will directly follow the log's last entry
+        // when Raft appends them, at the end of this batch of inputs.
         let (term, first) = (self.raft.term(), self.raft.last().index + 1);
         self.proposals.push(Proposal { id, term, first, parcel, decided: 0 });
         // Raft gets no deadline, because the replica tracks deadlines itself and reads the outcome from the log.
-        let request = raft::RaftRequest::Propose { commands, deadline: Instant::NEVER };
-        self.raft.request(now, id, request, &mut self.inner.0);
-        self.relay(out);
+        self.ask_raft(now, id, raft::RaftRequest::Propose { commands, deadline: Instant::NEVER }, out);
     }
 
     fn proposal_refused(&mut self, id: RequestId, error: &raft::RaftError, out: &mut Outbox<Self>) {
@@ -645,7 +655,7 @@ impl Replica {
     ) {
         let first = self.token;
         self.token += parcel.waiters.len() as u64;
-        // The leader uses `settled` to close the gaps that lost messages leave in its table of tokens.
+        // Lost messages leave gaps in the leader's `ForwardDedup`. `settled` lets the leader close those gaps.
         let settled = self.forwards.first_token().unwrap_or(first);
         let latest = parcel.waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or(now);
         let commands = parcel.commands.clone();
@@ -686,9 +696,9 @@ impl Replica {
             // no effect.
             return;
         }
-        // The tokens are claimed even if the commands are refused: a duplicate of this message must not apply
-        // commands that were reported to have had no effect.
-        let leads = self.raft.role() == RaftRole::Leader && self.raft.term() == term;
+        // The tokens stay claimed even if the commands are refused below. The sender is told that they had no
+        // effect, so a duplicate of this message must not apply them later.
+        let leads = self.led_term() == Some(term);
         for (token, entry) in (first..).zip(commands.iter()) {
             // Mark the command as not repeatable: only the member that forwarded it may retry it.
             let mut waiter = CommandWaiter::new(CommandSource::Peer(from, token), deadline, false);
@@ -716,41 +726,32 @@ impl Replica {
         // A refused command had no effect, so it is sent again even if it has no stamp.
         let refused_in = self.forwards.take_refused(from, &replies, &mut self.gathered);
         for (token, reply) in replies {
-            match reply {
-                ForwardReply::Refused { term, leader } => self.note_hint(from, term, leader),
-                ForwardReply::Applied(outcome) => self.settle_forwarded(from, token, Ok(outcome), out),
-                ForwardReply::Overloaded => {
-                    let error = ReplicaError::Overloaded { limit: "the leader's limit".into() };
-                    self.settle_forwarded(from, token, Err(error), out);
+            let completion = match reply {
+                ForwardReply::Refused { term, leader } => {
+                    self.note_hint(from, term, leader);
+                    continue;
                 }
-                ForwardReply::Unknown => self.settle_forwarded(from, token, Err(ReplicaError::Unknown), out),
-            }
-        }
-        // The same leader would refuse again: wait until something changes or the retry timer fires.
-        if let CommandRoute::Forward(term, to) = self.route() {
-            self.blocked = to == from && refused_in.contains(&term);
-        }
-    }
-
-    fn settle_forwarded(
-        &mut self,
-        from: NodeId,
-        token: RequestToken,
-        completion: Completion,
-        out: &mut Outbox<Self>,
-    ) {
-        let Some(mut waiter) = self.forwards.take(from, token) else { return };
-        match completion {
-            // The result comes with a later entry, and this member's own application will report it.
-            Ok(EntryOutcome::Waiting { ticket }) => {
+                ForwardReply::Applied(outcome) => Ok(outcome),
+                ForwardReply::Overloaded => {
+                    Err(ReplicaError::Overloaded { limit: "the leader's limit".into() })
+                }
+                ForwardReply::Unknown => Err(ReplicaError::Unknown),
+            };
+            let Some(mut waiter) = self.forwards.take(from, token) else { continue };
+            if let Ok(EntryOutcome::Waiting { ticket }) = completion {
+                // The result comes with a later entry, and this member's own application will report it.
                 self.park(ticket, waiter);
-                // The local application may have produced the result before this reply arrived, so ask for
-                // it.
+                // The application may have produced the result before this reply arrived, so ask for the result.
                 if ticket <= self.applied {
                     out.notify(ReplicaEvent::Parked(vec![ticket]));
                 }
+            } else {
+                self.answers.answer_caller(&mut waiter, completion, out);
             }
-            completion => self.answers.answer_caller(&mut waiter, completion, out),
+        }
+        // The same leader would refuse again: wait until the leadership changes or the retry timer fires.
+        if let CommandRoute::Forward(term, to) = self.route() {
+            self.blocked = to == from && refused_in.contains(&term);
         }
     }
 
@@ -787,11 +788,14 @@ impl Replica {
         }
     }
 
+    /// Lets refused requests be sent again.
+    const fn unblock(&mut self) {
+        (self.blocked, self.queries.blocked, self.renewals.blocked) = (false, false, false);
+    }
+
     fn retry(&mut self, now: Instant) {
         self.retry_at = None;
-        self.blocked = false;
-        self.queries.blocked = false;
-        self.renewals.blocked = false;
+        self.unblock();
         let timeout = self.settings.raft.election_timeout;
         let before = Instant::from_nanos(now.as_nanos().saturating_sub(timeout.as_nanos() as u64));
         self.renewals.reclaim(before, 0);
@@ -805,9 +809,7 @@ impl Replica {
         let waits =
             self.blocked || self.queries.blocked || !self.forwards.is_empty() || self.renewals.is_waiting();
         if waits && self.retry_at.is_none() {
-            let at = now + self.settings.raft.heartbeat_interval;
-            self.retry_at = Some(at);
-            out.set(ReplicaTimer::Retry, at);
+            arm(&mut self.retry_at, ReplicaTimer::Retry, now + self.settings.raft.heartbeat_interval, out);
         }
     }
 }
@@ -815,7 +817,7 @@ impl Replica {
 /// Queries.
 impl Replica {
     fn ask_raft_for_reads(&mut self, now: Instant, out: &mut Outbox<Self>) {
-        // If Raft has failed the last reads, do not ask again yet, because it would fail them again at once.
+        // If Raft answered the last read with an error, wait: an immediate retry would get the same error.
         if self.queries.blocked {
             return;
         }
@@ -823,17 +825,15 @@ impl Replica {
             let queries = self.queries.take_gathered(lease);
             let Some(latest) = queries.iter().map(|query| query.deadline).max() else { continue };
             let id = self.next_request();
-            self.queries.asked(id, lease, queries);
+            self.queries.reads.asked.insert(id, queries);
             // Raft finds the leader, and retries lost messages.
-            let request = raft::RaftRequest::Read { lease, deadline: latest };
-            self.raft.request(now, id, request, &mut self.inner.0);
-            self.relay(out);
+            self.ask_raft(now, id, raft::RaftRequest::Read { lease, deadline: latest }, out);
         }
     }
 
     fn read_answered(
         &mut self,
-        (lease, queries): (bool, Vec<PendingQuery>),
+        queries: Vec<PendingQuery>,
         answer: Result<raft::RaftAnswer, raft::RaftError>,
         out: &mut Outbox<Self>,
     ) {
@@ -841,7 +841,7 @@ impl Replica {
             // A read sees all acknowledged writes only once the state has reached the read index (thesis
             // §6.4).
             Ok(raft::RaftAnswer::Read(index)) if index <= self.applied => self.hand_queries(queries, out),
-            Ok(raft::RaftAnswer::Read(index)) => self.queries.wait_for(index, queries),
+            Ok(raft::RaftAnswer::Read(index)) => self.queries.reads.wait_for(index, queries),
             Err(error @ (raft::RaftError::Overloaded { .. } | raft::RaftError::Halted(_))) => {
                 for query in queries {
                     self.answers.pending -= 1;
@@ -852,7 +852,7 @@ impl Replica {
             Ok(_) | Err(_) => {
                 self.queries.blocked = true;
                 for query in queries {
-                    self.queries.gather(lease, query);
+                    self.queries.gather(query);
                 }
             }
         }
@@ -899,9 +899,9 @@ impl Replica {
     ) {
         if let Some(asker) = self.passed.remove(&id) {
             out.answer(asker, answer.map(MemberAnswer::from).map_err(ReplicaError::from));
-        } else if let Some(asked) = self.queries.take_asked(id) {
+        } else if let Some(asked) = self.queries.reads.asked.remove(&id) {
             self.read_answered(asked, answer, out);
-        } else if let Some(asked) = self.renewals.take_asked(id) {
+        } else if let Some(asked) = self.renewals.reads.asked.remove(&id) {
             self.leadership_answered(asked, &answer, out);
         } else if let Err(error) = answer {
             // Any other answer belongs to a proposal. Only errors matter here, because the log shows whether a proposal
@@ -911,20 +911,16 @@ impl Replica {
     }
 
     fn handle_raft_event(&mut self, event: raft::RaftEvent, out: &mut Outbox<Self>) {
-        if let raft::RaftEvent::Committed(entries) = event {
-            return self.hand_entries(entries, out);
-        }
-        match &event {
+        match event {
+            raft::RaftEvent::Committed(entries) => return self.hand_entries(entries, out),
             raft::RaftEvent::Halted(why) => return self.halt(why, out),
             // After a change of role, term or leader, refused requests need not wait for the retry timer.
             raft::RaftEvent::Role { .. } => {
-                self.blocked = false;
-                self.queries.blocked = false;
-                self.renewals.blocked = false;
+                self.unblock();
                 self.reclaim_forwarded();
             }
-            raft::RaftEvent::Restore(snapshot) => self.handed = snapshot.id.last.index,
-            raft::RaftEvent::Install(snapshot) => self.snapshot_installed(snapshot, out),
+            raft::RaftEvent::Restore(ref snapshot) => self.handed = snapshot.id.last.index,
+            raft::RaftEvent::Install(ref snapshot) => self.snapshot_installed(snapshot, out),
             _ => {}
         }
         out.notify(ReplicaEvent::Raft(event));
@@ -967,8 +963,8 @@ impl Replica {
             let outcome = index.checked_sub(first).and_then(|offset| outcomes.get_mut(offset as usize));
             let outcome = outcome.map(|outcome| std::mem::replace(outcome, EntryOutcome::Nothing));
             match (outcome, waiter.asker) {
-                // Park only this member's own clients. A peer's client is parked at that peer, which applies
-                // the same log.
+                // Only this member's own clients wait here for a deferred result. A peer's client waits at that
+                // peer, which applies the same log and so gets the same result.
                 (Some(EntryOutcome::Waiting { ticket }), CommandSource::Client(_)) => {
                     self.park(ticket, waiter);
                 }
@@ -978,18 +974,18 @@ impl Replica {
             }
         }
         self.applied = through;
-        // Installing a snapshot skips the results of its entries, so ask the application about the parked
-        // commands that the applied state covers.
+        // The entries inside an installed snapshot were never applied here, so their results were not reported. Ask
+        // the application about each applied command that still waits for a deferred result.
         if std::mem::take(&mut self.results_missed) {
             let tickets: Vec<Index> = self.parked.range(..=through).map(|(ticket, _)| *ticket).collect();
             if !tickets.is_empty() {
                 out.notify(ReplicaEvent::Parked(tickets));
             }
         }
-        while let Some(renewals) = self.renewals.pop_ready(through) {
+        while let Some(renewals) = self.renewals.reads.pop_ready(through) {
             self.decide_leases(renewals, out);
         }
-        while let Some(queries) = self.queries.pop_ready(through) {
+        while let Some(queries) = self.queries.reads.pop_ready(through) {
             self.hand_queries(queries, out);
         }
     }
@@ -997,95 +993,101 @@ impl Replica {
 
 /// Deadlines and halting.
 impl Replica {
+    /// Makes the deadline timer fire by `deadline`. The timer stays set even if the request is answered in time. When
+    /// it fires, `expire_deadlines` finds the next deadline.
     #[inline]
     fn arm_deadline(&mut self, deadline: Instant, out: &mut Outbox<Self>) {
-        // The timer is only ever moved earlier. It stays set when a request is answered, because
-        // `expire_deadlines` finds the next deadline when it fires.
         if deadline == Instant::NEVER {
             return;
         }
         let steps = deadline.as_nanos().div_ceil(DEADLINE_GRID);
         let at = Instant::from_nanos(steps.saturating_mul(DEADLINE_GRID));
-        if self.deadline_at.is_none_or(|armed| at < armed) {
-            self.deadline_at = Some(at);
-            out.set(ReplicaTimer::Deadline, at);
-        }
+        arm(&mut self.deadline_at, ReplicaTimer::Deadline, at, out);
     }
 
-    fn expire_deadlines(&mut self, now: Instant, out: &mut Outbox<Self>) {
+    /// Times out the requests whose deadline has passed, and those that their clients have abandoned.
+    fn expire_deadlines(
+        &mut self,
+        now: Instant,
+        is_abandoned: impl Fn(RequestId) -> bool,
+        out: &mut Outbox<Self>,
+    ) {
+        let mut next = Instant::NEVER;
+        let is_over = |asker, deadline| {
+            let is_over = deadline <= now || matches!(asker, CommandSource::Client(id) if is_abandoned(id));
+            if !is_over && asker != CommandSource::Gone {
+                next = next.min(deadline);
+            }
+            is_over
+        };
+        self.end_requests(is_over, &ReplicaError::TimedOut, out);
         self.deadline_at = None;
-        let next = self.expire_requests(now, &ReplicaError::TimedOut, out);
         self.arm_deadline(next, out);
     }
 
-    /// Ends the wait for these requests, as if their deadlines had passed.
-    fn abandon(&mut self, now: Instant, asked: &BTreeSet<RequestId>, out: &mut Outbox<Self>) {
-        let gathered = self.gathered.waiters_mut().chain(self.proposals.waiters_mut());
-        let committed = self.committed.iter_mut().map(|(_, waiter)| waiter);
-        let waiters = gathered.chain(committed).chain(self.forwards.waiters_mut());
-        for waiter in waiters.chain(self.parked.values_mut().flatten()) {
-            if matches!(waiter.asker, CommandSource::Client(id) if asked.contains(&id)) {
-                waiter.deadline = Instant::ZERO;
-            }
-        }
-        self.queries.abandon(asked);
-        self.renewals.abandon(|asker| matches!(asker, CommandSource::Client(id) if asked.contains(id)));
-        self.expire_deadlines(now, out);
-    }
-
-    /// Answers all requests whose deadline is not after `now`, and returns the next deadline. Queries, and
-    /// commands that have not left this member, fail with `error`; the outcome of other commands is unknown.
-    fn expire_requests(&mut self, now: Instant, error: &ReplicaError, out: &mut Outbox<Self>) -> Instant {
-        let mut next = Instant::NEVER;
+    /// Answers the requests for which `is_over` returns true, given their origin and deadline. Queries, and commands
+    /// that have not left this member, fail with `error`. The outcome of other commands is unknown.
+    fn end_requests(
+        &mut self,
+        mut is_over: impl FnMut(CommandSource, Instant) -> bool,
+        error: &ReplicaError,
+        out: &mut Outbox<Self>,
+    ) {
         let answers = &mut self.answers;
-        let mut end = |waiter: &mut CommandWaiter, completion: Completion| {
-            if waiter.deadline <= now {
-                answers.answer_caller(waiter, completion, out);
-            } else if !waiter.is_gone() {
-                next = next.min(waiter.deadline);
+        let mut end = |waiter: &mut CommandWaiter, error: &ReplicaError| {
+            if is_over(waiter.asker, waiter.deadline) {
+                answers.answer_caller(waiter, Err(error.clone()), out);
             }
         };
         // A queued command is not in any log yet, so it fails with `error`, unless an earlier attempt may have been
         // applied. All other commands may still take effect.
-        self.gathered.waiters_mut().for_each(|waiter| end(waiter, Err(error.clone())));
+        self.gathered.waiters_mut().for_each(|waiter| end(waiter, error));
         self.gathered.drop_answered();
-        self.proposals.waiters_mut().for_each(|waiter| end(waiter, Err(ReplicaError::Unknown)));
-        self.committed.iter_mut().for_each(|(_, waiter)| end(waiter, Err(ReplicaError::Unknown)));
-        self.forwards.waiters_mut().for_each(|waiter| end(waiter, Err(ReplicaError::Unknown)));
+        let committed = self.committed.iter_mut().map(|(_, waiter)| waiter);
+        let sent = self.proposals.waiters_mut().chain(committed).chain(self.forwards.waiters_mut());
+        sent.chain(self.parked.values_mut().flatten()).for_each(|waiter| end(waiter, &ReplicaError::Unknown));
         self.forwards.forget_settled();
         self.parked.retain(|_, waiters| {
-            for waiter in waiters.iter_mut() {
-                end(waiter, Err(ReplicaError::Unknown));
-            }
             waiters.retain(|waiter| !waiter.is_gone());
             !waiters.is_empty()
         });
-        let (queries, forgotten) = self.queries.expire(now, |id| {
-            answers.pending -= 1;
-            out.answer(id, Err(error.clone()));
-        });
-        let renewals = self.renewals.expire(now, |renewal| {
-            answers.pending -= 1;
-            if let CommandSource::Client(id) = renewal.asker {
-                // A renewal may have taken effect.
-                let error = if renewal.renew { ReplicaError::Unknown } else { error.clone() };
-                out.answer(id, Err(error));
+        // Fails a query or a lease request if it is over. Returns whether to keep it.
+        let mut keep = |asker, deadline, error: &ReplicaError| {
+            if !is_over(asker, deadline) {
+                return true;
             }
+            answers.pending -= 1;
+            if let CommandSource::Client(id) = asker {
+                out.answer(id, Err(error.clone()));
+            }
+            false
+        };
+        let forgotten = self.queries.retain(|id, deadline| keep(CommandSource::Client(id), deadline, error));
+        self.renewals.retain(|renewal| {
+            // A renewal may have taken effect.
+            keep(renewal.asker, renewal.deadline, if renewal.renew { &ReplicaError::Unknown } else { error })
         });
         for token in forgotten {
             out.notify(ReplicaEvent::Forget(token));
         }
-        next.min(queries).min(renewals)
     }
 
     fn halt(&mut self, why: &'static str, out: &mut Outbox<Self>) {
         self.halted = Some(why);
-        // No deadline is after `NEVER`, so every request ends.
-        self.expire_requests(Instant::NEVER, &ReplicaError::Stopped(why.into()), out);
+        self.end_requests(|_, _| true, &ReplicaError::Stopped(why.into()), out);
         // Raft is not called again, but a change or a transfer that it has begun may still succeed.
         while let Some((_, asker)) = self.passed.pop_first() {
             out.answer(asker, Err(ReplicaError::Unknown));
         }
         out.notify(ReplicaEvent::Raft(raft::RaftEvent::Halted(why)));
+    }
+}
+
+/// Sets a timer to fire at `at`, unless it fires by then already. `armed` holds the time for which the timer is set.
+#[inline]
+fn arm(armed: &mut Option<Instant>, timer: ReplicaTimer, at: Instant, out: &mut Outbox<Replica>) {
+    if armed.is_none_or(|armed| at < armed) {
+        *armed = Some(at);
+        out.set(timer, at);
     }
 }

@@ -26,8 +26,8 @@ impl ForwardDedup {
         Self { term: term + 1, ranges: BTreeMap::new() }
     }
 
-    /// Claims `count` tokens of the sender `from` for the leader of `term`. Returns whether the tokens are new. Tokens
-    /// between `first_token` and `settled` are never new, because the sender no longer waits for them.
+    /// Records that the leader of `term` has received `count` tokens from a sender, from `first` on. Returns whether
+    /// they are all new. The tokens `first_token..settled` count as seen, because the sender no longer waits for them.
     pub(super) fn claim(
         &mut self,
         term: Term,
@@ -60,11 +60,10 @@ impl ForwardDedup {
     }
 
     /// Adds the range `start..end`, and merges it with all ranges that it touches.
-    fn cover(&mut self, from: NodeId, start: RequestToken, end: RequestToken) {
+    fn cover(&mut self, from: NodeId, mut start: RequestToken, mut end: RequestToken) {
         if start >= end {
             return;
         }
-        let (mut start, mut end) = (start, end);
         while let Some((&(member, first), &last)) = self.ranges.range(..=(from, end)).next_back() {
             if member != from || last < start {
                 break;

@@ -4,7 +4,6 @@ use bytes::Bytes;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
 
 use super::codec::LogCommand;
-use super::sessions::StampVerdict;
 use super::{
     EntryOutcome, Replica, ReplicaEvent, ReplicaRequest, RequestToken, SessionLimits, SessionTable,
     SnapshotStore,
@@ -38,27 +37,21 @@ pub trait StateMachine {
 
     /// Returns a number that identifies the user who sent a command; 0 if the command names no user. A
     /// session serves one user only.
-    fn sender(&self, command: &[u8]) -> u64 {
-        let _ = command;
+    fn sender(&self, _command: &[u8]) -> u64 {
         0
     }
 
     /// Ends a lease that has expired by the leader's clock, unless the lease has a different attachment by
     /// now. Called for a log entry, like a command.
-    fn expire(&mut self, lease: LeaseId, attachment: u64) {
-        let _ = (lease, attachment);
-    }
+    fn expire(&mut self, _lease: LeaseId, _attachment: u64) {}
 
     /// Drops the history before `revision`, which the leader has found old enough. Called for a log entry,
     /// like a command.
-    fn compact(&mut self, revision: Revision) {
-        let _ = revision;
-    }
+    fn compact(&mut self, _revision: Revision) {}
 
     /// Switches to this version of the command semantics. Called for a log entry, like a command, once all
     /// members have reported support. Returns whether this build supports the version.
-    fn upgrade(&mut self, semantics: u16) -> bool {
-        let _ = semantics;
+    fn upgrade(&mut self, _semantics: u16) -> bool {
         true
     }
 
@@ -68,9 +61,7 @@ pub trait StateMachine {
     }
 
     /// Sets the maximum size of the state, in bytes. Called for a log entry, like a command.
-    fn set_quota(&mut self, bytes: u64) {
-        let _ = bytes;
-    }
+    fn set_quota(&mut self, _bytes: u64) {}
 
     /// Returns the version of the semantics in use; `None` if the machine has no versions.
     fn semantics(&self) -> Option<u16> {
@@ -78,13 +69,10 @@ pub trait StateMachine {
     }
 
     /// Drops a waiting query, because no caller waits for its answer any longer.
-    fn forget(&mut self, token: RequestToken) {
-        let _ = token;
-    }
+    fn forget(&mut self, _token: RequestToken) {}
 
     /// Returns whether the command at index `ticket` still waits for its result.
-    fn is_waiting(&self, ticket: Index) -> bool {
-        let _ = ticket;
+    fn is_waiting(&self, _ticket: Index) -> bool {
         false
     }
 
@@ -141,17 +129,16 @@ const SUMMED_FROM: usize = size_of::<u16>();
 impl<S: StateMachine> Machine<S> {
     /// Creates the machine of member `id` at startup. `state` is empty, and `snapshots` holds the snapshots
     /// from before the restart.
-    pub const fn open(id: NodeId, state: S, limits: SessionLimits, snapshots: SnapshotStore) -> Self {
-        let sessions = SessionTable::new(limits);
+    pub fn open(id: NodeId, state: S, limits: SessionLimits, snapshots: SnapshotStore) -> Self {
         Self {
             id,
             state,
-            sessions,
-            applied: Position { term: 0, index: 0 },
+            sessions: SessionTable::new(limits),
+            applied: Position::default(),
             snapshots,
             noted: 0,
             announced_semantics: None,
-            excess: HistoryExcess { revision: 0, awaited: None },
+            excess: HistoryExcess::default(),
             damage: None,
         }
     }
@@ -311,8 +298,8 @@ impl<S: StateMachine> Machine<S> {
             }
             Some(LogCommand::Stamped(stamp, command)) => match self.sessions.admit(index, stamp) {
                 // The outcome is known without applying the command, for example because it is a duplicate.
-                StampVerdict::Known(outcome) => outcome,
-                StampVerdict::Fresh => match self.state.apply(index, &entry.slice_ref(command)) {
+                Err(outcome) => outcome,
+                Ok(()) => match self.state.apply(index, &entry.slice_ref(command)) {
                     Deferrable::Now(result) => {
                         self.sessions.keep(index, stamp, result.clone());
                         EntryOutcome::Result { index, result }
@@ -354,8 +341,8 @@ impl<S: StateMachine> Machine<S> {
         }
     }
 
-    /// Stores the results of the commands that this entry has completed, so that even a duplicate command in the very
-    /// next entry finds its result.
+    /// Stores the deferred results that the last applied entry has produced. This runs after every entry, because the
+    /// very next entry may be a duplicate of a waiting command, and must find that command's result.
     fn store_woken_results(&mut self, woken: &mut Vec<(Index, Option<Bytes>)>) {
         for (ticket, result) in self.state.take_woken() {
             self.sessions.store_result(ticket, &result);
@@ -390,8 +377,8 @@ impl<S: StateMachine> Machine<S> {
         Some(ReplicaRequest::Noted { anew, leases, revision })
     }
 
-    /// Reports the revision before which history should be dropped. Unless the compaction has become urgent, that
-    /// revision must have advanced since the last report by at least half as many revisions as would remain.
+    /// Reports the revision before which history should be dropped, if there is enough new history to drop or the
+    /// compaction has become urgent. Enough means at least half as many revisions as the compaction would keep.
     fn crowded(&mut self) -> Option<ReplicaRequest> {
         let (latest, excess, before) = (self.state.revision()?, self.state.crowded()?, self.excess);
         let has_become_urgent = before.awaited.is_some() && excess.awaited.is_none();
@@ -548,8 +535,8 @@ impl<S: SnapshotPieces> Machine<S> {
         if writing.is_whole() {
             return false;
         }
-        // The encoded sessions are never empty, so a non-empty `head` marks the first piece. The checksum leaves the
-        // version out, as in `to_snapshot`.
+        // `head` holds the encoded sessions until the first piece is written, and is empty afterwards. The first piece
+        // begins with the version, which the checksum does not cover (as in `to_snapshot`).
         if !writing.head.is_empty() {
             writing.version.encode(out);
         }

@@ -13,8 +13,8 @@ use crate::state::{HistoryExcess, LeaseChange, LeaseId, Revision};
 /// The id of a client's session: the index of the entry that opened it, so that ids are unique (thesis §6.3).
 pub type SessionId = Index;
 
-/// An id that a member assigns to each request that it sends to another member or to its application. The
-/// first token after a start is random, so that answers to requests from before a restart match nothing.
+/// The id of a request that a member sends to another member or to its application. Tokens start at a random
+/// number, so that a late answer from before a restart is not mistaken for the answer to a new request.
 pub type RequestToken = u64;
 
 /// Identifies a command of a session, so that it is applied exactly once, however often it is sent (§6.3).
@@ -87,8 +87,8 @@ pub enum ReplicaMessage {
     /// connections of that attachment without releasing the lease.
     #[tag(6)]
     Detached(Vec<(LeaseId, u64)>),
-    /// The holders of these leases have closed their connections to the sender. Each holder's other connection goes to
-    /// the receiver. Only members that support witness connections understand this message.
+    /// The holders of these leases have closed their connections to the sender. Each holder has a second connection, to
+    /// the receiver. Only members that support such second (witness) connections understand this message.
     #[tag(7)]
     HalfClosed(Vec<(LeaseId, u64)>),
     /// Asks the leader of `term` to transfer leadership. There is no answer: the sender sees who leads next.
@@ -103,8 +103,8 @@ pub enum ReplicaMessage {
 }
 
 impl ReplicaMessage {
-    /// Whether the message may overtake large messages that were sent earlier. Forwarded commands keep their
-    /// order, because a gap would look like a loss.
+    /// Whether the message may overtake large messages that were sent earlier. Forwarded commands must stay in
+    /// order. Otherwise the receiver would see a gap in the tokens, as if a message had been lost.
     pub const fn may_pass(&self) -> bool {
         match self {
             Self::Raft(message) => message.may_pass(),

@@ -16,8 +16,8 @@
 //! **Leases** belong to the application, but the leader's clock measures their TTL. The TTL counts from when a lease
 //! was granted, attached or renewed, or from when the leader was elected. The leader proposes an entry to end each
 //! lease that was not renewed in time, and applying that entry reads no clock. Renewals need no log entry. Before the
-//! leader confirms a renewal, it makes sure that it still leads. Any future leader therefore starts after the renewal,
-//! and grants the full TTL again.
+//! leader confirms a renewal, it makes sure that it still leads. Any future leader is therefore elected after the
+//! renewal. That leader grants the full TTL again, so the lease lasts at least as long as promised.
 //!
 //! **Releases.** The meaning of commands may change from one release to the next. New semantics begin with a
 //! log entry, which the leader proposes once every member, observers included, has reported that it supports
@@ -44,6 +44,7 @@ mod messages;
 mod pending;
 mod queries;
 mod releases;
+mod renewals;
 mod sessions;
 mod settings;
 mod snapshot_store;
@@ -57,7 +58,7 @@ pub use messages::{
     Consistency, EntryOutcome, ForwardReply, LeaseReply, ReplicaEvent, ReplicaMessage, ReplicaRequest,
     ReplicaTimer, RequestToken, SessionId, SessionStamp,
 };
-pub use sessions::{SessionLimits, SessionTable, StampVerdict};
+pub use sessions::{SessionLimits, SessionTable};
 #[cfg(feature = "mutants")]
 pub use settings::ReplicaMutant;
 pub use settings::ReplicaSettings;

@@ -7,7 +7,7 @@
 //!                 └──────────────┘ provably nothing happened, or repeating is harmless
 //! ```
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
 
 use super::answers::{CommandSource, CommandWaiter};
@@ -66,7 +66,7 @@ impl GatheredCommands {
 
     /// Takes all commands for which a caller still waits.
     pub(super) fn seal(&mut self) -> Option<CommandParcel> {
-        // A caller that is gone may have been told that nothing happened, so its command must not be sent.
+        // Never send a command whose caller has been answered: the answer may have said that it had no effect.
         if self.waiters.iter().any(CommandWaiter::is_gone) {
             self.retain_awaited();
         }
@@ -186,7 +186,7 @@ impl Proposals {
 }
 
 impl Proposal {
-    /// Returns the number of commands at indexes up to `through`, or the number of decided commands if that is greater.
+    /// Returns the value of `decided` once the log is decided up to the index `through`.
     fn reach(&self, through: Index) -> usize {
         let reach = (through + 1).saturating_sub(self.first).min(self.parcel.waiters.len() as u64);
         (reach as usize).max(self.decided)
@@ -276,6 +276,12 @@ impl Forwards {
         (!taken.is_gone()).then_some(taken)
     }
 
+    /// Returns the first token of the parcel that contains `token`; `None` if that parcel is already settled.
+    fn parcel_of(&self, token: RequestToken) -> Option<RequestToken> {
+        let (&first, forwarded) = self.parcels.range(..=token).next_back()?;
+        (token - first < forwarded.parcel.waiters.len() as u64).then_some(first)
+    }
+
     /// Takes back the commands that `from` has refused, with their callers. Returns the terms in which they
     /// were forwarded.
     pub(super) fn take_refused(
@@ -284,27 +290,17 @@ impl Forwards {
         replies: &[(RequestToken, ForwardReply)],
         gathered: &mut GatheredCommands,
     ) -> Vec<Term> {
+        let refused = replies.iter().filter(|(_, reply)| matches!(reply, ForwardReply::Refused { .. }));
+        let refused: Vec<_> = refused.map(|&(token, _)| (self.parcel_of(token), token)).collect();
         let mut terms = Vec::new();
-        let mut refused =
-            replies.iter().filter(|(_, reply)| matches!(reply, ForwardReply::Refused { .. })).peekable();
-        // Walks through each parcel only once, however many of its commands are refused.
-        while let Some(&&(token, _)) = refused.peek() {
-            let Some((&first, forwarded)) = self.parcels.range_mut(..=token).next_back() else {
-                refused.next();
-                continue;
-            };
-            let end = first + forwarded.parcel.waiters.len() as u64;
-            let mut named = std::collections::BTreeSet::new();
-            while let Some(&&(token, _)) = refused.peek().filter(|(token, _)| (first..end).contains(token)) {
-                named.insert(token);
-                refused.next();
-            }
-            // A token beyond the end of this parcel belongs to a parcel that is already settled.
-            if named.is_empty() {
-                refused.next();
-            } else if forwarded.to == from {
+        // Group the tokens by parcel, so that each parcel is scanned only once for consecutive refusals.
+        for group in refused.chunk_by(|one, other| one.0 == other.0) {
+            if let Some(first) = group[0].0
+                && let Some(forwarded) = self.parcels.get_mut(&first).filter(|forwarded| forwarded.to == from)
+            {
+                let offsets: BTreeSet<u64> = group.iter().map(|(_, token)| token - first).collect();
                 terms.push(forwarded.term);
-                forwarded.take_where(gathered, |offset, _| named.contains(&(first + offset as u64)));
+                forwarded.take_where(gathered, |offset, _| offsets.contains(&(offset as u64)));
             }
         }
         if !terms.is_empty() {
@@ -321,13 +317,17 @@ impl Forwards {
         mut is_lost: impl FnMut(&ForwardedParcel) -> bool,
     ) {
         for forwarded in self.parcels.values_mut().filter(|forwarded| is_lost(forwarded)) {
-            forwarded.take_repeatable(gathered);
+            // Other commands stay here until their reply or their deadline, because a retry could apply them twice.
+            for waiter in forwarded.parcel.waiters.iter_mut().filter(|waiter| waiter.repeatable) {
+                waiter.uncertain = true;
+                waiter.tries = waiter.tries.saturating_add(1);
+            }
+            forwarded.take_where(gathered, |_, waiter| waiter.repeatable);
         }
         self.forget_settled();
     }
 
-    /// Drops the parcels for which no caller waits any longer. Call this after marking waiters as gone in
-    /// place.
+    /// Drops the parcels for which no caller waits any longer. Call this after answering waiters inside the parcels.
     pub(super) fn forget_settled(&mut self) {
         let bytes = &mut self.bytes;
         self.parcels.retain(|_, forwarded| {
@@ -370,16 +370,6 @@ impl ForwardedParcel {
                 waiter.asker = CommandSource::Gone;
             }
         }
-    }
-
-    fn take_repeatable(&mut self, gathered: &mut GatheredCommands) {
-        // Commands that are not repeatable stay here until their reply or their deadline, because a second attempt
-        // could apply them twice.
-        for waiter in &mut self.parcel.waiters {
-            waiter.uncertain |= waiter.repeatable;
-            waiter.tries = waiter.tries.saturating_add(u8::from(waiter.repeatable));
-        }
-        self.take_where(gathered, |_, waiter| waiter.repeatable);
     }
 
     /// Returns the highest number of retries among these commands.

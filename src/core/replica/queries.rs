@@ -1,10 +1,10 @@
 //! Queries, from the client's request to the application's answer.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use bytes::Bytes;
 
-use super::RequestToken;
+use super::{Consistency, RequestToken};
 use crate::base::id::RequestId;
 use crate::base::time::Instant;
 use crate::raft::Index;
@@ -14,6 +14,7 @@ use crate::raft::Index;
 pub(super) struct PendingQuery {
     pub(super) id: RequestId,
     pub(super) bytes: Bytes,
+    pub(super) consistency: Consistency,
     pub(super) deadline: Instant,
 }
 
@@ -32,17 +33,14 @@ struct HandedQuery {
 pub(super) struct PendingQueries {
     /// The queued queries, in two lists: those that need a quorum, and those for which a lease is enough.
     gathered: [Vec<PendingQuery>; 2],
-    /// Queries that wait for Raft's read index, and whether a lease is enough for them.
-    asked: BTreeMap<RequestId, (bool, Vec<PendingQuery>)>,
-    /// Queries that wait until the application has applied this index.
-    barriers: BTreeMap<Index, Vec<PendingQuery>>,
+    pub(super) reads: ReadBarrier<PendingQuery>,
     /// Queries that were handed to the application, by token.
     handed: BTreeMap<RequestToken, HandedQuery>,
     /// The number of queries in `handed` whose answer the application has deferred.
     pub(super) held: usize,
     token: RequestToken,
-    /// Whether Raft has failed the last reads. The queries wait until something changes or the retry timer
-    /// fires.
+    /// Whether Raft's last answer to a read was an error. If so, the queued queries wait until the leadership changes
+    /// or the retry timer fires.
     pub(super) blocked: bool,
 }
 
@@ -51,37 +49,17 @@ impl PendingQueries {
         Self { token, ..Self::default() }
     }
 
-    pub(super) fn gather(&mut self, lease: bool, query: PendingQuery) {
-        self.gathered[usize::from(lease)].push(query);
+    pub(super) fn gather(&mut self, query: PendingQuery) {
+        self.gathered[usize::from(query.consistency == Consistency::Lease)].push(query);
     }
 
     pub(super) fn is_any_gathered(&self) -> bool {
         self.gathered.iter().any(|queries| !queries.is_empty())
     }
 
-    /// Takes one list of queued queries: those for which a lease is enough if `lease` is true, and otherwise those that
-    /// need a quorum.
+    /// Takes the queued queries that accept a lease (if `lease` is true), or those that need a quorum (if false).
     pub(super) fn take_gathered(&mut self, lease: bool) -> Vec<PendingQuery> {
         std::mem::take(&mut self.gathered[usize::from(lease)])
-    }
-
-    pub(super) fn asked(&mut self, id: RequestId, lease: bool, queries: Vec<PendingQuery>) {
-        self.asked.insert(id, (lease, queries));
-    }
-
-    /// Removes the queries that wait for Raft's request `id`. Also returns whether a lease was enough for them.
-    pub(super) fn take_asked(&mut self, id: RequestId) -> Option<(bool, Vec<PendingQuery>)> {
-        self.asked.remove(&id)
-    }
-
-    pub(super) fn wait_for(&mut self, index: Index, queries: Vec<PendingQuery>) {
-        self.barriers.entry(index).or_default().extend(queries);
-    }
-
-    /// Takes the next queries that can be answered once `index` is applied.
-    pub(super) fn pop_ready(&mut self, index: Index) -> Option<Vec<PendingQuery>> {
-        let first = self.barriers.first_entry()?;
-        (*first.key() <= index).then(|| first.remove())
     }
 
     /// Records that a query is handed to the application. Returns its token.
@@ -113,58 +91,62 @@ impl PendingQueries {
         self.handed.get(&token).map(|handed| handed.id)
     }
 
-    /// Moves the deadlines of these requests into the past.
-    pub(super) fn abandon(&mut self, asked: &BTreeSet<RequestId>) {
-        let waiting = self.gathered.iter_mut().flatten();
-        let waiting = waiting.chain(self.asked.values_mut().flat_map(|(_, queries)| queries));
-        for query in waiting.chain(self.barriers.values_mut().flatten()) {
-            if asked.contains(&query.id) {
-                query.deadline = Instant::ZERO;
-            }
-        }
-        for handed in self.handed.values_mut() {
-            if asked.contains(&handed.id) {
-                handed.deadline = Instant::ZERO;
-            }
-        }
-    }
-
-    /// Removes all queries whose deadline has passed. Returns the next deadline, and the tokens of the
+    /// Keeps only the queries for which `keep` returns true, given their id and deadline. Returns the tokens of the
     /// removed queries that the application still holds.
-    pub(super) fn expire(
-        &mut self,
-        now: Instant,
-        mut expired: impl FnMut(RequestId),
-    ) -> (Instant, Vec<RequestToken>) {
-        let mut next = Instant::NEVER;
-        let mut is_in_time = |id, deadline: Instant| {
-            if deadline <= now {
-                expired(id);
-                return false;
-            }
-            next = next.min(deadline);
-            true
-        };
-        // An entry of `asked` stays even if it becomes empty, so that Raft's answer is still recognised as the answer
-        // to a read.
-        for queries in self.gathered.iter_mut().chain(self.asked.values_mut().map(|(_, queries)| queries)) {
-            queries.retain(|query| is_in_time(query.id, query.deadline));
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(RequestId, Instant) -> bool) -> Vec<RequestToken> {
+        for queries in &mut self.gathered {
+            queries.retain(|query| keep(query.id, query.deadline));
         }
-        self.barriers.retain(|_, queries| {
-            queries.retain(|query| is_in_time(query.id, query.deadline));
-            !queries.is_empty()
-        });
+        self.reads.retain(|query| keep(query.id, query.deadline));
+        // Report only deferred queries. If the application defers a removed query later, it gets `Forget` then.
         let mut forgotten = Vec::new();
         self.handed.retain(|token, handed| {
-            let waits = is_in_time(handed.id, handed.deadline);
-            // Report only deferred queries as forgotten. If the application defers an expired query later, it
-            // gets `Forget` at that point.
+            let waits = keep(handed.id, handed.deadline);
             if !waits && handed.held {
                 forgotten.push(*token);
             }
             waits
         });
         self.held -= forgotten.len();
-        (next, forgotten)
+        forgotten
+    }
+}
+
+/// Requests in the two steps of a linearizable read (thesis §6.4). They wait for Raft's read index, and then until the
+/// application has applied that index.
+#[derive(Clone, Debug, PartialEq)]
+pub(super) struct ReadBarrier<T> {
+    /// The requests that wait for a read index, by the id of the request to Raft.
+    pub(super) asked: BTreeMap<RequestId, Vec<T>>,
+    /// The requests that wait for the application, by their read index.
+    unapplied: BTreeMap<Index, Vec<T>>,
+}
+
+impl<T> Default for ReadBarrier<T> {
+    fn default() -> Self {
+        Self { asked: BTreeMap::new(), unapplied: BTreeMap::new() }
+    }
+}
+
+impl<T> ReadBarrier<T> {
+    pub(super) fn wait_for(&mut self, index: Index, requests: Vec<T>) {
+        self.unapplied.entry(index).or_default().extend(requests);
+    }
+
+    /// Takes the next requests that can be answered once `index` is applied.
+    pub(super) fn pop_ready(&mut self, index: Index) -> Option<Vec<T>> {
+        let first = self.unapplied.first_entry()?;
+        (*first.key() <= index).then(|| first.remove())
+    }
+
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(&T) -> bool) {
+        // Keep even an empty list. Raft will still answer, and the id in `asked` shows that the answer is for a read.
+        for requests in self.asked.values_mut() {
+            requests.retain(&mut keep);
+        }
+        self.unapplied.retain(|_, requests| {
+            requests.retain(&mut keep);
+            !requests.is_empty()
+        });
     }
 }

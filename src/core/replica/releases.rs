@@ -13,27 +13,17 @@ use crate::state::LOGGED_QUOTA_FROM;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct MemberReleases {
     /// For each member, the newest semantics that it supports, as last reported since this member's start.
-    known: BTreeMap<NodeId, u16>,
+    pub(super) known: BTreeMap<NodeId, u16>,
     /// The semantics that this member's application uses; 0 if it has no versions, or has not reported them
     /// yet.
-    present: u16,
-    /// When the switch may be proposed again, in case the entry was lost.
+    pub(super) present: u16,
+    /// When the leader may next propose an upgrade or a quota. It repeats a proposal, because the entry may be lost.
     pub(super) again_at: Instant,
-    /// The quota in effect, and the one that this member sets while it leads; `None` if the application has none.
+    /// The quota in effect, and the quota that this member proposes while it leads. `None` if there are no quotas.
     pub(super) quota: Option<(u64, u64)>,
 }
 
 impl MemberReleases {
-    /// Records the newest semantics that a member has reported.
-    pub(super) fn met(&mut self, member: NodeId, semantics: u16) {
-        self.known.insert(member, semantics);
-    }
-
-    /// Records the semantics that the application uses.
-    pub(super) const fn works_by(&mut self, semantics: u16) {
-        self.present = semantics;
-    }
-
     /// Returns the newest version of the semantics that all members support, if it is later than the current version. A
     /// member that has reported nothing is assumed to support only version 1.
     pub(super) fn next(&self, (own, known): (NodeId, u16), membership: &Membership) -> Option<u16> {
@@ -76,13 +66,13 @@ mod tests {
     fn later_semantics_wait_for_every_member_observers_included() {
         let mut releases = MemberReleases::default();
         let membership = Membership::new([(OWN, 1), (NodeId(2), 1)], [NodeId(3)]);
-        releases.met(NodeId(2), 2);
-        releases.met(NodeId(3), 2);
+        releases.known.insert(NodeId(2), 2);
+        releases.known.insert(NodeId(3), 2);
         assert_eq!(releases.next((OWN, 2), &membership), None, "the application has reported no semantics");
-        releases.works_by(1);
+        releases.present = 1;
         assert_eq!(releases.next((OWN, 2), &membership), Some(2));
         assert_eq!(releases.next((OWN, 1), &membership), None, "this member keeps a downgrade possible");
-        releases.met(NodeId(3), 1);
+        releases.known.insert(NodeId(3), 1);
         assert_eq!(releases.next((OWN, 2), &membership), None, "an observer went back");
         assert_eq!(releases.next((OWN, 2), &Membership::of([OWN, NodeId(2)])), Some(2));
         assert_eq!(
@@ -90,7 +80,7 @@ mod tests {
             None,
             "an unknown member may run an old release"
         );
-        releases.works_by(2);
+        releases.present = 2;
         assert_eq!(releases.next((OWN, 2), &Membership::of([OWN])), None);
     }
 }

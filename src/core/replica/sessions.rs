@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use bytes::Bytes;
+use coterie_macros::Wire;
 
 use super::{EntryOutcome, SessionId, SessionStamp};
 use crate::base::wire::{Decode, Encode, Malformed, VERSION, WireReader, write_count};
@@ -35,12 +36,12 @@ impl Default for SessionLimits {
 }
 
 /// All open sessions.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct SessionTable {
     limits: SessionLimits,
     open: BTreeMap<SessionId, ClientSession>,
-    /// The LRU queue. Each session appears once, keyed by a log index at which it was used. That index may be out of
-    /// date: to keep uses cheap, a session is moved to its true position only when it reaches the front.
+    /// The LRU queue. Each session appears once, keyed by a log index at which it was used. For speed, using a session
+    /// does not update its key. The key is updated only when the session reaches the front of the queue.
     uses: BTreeMap<Index, SessionId>,
     result_bytes: usize,
     /// Commands whose results are still to come. Maps the index of each command's entry to its session and sequence
@@ -48,7 +49,7 @@ pub struct SessionTable {
     waiting: BTreeMap<Index, (SessionId, u64)>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct ClientSession {
     last_used: Index,
     /// The session's key in `SessionTable::uses`.
@@ -61,7 +62,7 @@ struct ClientSession {
     results: VecDeque<KeptOutcome>,
 }
 
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, Wire)]
 struct KeptOutcome {
     sequence: u64,
     /// The index of the command's entry, with the bit [`WAITING`] set while the result is still to come.
@@ -75,28 +76,13 @@ const WAITING: Index = 1 << 63;
 /// The first format version in which sessions have owners.
 const OWNERS_FROM: u16 = 4;
 
-/// The session table's decision about a stamped command.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub enum StampVerdict {
-    /// The command is new: apply it, then [`SessionTable::keep`] the result.
-    Fresh,
-    /// The outcome is known: apply nothing.
-    Known(EntryOutcome),
-}
-
 /// The memory that a kept result takes besides its own bytes.
 const KEPT_OVERHEAD: usize = 32;
 
 impl SessionTable {
     /// Creates an empty table.
-    pub const fn new(limits: SessionLimits) -> Self {
-        Self {
-            limits,
-            open: BTreeMap::new(),
-            uses: BTreeMap::new(),
-            result_bytes: 0,
-            waiting: BTreeMap::new(),
-        }
+    pub fn new(limits: SessionLimits) -> Self {
+        Self { limits, ..Self::default() }
     }
 
     /// Returns whether `session` is open.
@@ -106,15 +92,9 @@ impl SessionTable {
 
     /// Opens the session that the entry at `index` asks for.
     pub fn open(&mut self, index: Index) -> EntryOutcome {
-        // Passing `index` spares no session, because the new session is not in the table yet.
+        // Any session may expire here: `index` is the id of the new session, which is not in the table yet.
         while self.open.len() >= self.limits.sessions_max.max(1) && self.expire_oldest_but(index) {}
-        let session = ClientSession {
-            last_used: index,
-            queued_at: index,
-            answered_below: 0,
-            owner: 0,
-            results: VecDeque::new(),
-        };
+        let session = ClientSession { last_used: index, queued_at: index, ..ClientSession::default() };
         self.open.insert(index, session);
         self.uses.insert(index, index);
         EntryOutcome::Opened(index)
@@ -136,7 +116,7 @@ impl SessionTable {
     /// user.
     #[inline]
     pub fn claim(&mut self, session: SessionId, user: u64) -> bool {
-        // A command without a sender claims nothing. A missing session also passes here, because `admit` refuses it.
+        // Return true if the command names no user, or if the session does not exist (`admit` then refuses it).
         let Some(session) = (user != 0).then(|| self.open.get_mut(&session)).flatten() else { return true };
         if session.owner == 0 {
             session.owner = user;
@@ -144,11 +124,13 @@ impl SessionTable {
         session.owner == user
     }
 
-    /// Decides what to do with the command at `index`, by its stamp. Drops the results that the client has
-    /// acknowledged.
-    pub fn admit(&mut self, index: Index, stamp: SessionStamp) -> StampVerdict {
+    /// Checks the stamp of the command at `index`, and drops the results that the client has acknowledged.
+    ///
+    /// On `Ok`, apply the command and [`keep`](SessionTable::keep) its result. `Err` holds the outcome of a command
+    /// that must not be applied, such as a duplicate.
+    pub fn admit(&mut self, index: Index, stamp: SessionStamp) -> Result<(), EntryOutcome> {
         let Some(session) = self.open.get_mut(&stamp.session) else {
-            return StampVerdict::Known(EntryOutcome::SessionExpired);
+            return Err(EntryOutcome::SessionExpired);
         };
         session.last_used = index;
         // Commands may be applied out of order, so an older stamp must not lower the bound.
@@ -160,13 +142,12 @@ impl SessionTable {
             }
             session.results.pop_front();
         }
-        // The result is forgotten, or the client has abandoned the command. Either way it must not be
-        // applied.
+        // The client has acknowledged or abandoned this command, so the command must not be applied now.
         if stamp.sequence < session.answered_below {
-            return StampVerdict::Known(EntryOutcome::Answered);
+            return Err(EntryOutcome::Answered);
         }
         if let Some(kept) = session.find(stamp.sequence) {
-            return StampVerdict::Known(match kept.ticket() {
+            return Err(match kept.ticket() {
                 Some(ticket) => EntryOutcome::Waiting { ticket },
                 None => EntryOutcome::Result { index: kept.index, result: kept.result.clone() },
             });
@@ -174,13 +155,12 @@ impl SessionTable {
         // Check the limits only for a new command, so that duplicates are always answered. Refuse the command
         // instead of dropping an older result, because that result is needed to detect a duplicate.
         if session.results.len() >= self.limits.results_max || !self.make_room(stamp.session) {
-            return StampVerdict::Known(EntryOutcome::TooManyResults);
+            return Err(EntryOutcome::TooManyResults);
         }
-        StampVerdict::Fresh
+        Ok(())
     }
 
-    /// Keeps the result of the command at `index`, for which [`SessionTable::admit`] has just returned
-    /// [`StampVerdict::Fresh`].
+    /// Keeps the result of the command at `index`, which [`SessionTable::admit`] has just accepted.
     pub fn keep(&mut self, index: Index, stamp: SessionStamp, result: Bytes) {
         if let Some(session) = self.open.get_mut(&stamp.session) {
             let kept = KeptOutcome { sequence: stamp.sequence, index, result };
@@ -190,7 +170,7 @@ impl SessionTable {
     }
 
     /// Records that the result of the command at `index` is still to come. [`SessionTable::admit`] has just
-    /// returned [`StampVerdict::Fresh`] for the command.
+    /// accepted the command.
     pub fn keep_waiting(&mut self, index: Index, stamp: SessionStamp) {
         self.keep(index | WAITING, stamp, Bytes::new());
         self.waiting.insert(index, (stamp.session, stamp.sequence));
@@ -313,9 +293,7 @@ impl SessionTable {
             }
             write_count(session.results.len(), out);
             for kept in &session.results {
-                kept.sequence.encode(out);
-                kept.index.encode(out);
-                kept.result.encode(out);
+                kept.encode(out);
             }
         }
     }
@@ -359,10 +337,10 @@ impl ClientSession {
         let (last_used, answered_below) = (input.u64()?, input.u64()?);
         let owner = if input.version() >= OWNERS_FROM { input.u64()? } else { 0 };
         let mut results: VecDeque<KeptOutcome> = VecDeque::new();
-        for _ in 0..input.count(2 * u64::SIZE_MIN + Bytes::SIZE_MIN)? {
-            let (sequence, index, result) = (input.u64()?, input.u64()?, input.range()?);
+        for _ in 0..input.count(KeptOutcome::SIZE_MIN)? {
+            let mut kept = KeptOutcome::decode(input)?;
             // The result is copied, because a slice would keep the whole snapshot in memory.
-            let kept = KeptOutcome { sequence, index, result: Bytes::copy_from_slice(&result) };
+            kept.result = Bytes::copy_from_slice(&kept.result);
             // The results must be sorted, because they are found by binary search.
             if results.back().is_some_and(|last| last.sequence >= kept.sequence) {
                 return Err(input.malformed("results in the order of their sequence before this"));
@@ -383,8 +361,8 @@ mod tests {
 
     fn apply(sessions: &mut SessionTable, index: Index, stamp: SessionStamp) -> EntryOutcome {
         match sessions.admit(index, stamp) {
-            StampVerdict::Known(outcome) => outcome,
-            StampVerdict::Fresh => {
+            Err(outcome) => outcome,
+            Ok(()) => {
                 let result = Bytes::from(format!("at {index}"));
                 sessions.keep(index, stamp, result.clone());
                 EntryOutcome::Result { index, result }
@@ -412,9 +390,9 @@ mod tests {
     fn a_duplicate_of_a_waiting_command_waits_for_the_same_result() {
         let mut sessions = SessionTable::new(SessionLimits::default());
         sessions.open(1);
-        assert_eq!(sessions.admit(2, stamp(1, 1, 0)), StampVerdict::Fresh);
+        assert_eq!(sessions.admit(2, stamp(1, 1, 0)), Ok(()));
         sessions.keep_waiting(2, stamp(1, 1, 0));
-        let waits = StampVerdict::Known(EntryOutcome::Waiting { ticket: 2 });
+        let waits = Err(EntryOutcome::Waiting { ticket: 2 });
         assert_eq!(sessions.admit(3, stamp(1, 1, 0)), waits);
         let mut restored = SessionTable::from_bytes(sessions.to_bytes(), crate::base::wire::VERSION)
             .expect("what was written");
@@ -422,7 +400,7 @@ mod tests {
             assert_eq!(sessions.admit(4, stamp(1, 1, 0)), waits);
             assert_eq!(sessions.result_at(2), None);
             sessions.store_result(2, &Bytes::from_static(b"at 2"));
-            assert_eq!(sessions.admit(5, stamp(1, 1, 0)), StampVerdict::Known(result(2)));
+            assert_eq!(sessions.admit(5, stamp(1, 1, 0)), Err(result(2)));
             assert_eq!(sessions.result_at(2), Some(Bytes::from_static(b"at 2")));
             assert_eq!(sessions.result_bytes, KEPT_OVERHEAD + 4);
             sessions.close(1);

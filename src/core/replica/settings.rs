@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use super::HEADER_BYTES;
-use crate::raft::{self, InvalidSetting};
+use crate::raft::{self, InvalidSetting, require};
 use crate::state::SEMANTICS;
 
 /// The settings of a replica.
@@ -85,19 +85,11 @@ impl Default for ReplicaSettings {
 impl ReplicaSettings {
     /// Returns an error if a setting is invalid.
     pub fn check(&self) -> Result<(), InvalidSetting> {
-        let complain = |setting, complaint| Err(InvalidSetting { setting, complaint });
-        if self.pending_max == 0 {
-            return complain("pending_max", "must be positive");
-        }
-        if self.pending_bytes_max == 0 {
-            return complain("pending_bytes_max", "must be positive");
-        }
-        if self.history == Some(Duration::ZERO) {
-            return complain("history", "must be positive");
-        }
-        if self.raft.entry_bytes_max <= HEADER_BYTES {
-            return complain("entry_bytes_max", "must be greater than 26, the size of a header");
-        }
+        require(self.pending_max > 0, "pending_max", "must be positive")?;
+        require(self.pending_bytes_max > 0, "pending_bytes_max", "must be positive")?;
+        require(self.history != Some(Duration::ZERO), "history", "must be positive")?;
+        let holds_header = self.raft.entry_bytes_max > HEADER_BYTES;
+        require(holds_header, "entry_bytes_max", "must be greater than 26, the size of a header")?;
         self.raft.check()
     }
 }

@@ -1,13 +1,14 @@
 //! Lease handling in the replica: tracks lease deadlines, answers renewals and queries, and proposes the
 //! entries that end expired leases.
 
-use super::super::answers::{CommandSource, CommandWaiter};
+use super::super::answers::CommandSource;
+use super::super::renewals::Renewal;
 use super::super::{LeaseReply, LogCommand, ReplicaMessage, ReplicaTimer, RequestToken};
-use super::{CommandRoute, Replica};
-use crate::base::id::{NodeId, RequestId};
-use crate::base::protocol::{Outbox, Protocol};
+use super::{CommandRoute, Replica, arm};
+use crate::base::id::NodeId;
+use crate::base::protocol::Outbox;
 use crate::base::time::Instant;
-use crate::lease::{LeaseStatus, Renewal};
+use crate::lease::LeaseStatus;
 use crate::raft::{self, RaftRole, Term};
 use crate::state::LeaseId;
 
@@ -19,11 +20,9 @@ impl Replica {
     /// acts on their deadlines.
     #[inline]
     pub(super) fn update_leadership(&mut self, now: Instant) {
-        let leads = self.raft.role() == RaftRole::Leader;
-        let term = leads.then(|| self.raft.term());
-        let no_time = mutant!(self, NewLeaderGrantsNoTime);
-        self.leases.lead(now, term, self.settings.grace, no_time);
-        self.ages.lead(leads);
+        let term = self.led_term();
+        self.leases.lead(now, term, mutant!(self, NewLeaderGrantsNoTime));
+        self.ages.lead(term.is_some());
     }
 
     /// Whether any lease exists.
@@ -32,28 +31,10 @@ impl Replica {
     }
 
     /// Gives lease holders time to reconnect after an outage. The driver must detect the outage and call
-    /// this. Leases are only extended, so the lease timer need not be reset.
+    /// this method. Deadlines only move later here, so the lease timer need not be set again.
     pub fn resume_leases(&mut self, now: Instant) {
         self.update_leadership(now);
-        self.leases.resume(now, self.raft.last().index, self.settings.grace);
-    }
-
-    pub(super) fn take_lease(
-        &mut self,
-        now: Instant,
-        id: RequestId,
-        (lease, renew): (LeaseId, bool),
-        deadline: Instant,
-        out: &mut Outbox<Self>,
-    ) {
-        if let Err(error) = self.may_take(now, 0, deadline) {
-            out.answer(id, Err(error));
-            return;
-        }
-        self.answers.pending += 1;
-        let asker = CommandSource::Client(id);
-        self.renewals.gathered.push(Renewal { asker, lease, renew, deadline, came: now, due: None });
-        self.arm_deadline(deadline, out);
+        self.leases.resume(now, self.raft.last().index);
     }
 
     /// Accepts the lease requests of a peer's clients.
@@ -68,7 +49,7 @@ impl Replica {
         // The deadline here is only for cleanup: the peer retries unanswered requests and enforces its own deadlines.
         let deadline = now + self.settings.raft.election_timeout * 4;
         self.arm_deadline(deadline, out);
-        let leads = self.raft.role() == RaftRole::Leader && self.raft.term() == term;
+        let leads = self.led_term() == Some(term);
         for (token, (lease, renew)) in asks {
             let asker = CommandSource::Peer(from, token);
             if leads && self.answers.pending < self.settings.pending_max {
@@ -96,7 +77,7 @@ impl Replica {
                     // Block the requests if they would go to the same leader, which would refuse them again.
                     self.renewals.blocked |= self.route() == CommandRoute::Forward(sent_in, from);
                 }
-                reply => self.answers.answer_lease(&renewal, reply, out),
+                reply => self.answers.answer_lease(renewal.asker, reply, out),
             }
         }
     }
@@ -104,9 +85,7 @@ impl Replica {
     /// Answers or forwards all gathered lease requests, if a leader is known.
     pub(super) fn ask_about_leases(&mut self, now: Instant, out: &mut Outbox<Self>) {
         if self.raft.role() != RaftRole::Leader {
-            // Requests that this member accepted as the leader are queued again, for the next leader.
-            let led = self.renewals.take_led();
-            self.renewals.gathered.extend(led);
+            self.renewals.step_down();
         }
         if self.renewals.gathered.is_empty() || self.renewals.blocked {
             return;
@@ -127,20 +106,17 @@ impl Replica {
         match route {
             CommandRoute::Propose => self.confirm_leases(out, now),
             CommandRoute::Forward(term, to) => {
-                let mut renewals = std::mem::take(&mut self.renewals.gathered);
-                while !renewals.is_empty() {
-                    let rest = renewals.split_off(renewals.len().min(ASKS_MAX));
+                for renewals in std::mem::take(&mut self.renewals.gathered).chunks(ASKS_MAX) {
                     let asks = self.renewals.forward(now, term, to, renewals);
                     out.send(to, ReplicaMessage::AskLeases { term, asks });
-                    renewals = rest;
                 }
             }
             CommandRoute::Wait => {}
         }
     }
 
-    /// Asks Raft to confirm that this member still leads. The confirmation proves that any future leader
-    /// takes over after these requests arrived, so its fresh TTL covers the time promised to each holder.
+    /// Asks Raft to confirm that this member still leads. If it does, any future leader is elected after these requests
+    /// arrived. That leader restarts every TTL, so no lease ends earlier than this member promises.
     fn confirm_leases(&mut self, out: &mut Outbox<Self>, now: Instant) {
         let mut renewals = std::mem::take(&mut self.renewals.gathered);
         let latest = renewals.iter().map(|renewal| renewal.deadline).max().unwrap_or(now);
@@ -162,15 +138,14 @@ impl Replica {
             return;
         }
         let id = self.next_request();
-        self.renewals.asked(id, renewals);
+        self.renewals.reads.asked.insert(id, renewals);
         let lease = self.settings.raft.lease.is_some();
-        self.raft.request(now, id, raft::RaftRequest::Read { lease, deadline: latest }, &mut self.inner.0);
-        self.relay(out);
+        self.ask_raft(now, id, raft::RaftRequest::Read { lease, deadline: latest }, out);
     }
 
     pub(super) fn leadership_answered(
         &mut self,
-        renewals: Vec<Renewal<CommandSource>>,
+        renewals: Vec<Renewal>,
         answer: &Result<raft::RaftAnswer, raft::RaftError>,
         out: &mut Outbox<Self>,
     ) {
@@ -180,11 +155,8 @@ impl Replica {
                 if index <= self.applied {
                     self.decide_leases(renewals, out);
                 } else {
-                    self.renewals.wait_for(index, renewals);
+                    self.renewals.reads.wait_for(index, renewals);
                 }
-            }
-            Err(raft::RaftError::Halted(_)) => {
-                self.renewals.gathered.extend(renewals);
             }
             // A lease request may always be repeated.
             _ => {
@@ -195,15 +167,15 @@ impl Replica {
     }
 
     /// Answers lease requests, as the leader.
-    pub(super) fn decide_leases(&mut self, renewals: Vec<Renewal<CommandSource>>, out: &mut Outbox<Self>) {
+    pub(super) fn decide_leases(&mut self, renewals: Vec<Renewal>, out: &mut Outbox<Self>) {
         for renewal in renewals {
             match self.leases.standing(renewal.lease) {
                 // This member no longer leads, so the request goes to the next leader.
                 None => self.renewals.gathered.push(renewal),
-                // The proposed expiry may still be lost, or be ordered after a new attachment, so it is not yet safe to
-                // report the lease as either alive or over.
-                Some(LeaseStatus::Ending) => self.renewals.postpone(renewal),
-                Some(LeaseStatus::Over) => self.answers.answer_lease(&renewal, LeaseReply::Over, out),
+                // The lease's expiry is proposed, but the proposal may be lost, or the holder may attach again first.
+                // Until that is decided, neither "alive" nor "over" is a safe answer.
+                Some(LeaseStatus::Ending) => self.renewals.undecided.push(renewal),
+                Some(LeaseStatus::Over) => self.answers.answer_lease(renewal.asker, LeaseReply::Over, out),
                 Some(LeaseStatus::Alive(terms, due)) => {
                     // Ignore any extension of the lease by later requests, because this member may no longer
                     // have been the leader when they arrived.
@@ -211,7 +183,7 @@ impl Replica {
                     let due = due.min(renewal.due.unwrap_or(full));
                     let due = if mutant!(self, RenewalIsForgotten) { full } else { due };
                     let reply = LeaseReply::Alive { ttl: terms.ttl, left: due - renewal.came };
-                    self.answers.answer_lease(&renewal, reply, out);
+                    self.answers.answer_lease(renewal.asker, reply, out);
                 }
             }
         }
@@ -240,7 +212,7 @@ impl Replica {
         self.update_leadership(now);
         for lease in leases.iter().copied() {
             if self.leases.close_half(lease, here) || mutant!(self, OneConnectionEndsALease) {
-                self.leases.detach(now, lease, true, self.settings.grace);
+                self.leases.detach(now, lease, true);
             }
         }
     }
@@ -265,7 +237,7 @@ impl Replica {
 
     pub(super) fn end_leases(&mut self, now: Instant) {
         self.update_leadership(now);
-        // The proposal may be refused or lost, so the lease comes due again after `timeout`.
+        // The `Expire` proposal may be refused or lost, so it is repeated after `timeout` if the lease still exists.
         let timeout = self.settings.raft.election_timeout;
         for (lease, attachment) in self.leases.take_due(now, timeout) {
             if !mutant!(self, NothingExpires) {
@@ -281,29 +253,12 @@ impl Replica {
         }
     }
 
-    /// Queues a command that the leader itself proposes, together with the clients' commands.
-    pub(super) fn propose_own(&mut self, command: &LogCommand) {
-        let mut entry = Vec::new();
-        command.encode(&mut entry);
-        // The command depends on this leader's clock, so it is tagged with the term and dropped if the term changes.
-        let asker = CommandSource::Own(self.raft.term());
-        self.answers.pending += 1;
-        self.answers.own += 1;
-        self.gathered.push(&entry, CommandWaiter::new(asker, Instant::NEVER, false));
-    }
-
     pub(super) fn arm_leases(&mut self, out: &mut Outbox<Self>) {
-        if let Some(due) = self.leases.next_due()
-            && self.lease_at.is_none_or(|armed| due < armed)
-        {
-            self.lease_at = Some(due);
-            out.set(ReplicaTimer::Lease, due);
+        if let Some(due) = self.leases.next_due() {
+            arm(&mut self.lease_at, ReplicaTimer::Lease, due, out);
         }
-        if let Some(due) = self.ages.next_due(self.settings.history)
-            && self.history_at.is_none_or(|armed| due < armed)
-        {
-            self.history_at = Some(due);
-            out.set(ReplicaTimer::History, due);
+        if let Some(due) = self.ages.next_due(self.settings.history) {
+            arm(&mut self.history_at, ReplicaTimer::History, due, out);
         }
     }
 }

@@ -1,0 +1,119 @@
+//! Lease requests (renewals, and queries of the remaining time), from the client to the leader's answer.
+//!
+//! ```text
+//!   request ──► gathered ──► reads (still the leader? read index applied?) ──► answered
+//!                 ▲  │
+//!                 │  └─► forwarded (to the leader)
+//!                 └────────┘ lost, refused, or the leader has changed
+//! ```
+
+use std::collections::BTreeMap;
+
+use super::RequestToken;
+use super::answers::CommandSource;
+use super::queries::ReadBarrier;
+use crate::base::id::NodeId;
+use crate::base::time::Instant;
+use crate::raft::{Index, Term};
+use crate::state::LeaseId;
+
+/// A request to renew a lease, or to ask how much of its time is left.
+#[derive(Clone, Copy, Debug, PartialEq)]
+pub(super) struct Renewal {
+    /// The caller that waits for the answer.
+    pub(super) asker: CommandSource,
+    pub(super) lease: LeaseId,
+    pub(super) renew: bool,
+    pub(super) deadline: Instant,
+    /// When the leader began to handle the request. The remaining time in the answer counts from here.
+    pub(super) came: Instant,
+    /// The lease's expiry time as of `came`. The answer ignores later extensions of the lease, because this member may
+    /// no longer have been the leader when it made them.
+    pub(super) due: Option<Instant>,
+}
+
+/// A request that was sent to the leader of a term.
+#[derive(Clone, Copy, Debug, PartialEq)]
+struct SentRenewal {
+    to: NodeId,
+    term: Term,
+    at: Instant,
+    renewal: Renewal,
+}
+
+/// All unanswered lease requests.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub(super) struct Renewals {
+    pub(super) gathered: Vec<Renewal>,
+    /// Requests that wait for Raft to confirm that this member still leads, and then for the application to catch up.
+    pub(super) reads: ReadBarrier<Renewal>,
+    /// Requests for leases whose expiry has been proposed.
+    pub(super) undecided: Vec<Renewal>,
+    forwarded: BTreeMap<RequestToken, SentRenewal>,
+    token: RequestToken,
+    /// Whether requests were refused. If so, they wait until the leadership changes or the retry timer fires.
+    pub(super) blocked: bool,
+}
+
+impl Renewals {
+    pub(super) fn starting_at(token: RequestToken) -> Self {
+        Self { token, ..Self::default() }
+    }
+
+    /// Whether any request waits for another member, or for a leader.
+    pub(super) fn is_waiting(&self) -> bool {
+        !self.gathered.is_empty() || !self.forwarded.is_empty()
+    }
+
+    /// Queues again the requests that this member accepted as the leader, so that they go to the next leader.
+    pub(super) fn step_down(&mut self) {
+        while let Some(renewals) = self.reads.pop_ready(Index::MAX) {
+            self.gathered.extend(renewals);
+        }
+        self.gathered.append(&mut self.undecided);
+    }
+
+    /// Records that these requests are sent to a leader. Returns them with their tokens.
+    pub(super) fn forward(
+        &mut self,
+        at: Instant,
+        term: Term,
+        to: NodeId,
+        renewals: &[Renewal],
+    ) -> Vec<(RequestToken, (LeaseId, bool))> {
+        let mut asks = Vec::with_capacity(renewals.len());
+        for &renewal in renewals {
+            asks.push((self.token, (renewal.lease, renewal.renew)));
+            self.forwarded.insert(self.token, SentRenewal { to, term, at, renewal });
+            self.token += 1;
+        }
+        asks
+    }
+
+    /// Removes the request with this token, if it was forwarded to `from`. Also returns the term in which it was sent.
+    pub(super) fn take(&mut self, from: NodeId, token: RequestToken) -> Option<(Term, Renewal)> {
+        self.forwarded.get(&token).filter(|sent| sent.to == from)?;
+        self.forwarded.remove(&token).map(|sent| (sent.term, sent.renewal))
+    }
+
+    /// Takes back the requests that were sent before `before`, or to the leader of a term earlier than
+    /// `term`.
+    pub(super) fn reclaim(&mut self, before: Instant, term: Term) {
+        let gathered = &mut self.gathered;
+        self.forwarded.retain(|_, sent| {
+            let lost = sent.at < before || sent.term < term;
+            if lost {
+                gathered.push(sent.renewal);
+            }
+            !lost
+        });
+    }
+
+    /// Keeps only the requests for which `keep` returns true.
+    pub(super) fn retain(&mut self, mut keep: impl FnMut(&Renewal) -> bool) {
+        self.gathered.retain(&mut keep);
+        self.undecided.retain(&mut keep);
+        self.reads.retain(&mut keep);
+        self.forwarded.retain(|_, sent| keep(&sent.renewal));
+    }
+}
