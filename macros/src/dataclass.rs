@@ -104,11 +104,10 @@ fn class(variant: &Variant) -> Result<TokenStream> {
     })
 }
 
-/// Returns a field's default in Python, which may follow from the field's `#[line(…)]` options.
+/// Returns a field's default in Python: the declared one, or else the value that the one-line text leaves out.
 fn default(field: &Field) -> Result<String> {
     let line_option = |wanted: &str| option(&field.attributes, "line", wanted);
-    let given = option(&field.attributes, "python", "default")?;
-    Ok(match given {
+    Ok(match option(&field.attributes, "python", "default")? {
         Some(given) => given,
         None if line_option("usual")?.is_some() => "0".to_owned(),
         None if field.is_bool() && line_option("otherwise")?.is_none() => "False".to_owned(),

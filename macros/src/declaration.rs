@@ -90,14 +90,6 @@ impl Variant {
         let (path, members) = (&self.path, self.fields.iter().map(|field| &field.member));
         quote!(#path { #(#members: #values),* })
     }
-
-    /// Returns the only literal in the attribute `#[name(literal)]`.
-    pub(crate) fn literal(&self, name: &str) -> Result<Lit> {
-        let attribute = self.attributes.iter().find(|attribute| attribute.path().is_ident(name));
-        attribute
-            .ok_or_else(|| Error::new(self.name.span(), format!("#[{name}(…)] is missing")))?
-            .parse_args()
-    }
 }
 
 /// Returns the text of an option in `#[attribute(option, option = "…")]`. The result is empty if the option has no
@@ -107,8 +99,7 @@ pub(crate) fn option(attributes: &[Attribute], name: &str, option: &str) -> Resu
     for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident(name)) {
         attribute.parse_nested_meta(|meta| {
             let has_text = meta.input.peek(syn::Token![=]);
-            // The text of every option is parsed, not only that of the requested option, because the parser must
-            // advance past it.
+            // Parse the text of the other options too, so that the parser advances past them.
             let text = if has_text { meta.value()?.parse::<syn::LitStr>()?.value() } else { String::new() };
             if meta.path.is_ident(option) {
                 setting = Some(text);

@@ -20,7 +20,7 @@ use proc_macro::TokenStream;
 /// Derives the wire format of a type: the fields of a struct in order. For an enum, the variant's tag comes
 /// first.
 ///
-/// Each variant has a `#[tag(N)]`, which must never be used again for another variant.
+/// Each variant needs a `#[tag(N)]`. Never reuse a number for another variant.
 #[proc_macro_derive(Wire, attributes(tag))]
 pub fn wire(input: TokenStream) -> TokenStream {
     expand(input, wire::expand)

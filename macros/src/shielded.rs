@@ -23,8 +23,8 @@ pub(crate) fn expand(item: Item) -> Result<proc_macro2::TokenStream> {
 }
 
 fn shield(signature: &mut Signature, body: &mut syn::Block) {
-    // Two kinds of function are not wrapped: `__traverse__`, which has its own error type because the garbage collector
-    // allows no exceptions, and `const` functions, which only read a field.
+    // `__traverse__` is not wrapped, because the garbage collector calls it and allows no exceptions.
+    // A `const` function is not wrapped either, because it only reads a field.
     if signature.ident == "__traverse__" || signature.constness.is_some() {
         return;
     }

@@ -2,7 +2,7 @@
 
 use proc_macro2::TokenStream;
 use quote::quote;
-use syn::{Error, Lit, Result};
+use syn::{Error, LitInt, Result};
 
 use crate::declaration::{Declaration, Variant};
 
@@ -40,9 +40,9 @@ fn structure(fields: &Variant) -> (TokenStream, TokenStream, TokenStream) {
 fn enumeration(declaration: &Declaration) -> Result<(TokenStream, TokenStream, TokenStream)> {
     let (mut tags, mut written, mut read) = (Vec::new(), Vec::new(), Vec::new());
     for variant in &declaration.variants {
-        let Lit::Int(tag) = variant.literal("tag")? else {
-            return Err(Error::new(variant.name.span(), "a tag is a number"));
-        };
+        let tag = variant.attributes.iter().find(|attribute| attribute.path().is_ident("tag"));
+        let tag: LitInt =
+            tag.ok_or_else(|| Error::new(variant.name.span(), "#[tag(…)] is missing"))?.parse_args()?;
         let number: u8 = tag.base10_parse()?;
         if tags.contains(&number) {
             return Err(Error::new(tag.span(), "another variant has this tag"));
@@ -65,6 +65,6 @@ fn encode(variant: &Variant) -> TokenStream {
 
 fn decode(variant: &Variant) -> TokenStream {
     let field = quote!(coterie_core::base::wire::Decode::decode(input)?);
-    // Rust evaluates the fields of a struct expression as they are written, which is the order on the wire.
+    // Rust evaluates the fields of a struct expression in source order, so they are decoded in wire order.
     variant.value(&vec![field; variant.fields.len()])
 }
