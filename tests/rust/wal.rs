@@ -77,12 +77,11 @@ fn a_sync_covers_the_records_queued_before_it_and_only_one_runs_at_a_time() {
     wal.append(b"one").expect("queued");
     wal.append(b"two").expect("queued");
     let first = wal.begin_sync().expect("two are queued");
-    assert_eq!(first.covers(), 2);
     assert_eq!(wal.append(b"three"), Ok(3));
     assert!(wal.begin_sync().is_none(), "one is under way");
     assert_eq!(wal.end_sync(first.run(&mut files)), Ok(2));
     assert_eq!(sync(&mut wal, &mut files), 3);
-    assert_eq!(wal.queued_bytes(), 0);
+    assert!(wal.begin_sync().is_none(), "nothing is left in the queue");
     let (_, recovery) = open(&mut files);
     assert_eq!(bytes(&recovery), [&b"one"[..], b"two", b"three"]);
 }
@@ -810,18 +809,19 @@ impl Model {
     fn write(&mut self, wal: &mut Wal, files: &mut MemoryFiles, random: &mut Random) {
         let before = self.records.len();
         let mut pending: Option<SyncPlan> = None;
+        let mut covered = 0;
         for _ in 0..random.below(120) {
             match (random.below(8), pending.take()) {
                 (draw @ 0..=2, sync) => {
                     pending = sync;
                     self.push(wal, draw == 0 && random.below(4) == 0, random.below(900) as usize);
                 }
-                (_, None) => pending = wal.begin_sync(),
+                (_, None) => (pending, covered) = (wal.begin_sync(), wal.appended()),
                 (_, Some(mut sync)) => match step(&mut sync, files, random) {
                     Ok(true) => pending = Some(sync),
                     Ok(false) => {
                         let durable = wal.end_sync(Ok(())).expect("all operations are done");
-                        assert_eq!(durable, sync.covers());
+                        assert_eq!(durable, covered);
                         self.durable = before + durable as usize;
                     }
                     Err(error) => {

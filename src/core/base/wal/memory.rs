@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
-use super::segment::SECTOR;
+use super::segment::{SECTOR, sectors};
 use super::{DirectoryAccess, FileAction, FileError, FileErrorReason, HighWater};
 
 /// An in-memory directory that simulates disk faults. It tracks which data is durable and which is not synced
@@ -49,7 +49,7 @@ struct MemoryFile {
     abandoned: Vec<FileWrite>,
     /// The length with which the file was created, in bytes.
     room: usize,
-    /// Whether that length was synced.
+    /// Whether the file's length (`room`) is durable.
     has_length: bool,
     /// The disk space that was allocated for the file, in bytes.
     reserved: usize,
@@ -83,11 +83,14 @@ impl MemoryFiles {
         }
         for (name, file) in std::mem::take(&mut self.name_changes) {
             if below(2) == 0 {
-                set(&mut self.durable, name, file);
+                match file {
+                    Some(file) => self.durable.insert(name, file),
+                    None => self.durable.remove(&name),
+                };
             }
         }
-        // This choice does not use a random draw, because an extra draw would shift all later draws of a seeded
-        // simulation.
+        // The parity of the operation count decides whether an unsynced high-water mark is lost. A random draw
+        // here would shift all later draws of a seeded simulation.
         if self.operations.is_multiple_of(2) {
             self.high_water = self.durable_high_water;
         }
@@ -103,15 +106,15 @@ impl MemoryFiles {
         for file in self.files.values_mut() {
             file.write_back();
         }
-        let length = |id: &FileId| self.files[id].durable.len();
-        let lengths: Vec<(String, usize)> =
-            self.durable.iter().map(|(name, id)| (name.clone(), length(id))).collect();
-        let all: usize = lengths.iter().map(|(_, length)| length).sum();
-        let mut at = below(u64::try_from(all).ok().filter(|all| *all > 0)?) as usize;
+        let lengths =
+            self.durable.iter().map(|(name, id)| (name.clone(), self.files[id].durable.len() as u64));
+        let lengths: Vec<_> = lengths.collect();
+        let total: u64 = lengths.iter().map(|(_, length)| length).sum();
+        let mut at = (total > 0).then(|| below(total))?;
         for (name, length) in lengths {
             if at < length {
-                self.flip(&name, at as u64, below(8) as u8);
-                return Some((name, at as u64));
+                self.flip(&name, at, below(8) as u8);
+                return Some((name, at));
             }
             at -= length;
         }
@@ -265,10 +268,9 @@ impl DirectoryAccess for MemoryFiles {
             return Err(full(FileAction::Create, file));
         }
         self.last_file_id += 1;
-        self.files.insert(
-            self.last_file_id,
-            MemoryFile { room: room as usize, reserved: reserved as usize, ..MemoryFile::default() },
-        );
+        let created =
+            MemoryFile { room: room as usize, reserved: reserved as usize, ..MemoryFile::default() };
+        self.files.insert(self.last_file_id, created);
         self.names.insert(file.to_owned(), self.last_file_id);
         self.name_changes.push((file.to_owned(), Some(self.last_file_id)));
         Ok(())
@@ -282,7 +284,9 @@ impl DirectoryAccess for MemoryFiles {
         // Disks allocate whole sectors.
         let fits = if end < offset + bytes.len() as u64 { end - end % SECTOR as u64 } else { end };
         let fitting = bytes.len().min(fits.saturating_sub(offset) as usize);
-        stored.change(FileWrite { offset: offset as usize, bytes: bytes[..fitting].to_vec() });
+        let change = FileWrite { offset: offset as usize, bytes: bytes[..fitting].to_vec() };
+        change.apply(&mut stored.bytes);
+        stored.pending.push(change);
         if fitting < bytes.len() { Err(full(FileAction::Write, file)) } else { Ok(()) }
     }
 
@@ -291,30 +295,28 @@ impl DirectoryAccess for MemoryFiles {
         let begun = self.begin(FileAction::Sync, file);
         let stored = self.find(FileAction::Sync, file)?;
         if let Err(error) = begun {
-            // A killed process has not called sync, so its writes are still pending.
+            // As on Linux, a failed sync marks the dirty pages clean, whether or not they reached the disk. A killed
+            // process never called sync, so its writes stay pending.
             if !halted {
-                stored.abandon();
+                stored.abandoned.append(&mut stored.pending);
             }
             return Err(error);
         }
-        if is_ignored {
-            return Ok(());
+        if !is_ignored {
+            // Writes that were pending when an earlier sync failed are skipped, because their pages count as clean.
+            stored.abandoned.clear();
+            stored.write_back();
         }
-        // This sync skips the writes that were pending when an earlier sync failed, because their pages count as clean.
-        stored.abandoned.clear();
-        stored.write_back();
         Ok(())
     }
 
     fn sync_directory(&mut self) -> Result<(), FileError> {
         self.begin(FileAction::SyncDirectory, "")?;
-        if self.ignored.contains(&FileAction::SyncDirectory) {
-            return Ok(());
+        if !self.ignored.contains(&FileAction::SyncDirectory) {
+            self.durable.clone_from(&self.names);
+            self.name_changes.clear();
+            self.drop_unlinked();
         }
-        for (name, file) in std::mem::take(&mut self.name_changes) {
-            set(&mut self.durable, name, file);
-        }
-        self.drop_unlinked();
         Ok(())
     }
 
@@ -354,17 +356,6 @@ impl MemoryFile {
             change.apply(&mut self.durable);
         }
         self.has_length = true;
-    }
-
-    /// Handles a failed sync as fsync on Linux does: dirty pages become clean, whether or not they reached
-    /// the disk.
-    fn abandon(&mut self) {
-        self.abandoned.append(&mut self.pending);
-    }
-
-    fn change(&mut self, change: FileWrite) {
-        change.apply(&mut self.bytes);
-        self.pending.push(change);
     }
 
     /// Simulates a power failure: keeps a random part of the pending writes.
@@ -408,22 +399,12 @@ impl FileWrite {
 
     /// Writes a random selection of the sectors that the write covers, each with a chance of one half.
     fn scatter(&self, to: &mut Vec<u8>, below: &mut impl FnMut(u64) -> u64) {
-        let mut done = 0;
-        while done < self.bytes.len() {
-            let offset = self.offset + done;
-            let length = (SECTOR - offset % SECTOR).min(self.bytes.len() - done);
+        for part in sectors(self.offset..self.offset + self.bytes.len()) {
             if below(2) == 0 {
-                Self { offset, bytes: self.bytes[done..done + length].to_vec() }.apply(to);
+                let bytes = self.bytes[part.start - self.offset..part.end - self.offset].to_vec();
+                Self { offset: part.start, bytes }.apply(to);
             }
-            done += length;
         }
-    }
-}
-
-fn set(names: &mut BTreeMap<String, FileId>, name: String, file: Option<FileId>) {
-    match file {
-        Some(file) => drop(names.insert(name, file)),
-        None => drop(names.remove(&name)),
     }
 }
 

@@ -109,7 +109,7 @@ pub struct Wal {
 }
 
 /// The extent of the write-ahead log on the disk, as it will be once the running sync is done.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct DiskContents {
     /// The oldest segment.
     oldest: u64,
@@ -146,15 +146,8 @@ impl Wal {
         settings: WalSettings,
     ) -> Result<(Self, Recovery), WalError> {
         let (disk, recovery) = recovery::recover(files, settings.version)?;
-        let wal = Self {
-            settings,
-            disk,
-            queue: NextBatch::new(),
-            appended: 0,
-            durable: 0,
-            syncing: None,
-            poisoned: false,
-        };
+        let queue = NextBatch::new();
+        let wal = Self { settings, disk, queue, appended: 0, durable: 0, syncing: None, poisoned: false };
         Ok((wal, recovery))
     }
 
@@ -168,12 +161,12 @@ impl Wal {
     /// Queues a record. Returns its position: the record is durable once [`Wal::durable`] has reached this
     /// position. Positions count from 1 each time the write-ahead log is opened.
     pub fn append(&mut self, record: &[u8]) -> Result<u64, WalError> {
-        self.push(record.len(), |out| out.extend_from_slice(record))
+        self.push(|out| out.extend_from_slice(record))
     }
 
     /// As [`Wal::append`], but encodes the record directly into the queue.
     pub fn append_encoded(&mut self, record: &impl Encode) -> Result<u64, WalError> {
-        self.push(0, |out| record.encode(out))
+        self.push(|out| record.encode(out))
     }
 
     /// Queues a record that replaces all records before it. Records that are still in the queue are discarded
@@ -198,10 +191,10 @@ impl Wal {
         // The next batch is likely to have about the same size.
         let next = NextBatch::with_capacity(self.queue.bytes.len());
         let queue = std::mem::replace(&mut self.queue, next);
-        let mut sync = SyncPlan::new(self.appended);
+        let mut sync = Vec::new();
         let length = queue.length();
-        // A checkpoint needs a new segment, so that all earlier records can be removed as whole files. So does a change
-        // of version, because a segment's header gives the version of all its records.
+        // A checkpoint opens a new segment, so that all earlier records can be removed as whole files. A change of
+        // version also opens one, because a segment's header gives the version of all its records.
         let opens = queue.checkpoint
             || self.disk.roll
             || self.disk.newest == 0
@@ -228,11 +221,11 @@ impl Wal {
         }
         self.disk.end += length;
         self.disk.batch += 1;
-        // The mark claims that the batch is durable, so it must be written after the sync.
+        // The mark (an empty header after the batch) tells recovery that the batch is durable, so write it last.
         let mark = Bytes::copy_from_slice(&segment::mark(self.disk.newest, self.disk.batch));
         sync.push(FileOperation::Mark { at: self.disk.high_water(), bytes: mark, syncs: opens });
         self.syncing = Some(self.appended);
-        Some(sync)
+        Some(SyncPlan { operations: sync.into_iter() })
     }
 
     /// Handles the outcome of the running sync. Returns [`Wal::durable`]. An error poisons the write-ahead
@@ -261,12 +254,7 @@ impl Wal {
         self.appended
     }
 
-    /// Returns the number of queued bytes that no sync covers yet.
-    pub const fn queued_bytes(&self) -> usize {
-        self.queue.bytes.len() - BatchHeader::SIZE
-    }
-
-    fn push(&mut self, at_least: usize, write: impl FnOnce(&mut Vec<u8>)) -> Result<u64, WalError> {
+    fn push(&mut self, write: impl FnOnce(&mut Vec<u8>)) -> Result<u64, WalError> {
         const LENGTH: usize = size_of::<u32>();
         if self.poisoned {
             return Err(WalError::Poisoned);
@@ -275,16 +263,13 @@ impl Wal {
             return Err(WalError::Exhausted);
         }
         let start = self.queue.bytes.len();
-        // A record that is known to be too large is not copied. An encoded record's size is known only after
-        // encoding.
-        if start + at_least <= QUEUE_BYTES_MAX {
-            self.queue.bytes.extend_from_slice(&[0; LENGTH]);
-            write(&mut self.queue.bytes);
-        }
-        let bytes = self.queue.bytes.len().saturating_sub(start + LENGTH).max(at_least);
-        if start + LENGTH + bytes > QUEUE_BYTES_MAX {
+        self.queue.bytes.extend_from_slice(&[0; LENGTH]);
+        write(&mut self.queue.bytes);
+        let bytes = self.queue.bytes.len() - start - LENGTH;
+        if self.queue.bytes.len() > QUEUE_BYTES_MAX {
             self.queue.bytes.truncate(start);
-            return Err(WalError::TooLarge { bytes, queued: self.queued_bytes(), limit: QUEUE_BYTES_MAX });
+            let queued = start - BatchHeader::SIZE;
+            return Err(WalError::TooLarge { bytes, queued, limit: QUEUE_BYTES_MAX });
         }
         self.queue.bytes[start..start + LENGTH].copy_from_slice(&(bytes as u32).to_le_bytes());
         self.queue.count += 1;
@@ -302,15 +287,15 @@ impl Wal {
         appended
     }
 
-    fn open_segment(&mut self, length: u64, sync: &mut SyncPlan) {
+    fn open_segment(&mut self, length: u64, sync: &mut Vec<FileOperation>) {
         let segment = self.disk.newest + 1;
         let file = segment::name(segment);
         // A batch is never split, so a large one gets a larger segment.
         let room = self.settings.segment_bytes.max(SegmentHeader::SIZE + length + segment::MARK_BYTES);
         let header = SegmentHeader { version: self.settings.version, segment, first: self.disk.batch };
         sync.push(FileOperation::Create { file: file.clone(), room });
-        // The length is synced before the header is written, so a file that has a header but is too short
-        // must have been truncated.
+        // Sync the file's length before writing its header. Recovery then knows that a short file with a header
+        // was truncated, and not left incomplete by a crash.
         sync.push(FileOperation::Sync { file: file.clone() });
         sync.push(FileOperation::Write { file, offset: 0, bytes: header.to_bytes() });
         // If this is the first segment of a new write-ahead log, it also becomes the oldest.
@@ -327,7 +312,7 @@ impl NextBatch {
     }
 
     fn with_capacity(bytes: usize) -> Self {
-        // Limits the initial capacity of the buffer after a large batch.
+        // The maximum initial capacity, so that the batch after a very large one does not allocate as much.
         const KEPT_MAX: usize = 1 << 20;
         let mut queue = Vec::with_capacity(bytes.min(KEPT_MAX));
         queue.resize(BatchHeader::SIZE, 0);
@@ -339,8 +324,8 @@ impl NextBatch {
         self.bytes.len().next_multiple_of(segment::ALIGNMENT) as u64
     }
 
-    /// Returns the encoded batch, followed by space for the mark. That space ensures that a file never ends directly
-    /// after a batch, even if the write extends the file.
+    /// Returns the encoded batch, followed by zeros for the mark. Recovery treats a file that ends directly after a
+    /// batch as truncated, and the zeros prevent that even if this write extends the file.
     fn seal(mut self, segment: u64, number: u64) -> Bytes {
         let end = self.length() as usize;
         self.bytes.resize(end + segment::MARK_BYTES as usize, 0);

@@ -6,11 +6,9 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-use super::segment::{
-    MARK_BYTES, RecordBatch, SegmentHeader, has_later, is_torn, length_min, mark, name, number,
-};
-use super::{DirectoryAccess, DiskContents, HighWater, WalError};
-use crate::base::wire::{Decode, VERSION, VERSION_MIN};
+use super::segment::{MARK_BYTES, SegmentHeader, StoredSegment, mark, name, number};
+use super::{DirectoryAccess, DiskContents, FileError, HighWater, WalError};
+use crate::base::wire::{Decode, VERSION};
 
 /// The records that were read when a write-ahead log was opened.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -46,18 +44,14 @@ pub struct TornEnd {
 impl Recovery {
     /// Decodes all records.
     pub fn decode<R: Decode>(&self) -> Result<Vec<R>, WalError> {
-        self.records.iter().map(StoredRecord::decode).collect()
-    }
-}
-
-impl StoredRecord {
-    /// Decodes the record.
-    pub fn decode<R: Decode>(&self) -> Result<R, WalError> {
-        R::from_bytes(self.bytes.clone(), self.version).map_err(|malformed| WalError::Malformed {
-            segment: self.segment.to_string(),
-            offset: self.offset,
-            malformed,
-        })
+        let decode = |StoredRecord { version, segment, offset, bytes }: &StoredRecord| {
+            R::from_bytes(bytes.clone(), *version).map_err(|malformed| WalError::Malformed {
+                segment: segment.to_string(),
+                offset: *offset,
+                malformed,
+            })
+        };
+        self.records.iter().map(decode).collect()
     }
 }
 
@@ -70,7 +64,7 @@ pub(super) fn recover(
     let chain = chain(files, &present)?;
     let walk = ChainWalk::new(&chain)?;
     let oldest = chain.first().map_or(0, |first| first.number);
-    let disk = walk.disk_contents(oldest, &chain, version);
+    let disk = walk.disk_contents(oldest, version);
     if let Some(TornEnd { segment, offset }) = lost_end(files, &disk)? {
         return Err(WalError::LostEnd { segment, offset });
     }
@@ -80,21 +74,22 @@ pub(super) fn recover(
         zero_torn_end(files, torn)?;
     }
     if let Some(tail) = &walk.tail {
-        write_again(files, &chain[tail.position], tail, walk.batch)?;
+        write_again(files, tail, walk.batch)?;
     }
     // A killed process may have created the newest segment without syncing the directory.
     if !present.is_empty() {
         files.sync_directory()?;
         files.set_high_water(disk.high_water(), true)?;
     }
-    // Removes the segments that the checkpoint has replaced. Only now is the checkpoint certainly durable.
+    // The checkpoint is now certainly durable, so the segments that it replaces can be removed.
     for old in present.range(..oldest) {
         files.remove(&name(*old))?;
     }
     Ok((disk, Recovery { records: walk.records, repaired: walk.torn }))
 }
 
-/// If the valid batches end before the high-water mark, returns where they end, or fails if there are none.
+/// Returns the position from which records are missing, if the valid batches end before the high-water mark.
+/// In that case, fails if no valid batch is left at all.
 fn lost_end(files: &mut impl DirectoryAccess, disk: &DiskContents) -> Result<Option<TornEnd>, WalError> {
     let mark = files.high_water()?;
     match disk.newest {
@@ -105,18 +100,15 @@ fn lost_end(files: &mut impl DirectoryAccess, disk: &DiskContents) -> Result<Opt
     }
 }
 
-/// Overwrites a torn end with zeros. The file keeps its length and has room for a mark, because recovery
-/// treats a short file as damage.
-fn zero_torn_end(files: &mut impl DirectoryAccess, torn: &TornEnd) -> Result<(), WalError> {
-    match torn.offset {
-        0 => files.remove(&torn.segment)?,
-        offset => {
-            let written = files.read(&torn.segment)?.len() as u64;
-            let zeros = vec![0; written.saturating_sub(offset).max(MARK_BYTES) as usize];
-            files.write(&torn.segment, offset, &zeros)?;
-        }
+/// Overwrites a torn end with zeros, or removes the file if the offset is 0. The file is not truncated, and gets
+/// room for a mark, because recovery treats a short file as damage.
+fn zero_torn_end(files: &mut impl DirectoryAccess, torn: &TornEnd) -> Result<(), FileError> {
+    if torn.offset == 0 {
+        return files.remove(&torn.segment);
     }
-    Ok(())
+    let written = files.read(&torn.segment)?.len() as u64;
+    let zeros = vec![0; written.saturating_sub(torn.offset).max(MARK_BYTES) as usize];
+    files.write(&torn.segment, torn.offset, &zeros)
 }
 
 /// See [`Wal::accept_loss`](super::Wal::accept_loss).
@@ -127,7 +119,7 @@ pub(super) fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<Tor
     loop {
         let (segment, offset) = match ChainWalk::new(&chain) {
             Ok(walk) => {
-                let end = lost_end(files, &walk.disk_contents(0, &chain, VERSION))?;
+                let end = lost_end(files, &walk.disk_contents(0, VERSION))?;
                 if end.is_some() {
                     files.set_high_water(HighWater::default(), true)?;
                 }
@@ -143,8 +135,8 @@ pub(super) fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<Tor
             return Err(chain[0].rotten(offset as usize, "the beginning of all that is there"));
         }
         let torn = TornEnd { segment, offset: if is_first_batch { 0 } else { offset } };
-        // The later segments depend on the lost records, so they are removed too. They are removed newest first, and
-        // each removal is made durable, so that a crash cannot leave a gap, which recovery would refuse.
+        // The later segments depend on the lost records, so remove them too. Recovery refuses a gap between
+        // segments. To leave no gap after a crash, remove the newest first and sync each removal.
         for later in chain.drain(position + 1..).rev() {
             files.remove(&name(later.number))?;
             files.sync_directory()?;
@@ -169,77 +161,12 @@ pub(super) fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<Tor
 /// although they never reached the disk, and recovery may have read the batch from the page cache (Rebello and others,
 /// ATC 2020, §3.4). All earlier batches were synced before this one was written. Rewriting is safe, because even a torn
 /// write of identical bytes changes nothing.
-fn write_again(
-    files: &mut impl DirectoryAccess,
-    segment: &StoredSegment,
-    tail: &ValidTail,
-    next: u64,
-) -> Result<(), WalError> {
-    let file = name(segment.number);
-    files.write(&file, tail.start as u64, &segment.bytes[tail.start..tail.end])?;
+fn write_again(files: &mut impl DirectoryAccess, tail: &ValidTail<'_>, next: u64) -> Result<(), WalError> {
+    let file = name(tail.segment.number);
+    files.write(&file, tail.start as u64, &tail.segment.bytes[tail.start..tail.end])?;
     files.sync(&file)?;
-    // As after any sync, the mark comes last and is not synced itself.
-    files.write(&file, tail.end as u64, &mark(segment.number, next))?;
-    Ok(())
-}
-
-/// A segment that was read from the disk.
-struct StoredSegment {
-    number: u64,
-    bytes: Bytes,
-    /// The length of the file, including any trailing zeros.
-    length: u64,
-    header: Option<SegmentHeader>,
-}
-
-impl StoredSegment {
-    fn read(files: &mut impl DirectoryAccess, number: u64) -> Result<Self, WalError> {
-        let (bytes, length) = (files.read(&name(number))?, files.length(&name(number))?);
-        let header = SegmentHeader::read(&bytes, number);
-        if let Some(SegmentHeader { version, .. }) = header
-            && !(VERSION_MIN..=VERSION).contains(&version)
-        {
-            return Err(WalError::UnknownVersion { segment: name(number), version });
-        }
-        Ok(Self { number, bytes, length, header })
-    }
-
-    fn batch(&self, at: usize, number: u64) -> Option<RecordBatch> {
-        RecordBatch::read(&self.bytes, at, self.number, number)
-    }
-
-    fn begins_with_checkpoint(&self) -> bool {
-        let first = self.header.and_then(|header| self.batch(SegmentHeader::SIZE as usize, header.first));
-        first.is_some_and(|first| first.checkpoint)
-    }
-
-    /// Returns whether the header of a batch later than `number` appears at or after offset `at`.
-    fn has_later(&self, at: usize, number: u64) -> bool {
-        has_later(&self.bytes, at, self.number, number)
-    }
-
-    /// Returns whether the segment has no header, which means that its creation never finished.
-    fn lacks_header(&self) -> bool {
-        let head = &self.bytes[..self.bytes.len().min(SegmentHeader::SIZE as usize)];
-        head.len() < SegmentHeader::SIZE as usize || head.iter().all(|byte| *byte == 0)
-    }
-
-    /// Returns whether the file was truncated: it is too short for the batch `number` at `end` and the mark
-    /// after it. Files of version 1 may be that short without damage.
-    fn is_cut_short(&self, end: usize, number: u64) -> bool {
-        let is_whole = self.length >= length_min(&self.bytes, end, self.number, number);
-        !is_whole && self.header.is_some_and(|header| header.version > 1)
-    }
-
-    /// Returns whether no batch was written at `at`, that is, whether everything after the space for a mark is zero.
-    /// This test works because every batch is longer than a mark.
-    fn is_unwritten(&self, at: usize) -> bool {
-        self.bytes.iter().skip(at + MARK_BYTES as usize).all(|byte| *byte == 0)
-    }
-
-    fn rotten(&self, offset: usize, what: &'static str) -> WalError {
-        WalError::Rotten { segment: name(self.number), offset: offset as u64, what }
-    }
+    // The mark tells the next recovery that the batch is durable, so it follows the sync. It is not synced itself.
+    Ok(files.write(&file, tail.end as u64, &mark(tail.segment.number, next))?)
 }
 
 /// Returns the segments from the newest checkpoint on, or all segments if there is no checkpoint.
@@ -270,19 +197,18 @@ fn chain(files: &mut impl DirectoryAccess, present: &BTreeSet<u64>) -> Result<Ve
 }
 
 /// The valid part of a chain of segments.
-struct ChainWalk {
+struct ChainWalk<'a> {
     records: Vec<StoredRecord>,
     /// The number of the next batch.
     batch: u64,
-    /// The last valid batch.
-    tail: Option<ValidTail>,
+    tail: Option<ValidTail<'a>>,
     torn: Option<TornEnd>,
 }
 
 /// The last valid batch of a write-ahead log.
-struct ValidTail {
-    /// The index in the chain of the last segment that is kept.
-    position: usize,
+struct ValidTail<'a> {
+    /// The last segment that is kept.
+    segment: &'a StoredSegment,
     /// The offset from which `write_again` rewrites: the start of the last batch. For the first batch of a
     /// segment it is 0, because the segment's header was written together with that batch.
     start: usize,
@@ -290,8 +216,8 @@ struct ValidTail {
     end: usize,
 }
 
-impl ChainWalk {
-    fn new(chain: &[StoredSegment]) -> Result<Self, WalError> {
+impl<'a> ChainWalk<'a> {
+    fn new(chain: &'a [StoredSegment]) -> Result<Self, WalError> {
         let first = chain.first().and_then(|segment| segment.header);
         // Segment 1 begins with batch 1. For any later segment, only its header gives the first batch number.
         let batch = first.filter(|header| header.segment > 1).map_or(1, |header| header.first);
@@ -304,14 +230,14 @@ impl ChainWalk {
                     if is_last {
                         walk.check_end(segment, end)?;
                     } else {
-                        walk.check_complete(segment, end, &chain[position + 1], position + 2 == chain.len())?;
+                        walk.check_complete(segment, end, &chain[position + 1..])?;
                     }
                     if is_last && end == SegmentHeader::SIZE as usize {
                         // The segment has no valid batch. It is removed, because its length was chosen for its first
                         // batch and may be too short for the next batch.
                         walk.torn = Some(TornEnd { segment: name(segment.number), offset: 0 });
                     } else {
-                        walk.tail = Some(ValidTail { position, start, end });
+                        walk.tail = Some(ValidTail { segment, start, end });
                     }
                 }
                 // The crash happened between the creation of the file and its first sync with data.
@@ -330,8 +256,8 @@ impl ChainWalk {
         let (mut start, mut at) = (0, SegmentHeader::SIZE as usize);
         while let Some(batch) = segment.batch(at, self.batch) {
             if batch.records.is_empty() && segment.batch(batch.end, self.batch + 1).is_none() {
-                // A mark ends the sequence of batches, unless a valid batch follows it. That happens in files
-                // from the first release, which read a mark as an empty batch and appended after it.
+                // An empty batch is the mark at the end of the log, unless a valid batch follows it. The first
+                // release read a mark as an empty batch, and appended further batches after it.
                 break;
             }
             start = if self.batch == header.first { 0 } else { at };
@@ -357,7 +283,7 @@ impl ChainWalk {
             return Err(segment.rotten(end, "more, because no file ends here: it was cut short"));
         }
         if !segment.is_unwritten(end) {
-            if !is_torn(&segment.bytes, end, segment.number, self.batch) {
+            if !segment.is_torn(end, self.batch) {
                 return Err(segment.rotten(end, "a batch, because all its sectors were written"));
             }
             self.torn = Some(TornEnd { segment: name(segment.number), offset: end as u64 });
@@ -365,35 +291,29 @@ impl ChainWalk {
         Ok(())
     }
 
-    /// Checks that a segment which is followed by another is complete. All of it was durable before the next
-    /// segment was created.
+    /// Checks that a segment is complete, given the `later` segments, of which there is at least one. The whole
+    /// segment was durable before the next one was created.
     fn check_complete(
         &self,
         segment: &StoredSegment,
         end: usize,
-        next: &StoredSegment,
-        next_is_last: bool,
+        later: &[StoredSegment],
     ) -> Result<(), WalError> {
-        let whole = match next.header {
-            // The next header tells how many batches came before it.
+        let whole = match later[0].header {
+            // The next segment's header tells how many batches came before that segment.
             Some(header) => header.first <= self.batch,
-            // The next segment has no header that would tell how many batches this segment should have.
-            None if next_is_last => segment.is_unwritten(end),
-            None => true,
+            // Without that header, only check that no damaged batch follows the valid ones. If the next segment
+            // is not the last, its missing header is reported instead.
+            None => later.len() > 1 || segment.is_unwritten(end),
         };
         if whole { Ok(()) } else { Err(segment.rotten(end, "a batch, because a later segment is there")) }
     }
 
-    fn disk_contents(&self, oldest: u64, chain: &[StoredSegment], version: u16) -> DiskContents {
-        match &self.tail {
-            Some(tail) => DiskContents {
-                oldest,
-                newest: chain[tail.position].number,
-                end: tail.end as u64,
-                batch: self.batch,
-                roll: chain[tail.position].header.is_none_or(|header| header.version != version),
-            },
-            None => DiskContents { oldest: 0, newest: 0, end: 0, batch: 1, roll: false },
-        }
+    fn disk_contents(&self, oldest: u64, version: u16) -> DiskContents {
+        let Some(ValidTail { segment, end, .. }) = self.tail else {
+            return DiskContents { batch: 1, ..DiskContents::default() };
+        };
+        let roll = segment.header.is_none_or(|header| header.version != version);
+        DiskContents { oldest, newest: segment.number, end: end as u64, batch: self.batch, roll }
     }
 }

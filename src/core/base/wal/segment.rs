@@ -4,7 +4,10 @@ use std::ops::Range;
 
 use bytes::{Buf, Bytes};
 
-/// The alignment of batches, in bytes. It shortens the search for a batch after a damaged part.
+use super::{DirectoryAccess, WalError};
+use crate::base::wire::{VERSION, VERSION_MIN};
+
+/// The alignment of batches, in bytes. After damage, recovery searches for a batch only at aligned offsets.
 pub(super) const ALIGNMENT: usize = 8;
 
 /// The unit that a disk writes completely or not at all, in bytes.
@@ -44,30 +47,23 @@ pub(super) struct SegmentHeader {
 
 impl SegmentHeader {
     pub(super) const SIZE: u64 = 32;
-    const SUMMED_AT: usize = 12;
 
     pub(super) fn to_bytes(self) -> Bytes {
-        let mut bytes = Vec::with_capacity(Self::SIZE as usize);
-        bytes.extend_from_slice(MAGIC);
-        bytes.extend_from_slice(&[0; 4]);
-        bytes.extend_from_slice(&self.version.to_le_bytes());
-        bytes.extend_from_slice(&[0; 2]);
-        bytes.extend_from_slice(&self.segment.to_le_bytes());
-        bytes.extend_from_slice(&self.first.to_le_bytes());
-        let checksum = crc32c::crc32c(&bytes[Self::SUMMED_AT..]);
-        bytes[MAGIC.len()..Self::SUMMED_AT].copy_from_slice(&checksum.to_le_bytes());
-        bytes.into()
+        let Self { version, segment, first } = self;
+        let summed =
+            [&version.to_le_bytes()[..], &[0; 2], &segment.to_le_bytes(), &first.to_le_bytes()].concat();
+        [&MAGIC[..], &crc32c::crc32c(&summed).to_le_bytes(), &summed].concat().into()
     }
 
     /// Decodes the header of this segment. Returns `None` if it is not valid.
     pub(super) fn read(bytes: &[u8], segment: u64) -> Option<Self> {
-        let bytes = bytes.get(..Self::SIZE as usize)?;
-        let mut rest = bytes.strip_prefix(MAGIC)?;
-        let sound = rest.get_u32_le() == crc32c::crc32c(&bytes[Self::SUMMED_AT..]);
+        let (checksum, mut rest) =
+            bytes.get(..Self::SIZE as usize)?.strip_prefix(MAGIC)?.split_first_chunk()?;
+        let sound = u32::from_le_bytes(*checksum) == crc32c::crc32c(rest);
         let version = rest.get_u16_le();
         rest.advance(2);
         let header = Self { version, segment: rest.get_u64_le(), first: rest.get_u64_le() };
-        // The segment number in the header reveals a file that was renamed or copied over another.
+        // A header with another segment's number means that the file was renamed, or copied over this segment.
         (sound && header.segment == segment && (1..=NUMBER_MAX).contains(&header.first)).then_some(header)
     }
 }
@@ -109,19 +105,14 @@ impl BatchHeader {
         let (summed, mut checksum) = bytes.split_at(Self::SUMMED);
         let mut rest = summed;
         let number = rest.get_u64_le();
-        // The number is checked first because that check is cheap, and recovery tries to decode a header at every
-        // position after a damaged one.
+        // Check the number before the checksum, which costs more. After a damaged batch, recovery calls this
+        // function for every aligned offset.
         if !numbers.contains(&number) || checksum.get_u32_le() != seeded_checksum(segment, summed) {
             return None;
         }
         let (length, count, checksum) = (rest.get_u32_le(), rest.get_u32_le(), rest.get_u32_le());
-        Some(Self {
-            number,
-            length,
-            count: count & !CHECKPOINT,
-            checkpoint: count & CHECKPOINT != 0,
-            checksum,
-        })
+        let checkpoint = count & CHECKPOINT != 0;
+        Some(Self { number, length, count: count & !CHECKPOINT, checkpoint, checksum })
     }
 }
 
@@ -146,74 +137,111 @@ pub(super) struct RecordBatch {
     pub(super) end: usize,
 }
 
-impl RecordBatch {
+/// A segment that was read from the disk.
+pub(super) struct StoredSegment {
+    pub(super) number: u64,
+    /// The contents of the file, perhaps without its trailing zeros.
+    pub(super) bytes: Bytes,
+    /// The length of the file, including any trailing zeros.
+    length: u64,
+    pub(super) header: Option<SegmentHeader>,
+}
+
+impl StoredSegment {
+    pub(super) fn read(files: &mut impl DirectoryAccess, number: u64) -> Result<Self, WalError> {
+        let (bytes, length) = (files.read(&name(number))?, files.length(&name(number))?);
+        let header = SegmentHeader::read(&bytes, number);
+        if let Some(SegmentHeader { version, .. }) = header
+            && !(VERSION_MIN..=VERSION).contains(&version)
+        {
+            return Err(WalError::UnknownVersion { segment: name(number), version });
+        }
+        Ok(Self { number, bytes, length, header })
+    }
+
     /// Decodes the batch with this number at offset `at`. Returns `None` if there is no valid one.
-    pub(super) fn read(segment: &Bytes, at: usize, segment_number: u64, number: u64) -> Option<Self> {
-        let after = number.checked_add(1)?;
-        let header = BatchHeader::read(segment.get(at..)?, segment_number, number..after)?;
-        let start = at + BatchHeader::SIZE;
-        let end = start.checked_add(header.length as usize)?;
-        if crc32c::crc32c(segment.get(start..end)?) != header.checksum {
+    pub(super) fn batch(&self, at: usize, number: u64) -> Option<RecordBatch> {
+        let header = self.batch_header(at, number)?;
+        let mut offset = at + BatchHeader::SIZE;
+        let end = offset.checked_add(header.length as usize)?;
+        if crc32c::crc32c(self.bytes.get(offset..end)?) != header.checksum {
             return None;
         }
         // A forged file can have a valid checksum, so nothing is preallocated from `header.count`, and each
         // record's length is checked.
         let mut records = Vec::new();
-        let mut offset = start;
         for _ in 0..header.count {
-            let length = segment[offset..end].first_chunk().copied().map(u32::from_le_bytes)? as usize;
+            let length = u32::from_le_bytes(*self.bytes[offset..end].first_chunk()?) as usize;
             let record = offset + size_of::<u32>();
             let next = record.checked_add(length).filter(|next| *next <= end)?;
-            records.push((offset as u64, segment.slice(record..next)));
+            records.push((offset as u64, self.bytes.slice(record..next)));
             offset = next;
         }
-        Some(Self { checkpoint: header.checkpoint, records, end })
+        Some(RecordBatch { checkpoint: header.checkpoint, records, end })
+    }
+
+    pub(super) fn begins_with_checkpoint(&self) -> bool {
+        let first = self.header.and_then(|header| self.batch(SegmentHeader::SIZE as usize, header.first));
+        first.is_some_and(|first| first.checkpoint)
+    }
+
+    /// Returns whether the segment has no header, which means that its creation never finished.
+    pub(super) fn lacks_header(&self) -> bool {
+        self.bytes.get(..SegmentHeader::SIZE as usize).is_none_or(|head| head.iter().all(|byte| *byte == 0))
+    }
+
+    /// Returns whether the file was truncated: it has no room for batch `number` at offset `at` (if that batch has
+    /// a header) and for the mark after it. Files of version 1 may be that short without damage.
+    pub(super) fn is_cut_short(&self, at: usize, number: u64) -> bool {
+        let header = self.batch_header(at, number).filter(|header| header.length > 0);
+        let batch = header.map_or(0, |header| BatchHeader::SIZE as u64 + u64::from(header.length));
+        self.length < at as u64 + batch + MARK_BYTES && self.header.is_some_and(|header| header.version > 1)
+    }
+
+    /// Returns whether no batch was written at `at`. A mark may be there, but a batch is longer than a mark, so it
+    /// is enough to check that all later bytes are zero.
+    pub(super) fn is_unwritten(&self, at: usize) -> bool {
+        self.bytes.iter().skip(at + MARK_BYTES as usize).all(|byte| *byte == 0)
+    }
+
+    /// Returns whether the header of a batch later than `number` appears at or after offset `at`. The later batch's
+    /// body need not be valid, because its header alone proves that batch `number` was durable.
+    pub(super) fn has_later(&self, at: usize, number: u64) -> bool {
+        // Each batch takes at least its header and one aligned record, which bounds the batch numbers that can
+        // occur in this segment.
+        let farthest = number.saturating_add(2 + (self.bytes.len() / (BatchHeader::SIZE + ALIGNMENT)) as u64);
+        let later = number.saturating_add(1)..farthest;
+        let mut offsets = (at.next_multiple_of(ALIGNMENT)..self.bytes.len()).step_by(ALIGNMENT);
+        offsets.any(|at| BatchHeader::read(&self.bytes[at..], self.number, later.clone()).is_some())
+    }
+
+    /// Returns whether the invalid batch `number` was never written completely. Disks write whole sectors, so in that
+    /// case one of the batch's sectors still has its previous contents: zeros or the mark.
+    pub(super) fn is_torn(&self, at: usize, number: u64) -> bool {
+        let mark = mark(self.number, number);
+        let byte = |offset: usize| self.bytes.get(offset).copied().unwrap_or(0);
+        // Without a valid header the length is unknown, and only the sectors of the header are examined.
+        let end =
+            at + BatchHeader::SIZE + self.batch_header(at, number).map_or(0, |header| header.length as usize);
+        sectors(at..end).any(|mut part| {
+            let is_blank = part.clone().all(|offset| byte(offset) == 0);
+            is_blank || part.all(|offset| byte(offset) == mark.get(offset - at).copied().unwrap_or(0))
+        })
+    }
+
+    pub(super) fn rotten(&self, offset: usize, what: &'static str) -> WalError {
+        WalError::Rotten { segment: name(self.number), offset: offset as u64, what }
+    }
+
+    fn batch_header(&self, at: usize, number: u64) -> Option<BatchHeader> {
+        BatchHeader::read(self.bytes.get(at..)?, self.number, number..number.saturating_add(1))
     }
 }
 
-/// Returns the minimum length of a file that contains batch `number` at offset `at`, followed by a mark. If the batch
-/// has no valid header, only the mark is counted.
-pub(super) fn length_min(segment: &[u8], at: usize, segment_number: u64, number: u64) -> u64 {
-    let own = number..number.saturating_add(1);
-    let header = segment.get(at..).and_then(|rest| BatchHeader::read(rest, segment_number, own));
-    let body =
-        header.filter(|header| header.length > 0).map_or(0, |header| MARK_BYTES + u64::from(header.length));
-    at as u64 + body + MARK_BYTES
-}
-
-/// Returns whether the header of a batch later than `number` appears at or after offset `at`. That batch's body need
-/// not be valid, because a later header alone proves that batch `number` was durable.
-pub(super) fn has_later(segment: &[u8], at: usize, segment_number: u64, number: u64) -> bool {
-    // Each batch takes at least its header and one aligned record, which bounds the batch numbers that can occur in
-    // this segment.
-    let farthest = number.saturating_add(2 + (segment.len() / (BatchHeader::SIZE + ALIGNMENT)) as u64);
-    let later = number.saturating_add(1)..farthest;
-    let mut offsets = (at.next_multiple_of(ALIGNMENT)..segment.len()).step_by(ALIGNMENT);
-    offsets.any(|at| BatchHeader::read(&segment[at..], segment_number, later.clone()).is_some())
-}
-
-/// Returns whether the invalid batch `number` was never written completely. Disks write whole sectors, so in that case
-/// one of the batch's sectors still has its previous contents: zeros or the mark.
-pub(super) fn is_torn(segment: &[u8], at: usize, segment_number: u64, number: u64) -> bool {
-    let mark = mark(segment_number, number);
-    // A read may leave out the zeros at the end of a file.
-    let byte = |offset: usize| segment.get(offset).copied().unwrap_or(0);
-    let head = at + BatchHeader::SIZE;
-    let own = number..number.saturating_add(1);
-    let header = segment.get(at..).and_then(|rest| BatchHeader::read(rest, segment_number, own));
-    // Without a valid header the length is unknown, and only the sectors of the header are examined.
-    let end = head + header.map_or(0, |header| header.length as usize);
-    let mut start = at;
-    while start < end {
-        let next = (start + 1).next_multiple_of(SECTOR).min(end);
-        let is_blank = (start..next).all(|offset| byte(offset) == 0);
-        let is_marked = (start..next).all(|each| byte(each) == mark.get(each - at).copied().unwrap_or(0));
-        if is_blank || is_marked {
-            return true;
-        }
-        start = next;
-    }
-    false
+/// Splits a range of offsets at the boundaries of sectors.
+pub(super) fn sectors(Range { start, end }: Range<usize>) -> impl Iterator<Item = Range<usize>> {
+    let whole = (start - start % SECTOR..end).step_by(SECTOR);
+    whole.map(move |first| first.max(start)..end.min(first + SECTOR)).filter(|part| !part.is_empty())
 }
 
 fn seeded_checksum(segment: u64, bytes: &[u8]) -> u32 {

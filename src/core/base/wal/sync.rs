@@ -1,7 +1,5 @@
 //! A sync plan: the file operations that make queued records durable.
 
-use std::collections::VecDeque;
-
 use bytes::Bytes;
 
 use super::{DirectoryAccess, FileError, HighWater, segment};
@@ -31,8 +29,8 @@ pub enum FileOperation {
         file: String,
     },
     /// Writes a mark with [`DirectoryAccess::write`], then calls [`DirectoryAccess::set_high_water`]. Both steps only
-    /// help recovery to tell a damaged or lost batch from a torn one, so their failures are ignored unless `syncs` is
-    /// set.
+    /// help recovery to tell a damaged or lost batch from a torn one, so failures are ignored. The exception is a
+    /// failure of the second step when `syncs` is set.
     Mark {
         /// Where the last batch ends.
         at: HighWater,
@@ -50,46 +48,31 @@ pub enum FileOperation {
     },
 }
 
-/// The operations that make all records up to [`SyncPlan::covers`] durable when they are run in order. If an
-/// operation fails, run no further one, and report the error to [`Wal::end_sync`](super::Wal::end_sync).
+/// The operations that make a batch of records durable when they are run in order. If an operation fails, run no
+/// further one, and report the error to [`Wal::end_sync`](super::Wal::end_sync).
 #[derive(Debug)]
 #[must_use = "nothing becomes durable until its operations are done"]
 pub struct SyncPlan {
-    covers: u64,
-    operations: VecDeque<FileOperation>,
+    pub(super) operations: std::vec::IntoIter<FileOperation>,
 }
 
 impl SyncPlan {
-    pub(super) const fn new(covers: u64) -> Self {
-        Self { covers, operations: VecDeque::new() }
-    }
-
-    pub(super) fn push(&mut self, operation: FileOperation) {
-        self.operations.push_back(operation);
-    }
-
-    /// Returns the position of the last record that is durable when the plan is done.
-    pub const fn covers(&self) -> u64 {
-        self.covers
-    }
-
     /// Returns the remaining operations, in order.
     pub fn operations(&self) -> impl ExactSizeIterator<Item = &FileOperation> {
-        self.operations.iter()
+        self.operations.as_slice().iter()
     }
 
     /// Runs the next operation. Returns whether there are more.
     pub fn step(&mut self, files: &mut impl DirectoryAccess) -> Result<bool, FileError> {
-        if let Some(operation) = self.operations.pop_front() {
+        if let Some(operation) = self.operations.next() {
             operation.run(files)?;
         }
-        Ok(!self.operations.is_empty())
+        Ok(!self.operations.as_slice().is_empty())
     }
 
     /// Runs all remaining operations.
     pub fn run(mut self, files: &mut impl DirectoryAccess) -> Result<(), FileError> {
-        while self.step(files)? {}
-        Ok(())
+        self.operations.try_for_each(|operation| operation.run(files))
     }
 }
 
