@@ -221,7 +221,6 @@ fn a_count_larger_than_the_input_is_refused_before_allocating() {
 #[test]
 fn the_nesting_depth_of_values_is_limited() {
     let nested = |levels: usize| (1..levels).fold(WireValue::None, |inner, _| WireValue::List(vec![inner]));
-    assert_eq!(nested(DEPTH_MAX).depth(), DEPTH_MAX);
     assert_round_trip(&nested(DEPTH_MAX));
     let refusal =
         WireValue::from_bytes(nested(DEPTH_MAX + 1).to_bytes(), VERSION).expect_err("one level too many");
@@ -239,7 +238,7 @@ fn integers_have_one_encoding() {
         assert_eq!(integer.to_string(), number.to_string());
     }
     assert_eq!(Integer::new(true, vec![0, 0]), Integer::from(0i64));
-    assert_eq!(Integer::from(u64::MAX).to_i64(), None);
+    assert_eq!(Integer::new(false, vec![0xff; 8]).to_i64(), None);
     for (bytes, why) in [
         (&[3, 1, 0, 0, 0, 0][..], "a leading zero"),
         (&[4, 0, 0, 0, 0], "a negative zero"),

@@ -29,7 +29,7 @@ pub trait Journal<R> {
     /// Appends a record.
     fn append(&mut self, record: &R) -> Result<(), Self::Error>;
 
-    /// Appends a record that replaces all before it.
+    /// Appends a record that replaces all earlier records.
     fn checkpoint(&mut self, record: &R) -> Result<(), Self::Error>;
 
     /// Returns the position after the last record.
@@ -213,25 +213,21 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
     /// Carries out an effect, or returns it as a task for the event loop to perform.
     fn perform(&mut self, effect: Effect<P>) -> Result<Option<ExecutorTask<P>>, J::Error> {
         match effect {
-            // The machine receives the message in `next`, after the effects that it has emitted so far.
+            // `next` delivers this message to the machine once all pending effects have been carried out.
             Effect::Send(to, message) if to == self.id => self.self_messages.push_back(message),
             Effect::Send(to, message) => return Ok(Some(ExecutorTask::Send(to, message))),
             Effect::Persist(record) => self.journal.append(&record)?,
             Effect::Checkpoint(record) => self.journal.checkpoint(&record)?,
             Effect::SendAfterSync(to, message) => {
                 let after = self.journal.appended();
-                // The message must not overtake waiting messages, even if nothing is left to sync.
+                // Send at once only if no earlier message still waits, so that the messages keep their order.
                 if self.journal.durable() == after && self.promises.is_empty() {
                     return self.perform(Effect::Send(to, message));
                 }
                 self.promises.push_back((after, to, message));
             }
-            Effect::Set(timer, at) => {
-                self.timers.insert(timer, at);
-            }
-            Effect::Cancel(timer) => {
-                self.timers.remove(&timer);
-            }
+            Effect::Set(timer, at) => _ = self.timers.insert(timer, at),
+            Effect::Cancel(timer) => _ = self.timers.remove(&timer),
             Effect::Answer(id, answer) => return Ok(Some(ExecutorTask::Answer(id, answer))),
             Effect::Notify(event) => return Ok(Some(ExecutorTask::Notify(event))),
         }

@@ -2,14 +2,16 @@
 
 use std::fmt;
 
+use coterie_macros::Wire;
+
 /// The id of a member of a cluster. A real member draws its id at random when it is created, so that a
 /// machine whose disk was wiped becomes a new member. Simulated members count from 1.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Wire)]
 pub struct NodeId(pub u64);
 
 /// The id of a request to a state machine. The driver assigns the ids, which are unique among pending
 /// requests.
-#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Wire)]
 pub struct RequestId(pub u64);
 
 impl fmt::Display for NodeId {

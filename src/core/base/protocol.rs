@@ -24,7 +24,7 @@
 //! 7. a malformed message from a peer never causes a panic;
 //! 8. `now` never goes back.
 
-use std::fmt::{self, Debug};
+use std::fmt::Debug;
 use std::hash::Hash;
 
 use crate::base::id::{NodeId, RequestId};
@@ -86,8 +86,8 @@ pub trait Protocol: Sized {
         let _ = (now, peer, link, out);
     }
 
-    /// Handles a sign, other than a message, that a peer is alive. The peer is receiving or sending a large message,
-    /// and may be silent until the transfer is complete.
+    /// Notes that a peer is alive because a large message to or from it is making progress. No other message may
+    /// arrive from the peer until that transfer is complete.
     fn heard(&mut self, now: Instant, peer: NodeId, out: &mut Outbox<Self>) {
         let _ = (now, peer, out);
     }
@@ -116,6 +116,7 @@ pub enum PeerLink {
 }
 
 /// An action that a machine requests from its driver. Effects happen in order.
+#[derive(Debug, PartialEq)]
 pub enum Effect<P: Protocol> {
     /// Sends a message at once. The message must not promise anything that a crash could undo.
     Send(NodeId, P::Message),
@@ -124,8 +125,8 @@ pub enum Effect<P: Protocol> {
     /// Appends a record that replaces all records before it, so that write-ahead logs do not grow forever.
     Checkpoint(P::Record),
     /// Sends a message once every record persisted before it is durable. A message to the machine itself
-    /// never touches the network: it comes back by [`Protocol::receive`], once and in order, unless the
-    /// machine crashes.
+    /// bypasses the network. It is passed to [`Protocol::receive`], once and in order, unless the machine
+    /// crashes.
     SendAfterSync(NodeId, P::Message),
     /// Sets a timer. Replaces an earlier setting of the same timer.
     Set(P::Timer, Instant),
@@ -144,7 +145,7 @@ pub trait Application<P: Protocol> {
     fn hear(&mut self, event: P::Event) -> Vec<P::Request>;
 }
 
-/// The promises of a machine, for tests of law 5: a restart forgets no promise that was sent.
+/// Lets tests check law 5: after a restart, a machine still honors every [`Effect::SendAfterSync`] that it sent.
 pub trait Promises: Protocol {
     /// The machine's promises, ordered by strength: a greater value includes every promise of a smaller value.
     type Promised: PartialOrd + Debug;
@@ -154,6 +155,7 @@ pub trait Promises: Protocol {
 }
 
 /// Effects, in the order in which they must happen.
+#[derive(Debug)]
 pub struct Outbox<P: Protocol> {
     effects: Vec<Effect<P>>,
 }
@@ -246,28 +248,7 @@ impl<P: Protocol> Default for Outbox<P> {
     }
 }
 
-// Implemented manually, because a derive would require `Debug`, `Clone` and `PartialEq` of `P` itself.
-impl<P: Protocol> Debug for Outbox<P> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_list().entries(&self.effects).finish()
-    }
-}
-
-impl<P: Protocol> Debug for Effect<P> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Send(to, message) => f.debug_tuple("Send").field(to).field(message).finish(),
-            Self::Persist(record) => f.debug_tuple("Persist").field(record).finish(),
-            Self::Checkpoint(record) => f.debug_tuple("Checkpoint").field(record).finish(),
-            Self::SendAfterSync(to, message) => f.debug_tuple("Promise").field(to).field(message).finish(),
-            Self::Set(timer, at) => f.debug_tuple("Set").field(timer).field(at).finish(),
-            Self::Cancel(timer) => f.debug_tuple("Cancel").field(timer).finish(),
-            Self::Answer(id, answer) => f.debug_tuple("Answer").field(id).field(answer).finish(),
-            Self::Notify(event) => f.debug_tuple("Notify").field(event).finish(),
-        }
-    }
-}
-
+// Implemented manually, because a derive would require `P: Clone`, and not every machine can be cloned.
 impl<P: Protocol> Clone for Effect<P> {
     fn clone(&self) -> Self {
         match self {
@@ -279,23 +260,6 @@ impl<P: Protocol> Clone for Effect<P> {
             Self::Cancel(timer) => Self::Cancel(*timer),
             Self::Answer(id, answer) => Self::Answer(*id, answer.clone()),
             Self::Notify(event) => Self::Notify(event.clone()),
-        }
-    }
-}
-
-impl<P: Protocol> PartialEq for Effect<P> {
-    fn eq(&self, other: &Self) -> bool {
-        match (self, other) {
-            (Self::Send(to, one), Self::Send(also, two))
-            | (Self::SendAfterSync(to, one), Self::SendAfterSync(also, two)) => to == also && one == two,
-            (Self::Persist(one), Self::Persist(two)) | (Self::Checkpoint(one), Self::Checkpoint(two)) => {
-                one == two
-            }
-            (Self::Set(timer, at), Self::Set(same, when)) => timer == same && at == when,
-            (Self::Cancel(timer), Self::Cancel(same)) => timer == same,
-            (Self::Answer(id, one), Self::Answer(same, two)) => id == same && one == two,
-            (Self::Notify(one), Self::Notify(two)) => one == two,
-            _ => false,
         }
     }
 }

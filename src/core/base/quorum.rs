@@ -31,8 +31,8 @@ pub fn reached_by_majority<V: Ord + Copy>(
 ) -> Option<V> {
     const STACK: usize = 9;
     let count = voters.len();
-    // In ascending order, the values at index `rank` and above form a majority. The `?` returns `None` if there are no
-    // voters.
+    // Once the values are sorted in ascending order, those from index `rank` on belong to a majority of the
+    // voters. The `?` returns `None` if there are no voters.
     let rank = count.checked_sub(majority(count))?;
     if count <= STACK {
         // For so few values, an insertion sort is faster than any library's sort, and allocates nothing.

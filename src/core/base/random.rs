@@ -15,7 +15,7 @@ pub const fn mix(word: u64) -> u64 {
     word ^ (word >> 31)
 }
 
-/// A word scaled to `0..bound`; the bias is below `bound / 2^64` (Lemire 2019, without the rejection).
+/// Scales a random word to `0..bound`, with a bias below `bound / 2^64` (Lemire 2019, without the rejection step).
 #[inline]
 pub const fn scale(word: u64, bound: u64) -> u64 {
     ((word as u128 * bound as u128) >> 64) as u64
@@ -83,8 +83,8 @@ impl Random {
     }
 }
 
-/// Turns a word into a step (the paper's `mixGamma`). The step must be odd, and its bits must alternate often enough
-/// for the mix to work.
+/// Turns a random word into the step of a new generator (the paper's `mixGamma`). The step must be odd, and its
+/// bits must alternate often enough for [`mix`] to give good numbers.
 const fn odd_step(word: u64) -> u64 {
     let word = (word ^ (word >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
     let word = (word ^ (word >> 33)).wrapping_mul(0xc4ce_b9fe_1a85_ec53);

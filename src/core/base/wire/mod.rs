@@ -16,8 +16,6 @@ use std::time::Duration;
 
 use bytes::Bytes;
 
-use crate::base::id::{NodeId, RequestId};
-
 pub mod frame;
 pub mod value;
 
@@ -43,8 +41,8 @@ pub trait Encode {
 
 /// A value that can be decoded.
 pub trait Decode: Sized {
-    /// The minimum number of bytes that an encoded value takes. It bounds how many values the remaining bytes
-    /// can contain.
+    /// The minimum size of an encoded value, in bytes. Decoders use it to reject a count of values that cannot
+    /// fit into the remaining input.
     const SIZE_MIN: usize;
 
     /// Decodes a value from the next bytes of `input`.
@@ -126,30 +124,6 @@ impl WireReader {
         Ok(*array)
     }
 
-    /// Reads one byte.
-    #[inline]
-    pub fn u8(&mut self) -> Result<u8, Malformed> {
-        self.array().map(u8::from_le_bytes)
-    }
-
-    /// Reads two bytes.
-    #[inline]
-    pub fn u16(&mut self) -> Result<u16, Malformed> {
-        self.array().map(u16::from_le_bytes)
-    }
-
-    /// Reads four bytes.
-    #[inline]
-    pub fn u32(&mut self) -> Result<u32, Malformed> {
-        self.array().map(u32::from_le_bytes)
-    }
-
-    /// Reads eight bytes.
-    #[inline]
-    pub fn u64(&mut self) -> Result<u64, Malformed> {
-        self.array().map(u64::from_le_bytes)
-    }
-
     /// Reads a byte that must be 0 or 1.
     #[inline]
     pub fn bool(&mut self) -> Result<bool, Malformed> {
@@ -179,12 +153,18 @@ impl WireReader {
         self.take(length)
     }
 
+    /// Reads a range of bytes that must be UTF-8.
+    fn text(&mut self) -> Result<String, Malformed> {
+        let range = self.range()?;
+        std::str::from_utf8(&range).map(str::to_owned).map_err(|_| self.malformed("UTF-8 before this"))
+    }
+
     /// Reads the number of values that follow, each of which takes at least `each` bytes. Refuses a number
     /// that the remaining bytes cannot contain, so that a corrupt count allocates nothing.
     #[inline]
     pub fn count(&mut self, each: usize) -> Result<usize, Malformed> {
         let count = self.u32()? as usize;
-        // An empty value counts as one byte, so that a corrupt count cannot cause billions of iterations.
+        // Assume at least one byte per value, so that a corrupt count of empty values cannot cause a long loop.
         if count.saturating_mul(each.max(1)) > self.remaining() {
             return Err(self.malformed("a count of what is here"));
         }
@@ -229,132 +209,71 @@ pub fn write_count(count: usize, out: &mut Vec<u8>) {
     (count as u32).encode(out);
 }
 
+/// Implements [`Encode`] and [`Decode`] for a type, given its minimum size and the bodies of the two methods.
+/// A generic type is preceded by its parameter in braces.
+macro_rules! codec {
+    (
+        $({$parameter:ident})? $type:ty, $size_min:expr,
+        |$value:ident, $out:ident| $encode:expr,
+        |$input:ident| $decode:expr
+    ) => {
+        impl$(<$parameter: Encode>)? Encode for $type {
+            #[inline]
+            fn encode(&self, $out: &mut Vec<u8>) {
+                let $value = self;
+                $encode;
+            }
+        }
+
+        impl$(<$parameter: Decode>)? Decode for $type {
+            const SIZE_MIN: usize = $size_min;
+
+            #[inline]
+            fn decode($input: &mut WireReader) -> Result<Self, Malformed> {
+                $decode
+            }
+        }
+    };
+}
+
 macro_rules! integers {
     ($($integer:ident),*) => {$(
-        impl Encode for $integer {
+        impl WireReader {
+            /// Reads a little-endian integer.
             #[inline]
-            fn encode(&self, out: &mut Vec<u8>) {
-                out.extend_from_slice(&self.to_le_bytes());
+            pub fn $integer(&mut self) -> Result<$integer, Malformed> {
+                self.array().map($integer::from_le_bytes)
             }
         }
 
-        impl Decode for $integer {
-            const SIZE_MIN: usize = size_of::<Self>();
-
-            #[inline]
-            fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
-                input.$integer()
-            }
-        }
+        codec!(
+            $integer, size_of::<Self>(),
+            |number, out| out.extend_from_slice(&number.to_le_bytes()),
+            |input| input.$integer()
+        );
     )*};
 }
 
 integers!(u8, u16, u32, u64);
 
-impl Encode for bool {
-    #[inline]
-    fn encode(&self, out: &mut Vec<u8>) {
-        out.push(u8::from(*self));
-    }
+codec!(bool, 1, |flag, out| out.push(u8::from(*flag)), |input| input.bool());
+codec!([u8; 32], 32, |hash, out| out.extend_from_slice(hash), |input| input.array());
+codec!(Bytes, 4, |bytes, out| write_range(bytes, out), |input| input.range());
+codec!(String, 4, |text, out| write_range(text.as_bytes(), out), |input| input.text());
+codec! {
+    Cow<'static, str>, 4,
+    |text, out| write_range(text.as_bytes(), out),
+    |input| input.text().map(Self::Owned)
 }
-
-impl Decode for bool {
-    const SIZE_MIN: usize = 1;
-
-    #[inline]
-    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
-        input.bool()
-    }
+// A duration is encoded in nanoseconds. A duration of more than 584 years is encoded as `u64::MAX`.
+codec! {
+    Duration, 8,
+    |span, out| u64::try_from(span.as_nanos()).unwrap_or(u64::MAX).encode(out),
+    |input| input.u64().map(Self::from_nanos)
 }
-
-macro_rules! identities {
-    ($($identity:ident),*) => {$(
-        impl Encode for $identity {
-            #[inline]
-            fn encode(&self, out: &mut Vec<u8>) {
-                self.0.encode(out);
-            }
-        }
-
-        impl Decode for $identity {
-            const SIZE_MIN: usize = u64::SIZE_MIN;
-
-            #[inline]
-            fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
-                input.u64().map(Self)
-            }
-        }
-    )*};
-}
-
-identities!(NodeId, RequestId);
-
-/// A duration is encoded in nanoseconds. A duration of more than 584 years is encoded as `u64::MAX`.
-impl Encode for Duration {
-    fn encode(&self, out: &mut Vec<u8>) {
-        u64::try_from(self.as_nanos()).unwrap_or(u64::MAX).encode(out);
-    }
-}
-
-impl Decode for Duration {
-    const SIZE_MIN: usize = u64::SIZE_MIN;
-
-    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
-        input.u64().map(Self::from_nanos)
-    }
-}
-
-impl Encode for Bytes {
-    #[inline]
-    fn encode(&self, out: &mut Vec<u8>) {
-        write_range(self, out);
-    }
-}
-
-impl Decode for Bytes {
-    const SIZE_MIN: usize = u32::SIZE_MIN;
-
-    #[inline]
-    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
-        input.range()
-    }
-}
-
-impl Encode for str {
-    fn encode(&self, out: &mut Vec<u8>) {
-        write_range(self.as_bytes(), out);
-    }
-}
-
-impl Encode for String {
-    fn encode(&self, out: &mut Vec<u8>) {
-        self.as_str().encode(out);
-    }
-}
-
-impl Decode for String {
-    const SIZE_MIN: usize = u32::SIZE_MIN;
-
-    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
-        let range = input.range()?;
-        let text = std::str::from_utf8(&range).map_err(|_| input.malformed("UTF-8 before this"))?;
-        Ok(text.to_owned())
-    }
-}
-
-impl Encode for Cow<'_, str> {
-    fn encode(&self, out: &mut Vec<u8>) {
-        self.as_ref().encode(out);
-    }
-}
-
-impl Decode for Cow<'static, str> {
-    const SIZE_MIN: usize = String::SIZE_MIN;
-
-    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
-        String::decode(input).map(Self::Owned)
-    }
-}
+codec!({T} Arc<T>, T::SIZE_MIN, |value, out| T::encode(value, out), |input| T::decode(input).map(Self::new));
+codec!({T} Box<T>, T::SIZE_MIN, |value, out| T::encode(value, out), |input| T::decode(input).map(Self::new));
+codec!({T} Vec<T>, 4, |values, out| values[..].encode(out), |input| input.sequence(T::SIZE_MIN, T::decode));
 
 impl<T: Encode> Encode for Option<T> {
     #[inline]
@@ -375,54 +294,12 @@ impl<T: Decode> Decode for Option<T> {
     }
 }
 
-impl<T: Encode> Encode for Arc<T> {
-    fn encode(&self, out: &mut Vec<u8>) {
-        self.as_ref().encode(out);
-    }
-}
-
-impl<T: Decode> Decode for Arc<T> {
-    const SIZE_MIN: usize = T::SIZE_MIN;
-
-    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
-        T::decode(input).map(Self::new)
-    }
-}
-
-impl<T: Encode> Encode for Box<T> {
-    fn encode(&self, out: &mut Vec<u8>) {
-        self.as_ref().encode(out);
-    }
-}
-
-impl<T: Decode> Decode for Box<T> {
-    const SIZE_MIN: usize = T::SIZE_MIN;
-
-    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
-        T::decode(input).map(Self::new)
-    }
-}
-
 impl<T: Encode> Encode for [T] {
     fn encode(&self, out: &mut Vec<u8>) {
         write_count(self.len(), out);
         for value in self {
             value.encode(out);
         }
-    }
-}
-
-impl<T: Encode> Encode for Vec<T> {
-    fn encode(&self, out: &mut Vec<u8>) {
-        self.as_slice().encode(out);
-    }
-}
-
-impl<T: Decode> Decode for Vec<T> {
-    const SIZE_MIN: usize = u32::SIZE_MIN;
-
-    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
-        input.sequence(T::SIZE_MIN, T::decode)
     }
 }
 

@@ -23,7 +23,7 @@ pub enum WireValue {
     Bool(bool),
     /// An integer.
     Int(Integer),
-    /// A float, by its bits, so that NaN equals itself and -0.0 differs from 0.0.
+    /// A float, stored and compared as bits, so that NaN equals itself and -0.0 differs from 0.0.
     Float(u64),
     /// A string.
     Str(String),
@@ -45,7 +45,7 @@ pub enum WireValue {
 }
 
 /// An integer of any size, in its canonical form: no leading zeros, and no negative zero.
-#[derive(Clone, Default, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Integer {
     negative: bool,
     /// The absolute value, little-endian. The last byte is not 0.
@@ -74,25 +74,21 @@ impl Integer {
     /// Returns the number as an `i64`, if it fits.
     pub fn to_i64(&self) -> Option<i64> {
         // The absolute value of `i64::MIN` does not fit an `i64`, so the sign is applied in 128 bits.
-        let mut bytes = [0; 16];
-        bytes
-            .get_mut(..self.magnitude.len())
-            .filter(|low_bytes| low_bytes.len() <= 8)?
-            .copy_from_slice(&self.magnitude);
-        let magnitude = i128::from_le_bytes(bytes);
+        let magnitude = i128::try_from(self.small_magnitude()?).ok()?;
         i64::try_from(if self.negative { -magnitude } else { magnitude }).ok()
+    }
+
+    /// Returns the absolute value, if it fits into 16 bytes.
+    fn small_magnitude(&self) -> Option<u128> {
+        let mut bytes = [0; 16];
+        bytes.get_mut(..self.magnitude.len())?.copy_from_slice(&self.magnitude);
+        Some(u128::from_le_bytes(bytes))
     }
 }
 
 impl From<i64> for Integer {
     fn from(number: i64) -> Self {
         Self::new(number < 0, number.unsigned_abs().to_le_bytes().to_vec())
-    }
-}
-
-impl From<u64> for Integer {
-    fn from(number: u64) -> Self {
-        Self::new(false, number.to_le_bytes().to_vec())
     }
 }
 
@@ -105,17 +101,6 @@ impl WireValue {
     /// Returns the value for an integer.
     pub fn int(number: i64) -> Self {
         Self::Int(number.into())
-    }
-
-    /// Returns the number of nested levels; 1 for a value that contains no other.
-    pub fn depth(&self) -> usize {
-        let deepest = match self {
-            Self::List(items) | Self::Tuple(items) => items.iter().map(Self::depth).max(),
-            Self::Dict(pairs) => pairs.iter().map(|(key, value)| key.depth().max(value.depth())).max(),
-            Self::Record { fields, .. } => fields.iter().map(|(_, value)| value.depth()).max(),
-            _ => None,
-        };
-        1 + deepest.unwrap_or(0)
     }
 }
 
@@ -136,47 +121,30 @@ mod tag {
 }
 
 impl Encode for WireValue {
-    /// Also encodes values that are deeper than [`DEPTH_MAX`], but decoding refuses them: check
-    /// [`WireValue::depth`] first.
+    /// The caller must limit the nesting: a value deeper than [`DEPTH_MAX`] is encoded, but cannot be decoded.
     fn encode(&self, out: &mut Vec<u8>) {
         match self {
             Self::None => out.push(tag::NONE),
             Self::Bool(truth) => out.push(if *truth { tag::TRUE } else { tag::FALSE }),
-            Self::Int(number) => {
-                out.push(if number.negative { tag::NEGATIVE } else { tag::INT });
-                number.magnitude.encode(out);
-            }
-            Self::Float(bits) => {
-                out.push(tag::FLOAT);
-                bits.encode(out);
-            }
-            Self::Str(text) => {
-                out.push(tag::STR);
-                text.encode(out);
-            }
-            Self::Bytes(bytes) => {
-                out.push(tag::BYTES);
-                bytes.encode(out);
-            }
-            Self::List(items) => {
-                out.push(tag::LIST);
-                items.encode(out);
-            }
-            Self::Tuple(items) => {
-                out.push(tag::TUPLE);
-                items.encode(out);
-            }
-            Self::Dict(pairs) => {
-                out.push(tag::DICT);
-                pairs.encode(out);
-            }
+            Self::Int(Integer { negative: false, magnitude }) => write_tagged(tag::INT, magnitude, out),
+            Self::Int(Integer { negative: true, magnitude }) => write_tagged(tag::NEGATIVE, magnitude, out),
+            Self::Float(bits) => write_tagged(tag::FLOAT, bits, out),
+            Self::Str(text) => write_tagged(tag::STR, text, out),
+            Self::Bytes(bytes) => write_tagged(tag::BYTES, bytes, out),
+            Self::List(items) => write_tagged(tag::LIST, items, out),
+            Self::Tuple(items) => write_tagged(tag::TUPLE, items, out),
+            Self::Dict(pairs) => write_tagged(tag::DICT, pairs, out),
             Self::Record { name, fields } => {
-                out.push(tag::RECORD);
-                name.encode(out);
+                write_tagged(tag::RECORD, name, out);
                 fields.encode(out);
             }
         }
     }
+}
+
+fn write_tagged(tag: u8, content: &impl Encode, out: &mut Vec<u8>) {
+    out.push(tag);
+    content.encode(out);
 }
 
 impl Decode for WireValue {
@@ -215,12 +183,10 @@ fn decode_nested(input: &mut WireReader, depth: usize) -> Result<WireValue, Malf
 fn integer(input: &mut WireReader, negative: bool) -> Result<Integer, Malformed> {
     let magnitude = input.range()?;
     // Each number has one encoding, so that equal values have equal bytes. Zero has no bytes and no sign.
-    let canonical = magnitude.last().map_or(!negative, |last| *last != 0);
-    if canonical {
-        Ok(Integer { negative, magnitude })
-    } else {
-        Err(input.malformed("a number without leading zeros before this"))
+    if magnitude.last().map_or(negative, |last| *last == 0) {
+        return Err(input.malformed("a number without leading zeros before this"));
     }
+    Ok(Integer { negative, magnitude })
 }
 
 impl Display for Integer {
@@ -230,19 +196,11 @@ impl Display for Integer {
         if self.negative {
             f.write_str("-")?;
         }
-        let mut bytes = [0; 16];
-        if let Some(low_bytes) = bytes.get_mut(..self.magnitude.len()) {
-            low_bytes.copy_from_slice(&self.magnitude);
-            return Display::fmt(&u128::from_le_bytes(bytes), f);
+        if let Some(magnitude) = self.small_magnitude() {
+            return Display::fmt(&magnitude, f);
         }
         f.write_str("0x")?;
         self.magnitude.iter().rev().try_for_each(|byte| write!(f, "{byte:02x}"))
-    }
-}
-
-impl Debug for Integer {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        Display::fmt(self, f)
     }
 }
 
@@ -298,17 +256,9 @@ fn write_float(number: f64, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     if number.is_nan() {
         return f.write_str("nan");
     }
-    if number.is_infinite() {
-        return f.write_str(if number > 0.0 { "inf" } else { "-inf" });
-    }
-    let magnitude = number.abs();
-    // In this range Python writes no exponent.
-    if number == 0.0 || (1e-4..1e16).contains(&magnitude) {
-        return write!(f, "{number:?}");
-    }
-    // Rust writes 1e-7 where Python writes 1e-07.
-    let text = format!("{number:e}");
-    let (digits, exponent) = text.split_once('e').unwrap_or((&text, "0"));
+    // Rust's `Debug` uses an exponent for the same numbers as Python, but writes 1e-7 where Python writes 1e-07.
+    let text = format!("{number:?}");
+    let Some((digits, exponent)) = text.split_once('e') else { return f.write_str(&text) };
     let (sign, exponent) = exponent.strip_prefix('-').map_or(('+', exponent), |exponent| ('-', exponent));
     write!(f, "{digits}e{sign}{exponent:0>2}")
 }
