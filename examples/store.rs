@@ -77,7 +77,7 @@ fn main() {
     measure("range of 100 keys", pages, || {
         for _ in 0..pages {
             let from = KeyRange::From(key(random.below(options.keys)));
-            store.query(&StoreQuery::Range(RangeQuery::of(from).limit(100)));
+            store.query(&StoreQuery::Range(RangeQuery { limit: 100, ..RangeQuery::of(from) }));
         }
     });
     measure("transaction of 10 puts", options.count / 10, || {

@@ -14,8 +14,8 @@ use coterie_core::base::wire::{Decode, Encode, VERSION};
 use coterie_core::replica::{self, Consistency, ReplicaError, ReplicaRequest, SessionId, SessionStamp};
 use coterie_core::store::{
     CommandOutcome, Compare, ComparedValue, Comparison, KeyRange, LeaseId, Put, PutLease, QueuePurpose,
-    RangeQuery, Revision, SEMANTICS, StoreAnswer, StoreCommand, StoreOperation, StoreQuery, StoreRefusal,
-    WatchQuery,
+    RangeQuery, ReadAt, Revision, SEMANTICS, StoreAnswer, StoreCommand, StoreOperation, StoreQuery,
+    StoreRefusal, WatchQuery,
 };
 use coterie_core::verification::sim::LoadRequests;
 use coterie_core::verification::sim::standard::{
@@ -613,7 +613,10 @@ impl StoreClient {
         let key = key_name(self.random.below(clients.keys));
         match self.random.below(6) {
             0 => StoreOperation::Delete { keys: KeyRange::One(key), previous: true },
-            1 => StoreOperation::Range(RangeQuery::of(KeyRange::prefix(PREFIXES[0].into())).limit(4)),
+            1 => StoreOperation::Range(RangeQuery {
+                limit: 4,
+                ..RangeQuery::of(KeyRange::prefix(PREFIXES[0].into()))
+            }),
             2 => {
                 // A client without a lease names one that does not exist. Then the transaction must have no
                 // effect at all.
@@ -635,7 +638,10 @@ impl StoreClient {
             1 => StoreQuery::Lease(self.lease.as_ref().map_or(5, |holding| holding.lease)),
             2 => {
                 let revision = self.revision.saturating_sub(self.random.below(60));
-                StoreQuery::Range(RangeQuery::of(KeyRange::all()).at(revision))
+                StoreQuery::Range(RangeQuery {
+                    past: ReadAt::At(revision),
+                    ..RangeQuery::of(KeyRange::all())
+                })
             }
             3 => StoreQuery::Range(RangeQuery::of(KeyRange::all())),
             4 => StoreQuery::Status,

@@ -12,6 +12,7 @@
 //! Every member computes the hash, so a member's audit file can start at any line and still be compared with
 //! the other members' files.
 
+use coterie_macros::Wire;
 use sha2::{Digest as _, Sha256};
 
 use super::callers::CallerHeader;
@@ -19,10 +20,9 @@ use super::places::QueuePlace;
 use super::roles::ROLES_KEY;
 use super::versions::KeyHistory;
 use super::{CommandOutcome, Revision, StoreCommand, StoreOperation, StoreRefusal};
-use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 
 /// The position and hash of an audit trail's last line.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Wire)]
 pub struct AuditHead {
     /// The number of the last line; 0: there is none.
     pub line: u64,
@@ -58,8 +58,7 @@ impl AuditTrail {
     #[inline]
     pub(super) fn note_changes<'a>(&mut self, slots: &(impl Iterator<Item = &'a KeyHistory> + Clone)) {
         let out = &mut self.fields;
-        // One pass for each field, in a fixed order: the line is hashed, so all members must write the same
-        // bytes.
+        // Write the fields in a fixed order, because the line is hashed and must be identical on all members.
         for field in ["put", "delete", "acquire", "release", "roles"] {
             let mut is_first = true;
             for (_, text) in slots.clone().map(change_of).filter(|(its, _)| *its == field) {
@@ -192,25 +191,6 @@ impl AuditHead {
     }
 }
 
-impl Encode for AuditHead {
-    fn encode(&self, out: &mut Vec<u8>) {
-        self.line.encode(out);
-        self.revision.encode(out);
-        out.extend_from_slice(&self.hash);
-    }
-}
-
-impl Decode for AuditHead {
-    const SIZE_MIN: usize = 2 * u64::SIZE_MIN + 32;
-
-    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
-        let mut head = Self { line: input.u64()?, revision: input.u64()?, hash: [0; 32] };
-        head.hash.copy_from_slice(&input.take(32)?);
-        // Reject huge line numbers, which no real trail reaches, so that later line numbers cannot overflow.
-        if head.line > u64::MAX / 2 { Err(input.malformed("an audit trail that can be")) } else { Ok(head) }
-    }
-}
-
 /// Returns the JSON field under which a key's latest change is listed, and the text to list there. Values may
 /// be secret, so they are never listed, except for the value of the roles key.
 #[inline]
@@ -289,8 +269,8 @@ const fn hexadecimal(byte: u8) -> [u8; 2] {
 
 /// Appends a time as in RFC 3339.
 fn write_time(milliseconds: u64, out: &mut Vec<u8>) {
-    // `Date` ends with the year 9999, but formatting must not fail for any timestamp in an entry. The
-    // calendar repeats after 400 years.
+    // `Date` ends with the year 9999, but every timestamp must be formatted. The calendar repeats every 400
+    // years, so the date is computed within the first cycle, and the full cycles are added to its year.
     const DAYS_IN_400_YEARS: u64 = 146_097;
     let (days, rest) = (milliseconds / 86_400_000, milliseconds % 86_400_000);
     let date =

@@ -22,7 +22,7 @@ use super::history::fold;
 use super::locks::LockQueues;
 use super::versions::{KeyOrigin, KeyVersion};
 use super::{KeyEntry, Revision, Store, StoreLimits};
-use crate::base::wire::{Decode, Encode, Malformed, VERSION, WireReader, write_count};
+use crate::base::wire::{Decode, Encode, Malformed, write_count, write_range};
 use crate::state::SNAPSHOT_LAYOUT;
 
 const MAGIC: &[u8; 8] = b"coterbak";
@@ -88,7 +88,7 @@ impl BackupPages {
     /// but their length is always the same.
     pub fn head(&self) -> Vec<u8> {
         // The header is encoded from an empty store, so that the code that reads snapshots can also read a backup.
-        let mut store = Store::new(StoreLimits::default());
+        let mut store = Store::default();
         store.locks = LockQueues::new(SNAPSHOT_LAYOUT);
         (store.history.revision, store.history.compacted) = (self.revision, self.revision);
         store.history.digest = self.digest;
@@ -98,8 +98,7 @@ impl BackupPages {
         // Hash the header and the pages separately, because the header comes first in the file but is
         // computed last.
         fold(xxh3_64(&header), self.sum.digest()).encode(&mut head);
-        (header.len() as u32).encode(&mut head);
-        head.append(&mut header);
+        write_range(&header, &mut head);
         head
     }
 }
@@ -113,7 +112,7 @@ impl Store {
         store.limits = StoreLimits { quota, revisions_max: 0, ..store.limits };
         let revision = store.history.revision + RESTORED_BY;
         (store.history.revision, store.history.compacted) = (revision, revision);
-        // The log of changes is built again, because all its revisions now count as compacted.
+        // Rebuild the change log, which drops its entries, because their revisions now count as compacted.
         store.history.restore_log();
         Ok(store)
     }
@@ -125,18 +124,17 @@ impl Store {
             );
         }
         let rest = backup.strip_prefix(MAGIC).ok_or("it is no backup")?;
-        let mut input = WireReader::new(backup.slice_ref(rest), VERSION);
-        let (sum, length) = (input.u64(), input.u32());
-        let (Ok(sum), Ok(length)) = (sum, length) else { return Err(DAMAGED) };
-        let snapshot = backup.slice(MAGIC.len() + size_of::<u64>() + size_of::<u32>()..);
-        let (header, pages) = snapshot.split_at_checked(length as usize).ok_or(DAMAGED)?;
+        let (sum, rest) = rest.split_first_chunk().ok_or(DAMAGED)?;
+        let (length, snapshot) = rest.split_first_chunk().ok_or(DAMAGED)?;
+        let (header, pages) =
+            snapshot.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or(DAMAGED)?;
         // The checksum is verified before decoding, so that a damaged version number is not reported as a later
         // release.
-        if fold(xxh3_64(header), xxh3_64(pages)) != sum {
+        if fold(xxh3_64(header), xxh3_64(pages)) != u64::from_le_bytes(*sum) {
             return Err(DAMAGED);
         }
-        let mut store = Self::new(StoreLimits::default());
-        store.restore(snapshot).map_err(|malformed| match malformed.what {
+        let mut store = Self::default();
+        store.restore(backup.slice_ref(snapshot)).map_err(|malformed| match malformed.what {
             Malformed::UNKNOWN_VERSION => "it is of a later release than this one",
             _ => DAMAGED,
         })?;

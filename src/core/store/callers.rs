@@ -160,7 +160,8 @@ impl Store {
             // The list would show the leases of other users.
             StoreQuery::Leases => require(false, Right::Administer, &Bytes::new()),
             StoreQuery::Status => Ok(()),
-            StoreQuery::Watch(watch) => check_watch(user, watch),
+            StoreQuery::Watch(watch) if sees_queue(user, watch) => Ok(()),
+            StoreQuery::Watch(watch) => check_reading(user, &watch.keys),
         };
         checked.err().map(|(right, key)| CommandOutcome::Denied { right, key })
     }
@@ -181,7 +182,7 @@ impl Store {
         let earlier =
             slot.at(watch.from - 1).and_then(|version| Roles::parse(version.value())).unwrap_or_default();
         let [before, now] = [earlier.limits(self.served.id), now].map(|user| user?.read.within(&watch.keys));
-        // A caller that could read none of the keys has no cached copy.
+        // A caller that could read none of the keys before has no cached copy that could become wrong.
         if before == now || before.is_some_and(|prefixes| prefixes.is_empty()) {
             return Ok(());
         }
@@ -261,8 +262,8 @@ fn require(is_allowed: bool, right: Right, key: &Bytes) -> Result<(), Denial> {
 }
 
 fn check_change(user: &UserRights, keys: &KeyRange, previous: bool) -> Result<(), Denial> {
-    // Only administrators may delete a place (a key in a lock's queue), because that would take the lock from
-    // its holder. Only the start is checked, because a range that begins outside the places skips them all.
+    // Only administrators may delete a place (a key in a lock's queue), because its holder would lose the lock.
+    // Checking the start is enough, because a deletion that starts at an ordinary key skips all places.
     require(!is_place(keys.start()), Right::Administer, keys.start())?;
     // A read skips forbidden keys, but a deletion is denied if its range has any. Otherwise the caller would
     // believe that the whole range was deleted.
@@ -276,10 +277,6 @@ fn check_range(user: &UserRights, range: &RangeQuery) -> Result<(), Denial> {
         return Ok(());
     }
     check_reading(user, &range.keys)
-}
-
-fn check_watch(user: &UserRights, watch: &WatchQuery) -> Result<(), Denial> {
-    if sees_queue(user, watch) { Ok(()) } else { check_reading(user, &watch.keys) }
 }
 
 /// Returns whether a watch observes a lock or an election that the user may see.

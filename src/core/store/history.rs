@@ -21,8 +21,8 @@ use super::order::{KeyId, KeyOrder};
 use super::versions::{KeyBytes, KeyHistory, KeyOrigin, KeyVersion};
 use super::{KeyEvent, KeyRange, LeaseId, Revision};
 
-/// Limits `changes_by_key` to one step per this many entries of the change log. If it needs more steps, the
-/// log is scanned instead. This bounds the work wasted on a range with many keys.
+/// `changes_by_key` gives up after `n / LOG_STEPS_PER_KEY` steps, where `n` is the number of log entries that are
+/// scanned instead. This bounds the work wasted on a range with many keys.
 const LOG_STEPS_PER_KEY: usize = 4;
 
 /// An entry of the change log. There may be one for each key, so it is packed: 12 bytes instead of 16.
@@ -108,6 +108,11 @@ impl StoreHistory {
         self.live.range(&self.slots, keys)
     }
 
+    /// Returns the slots of the existing keys that begin with `prefix`, in order.
+    pub(super) fn under(&self, prefix: Vec<u8>) -> impl Iterator<Item = &KeyHistory> {
+        self.present(&KeyRange::prefix(prefix.into())).map(|key_id| self.slot(key_id))
+    }
+
     /// Returns the keys of a range that existed at `revision`, in order, each with its version at that revision.
     pub(super) fn past(
         &self,
@@ -188,8 +193,8 @@ impl StoreHistory {
         let slot = &self.slots[key_id as usize];
         self.bytes += slot.weight(&slot.latest);
         self.live_bytes += slot.live_weight();
-        // The digest is a sum, so the order of the versions does not matter and a compaction can subtract
-        // from it. That keeps it up to date without a walk over the keys.
+        // The digest is a sum, so versions can be added in any order, and a compaction can subtract them.
+        // The digest therefore never has to be recomputed from all keys.
         self.digest = self.digest.wrapping_add(slot.latest.digest(hash));
     }
 
@@ -197,8 +202,8 @@ impl StoreHistory {
     #[inline]
     pub(super) fn commit(&mut self, revision: Revision, key_ids: &mut [KeyId]) {
         if key_ids.len() > 1 {
-            // The order of a revision's changes is not stored. Sorting them by key makes it the same on every member
-            // and after a restart.
+            // Snapshots do not store the order of a revision's changes. Sort the changes by key, so that their order
+            // is the same on every member and after a restart.
             key_ids.sort_by(|one, other| self.slot(*one).key.cmp(&self.slot(*other).key));
         }
         self.log.extend(key_ids.iter().map(|&key_id| KeyChange { revision, key_id }));
@@ -227,7 +232,7 @@ impl StoreHistory {
                 gone.push(key_id);
             }
         }
-        // This must come before the keys are taken out of their slots, because `keys` finds a slot by its key.
+        // Update the sorted order before the loop below clears the slots, because the search compares their keys.
         self.keys.remove(&self.slots, &gone);
         for key_id in gone {
             let key = std::mem::take(&mut self.slots[key_id as usize].key);
@@ -240,8 +245,7 @@ impl StoreHistory {
 
     fn drop_versions_before(&mut self, key_id: KeyId, revision: Revision) {
         let is_before = |first: &KeyVersion| first.mod_revision < revision;
-        while self.slot(key_id).earlier.front().is_some_and(is_before) {
-            let Some(version) = self.slots[key_id as usize].earlier.pop_front() else { return };
+        while let Some(version) = self.slots[key_id as usize].earlier.pop_front_if(is_before) {
             self.subtract_from_totals(key_id, &version);
         }
     }
@@ -252,14 +256,8 @@ impl StoreHistory {
         let is_it = |version: &KeyVersion| version.mod_revision == revision && version.is_deletion();
         let slot = &mut self.slots[key_id as usize];
         let is_latest = is_it(&slot.latest);
-        let version = if is_latest {
-            // A slot always has a latest version. This one stays until the caller frees the slot.
-            Some(slot.latest.clone())
-        } else if slot.earlier.front().is_some_and(is_it) {
-            slot.earlier.pop_front()
-        } else {
-            None
-        };
+        // A slot always has a latest version, so a latest deletion stays until the caller frees the slot.
+        let version = if is_latest { Some(slot.latest.clone()) } else { slot.earlier.pop_front_if(is_it) };
         if let Some(version) = version {
             self.subtract_from_totals(key_id, &version);
         }
@@ -271,8 +269,7 @@ impl StoreHistory {
         self.bytes -= slot.weight(version);
         self.digest = self.digest.wrapping_sub(version.digest(xxh3_64(&slot.key)));
         let key = &slot.key;
-        // A snapshot that is being written needs this version if the version is not later than the snapshot,
-        // and its key is still to be written.
+        // Save the version for each unfinished snapshot that includes its revision and has not written its key yet.
         for pin in self.pins.values_mut() {
             if version.mod_revision <= pin.revision
                 && pin.written.as_ref().is_none_or(|written| written < key)
@@ -320,7 +317,7 @@ impl StoreHistory {
         from: Revision,
     ) -> Box<dyn Iterator<Item = (Revision, &'a KeyHistory)> + 'a> {
         if let KeyRange::One(key) = keys {
-            // A single key has a list of its own versions, which is shorter than the log.
+            // For a single key, scan its own versions, which are fewer than the entries of the change log.
             let slot = self.find(key).map(|key_id| self.slot(key_id));
             return Box::new(
                 slot.into_iter().flat_map(move |slot| slot.revisions_from(from).map(move |at| (at, slot))),

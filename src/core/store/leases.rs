@@ -1,4 +1,5 @@
-//! Leases: each groups the keys that are deleted when the lease ends.
+//! Leases, each of which groups the keys that are deleted when it ends, and their commands. Expiry is handled in
+//! `replicated.rs`, which calls `revoke`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -7,10 +8,10 @@ use bytes::Bytes;
 
 use super::callers::UserId;
 use super::history::fold;
-use super::{CommandTicket, LeaseChange, LeaseId, LeaseTerms};
+use super::{CommandOutcome, CommandTicket, KeyRange, LeaseChange, LeaseId, LeaseTerms, Store, StoreRefusal};
 
 /// The maximum time to live of a lease.
-pub(super) const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
+const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
 /// The number of bytes that a lease counts towards the quota. Its keys are counted separately.
 pub(super) const LEASE_WEIGHT: u64 = 128;
@@ -33,16 +34,6 @@ pub(super) struct StoreLeases {
 impl StoreLeases {
     pub(super) fn contains(&self, lease: LeaseId) -> bool {
         self.all.contains_key(&lease)
-    }
-
-    /// Returns a free id for a new lease: the index of the log entry, or the next free id if a client has
-    /// already chosen that one.
-    pub(super) fn free_name(&self, index: CommandTicket) -> LeaseId {
-        let mut name = index.max(1);
-        while self.contains(name) {
-            name += 1;
-        }
-        name
     }
 
     /// Moves a key from one lease to another. 0 stands for no lease.
@@ -72,6 +63,75 @@ impl StoreLeases {
             // A lease without an owner has owner 0, so its digest is the same as in releases that know no
             // owners.
             [*id ^ lease.owner.0, ttl.as_nanos() as u64, home, attachment].into_iter().fold(sum, fold)
+        })
+    }
+}
+
+impl Store {
+    pub(super) fn grant(
+        &mut self,
+        index: CommandTicket,
+        mut lease: LeaseId,
+        ttl: Duration,
+        home: u64,
+    ) -> Result<CommandOutcome, StoreRefusal> {
+        if ttl.is_zero() || ttl > TTL_MAX {
+            return Err(StoreRefusal::BadTtl);
+        }
+        if self.leases.contains(lease) {
+            return Err(StoreRefusal::LeaseExists);
+        }
+        self.reserve_quota(LEASE_WEIGHT)?;
+        if lease == 0 {
+            // The log entry's index is unique and the same on all members, but a client may have chosen it as an id.
+            lease = index.max(1);
+            while self.leases.contains(lease) {
+                lease += 1;
+            }
+        }
+        let terms = LeaseTerms { ttl, home, attachment: index };
+        self.leases.all.insert(lease, StoreLease { terms, keys: BTreeSet::new(), owner: self.served.id });
+        self.lease_changes.push(LeaseChange { lease, terms: Some(terms) });
+        Ok(CommandOutcome::Granted { lease, attachment: index })
+    }
+
+    pub(super) fn attach(
+        &mut self,
+        index: CommandTicket,
+        lease: LeaseId,
+        home: u64,
+    ) -> Result<CommandOutcome, StoreRefusal> {
+        let terms = &mut self.leases.all.get_mut(&lease).ok_or(StoreRefusal::LeaseNotFound)?.terms;
+        // An expiry entry applies only to the attachment that it names. So the new attachment cancels any expiry
+        // that the leader has already proposed.
+        (terms.home, terms.attachment) = (home, index);
+        self.lease_changes.push(LeaseChange { lease, terms: Some(*terms) });
+        Ok(CommandOutcome::Attached { attachment: index })
+    }
+
+    pub(super) fn revoke(&mut self, lease: LeaseId) -> Result<CommandOutcome, StoreRefusal> {
+        // The lease is removed first, so that its waiting commands are told that it has ended, not that they
+        // were released.
+        let removed = self.leases.all.remove(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
+        self.lease_changes.push(LeaseChange { lease, terms: None });
+        let count = removed.keys.len() as u64;
+        for key in removed.keys {
+            self.delete(&KeyRange::One(key), false);
+        }
+        Ok(CommandOutcome::Revoked { count })
+    }
+
+    pub(super) fn describe_lease(&self, lease: LeaseId) -> Result<CommandOutcome, StoreRefusal> {
+        let lease = self.leases.all.get(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
+        let mut bytes = 0;
+        let fits = |key: &&Bytes| {
+            // Each key is preceded by a 4-byte length.
+            bytes += key.len() as u64 + 4;
+            bytes <= self.limits.answer_bytes_max
+        };
+        Ok(CommandOutcome::Lease {
+            ttl: lease.terms.ttl,
+            keys: lease.keys.iter().take_while(fits).cloned().collect(),
         })
     }
 }

@@ -15,7 +15,7 @@ use super::versions::KeyHistory;
 use super::{CommandTicket, LeaseId, QueuePurpose, Revision};
 
 /// The number of bytes that a waiting command counts towards the quota.
-pub(super) const TICKET_WEIGHT: u64 = 64;
+const TICKET_WEIGHT: u64 = 64;
 
 /// The queues of all locks and elections for which a command waits, by name.
 #[derive(Clone, Debug)]
@@ -92,8 +92,8 @@ impl LockQueues {
         lease: LeaseId,
     ) -> (Bytes, QueuePurpose) {
         let key = |purpose| (key_of(self.semantics, purpose, name, lease), purpose);
-        // A version 1 client cannot state its purpose, so the lease may already have a place that conflicts with the
-        // requested one. The existing place is reused, because with a second place the lease would wait for itself.
+        // A version 1 client cannot say whether it wants a lock or an election, so the lease may already have a place
+        // under another purpose. Reuse that place, because a second place would have to wait for the first.
         let purposes = QueuePurpose::of(self.semantics).iter().copied().filter(|other| other.covers(purpose));
         purposes.map(key).find(|(key, _)| history.get(key).is_some()).unwrap_or_else(|| key(purpose))
     }
@@ -113,13 +113,12 @@ impl LockQueues {
         lease: LeaseId,
         ticket: CommandTicket,
     ) {
-        let semantics = self.semantics;
         // The name is copied, because a slice would keep its whole log entry in memory.
         let queue = self.queues.entry(Bytes::copy_from_slice(name)).or_insert_with(|| {
             // Places of all purposes are loaded, because later commands for this name share the queue,
             // whatever their purpose.
-            let purposes = QueuePurpose::of(semantics).iter().copied();
-            let places = QueuePlaces::of(history, semantics, name, purposes);
+            let purposes = QueuePurpose::of(self.semantics).iter().copied();
+            let places = QueuePlaces::of(history, self.semantics, name, purposes);
             LockQueue { places, waits: BTreeMap::new() }
         });
         let waits = queue.waits.entry(key).or_default();
@@ -199,10 +198,10 @@ impl LockQueues {
     /// Returns the tracked queues in which a key is a place: the name of each, and the place's purpose.
     fn queues_of(&self, key: &[u8]) -> Vec<(Bytes, QueuePurpose)> {
         if self.semantics > 1 {
-            let place = QueuePlace::read(key);
-            let known =
-                place.and_then(|place| Some((self.queues.get_key_value(place.name)?.0, place.purpose)));
-            return known.into_iter().map(|(name, purpose)| (name.clone(), purpose)).collect();
+            let tracked = |place: QueuePlace<'_>| {
+                Some((self.queues.get_key_value(place.name)?.0.clone(), place.purpose))
+            };
+            return QueuePlace::read(key).and_then(tracked).into_iter().collect();
         }
         // Either look up each prefix of the key that ends at a slash, or check each queue's name against the
         // key. Choose whichever takes fewer steps, because there may be a million slashes or a million names.
@@ -217,7 +216,7 @@ impl LockQueues {
     }
 
     pub(super) fn digest(&self) -> u64 {
-        // The places are keys, so the digest of the history covers them.
+        // Only the waiting commands are hashed. The places are keys, so the history's digest already covers them.
         let mut sum = 0;
         for (name, key, waits) in self.waits() {
             sum = [xxh3_64(name), xxh3_64(key), waits.lease].into_iter().fold(sum, fold);

@@ -2,7 +2,6 @@
 
 mod claims;
 mod keys;
-mod leases;
 mod locks;
 mod migration;
 mod reads;
@@ -25,7 +24,7 @@ use super::{
     AuditLines, CALLERS_FROM, CommandOutcome, CommandTicket, Contents, Deferrable, KeyEntry,
     LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms, OperationOutcome, Put, QueuePurpose, ROLES_KEY,
     Revision, SEMANTICS, StoreAnswer, StoreCommand, StoreLimits, StoreOperation, StoreQuery, StoreRefusal,
-    StoreStatus, WatchQuery, WatchToken,
+    StoreStatus, WatchToken,
 };
 use crate::base::wire::{Decode, Encode};
 
@@ -50,7 +49,7 @@ pub struct Store {
     /// claim.
     work: BTreeMap<Box<[u8]>, WorkIndex>,
     woken: Vec<(CommandTicket, StoreAnswer)>,
-    watched: Vec<(WatchToken, StoreAnswer)>,
+    pub(super) watched: Vec<(WatchToken, StoreAnswer)>,
     /// The keys that the current command has changed.
     changed_keys: Vec<KeyId>,
 }
@@ -125,11 +124,6 @@ impl Store {
         self.leases.all.iter().map(|(id, lease)| (*id, lease.terms))
     }
 
-    /// Returns the number of watches that wait for an event.
-    pub fn watches(&self) -> usize {
-        self.watches.len()
-    }
-
     /// Returns the size of all entries, their history, leases and waiting commands, in bytes.
     pub fn bytes(&self) -> u64 {
         self.history.bytes + self.leases.all.len() as u64 * LEASE_WEIGHT + self.locks.bytes()
@@ -150,16 +144,14 @@ impl Store {
 
     /// Returns all replicated state in full.
     pub fn contents(&self) -> Contents {
-        let history = &self.history;
-        let versions =
-            history.after(None).flat_map(|slot| slot.versions().map(|version| version.entry(&slot.key)));
+        let slots = self.history.after(None);
+        let versions = slots.flat_map(|slot| slot.versions().map(|version| version.entry(&slot.key)));
         let leases = self.leases.all.iter();
-        let mut waits: Vec<_> = self
-            .locks
-            .waits()
-            .map(|(_, key, waits)| (key.clone(), waits.lease, waits.tickets.clone()))
-            .collect();
-        // Sort by key, because the queues are ordered by name, which gives a different order.
+        let leases = leases.map(|(id, lease)| (*id, lease.terms, lease.keys.iter().cloned().collect()));
+        let waits =
+            self.locks.waits().map(|(_, key, waits)| (key.clone(), waits.lease, waits.tickets.clone()));
+        let mut waits: Vec<_> = waits.collect();
+        // The waits come in the order of their locks' names, but `Contents` lists them by key.
         waits.sort();
         Contents {
             semantics: self.semantics(),
@@ -167,9 +159,7 @@ impl Store {
             compacted: self.compacted(),
             alarm: self.alarm,
             versions: versions.collect(),
-            leases: leases
-                .map(|(id, lease)| (*id, lease.terms, lease.keys.iter().cloned().collect()))
-                .collect(),
+            leases: leases.collect(),
             waits,
         }
     }
@@ -187,7 +177,7 @@ impl Store {
             let decoded = StoreCommand::from_bytes(command.clone(), super::VERSION).ok();
             decoded.filter(|command| !command.is_too_new(semantics))
         };
-        // The size leaves out the header, so that the limit does not depend on the length of the caller's name.
+        // `bytes` excludes the caller's header, so that the limit does not depend on the length of the caller's name.
         let decoded = if bytes > limit {
             Err(StoreRefusal::TooLarge { bytes, limit })
         } else {
@@ -214,8 +204,9 @@ impl Store {
         command: Result<StoreCommand, StoreRefusal>,
         again: impl FnOnce() -> Option<StoreCommand>,
     ) -> Deferrable<StoreAnswer> {
-        // Once any command has named its caller, a command without a caller gets no rights. Such a command comes from a
-        // member that had not started to name callers yet. `memory:` stores and simulations never name callers.
+        // The audit trail begins with the first command that names its caller. From then on, a command without a caller
+        // gets no rights. Such a command comes from a member that did not name callers yet. `memory:` stores and
+        // simulations never name callers.
         let is_named = caller.is_some() || self.audit.head.line > 0;
         let nobody = ServedUser { is_limited: is_named, ..ServedUser::default() };
         (self.served, self.audit.is_recording) = (caller.map_or(nobody, |caller| caller.served()), is_named);
@@ -228,7 +219,7 @@ impl Store {
                 None => self.operate(index, command),
             },
         };
-        // The store's own next actions, such as ending a lease, are not restricted by this caller's rights.
+        // Reset the caller, so that its rights do not restrict what the store does next, such as ending a lease.
         self.served = ServedUser::default();
         if is_named {
             if let Deferrable::Now(answer) = &response {
@@ -341,7 +332,7 @@ impl Store {
             .map_or((self.served, &query[..]), |(caller, rest)| (caller.served(), rest));
         self.served = user;
         let response = match StoreQuery::from_bytes(query.slice_ref(rest), super::VERSION) {
-            // Members of the first release cannot decode this query.
+            // A store that simulates the first release refuses this watch, because that release cannot decode it.
             Ok(StoreQuery::Watch(watch)) if !watch.places && self.known == 1 => {
                 self.refuse(StoreRefusal::Malformed)
             }
@@ -362,9 +353,7 @@ impl Store {
             StoreQuery::Range(range) => self.range(range).map(CommandOutcome::Done),
             StoreQuery::Holder(name) => {
                 let entry = self.locks.leader(&self.history, name).map(|slot| slot.latest.entry(&slot.key));
-                let count = u64::from(entry.is_some());
-                let entries = entry.into_iter().collect();
-                Ok(CommandOutcome::Done(OperationOutcome::Range { entries, more: false, count }))
+                Ok(CommandOutcome::of_entries(entry.into_iter().collect()))
             }
             StoreQuery::Lease(lease) => self.describe_lease(*lease),
             StoreQuery::Leases => {
@@ -389,52 +378,9 @@ impl Store {
         }
     }
 
-    /// Answers with the events of some keys. If there are none and the query asks to wait, keeps the watch
-    /// until there are some.
-    pub fn watch(&mut self, token: WatchToken, mut watch: WatchQuery) -> Deferrable<StoreAnswer> {
-        if watch.from == 0 {
-            // Resolve 0 ("the next revision") to a fixed revision here. A waiting watch may be evaluated again later,
-            // and resolving 0 at that time would skip the events in between.
-            watch.from = self.revision() + 1;
-        }
-        if watch.wait && watch.from <= self.revision() && self.watches.is_paced() {
-            let from = watch.from;
-            self.watches.add_ready(token, watch, self.served, from);
-            return Deferrable::Later;
-        }
-        let answer = self.query(&StoreQuery::Watch(watch.clone()));
-        if watch.wait && matches!(&answer.reply, CommandOutcome::Events { events, .. } if events.is_empty()) {
-            self.watches.add(token, watch, self.served);
-            return Deferrable::Later;
-        }
-        Deferrable::Now(answer)
-    }
-
     /// Takes the answers of the commands that have stopped waiting.
     pub fn take_woken(&mut self) -> Vec<(CommandTicket, StoreAnswer)> {
         std::mem::take(&mut self.woken)
-    }
-
-    /// Takes the answers of the watches that have events. Calling this late loses no events: the answers just
-    /// contain more of them.
-    pub fn take_watched(&mut self) -> Vec<(WatchToken, StoreAnswer)> {
-        for (token, (watch, user), from) in self.watches.take_ready() {
-            // The watch is checked against the current roles, which may have changed while it waited.
-            self.served = user;
-            // Starts at the first revision with an event, to skip the unrelated changes before it.
-            let answer = self.query(&StoreQuery::Watch(WatchQuery { from, ..watch.clone() }));
-            if let CommandOutcome::Events { events, next } = &answer.reply
-                && events.is_empty()
-            {
-                // The watch keeps waiting, because the changed key is hidden from it. The key is either a place in a
-                // lock's queue, which this watch leaves out, or a key that the caller may not see.
-                self.watches.add(token, WatchQuery { from: *next, ..watch }, user);
-                continue;
-            }
-            self.watched.push((token, answer));
-        }
-        self.served = ServedUser::default();
-        std::mem::take(&mut self.watched)
     }
 
     fn refuse(&self, refusal: StoreRefusal) -> Deferrable<StoreAnswer> {
@@ -454,8 +400,8 @@ impl Store {
         // of a snapshot.
         other.watches = std::mem::take(&mut self.watches);
         other.watched = std::mem::take(&mut self.watched);
-        // The next audit lines continue from the snapshot's audit head, so their reader can tell that lines are
-        // missing.
+        // Record that the next audit lines follow the snapshot's last line, so that the audit file's writer can
+        // detect the gap.
         (other.audit.keeps, other.audit.lines.after) = (self.audit.keeps, other.audit.head);
         *self = other;
     }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use coterie_macros::Wire;
 
 use super::Right;
-use crate::base::wire::{Decode as _, Encode as _};
+use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 use crate::state::{LeaseId, LeaseTerms, Revision};
 
 /// The log index of a blocked command, which identifies it while it waits.
@@ -376,8 +376,8 @@ pub enum StoreCommand {
         /// Whether to move the item to the failed items.
         has_failed: bool,
     },
-    /// Lists the items that a consumer holds, without their values. It changes nothing, but is a command so
-    /// that the log orders it after any unanswered requests for items. Answered with
+    /// Lists the items that a consumer holds, without their values. This changes nothing. It is a command rather
+    /// than a query so that it runs after any unanswered `TakeItem` in the log. Answered with
     /// [`OperationOutcome::Range`].
     #[tag(16)]
     HeldItems {
@@ -401,7 +401,7 @@ pub struct ItemRequest {
     pub consumer: Bytes,
     /// The current time. Items that are due later are not free.
     pub now: u64,
-    /// Used only if the consumer has no id: the time at which the item that it takes becomes free again.
+    /// The time at which the taken item becomes free again. Used only if the consumer has no id.
     pub until: u64,
     /// The maximum number of attempts for an item.
     pub tries: u64,
@@ -436,8 +436,8 @@ pub enum StoreQuery {
     /// Reads keys. Answered with [`OperationOutcome::Range`].
     #[tag(1)]
     Range(RangeQuery),
-    /// Reads the queue key of an election's leader. Locks also count as elections in version 1 of the
-    /// [semantics](super::SEMANTICS), as do the locks of version 1 clients. Answered with an
+    /// Reads the queue key of an election's leader. A lock also counts as an election if the store or the lock's
+    /// client uses version 1 of the [semantics](super::SEMANTICS). Answered with an
     /// [`OperationOutcome::Range`] of at most one entry.
     #[tag(2)]
     Holder(Bytes),
@@ -493,9 +493,9 @@ pub struct WatchQuery {
     /// to continue. A client whose keys do not change can use this to advance its revision before that
     /// revision is compacted.
     pub wait: bool,
-    /// Whether to also return events for the keys of lock and election queues (places). They are reported under the
-    /// ordinary keys that they had in version 1 of the [semantics](super::SEMANTICS), because clients observe elections
-    /// by watching `name/`.
+    /// Whether to also return events for the keys of lock and election queues (places). Clients observe an election
+    /// by watching `name/`, so these events name the key `name/lease`, as in version 1 of the
+    /// [semantics](super::SEMANTICS).
     pub places: bool,
 }
 
@@ -825,8 +825,9 @@ impl KeyEvent {
 }
 
 impl StoreCommand {
-    /// Returns whether this command is newer than `semantics`. If so, it counts as malformed, because earlier releases
-    /// cannot decode it. Commands added in versions 2 to 5 are instead checked on execution, as those releases did.
+    /// Returns whether this command is newer than `semantics`. Such a command is refused as malformed, because
+    /// earlier releases cannot decode it. Commands that were added in versions 2 to 5 are not covered here: their
+    /// version is checked when they are executed, as in the releases that added them.
     pub(super) const fn is_too_new(&self, semantics: u16) -> bool {
         match self {
             Self::TakeItem { .. } | Self::ReturnItem { .. } | Self::HeldItems { .. } => {
@@ -842,8 +843,7 @@ impl StoreCommand {
         matches!(command, [5, ..])
     }
 
-    /// Removes the `home` from an encoded command that has one, so that the lease does not end when its home member
-    /// dies.
+    /// Sets `home` to 0 in an encoded `Grant` or `Attach`, so that the lease does not end when that member dies.
     pub fn clear_home(command: &mut Bytes) {
         if matches!(command[..], [5 | 7, ..])
             && let Ok(mut decoded) = Self::from_bytes(command.clone(), super::VERSION)
@@ -918,19 +918,41 @@ impl RangeQuery {
     pub const fn one(key: Bytes) -> Self {
         Self::of(KeyRange::One(key))
     }
+}
 
-    /// Returns the query for the state after `revision`.
-    #[must_use]
-    pub const fn at(mut self, revision: Revision) -> Self {
-        self.past = ReadAt::At(revision);
-        self
+/// The flag for `WatchQuery::wait`. The last byte of an encoded watch holds this flag and `NO_PLACES`.
+const WAIT: u8 = 1;
+/// The flag for a watch that leaves out the places (queue keys) of locks and elections. Version 1 of the semantics
+/// lacks this flag, so its watches always show places.
+const NO_PLACES: u8 = 2;
+
+impl Encode for WatchQuery {
+    fn encode(&self, out: &mut Vec<u8>) {
+        let Self { keys, from, previous, wait, places } = self;
+        keys.encode(out);
+        from.encode(out);
+        previous.encode(out);
+        out.push(if *wait { WAIT } else { 0 } | if *places { 0 } else { NO_PLACES });
     }
+}
 
-    /// Returns the query with a limit on the number of entries; 0: as many as fit into an answer.
-    #[must_use]
-    pub const fn limit(mut self, limit: u64) -> Self {
-        self.limit = limit;
-        self
+impl Decode for WatchQuery {
+    const SIZE_MIN: usize = KeyRange::SIZE_MIN + u64::SIZE_MIN + 2 * bool::SIZE_MIN;
+
+    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
+        let (keys, from, previous) = (KeyRange::decode(input)?, input.u64()?, input.bool()?);
+        let how = input.u8()?;
+        if how > WAIT | NO_PLACES {
+            return Err(input.malformed("how to watch before this"));
+        }
+        Ok(Self { keys, from, previous, wait: how & WAIT != 0, places: how & NO_PLACES == 0 })
+    }
+}
+
+impl CommandOutcome {
+    /// Returns the answer to a read that found exactly these entries.
+    pub(super) fn of_entries(entries: Vec<KeyEntry>) -> Self {
+        Self::Done(OperationOutcome::Range { count: entries.len() as u64, entries, more: false })
     }
 }
 

@@ -55,7 +55,6 @@ macro_rules! mutant {
 mod audit;
 mod backup;
 mod callers;
-mod codec;
 mod history;
 mod leases;
 mod limits;

@@ -89,7 +89,7 @@ pub(super) fn is_place(key: &[u8]) -> bool {
 /// Returns whether places are visible to a query of this range. They are hidden if the range begins outside
 /// the key range of places.
 pub(super) fn asks_for_places(keys: &KeyRange) -> bool {
-    // A single key is always visible, because a holder guards its transactions with the key of its place.
+    // A query of a single key always sees places, because a lock's holder compares its place's key in transactions.
     matches!(keys, KeyRange::One(_)) || is_place(keys.start())
 }
 
@@ -108,10 +108,8 @@ impl<'a> QueuePlace<'a> {
         if !is_place(key) {
             return None;
         }
-        let parsed = QueuePurpose::ALL
-            .into_iter()
-            .find_map(|purpose| Some((purpose, key.strip_prefix(purpose.area())?)));
-        let (purpose, rest) = parsed?;
+        let purpose = QueuePurpose::ALL.into_iter().find(|purpose| key.starts_with(purpose.area()))?;
+        let rest = &key[purpose.area().len()..];
         let end = rest.iter().rposition(|byte| *byte == END)?;
         Some(Self { purpose, name: &rest[..end], lease: &rest[end + 1..] })
     }
@@ -163,7 +161,16 @@ impl QueuePlaces {
         // `permits` starts at 1 instead of 0, because `barrier` subtracts one from it.
         let mut places = Self { by_purpose: Default::default(), permits: 1 };
         for purpose in purposes {
-            each_of_name(history, semantics, name, purpose, |slot| places.insert(purpose, slot));
+            if semantics > 1 {
+                let prefix = [purpose.area(), name, &[END]].concat();
+                let start = prefix.len();
+                // Another separator means that the place belongs to a longer name, which contains a zero byte.
+                let slots = history.under(prefix).filter(|slot| !slot.key[start..].contains(&END));
+                slots.for_each(|slot| places.insert(purpose, slot));
+            } else if purpose == QueuePurpose::Any {
+                // In version 1 all places have this purpose, and every key under the name counts as a place.
+                history.under([name, b"/"].concat()).for_each(|slot| places.insert(purpose, slot));
+            }
         }
         places
     }
@@ -187,8 +194,8 @@ impl QueuePlaces {
     /// Returns the barrier for `purpose`: the oldest place that excludes all younger places with that purpose. If the
     /// barrier itself has that purpose, it is the youngest holder.
     pub(super) fn barrier(&self, purpose: QueuePurpose) -> Option<&PlaceAge> {
-        // A semaphore's places exclude others only once all permits are taken, and they exclude only other
-        // permits.
+        // A semaphore's barrier is the place that takes the last permit. For any other purpose, the barrier is the
+        // oldest of the places that exclude it.
         let before = if purpose == QueuePurpose::Permit { self.permits as usize - 1 } else { 0 };
         purpose.exclusive().filter_map(|other| self.by_purpose[other as usize].iter().nth(before)).min()
     }
@@ -204,33 +211,6 @@ impl QueuePlaces {
             places.take_while(move |place| barrier.is_none_or(|barrier| *place <= barrier))
         });
         newest.into_iter().chain(holding)
-    }
-}
-
-/// Calls `see` for all places for `purpose` under a name, in the given version of the semantics.
-fn each_of_name<'a>(
-    history: &'a StoreHistory,
-    semantics: u16,
-    name: &[u8],
-    purpose: QueuePurpose,
-    mut see: impl FnMut(&'a KeyHistory),
-) {
-    if semantics == 1 {
-        // In version 1 all places have the same purpose, and every key under the name counts as a place.
-        if purpose == QueuePurpose::Any {
-            let keys = KeyRange::prefix([name, b"/"].concat().into());
-            history.present(&keys).map(|key_id| history.slot(key_id)).for_each(see);
-        }
-        return;
-    }
-    let prefix = [purpose.area(), name, &[END]].concat();
-    let start = prefix.len();
-    for slot in history.present(&KeyRange::prefix(prefix.into())).map(|key_id| history.slot(key_id)) {
-        // If another separator follows, the place belongs to a longer name that begins with this name and a
-        // zero byte.
-        if !slot.key[start..].contains(&END) {
-            see(slot);
-        }
     }
 }
 

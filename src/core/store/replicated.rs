@@ -10,8 +10,8 @@ use crate::replica::{RequestToken, StateMachine};
 /// Past versions may use at most `quota / HISTORY_PART` bytes.
 const HISTORY_PART: u64 = 8;
 
-/// This many of the newest revisions are compacted only after a delay, if space allows, because watches may
-/// not have delivered them yet.
+/// The number of recent revisions whose compaction is delayed if space allows, because watches may not have
+/// delivered their events yet.
 const REVISIONS_RECENT: u64 = 64;
 
 impl StateMachine for Store {
@@ -58,7 +58,7 @@ impl StateMachine for Store {
     fn crowded(&self) -> Option<HistoryExcess> {
         let (quota, past) = (self.limits.quota, self.history.past_bytes());
         let bound = quota / HISTORY_PART;
-        // Version 1 compacts by itself, after a fixed number of revisions.
+        // In version 1 of the semantics, the store compacts itself after a fixed number of revisions.
         if self.semantics() == 1 || past <= bound {
             return None;
         }
@@ -68,9 +68,9 @@ impl StateMachine for Store {
         let last = latest - u64::from(self.semantics() < LOGGED_QUOTA_FROM);
         // While the alarm is set nothing can be added, so the compaction is not urgent.
         let room = if self.alarm { quota } else { quota.saturating_sub(self.bytes()) };
-        // Compacts half of the history at a time, because the sizes of single revisions are unknown; if that
-        // frees too little, the next call asks for half of the rest. If history is about to fill the store,
-        // all of it is compacted at once.
+        // The sizes of single revisions are unknown, so compact the older half of the revisions. If too little
+        // space is freed, the next call asks for half of the rest. But if the history is about to fill the store,
+        // compact all of it.
         let half = compacted + (latest - compacted).div_ceil(2);
         let revision = if room < bound && past > quota / 2 { last } else { half.min(last) };
         let can_wait = latest - revision < REVISIONS_RECENT && room >= 2 * bound;
@@ -127,12 +127,5 @@ impl StateMachine for Store {
 
     fn revision(&self) -> Option<Revision> {
         Some(Self::revision(self))
-    }
-}
-
-/// Lets the observers of a state machine that wraps a store read the store.
-impl AsRef<Self> for Store {
-    fn as_ref(&self) -> &Self {
-        self
     }
 }

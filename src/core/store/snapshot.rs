@@ -22,7 +22,9 @@ use super::history::{HistoryPin, StoreHistory};
 use super::leases::StoreLease;
 use super::locks::LockQueues;
 use super::versions::{KeyHistory, KeyVersion};
-use super::{AuditHead, CALLERS_FROM, LeaseTerms, Revision, SEMANTICS, Store, StoreLimits};
+use super::{
+    AuditHead, CALLERS_FROM, CommandTicket, LeaseId, LeaseTerms, Revision, SEMANTICS, Store, StoreLimits,
+};
 use crate::base::wire::{Decode, Encode, Malformed, WireReader, write_count, write_range};
 use crate::replica::SnapshotPieces;
 use crate::state::SNAPSHOT_LAYOUT;
@@ -42,6 +44,9 @@ pub struct PinnedSnapshot {
     header: Vec<u8>,
     done: bool,
 }
+
+/// A lock's name and the key of a place in its queue, then the place's lease and its waiting commands.
+type StoredWait = ((Bytes, Bytes), (LeaseId, Vec<CommandTicket>));
 
 impl SnapshotPieces for Store {
     type Pinned = PinnedSnapshot;
@@ -153,8 +158,8 @@ impl Store {
         for (id, lease) in &self.leases.all {
             id.encode(out);
             lease.terms.encode(out);
-            // The owner is written depending on the semantics, not on the wire version, so that members of
-            // earlier releases can read the snapshot until the upgrade.
+            // The semantics, not the wire version, decide whether the owner is written. So members of earlier
+            // releases can read the snapshot until the semantics are upgraded.
             if self.semantics() >= CALLERS_FROM {
                 lease.owner.0.encode(out);
             }
@@ -206,16 +211,15 @@ impl Store {
         }
         if semantics >= CALLERS_FROM {
             store.audit.head = AuditHead::decode(input)?;
+            // Reject huge line numbers, which no real trail reaches, so that later line numbers cannot overflow.
+            if store.audit.head.line > u64::MAX / 2 {
+                return Err(input.malformed("an audit trail that can be"));
+            }
         }
         // The waiting commands are read now but added last, because they refer to queue keys in the history.
-        let mut waits = Vec::new();
-        for _ in 0..input.count(2 * Bytes::SIZE_MIN + u64::SIZE_MIN + u32::SIZE_MIN)? {
-            let (name, key, lease) = (input.range()?, input.range()?, input.u64()?);
-            waits.push((name, key, lease, Vec::<u64>::decode(input)?));
-        }
+        let waits = Vec::<StoredWait>::decode(input)?;
         store.history.read(input)?;
-        // The digest was recomputed from the versions that were read, so this detects a lost or changed
-        // version.
+        // `read` has computed a digest of the versions that it found, so a mismatch means a lost or changed version.
         if store.history.digest != digest {
             return Err(input.malformed("the history that was summed before this"));
         }
@@ -237,9 +241,7 @@ impl Store {
     fn link_leases(&mut self, input: &WireReader) -> Result<(), Malformed> {
         for slot in self.history.after(None).filter(|slot| slot.latest.lease() != 0) {
             match self.leases.all.get_mut(&slot.latest.lease()) {
-                Some(lease) => {
-                    lease.keys.insert(slot.read_key());
-                }
+                Some(lease) => _ = lease.keys.insert(slot.read_key()),
                 // With a planted bug, keys may outlive their leases.
                 #[cfg(feature = "mutants")]
                 None if self.limits.mutant.is_some() => {}
@@ -249,12 +251,8 @@ impl Store {
         Ok(())
     }
 
-    fn link_waits(
-        &mut self,
-        waits: Vec<(Bytes, Bytes, u64, Vec<u64>)>,
-        input: &WireReader,
-    ) -> Result<(), Malformed> {
-        for (name, key, lease, tickets) in waits {
+    fn link_waits(&mut self, waits: Vec<StoredWait>, input: &WireReader) -> Result<(), Malformed> {
+        for ((name, key), (lease, tickets)) in waits {
             let under = self.locks.keys(&name, lease).any(|own| own == key);
             if !under || tickets.is_empty() || self.history.get(&key).is_none() {
                 return Err(input.malformed("waits of keys that are there"));
@@ -286,30 +284,21 @@ impl KeyHistory {
 impl StoreHistory {
     fn read(&mut self, input: &mut WireReader) -> Result<(), Malformed> {
         loop {
-            match input.u8()? {
+            let (key, count) = match input.u8()? {
                 END => break,
-                KEY => {
-                    let key = input.range()?;
-                    for _ in 0..input.count(KeyVersion::SIZE_MIN)? {
-                        self.read_version(&key, input)?;
-                    }
-                }
-                SAVED => {
-                    let key = input.range()?;
-                    self.read_version(&key, input)?;
-                }
+                KEY => (input.range()?, input.count(KeyVersion::SIZE_MIN)?),
+                SAVED => (input.range()?, 1),
                 _ => return Err(input.malformed("a key, or the end, before this")),
+            };
+            for _ in 0..count {
+                let version = KeyVersion::decode(input)?;
+                let is_possible = !key.is_empty() && version.mod_revision <= self.revision;
+                if !is_possible || !self.restore_version(&key, version) {
+                    return Err(input.malformed("a version of its own before this"));
+                }
             }
         }
         self.restore_log();
-        Ok(())
-    }
-
-    fn read_version(&mut self, key: &Bytes, input: &mut WireReader) -> Result<(), Malformed> {
-        let version = KeyVersion::decode(input)?;
-        if key.is_empty() || version.mod_revision > self.revision || !self.restore_version(key, version) {
-            return Err(input.malformed("a version of its own before this"));
-        }
         Ok(())
     }
 }

@@ -21,8 +21,8 @@ const SHARED_FROM: usize = 4096;
 /// A key. Short ones are stored without an allocation, which also makes searches faster.
 pub(super) type KeyBytes = SmallVec<[u8; 16]>;
 
-/// The bytes of a version. They are always copied: a slice would keep a whole log entry or snapshot in
-/// memory.
+/// The bytes of a version. They are always copied from their source, because a slice would keep a whole log
+/// entry or snapshot in memory.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum StoredBytes {
     Short(Box<[u8]>),
@@ -160,7 +160,7 @@ impl KeyVersion {
     }
 
     pub(super) fn is_deletion(&self) -> bool {
-        // An empty value is not a deletion: it still has the leading byte of flags.
+        // A version with an empty value still stores its byte of flags, so only a deletion stores nothing.
         self.stored.is_empty()
     }
 
@@ -198,8 +198,9 @@ impl EarlierVersions {
         self.0.get_or_insert_with(|| Box::new(VecDeque::with_capacity(1))).insert(at, version);
     }
 
-    pub(super) fn pop_front(&mut self) -> Option<KeyVersion> {
-        let versions = self.0.as_mut()?;
+    /// Removes and returns the oldest version, if it meets the condition.
+    pub(super) fn pop_front_if(&mut self, condition: impl Fn(&KeyVersion) -> bool) -> Option<KeyVersion> {
+        let versions = self.0.as_mut().filter(|versions| versions.front().is_some_and(condition))?;
         let first = versions.pop_front();
         if versions.is_empty() {
             self.0 = None;

@@ -3,27 +3,24 @@
 //! A watch does not buffer events. It reads them from the history, whose size is bounded by compaction. A
 //! watch stores only the first revision that has an event for it, so a watch without events costs nothing.
 
+use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 
 use bytes::Bytes;
 
 use super::callers::ServedUser;
-use super::{CommandOutcome, KeyRange, Revision, Store, StoreAnswer, StoreQuery, WatchQuery, WatchToken};
+use super::{
+    CommandOutcome, Deferrable, KeyRange, Revision, Store, StoreAnswer, StoreQuery, WatchQuery, WatchToken,
+};
 
 /// All watches that wait for an event.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WaitingWatches {
-    waiting: BTreeMap<WatchToken, (WatchQuery, ServedUser)>,
-    /// Watches of a single key.
-    single: BTreeMap<Bytes, BTreeSet<WatchToken>>,
-    /// `prefixes` holds the watches of each prefix, and `lengths` counts those watches by prefix length. Knowing the
-    /// lengths lets the prefixes of a changed key be looked up directly.
-    prefixes: BTreeMap<Bytes, BTreeSet<WatchToken>>,
-    lengths: BTreeMap<usize, usize>,
-    /// All other watches, by the first key of their range.
-    ranges: BTreeSet<(Bytes, WatchToken)>,
-    /// The watches that may have events, with the first revision that may have one. They are in none of the
-    /// indexes above, so that a command which changes many keys visits each watch only once.
+    waiting: BTreeMap<WatchToken, Watcher>,
+    /// The watches without events, by the kind of their range and then by its first key. No index is empty.
+    indexes: BTreeMap<RangeKind, BTreeMap<Bytes, BTreeSet<WatchToken>>>,
+    /// The watches that may have events, with the first revision that may have one. They are not in `indexes`,
+    /// so that a command which changes many keys visits each watch only once.
     ready: BTreeMap<WatchToken, Revision>,
     /// Whether the store's owner takes the answers one by one: see [`Store::pace_watches`].
     is_paced: bool,
@@ -31,103 +28,90 @@ pub(super) struct WaitingWatches {
     woken: Vec<WatchToken>,
 }
 
-/// The index that holds a watch.
-enum WatchIndex<'a> {
-    Single(&'a Bytes),
-    Prefix(&'a Bytes),
-    Range(&'a Bytes),
+/// A watch and its caller.
+type Watcher = (WatchQuery, ServedUser);
+
+/// The kind of a watched range, which decides how the watches of a changed key are found.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+enum RangeKind {
+    Single,
+    /// A prefix of this length.
+    Prefix(usize),
+    Other,
+}
+
+impl RangeKind {
+    fn of(keys: &KeyRange) -> Self {
+        match keys {
+            KeyRange::One(_) => Self::Single,
+            // All keys begin with the empty prefix.
+            KeyRange::From(start) if start.is_empty() => Self::Prefix(0),
+            KeyRange::Between(start, _) if KeyRange::prefix(start.clone()) == *keys => {
+                Self::Prefix(start.len())
+            }
+            _ => Self::Other,
+        }
+    }
 }
 
 impl WaitingWatches {
     /// Adds a watch, which waits for events from its revision on.
-    pub(super) fn add(&mut self, token: WatchToken, watch: WatchQuery, user: ServedUser) {
-        match index_for(&watch.keys) {
-            WatchIndex::Single(key) => {
-                self.single.entry(key.clone()).or_default().insert(token);
-            }
-            WatchIndex::Prefix(prefix) => {
-                *self.lengths.entry(prefix.len()).or_default() += 1;
-                self.prefixes.entry(prefix.clone()).or_default().insert(token);
-            }
-            WatchIndex::Range(start) => {
-                self.ranges.insert((start.clone(), token));
-            }
-        }
+    fn add(&mut self, token: WatchToken, watch: WatchQuery, user: ServedUser) {
+        let index = self.indexes.entry(RangeKind::of(&watch.keys)).or_default();
+        index.entry(watch.keys.start().clone()).or_default().insert(token);
         self.waiting.insert(token, (watch, user));
     }
 
     /// Adds a watch that may have events from revision `from` on.
-    pub(super) fn add_ready(
-        &mut self,
-        token: WatchToken,
-        watch: WatchQuery,
-        user: ServedUser,
-        from: Revision,
-    ) {
-        self.waiting.insert(token, (watch, user));
+    fn add_ready(&mut self, token: WatchToken, watcher: Watcher, from: Revision) {
+        self.waiting.insert(token, watcher);
         self.ready.insert(token, from);
         self.woken.extend(self.is_paced.then_some(token));
     }
 
     /// Removes a watch and returns its query and its caller.
-    pub(super) fn remove(&mut self, token: WatchToken) -> Option<(WatchQuery, ServedUser)> {
+    pub(super) fn remove(&mut self, token: WatchToken) -> Option<Watcher> {
         let (watch, user) = self.waiting.remove(&token)?;
-        if self.ready.remove(&token).is_some() {
-            return Some((watch, user));
-        }
-        match index_for(&watch.keys) {
-            WatchIndex::Single(key) => forget(&mut self.single, key, token),
-            WatchIndex::Prefix(prefix) => {
-                forget(&mut self.prefixes, prefix, token);
-                if let Some(count) = self.lengths.get_mut(&prefix.len()) {
-                    *count -= 1;
-                    if *count == 0 {
-                        self.lengths.remove(&prefix.len());
-                    }
-                }
+        if self.ready.remove(&token).is_none()
+            && let Entry::Occupied(mut index) = self.indexes.entry(RangeKind::of(&watch.keys))
+            && let Some(tokens) = index.get_mut().get_mut(watch.keys.start())
+        {
+            tokens.remove(&token);
+            if tokens.is_empty() {
+                index.get_mut().remove(watch.keys.start());
             }
-            WatchIndex::Range(start) => {
-                self.ranges.remove(&(start.clone(), token));
+            if index.get().is_empty() {
+                index.remove();
             }
         }
         Some((watch, user))
     }
 
-    /// Marks a watch as ready. A watch that is already ready keeps its revision, because its events are read from that
-    /// revision on.
+    /// Marks a watch as having events from revision `from` on. A watch that is already ready keeps its earlier
+    /// revision, so that it misses no event.
     fn wake(&mut self, token: WatchToken, from: Revision) {
         if !self.ready.contains_key(&token)
-            && let Some((watch, user)) = self.remove(token)
+            && let Some(watcher) = self.remove(token)
         {
-            self.add_ready(token, watch, user, from);
+            self.add_ready(token, watcher, from);
         }
-    }
-
-    pub(super) const fn is_paced(&self) -> bool {
-        self.is_paced
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.waiting.is_empty()
     }
 
-    pub(super) fn len(&self) -> usize {
-        self.waiting.len()
-    }
-
     /// Marks the watches of a changed key as ready.
     pub(super) fn changed(&mut self, key: &[u8], revision: Revision) {
         let mut concerned: Vec<WatchToken> = Vec::new();
-        if let Some(tokens) = self.single.get(key) {
-            concerned.extend(tokens);
-        }
         // One look-up for each length of prefix that is in use, however many watches there are.
-        for &length in self.lengths.keys().take_while(|length| **length <= key.len()) {
-            concerned.extend(self.prefixes.get(&key[..length]).into_iter().flatten());
+        for (kind, index) in self.indexes.range(..=RangeKind::Prefix(key.len())) {
+            let start = if let RangeKind::Prefix(length) = *kind { &key[..length] } else { key };
+            concerned.extend(index.get(start).into_iter().flatten());
         }
-        // Ranges are sorted by their start only, so the loop below checks their ends.
-        let before = self.ranges.iter().take_while(|(start, _)| start[..] <= *key);
-        concerned.extend(before.map(|(_, token)| *token));
+        // Other ranges are sorted by their start only, so the loop below checks their ends.
+        let others = self.indexes.get(&RangeKind::Other).into_iter().flatten();
+        concerned.extend(others.take_while(|(start, _)| start[..] <= *key).flat_map(|(_, tokens)| tokens));
         for token in concerned {
             let Some((watch, _)) = self.waiting.get(&token) else { continue };
             // A watch may begin at a revision that this member has not reached yet.
@@ -139,42 +123,84 @@ impl WaitingWatches {
 
     /// Marks the watches of restricted users as ready, so that their rights are checked again.
     pub(super) fn roles_changed(&mut self, revision: Revision) {
-        let limited =
-            self.waiting.iter().filter(|(_, (watch, user))| user.is_limited && watch.from <= revision);
-        for token in limited.map(|(token, _)| *token).collect::<Vec<_>>() {
-            self.wake(token, revision);
+        for token in self.begun_by(revision) {
+            if self.waiting[&token].1.is_limited {
+                self.wake(token, revision);
+            }
         }
     }
 
-    /// Takes all watches that have events, each with its first event's revision. Takes none if `is_paced`.
-    pub(super) fn take_ready(&mut self) -> Vec<(WatchToken, (WatchQuery, ServedUser), Revision)> {
-        if self.is_paced {
-            return Vec::new();
-        }
-        let ready = std::mem::take(&mut self.ready);
-        let taken = |(token, revision)| self.waiting.remove(&token).map(|watch| (token, watch, revision));
-        ready.into_iter().filter_map(taken).collect()
+    /// Returns the watches that begin at `revision` or earlier.
+    pub(super) fn begun_by(&self, revision: Revision) -> Vec<WatchToken> {
+        let begun = self.waiting.iter().filter(|(_, (watch, _))| watch.from <= revision);
+        begun.map(|(token, _)| *token).collect()
     }
 
-    /// Takes the watches that begin at `revision` or earlier and have had no event since.
-    pub(super) fn take_quiet(&mut self, revision: Revision) -> Vec<WatchToken> {
-        // A ready watch is left alone: an empty answer with a later revision would make its client skip
-        // events.
-        let old = self.waiting.iter().filter(|(_, (watch, _))| watch.from <= revision);
-        let tokens: Vec<WatchToken> =
-            old.map(|(token, _)| *token).filter(|token| !self.ready.contains_key(token)).collect();
-        for token in &tokens {
-            self.remove(*token);
-        }
-        tokens
-    }
-
-    /// Marks all watches as ready, because a snapshot is replacing the state, which was at `revision`.
+    /// Marks all watches as ready when a snapshot replaces the state. `revision` is that of the old state.
     pub(super) fn wake_all(&mut self, revision: Revision) {
         let all = self.waiting.iter().map(|(token, (watch, _))| (*token, watch.from.max(revision + 1)));
         for (token, from) in all.collect::<Vec<_>>() {
             self.wake(token, from);
         }
+    }
+}
+
+impl Store {
+    /// Answers with the events of some keys. If there are none and the query asks to wait, keeps the watch
+    /// until there are some.
+    pub fn watch(&mut self, token: WatchToken, mut watch: WatchQuery) -> Deferrable<StoreAnswer> {
+        if watch.from == 0 {
+            // Resolve 0 ("the next revision") to a fixed revision here. A waiting watch may be evaluated again later,
+            // and resolving 0 at that time would skip the events in between.
+            watch.from = self.revision() + 1;
+        }
+        if watch.wait && watch.from <= self.revision() && self.watches.is_paced {
+            let from = watch.from;
+            self.watches.add_ready(token, (watch, self.served), from);
+            return Deferrable::Later;
+        }
+        let answer = self.query(&StoreQuery::Watch(watch.clone()));
+        if watch.wait && matches!(&answer.reply, CommandOutcome::Events { events, .. } if events.is_empty()) {
+            self.watches.add(token, watch, self.served);
+            return Deferrable::Later;
+        }
+        Deferrable::Now(answer)
+    }
+
+    /// Takes the answers of the watches that have events. Calling this late loses no events: the answers just
+    /// contain more of them.
+    pub fn take_watched(&mut self) -> Vec<(WatchToken, StoreAnswer)> {
+        // The answers of paced watches are taken by `answer_watch` instead.
+        let ready =
+            if self.watches.is_paced { BTreeMap::new() } else { std::mem::take(&mut self.watches.ready) };
+        for (token, from) in ready {
+            let Some((watch, user)) = self.watches.waiting.remove(&token) else { continue };
+            let answer = self.query_events(&watch, user, from);
+            match &answer.reply {
+                // The watch keeps waiting, because the changed key is hidden from it. The key is either a place in a
+                // lock's queue, which this watch leaves out, or a key that the caller may not see.
+                CommandOutcome::Events { events, next } if events.is_empty() => {
+                    self.watches.add(token, WatchQuery { from: *next, ..watch }, user);
+                }
+                _ => self.watched.push((token, answer)),
+            }
+        }
+        std::mem::take(&mut self.watched)
+    }
+
+    /// Returns the number of watches that wait for an event.
+    pub fn watches(&self) -> usize {
+        self.watches.waiting.len()
+    }
+
+    /// Answers a ready watch. `from` is the first revision that may have an event for it, so that unrelated
+    /// earlier changes are skipped.
+    fn query_events(&mut self, watch: &WatchQuery, user: ServedUser, from: Revision) -> StoreAnswer {
+        // The query checks the user's rights again, because the roles may have changed while the watch waited.
+        self.served = user;
+        let answer = self.query(&StoreQuery::Watch(WatchQuery { from, ..watch.clone() }));
+        self.served = ServedUser::default();
+        answer
     }
 }
 
@@ -195,11 +221,9 @@ impl Store {
     pub fn answer_watch(&mut self, token: WatchToken) -> Option<StoreAnswer> {
         let from = *self.watches.ready.get(&token)?;
         let (watch, user) = self.watches.remove(token)?;
-        self.served = user;
-        let answer = self.query(&StoreQuery::Watch(WatchQuery { from, ..watch.clone() }));
-        self.served = ServedUser::default();
+        let answer = self.query_events(&watch, user, from);
         if matches!(&answer.reply, CommandOutcome::Events { events, .. } if events.is_empty()) {
-            // The watch keeps its original revision, which is still the client's position.
+            // Keep the watch's original `from`, because the client has not been told of any later revision.
             self.watches.add(token, watch, user);
             return None;
         }
@@ -209,37 +233,18 @@ impl Store {
     /// Returns the watches whose first wanted revision is already committed. This includes idle watches,
     /// which lag only because none of their keys has changed.
     pub fn lagging_watches(&self) -> Vec<WatchToken> {
-        let lagging = self.watches.waiting.iter().filter(|(_, (watch, _))| watch.from <= self.revision());
-        lagging.map(|(token, _)| *token).collect()
+        self.watches.begun_by(self.revision())
     }
 
     /// Removes a watch that has no events, and returns an empty answer for it. The answer names the next revision, so
     /// that the client continues from there after a reconnection. Returns `None` if the watch is ready or unknown.
     pub fn advance_watch(&mut self, token: WatchToken) -> Option<StoreAnswer> {
+        // A ready watch has events, which its client would skip after an empty answer.
         if self.watches.ready.contains_key(&token) {
             return None;
         }
         let (watch, _) = self.watches.remove(token)?;
         let (revision, next) = (self.revision(), watch.from.max(self.revision() + 1));
         Some(StoreAnswer { revision, reply: CommandOutcome::Events { events: Vec::new(), next } })
-    }
-}
-
-fn forget(map: &mut BTreeMap<Bytes, BTreeSet<WatchToken>>, key: &Bytes, token: WatchToken) {
-    if let Some(tokens) = map.get_mut(key) {
-        tokens.remove(&token);
-        if tokens.is_empty() {
-            map.remove(key);
-        }
-    }
-}
-
-fn index_for(keys: &KeyRange) -> WatchIndex<'_> {
-    match keys {
-        KeyRange::One(key) => WatchIndex::Single(key),
-        // All keys begin with the empty prefix.
-        KeyRange::From(start) if start.is_empty() => WatchIndex::Prefix(start),
-        KeyRange::Between(start, _) if KeyRange::prefix(start.clone()) == *keys => WatchIndex::Prefix(start),
-        KeyRange::Between(start, _) | KeyRange::From(start) => WatchIndex::Range(start),
     }
 }

@@ -63,12 +63,12 @@ struct IndexedItem {
     consumer: Box<str>,
 }
 
-/// The items that name one consumer.
+/// The items whose `consumer` field has the same value.
 #[derive(Clone, Debug, Default)]
 struct ItemGroup {
     /// The candidates for a claim, each with the time at which it is due.
     ready: BTreeMap<Position, u64>,
-    /// The items that an earlier search found were not due yet. They are left out of `ready`.
+    /// The items that were not due yet during an earlier search. They are not in `ready`.
     delayed: BTreeSet<(u64, Position)>,
 }
 
@@ -81,14 +81,8 @@ impl<'a> ItemRecord<'a> {
         let (priority, due) = start.strip_prefix(r#"{"priority": "#)?.split_once(r#", "due": "#)?;
         let (tries, consumer) = end.strip_suffix(r#""}"#)?.split_once(r#", "consumer": ""#)?;
         let due = (due.parse::<f64>().ok()? * 1e6).ceil() as u64;
-        Some(Self {
-            start,
-            priority: priority.parse().ok()?,
-            due,
-            tries: tries.parse().ok()?,
-            consumer,
-            rest,
-        })
+        let (priority, tries) = (priority.parse().ok()?, tries.parse().ok()?);
+        Some(Self { start, priority, due, tries, consumer, rest })
     }
 
     /// Returns the item's new value when `consumer` takes it, with one more attempt counted.

@@ -9,8 +9,8 @@ use super::Store;
 use crate::store::places::is_place;
 use crate::store::work::{CONSUMERS, FAILED, ITEMS, ItemRecord, LIVE, TICKETS, WorkIndex, queue_of};
 use crate::store::{
-    CLAIMS_FROM, CommandOutcome, ItemRequest, KeyRange, OperationOutcome, Put, Revision, StoreOperation,
-    StoreRefusal, WorkOffer,
+    CLAIMS_FROM, CommandOutcome, ItemRequest, KeyRange, Put, Revision, StoreOperation, StoreRefusal,
+    WorkOffer,
 };
 
 /// The maximum size, in bytes, of a consumer id and of a returned item's first line.
@@ -34,8 +34,8 @@ impl Store {
         let Some(index) = self.work.get_mut(&live[..]) else { return Ok(WorkOffer::Empty { due: None }) };
         let ItemRequest { now, until, tries, isolates, .. } = *request;
         let mut first = index.first_free(now, None, is_alive);
-        // A suspect is an item that has one attempt left and whose consumer has died. Give a consumer no suspect while
-        // it holds another item on its last attempt. Otherwise one item that kills the consumer would fail them both.
+        // A suspect is an item that has one attempt left and whose consumer has died. Skip suspects while this
+        // consumer holds another item on its last attempt, because a crash caused by either would fail both.
         if isolates
             && first.as_ref().is_some_and(|key| index.is_suspect(key, tries))
             && index.held_by(id).any(|(_, tried)| tried >= tries)
@@ -93,8 +93,7 @@ impl Store {
         let mut entries: Vec<_> =
             held.filter_map(|(key, _)| Some(self.history.get(key)?.latest.outline(key))).collect();
         entries.sort_unstable_by(|one, other| one.key.cmp(&other.key));
-        let count = entries.len() as u64;
-        Ok(CommandOutcome::Done(OperationOutcome::Range { entries, more: false, count }))
+        Ok(CommandOutcome::of_entries(entries))
     }
 
     /// Executes [`StoreCommand::Claim`](crate::store::StoreCommand::Claim). Unlike the other commands here, it is
@@ -127,8 +126,7 @@ impl Store {
                 entries.extend(self.get(&key));
             }
         }
-        let count = entries.len() as u64;
-        Ok(CommandOutcome::Done(OperationOutcome::Range { entries, more: false, count }))
+        Ok(CommandOutcome::of_entries(entries))
     }
 
     /// Returns the key prefix of a queue's items and consumers. Refuses a queue in the reserved key range.
@@ -148,10 +146,9 @@ impl Store {
             return;
         }
         let mut index = WorkIndex::default();
-        // Bypasses the filter of `Store::present`, because the index serves all callers. The caller's right
-        // to read the whole queue was checked before.
-        for key_id in self.history.present(&KeyRange::prefix([live, ITEMS].concat().into())) {
-            let slot = self.history.slot(key_id);
+        // The index serves all callers, so it includes every item. The current caller's right to read the whole
+        // queue has already been checked.
+        for slot in self.history.under([live, ITEMS].concat()) {
             if queue_of(&slot.key) == Some(live) {
                 index.update(slot);
             }

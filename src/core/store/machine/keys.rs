@@ -12,7 +12,7 @@ use crate::store::roles::Roles;
 use crate::store::versions::{KeyHistory, KeyVersion};
 use crate::store::{
     CALLERS_FROM, CommandOutcome, Compare, ComparedValue, Comparison, KeyRange, LOGGED_QUOTA_FROM, LeaseId,
-    OperationOutcome, Put, PutLease, ROLES_KEY, Revision, StoreAnswer, StoreOperation, StoreRefusal,
+    OperationOutcome, Put, PutLease, ROLES_KEY, Revision, StoreOperation, StoreRefusal,
 };
 
 impl Store {
@@ -81,9 +81,7 @@ impl Store {
         // read.
         let previous = there.map(|slot| slot.latest.entry(&slot.key));
         let step = match value {
-            Some(value) => {
-                StoreOperation::Put(Put { key: key.clone(), value: Some(value), lease, previous: false })
-            }
+            Some(value) => StoreOperation::Put(Put { lease, ..Put::new(key.clone(), value) }),
             None => StoreOperation::Delete { keys: KeyRange::One(key.clone()), previous: false },
         };
         // An invalid step is refused even when the key is not as expected.
@@ -99,19 +97,12 @@ impl Store {
     #[inline]
     fn admit(&self, step: &StoreOperation) -> Result<(), StoreRefusal> {
         match step {
+            StoreOperation::Put(put) if put.key.is_empty() => Err(StoreRefusal::EmptyKey),
+            // The keys of lock queues (places) are reserved, because by setting one, a client could jump the queue
+            // or forge a holder. Version 1 of the semantics reserves no keys.
+            StoreOperation::Put(put) if self.semantics() > 1 && is_place(&put.key) => self.admit_roles(put),
             StoreOperation::Put(put) => {
-                if put.key.is_empty() {
-                    return Err(StoreRefusal::EmptyKey);
-                }
-                // The keys of lock queues (places) are reserved, because by setting one, a client could jump
-                // the queue or forge a holder. Version 1 of the semantics reserves no keys.
-                if self.semantics() > 1 && is_place(&put.key) {
-                    return self.admit_roles(put);
-                }
-                if let PutLease::With(lease) = put.lease
-                    && lease != 0
-                    && !self.leases.contains(lease)
-                {
+                if matches!(put.lease, PutLease::With(lease) if lease != 0 && !self.leases.contains(lease)) {
                     return Err(StoreRefusal::LeaseNotFound);
                 }
                 let keeps = put.value.is_none() || put.lease == PutLease::Keep;
@@ -163,15 +154,15 @@ impl Store {
         self.reserve_quota(steps.iter().map(weight).sum())
     }
 
-    pub(super) fn reserve_quota(&mut self, bytes: u64) -> Result<(), StoreRefusal> {
+    pub(in crate::store) fn reserve_quota(&mut self, bytes: u64) -> Result<(), StoreRefusal> {
         let limit = self.limits.quota;
         // Deletions and reads are allowed even while the alarm is set: deleting is how a full store regains
         // space.
         if bytes == 0 || (!self.alarm && self.bytes() + bytes <= limit) {
             return Ok(());
         }
-        // The alarm stays until a client disarms it. Otherwise some writes would succeed just because they
-        // follow a deletion.
+        // The alarm stays set until a client disarms it. Otherwise a full store would accept or refuse a write
+        // depending on whether a deletion happened to precede it.
         self.alarm = true;
         Err(StoreRefusal::Quota { limit })
     }
@@ -202,8 +193,8 @@ impl Store {
     }
 
     pub(super) fn set(&mut self, key: &[u8], value: &[u8], lease: LeaseId, before: LeaseId) {
-        // The version belongs to the next revision, which `commit` creates. Later steps of the same
-        // transaction see it already, because they read the latest version.
+        // The key's new version gets the next revision, which `commit` creates. Later steps of the same
+        // transaction already see this version, because they read each key's latest one.
         let key_id = self.history.put(self.revision() + 1, key, value, lease);
         self.changed_keys.push(key_id);
         if before != lease {
@@ -212,10 +203,10 @@ impl Store {
         }
     }
 
-    pub(super) fn delete(&mut self, keys: &KeyRange, previous: bool) -> OperationOutcome {
+    pub(in crate::store) fn delete(&mut self, keys: &KeyRange, previous: bool) -> OperationOutcome {
         let revision = self.revision() + 1;
         let mut entries = Vec::new();
-        // A single key is found by its hash, without a search in the order of the keys.
+        // A single key is looked up in the hash table, which is faster than searching the sorted keys.
         let key_ids: Vec<KeyId> = if let KeyRange::One(key) = keys {
             let key_id = self.history.find(key);
             key_id.into_iter().filter(|key_id| !self.history.slot(*key_id).latest.is_deletion()).collect()
@@ -246,7 +237,7 @@ impl Store {
             return;
         }
         if self.semantics() > 1 {
-            // This may add changes, which must be part of the same revision.
+            // This may delete more keys. It runs before `history.commit`, so that they join the same revision.
             self.delete_ordinary_keys();
         }
         let revision = self.revision() + 1;
@@ -264,7 +255,7 @@ impl Store {
         let turns = self.locks.changed(slots, mutant!(self, UnfairQueue));
         if changes_roles {
             self.read_roles();
-            // A watch may have lost its rights, and must learn that even if none of its keys changes.
+            // Wake the watches of restricted users, who must learn of lost rights even if no watched key changes.
             self.watches.roles_changed(revision);
         }
         if !self.watches.is_empty() {
@@ -280,12 +271,11 @@ impl Store {
         }
         self.changed_keys.clear();
         for turn in turns {
-            // Answer only after the revision has advanced, so that the answers carry the revision of the
-            // hand-over.
+            // The revision has advanced by now, so each answer carries the revision in which its wait ended.
             self.answer_ended_wait(turn);
         }
-        // Only version 1 has this limit. The compaction comes last, because the steps above read earlier
-        // versions.
+        // `revisions_max` applies only in version 1 of the semantics. Compact last, because the code above
+        // reads the keys' earlier versions.
         let keeps = self.limits.revisions_max;
         if keeps > 0 && revision - self.compacted() > keeps {
             self.history.compact(revision - keeps, mutant!(self, CompactionForgetsTheDeletion));
@@ -306,10 +296,10 @@ impl Store {
         // Send an empty answer to each idle watch with an old revision, so that its client continues from a
         // newer one. Otherwise that old revision would eventually be compacted, and every member would refuse
         // the client's next query.
-        let (latest, half) = (self.revision(), revision + (self.revision() - revision) / 2);
-        for token in self.watches.take_quiet(half) {
-            let reply = CommandOutcome::Events { events: Vec::new(), next: latest + 1 };
-            self.watched.push((token, StoreAnswer { revision: latest, reply }));
+        for token in self.watches.begun_by(revision.midpoint(self.revision())) {
+            if let Some(answer) = self.advance_watch(token) {
+                self.watched.push((token, answer));
+            }
         }
         Ok(CommandOutcome::Compacted { revision })
     }
@@ -339,24 +329,16 @@ impl Store {
 /// revision. Deletions may overlap.
 fn distinct(steps: &[StoreOperation]) -> Result<(), StoreRefusal> {
     let mut set: BTreeSet<&Bytes> = BTreeSet::new();
-    for step in steps {
-        if let StoreOperation::Put(put) = step
-            && !set.insert(&put.key)
-        {
-            return Err(StoreRefusal::DuplicateKey);
-        }
-    }
-    for step in steps {
-        if let StoreOperation::Delete { keys, .. } = step
-            && set.iter().any(|key| keys.contains(key))
-        {
-            return Err(StoreRefusal::DuplicateKey);
-        }
-    }
-    Ok(())
+    let sets_twice =
+        steps.iter().any(|step| matches!(step, StoreOperation::Put(put) if !set.insert(&put.key)));
+    let deletes_set_key = |step: &StoreOperation| match step {
+        StoreOperation::Delete { keys, .. } => set.iter().any(|key| keys.contains(key)),
+        _ => false,
+    };
+    if sets_twice || steps.iter().any(deletes_set_key) { Err(StoreRefusal::DuplicateKey) } else { Ok(()) }
 }
 
-pub(super) fn compares(version: &KeyVersion, is: Comparison, expected: &ComparedValue) -> bool {
+fn compares(version: &KeyVersion, is: Comparison, expected: &ComparedValue) -> bool {
     let order = match expected {
         ComparedValue::Value(value) => version.value().cmp(value),
         ComparedValue::Version(wanted) => version.origin().count.cmp(wanted),

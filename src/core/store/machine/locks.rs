@@ -22,8 +22,7 @@ impl Store {
         value: &Bytes,
         wait: bool,
     ) -> Result<Option<CommandOutcome>, StoreRefusal> {
-        // Check the lease now, as its place in the queue is created. An earlier check would not do, because
-        // the lease may end while the command is in flight.
+        // Check the lease when the command is applied, because the lease may have ended since the command was sent.
         if !self.leases.contains(lease) && !mutant!(self, LockOfADeadLease) {
             return Err(StoreRefusal::LeaseNotFound);
         }
@@ -65,8 +64,8 @@ impl Store {
             None => Ok(Some(CommandOutcome::Locked { key, token: own.0 })),
             Some(token) if !wait => Ok(Some(CommandOutcome::Held { token })),
             Some(_) => {
-                // The entry that grants the lock will answer this command, which saves a round trip at each
-                // hand-over.
+                // This command is answered when a later log entry hands the lock over. So the client need not ask
+                // again, which saves a round trip.
                 self.locks.wait(&self.history, name, key, lease, index);
                 Ok(None)
             }

@@ -42,8 +42,8 @@ impl Store {
             self.leases.moves(&key, 0, lease);
             self.changed_keys.extend(self.history.find(&key));
         }
-        // Take the queues out, so that the commit ends no waits. The waits are added back below, under their
-        // new keys.
+        // Remove the lock queues, so that the commit does not answer any waiting command. The loop below queues
+        // those commands again, under the new keys of their places.
         let queues = std::mem::replace(&mut self.locks, LockQueues::new(semantics)).queues;
         self.commit();
         let mut turns = Vec::new();

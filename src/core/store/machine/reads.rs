@@ -12,6 +12,9 @@ use crate::store::{
     SortDirection, StoreRefusal, WatchQuery,
 };
 
+/// A key, and the version of it that a query reads.
+type Match<'a> = (&'a KeyHistory, &'a KeyVersion);
+
 impl Store {
     /// Returns a filter for the slots that are visible to a query of `keys`. The keys of lock queues (places)
     /// are visible only to a query that asks for them.
@@ -56,15 +59,14 @@ impl Store {
 
     /// Reads the keys of a range, at the current or a past revision.
     pub(super) fn range(&self, range: &RangeQuery) -> Result<OperationOutcome, StoreRefusal> {
+        let within =
+            |bounds: Option<(u64, u64)>, at| bounds.is_none_or(|(least, most)| least <= at && at <= most);
         let fits = |version: &KeyVersion| {
-            let within = |bounds: Option<(u64, u64)>, what| {
-                bounds.is_none_or(|(least, most)| least <= what && what <= most)
-            };
             within(range.modified, version.mod_revision)
                 && within(range.created, version.origin().create_revision)
         };
         let past = self.resolve_revision(range.past)?;
-        // A single key needs no filter for rights: a caller who may not read it was denied before.
+        // A single key needs no filter for rights, because a caller who may not read it has already been denied.
         if let KeyRange::One(key) = &range.keys {
             let slot = self.history.find(key).map(|key_id| self.history.slot(key_id));
             // A read of the current state uses `Revision::MAX` instead of `self.revision()`, because a transaction must
@@ -88,7 +90,7 @@ impl Store {
     fn gather_sorted<'a>(
         &self,
         range: &RangeQuery,
-        matches: impl DoubleEndedIterator<Item = (&'a KeyHistory, &'a KeyVersion)>,
+        matches: impl DoubleEndedIterator<Item = Match<'a>>,
     ) -> OperationOutcome {
         let descends = range.sort.order == SortDirection::Descending;
         match range.sort.by {
@@ -112,7 +114,7 @@ impl Store {
     fn gather<'a>(
         &self,
         range: &RangeQuery,
-        mut matches: impl Iterator<Item = (&'a KeyHistory, &'a KeyVersion)>,
+        mut matches: impl Iterator<Item = Match<'a>>,
     ) -> OperationOutcome {
         if range.count_only {
             let count = matches.count() as u64;
@@ -161,7 +163,7 @@ impl Store {
             // Each key range may have stopped at a different revision, and `next` is the earliest of them. Drop the
             // events from `next` on, because the next answer includes them and they would otherwise arrive twice.
             events.retain(|event| event.entry.mod_revision < next);
-            // A stable sort: when a place has moved, its deletion stays before the event that sets it again.
+            // The sort is stable, so when a queue key has moved, its deletion stays before the event that sets it.
             events.sort_by(|one, other| order_of(one).cmp(&order_of(other)));
         }
         Ok(CommandOutcome::Events { events, next })
@@ -172,11 +174,7 @@ const fn order_of(event: &KeyEvent) -> (Revision, &Bytes) {
     (event.entry.mod_revision, &event.entry.key)
 }
 
-fn compare_by(
-    by: EntryField,
-    one: &(&KeyHistory, &KeyVersion),
-    other: &(&KeyHistory, &KeyVersion),
-) -> std::cmp::Ordering {
+fn compare_by(by: EntryField, one: &Match<'_>, other: &Match<'_>) -> std::cmp::Ordering {
     match by {
         EntryField::Key => one.0.key.cmp(&other.0.key),
         EntryField::Version => one.1.origin().count.cmp(&other.1.origin().count),
