@@ -25,40 +25,35 @@ pub fn forks() -> u64 {
 
 /// A value whose descriptor is in the table as long as this wrapper lives.
 #[derive(Debug)]
-pub struct OwnedSocket<T: AsRawFd>(T);
+pub struct OwnedSocket<T> {
+    /// Declared first, so that it is dropped before `value` closes the descriptor.
+    _mark: MarkedDescriptor,
+    value: T,
+}
 
 impl<T: AsRawFd> OwnedSocket<T> {
     /// Wraps `value` and adds its descriptor to the table.
     pub fn new(value: T) -> Self {
-        mark(value.as_raw_fd(), true);
-        Self(value)
+        Self { _mark: MarkedDescriptor::of(&value), value }
     }
 }
 
-impl<T: AsRawFd> Drop for OwnedSocket<T> {
-    fn drop(&mut self) {
-        // Unmark the descriptor before dropping the field closes it, because another thread may reuse its number
-        // immediately.
-        mark(self.0.as_raw_fd(), false);
-    }
-}
-
-impl<T: AsRawFd> Deref for OwnedSocket<T> {
+impl<T> Deref for OwnedSocket<T> {
     type Target = T;
 
     fn deref(&self) -> &T {
-        &self.0
+        &self.value
     }
 }
 
-impl<T: AsRawFd> DerefMut for OwnedSocket<T> {
+impl<T> DerefMut for OwnedSocket<T> {
     fn deref_mut(&mut self) -> &mut T {
-        &mut self.0
+        &mut self.value
     }
 }
 
-/// An entry in the table for the descriptor of a connection that another value owns. Drop this entry before
-/// the connection is closed.
+/// An entry in the table for a descriptor that another value owns. Drop the entry before the descriptor is
+/// closed, because another thread may reuse the descriptor's number immediately.
 #[derive(Debug)]
 pub struct MarkedDescriptor(RawFd);
 
@@ -79,17 +74,13 @@ impl Drop for MarkedDescriptor {
 fn mark(descriptor: RawFd, ours: bool) {
     guard_forks();
     // A descriptor whose number is too large for the table stays open in a child.
-    let Some((word, bit)) = bit_of(descriptor) else { return };
+    let Some(word) = OURS.get(descriptor as usize / 64) else { return };
+    let bit = 1 << (descriptor as usize % 64);
     if ours {
         word.fetch_or(bit, SeqCst);
     } else {
         word.fetch_and(!bit, SeqCst);
     }
-}
-
-fn bit_of(descriptor: RawFd) -> Option<(&'static AtomicU64, u64)> {
-    let descriptor = usize::try_from(descriptor).ok()?;
-    Some((OURS.get(descriptor / 64)?, 1 << (descriptor % 64)))
 }
 
 /// Registers the fork handler, once. It runs in every forked child, whatever code calls fork.

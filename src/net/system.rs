@@ -39,8 +39,8 @@ fn tcp_info(socket: RawFd) -> Option<libc::tcp_info> {
     (done == 0).then_some(info)
 }
 
-/// If the other end of this connection is gone, returns the time since its last packet. That is how long ago
-/// the connection ended, unless it was aborted: the kernel does not record the time of an abort.
+/// If the other end of this connection is gone, returns the time since its last packet. After an ordinary close,
+/// this is the time since the close. After a reset it may be longer, because the kernel does not time resets.
 #[cfg(target_os = "linux")]
 pub fn gone_for(socket: RawFd) -> Option<Duration> {
     // The value is from the kernel's include/net/tcp_states.h.

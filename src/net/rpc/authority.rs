@@ -15,6 +15,7 @@ use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, DnsName, ServerName, UnixTime};
 use rustls::server::WebPkiClientVerifier;
 
+use super::CredentialError;
 use super::names::{AUTHORITY, ORGANIZATION};
 
 /// A certificate authority.
@@ -25,7 +26,6 @@ pub struct Authority {
 }
 
 /// A certificate and its private key, in PEM.
-#[derive(Clone, PartialEq, Eq)]
 pub struct IssuedCertificate {
     /// The certificate, which is public.
     pub certificate: String,
@@ -33,24 +33,22 @@ pub struct IssuedCertificate {
     pub key: String,
 }
 
-/// Why a certificate could not be issued.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct AuthorityError(String);
+impl From<rcgen::Error> for CredentialError {
+    fn from(error: rcgen::Error) -> Self {
+        Self(error.to_string())
+    }
+}
 
 impl Authority {
     /// Creates an authority with a new key.
-    pub fn new() -> Result<Self, AuthorityError> {
-        let key = KeyPair::generate().map_err(authority_error)?;
-        let params = params()?;
-        let certificate = params.self_signed(&key).map_err(authority_error)?.pem();
-        Ok(Self { certificate, key: key.serialize_pem(), issuer: Issuer::new(params, key) })
+    pub fn new() -> Result<Self, CredentialError> {
+        let key = KeyPair::generate()?;
+        Self::from_pem(&params().self_signed(&key)?.pem(), &key.serialize_pem())
     }
 
     /// Restores an authority from its [`Authority::certificate`] and its [`Authority::key`].
-    pub fn from_pem(certificate: &str, key: &str) -> Result<Self, AuthorityError> {
-        let pair = KeyPair::from_pem(key).map_err(authority_error)?;
-        let issuer = Issuer::new(params()?, pair);
+    pub fn from_pem(certificate: &str, key: &str) -> Result<Self, CredentialError> {
+        let issuer = Issuer::new(params(), KeyPair::from_pem(key)?);
         Ok(Self { certificate: certificate.to_owned(), key: key.to_owned(), issuer })
     }
 
@@ -68,14 +66,14 @@ impl Authority {
 
     /// Issues a certificate with the common name `name`, valid for the host names or addresses in `names`. For a
     /// client, `names` may be empty.
-    pub fn issue(&self, name: &str, names: &[String]) -> Result<IssuedCertificate, AuthorityError> {
+    pub fn issue(&self, name: &str, names: &[String]) -> Result<IssuedCertificate, CredentialError> {
         if let Some(wrong) = names.iter().find(|name| !is_host(name)) {
             let hint =
                 if wrong.contains('*') { "; a wildcard is `*.` before two labels or more" } else { "" };
-            return Err(AuthorityError(format!("{wrong:?} is neither a host name nor an address{hint}")));
+            return Err(CredentialError(format!("{wrong:?} is neither a host name nor an address{hint}")));
         }
-        let key = KeyPair::generate().map_err(authority_error)?;
-        let mut params = CertificateParams::new(names.to_vec()).map_err(authority_error)?;
+        let key = KeyPair::generate()?;
+        let mut params = CertificateParams::new(names.to_vec())?;
         // The organization lets `owner_of` tell these certificates from those of earlier releases, whose
         // common name identifies no user.
         params.distinguished_name.push(DnType::OrganizationName, ORGANIZATION);
@@ -85,16 +83,16 @@ impl Authority {
             vec![ExtendedKeyUsagePurpose::ServerAuth, ExtendedKeyUsagePurpose::ClientAuth];
         // RFC 5280 §4.2.1.1 requires this extension, and strict verifiers check it.
         params.use_authority_key_identifier_extension = true;
-        let certificate = params.signed_by(&key, &self.issuer).map_err(authority_error)?;
+        let certificate = params.signed_by(&key, &self.issuer)?;
         self.verify_issued(certificate.der())?;
         Ok(IssuedCertificate { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 
     /// Checks that an issued certificate can be verified: the caller may have mixed up the files of two
     /// authorities.
-    fn verify_issued(&self, certificate: &CertificateDer<'_>) -> Result<(), AuthorityError> {
+    fn verify_issued(&self, certificate: &CertificateDer<'_>) -> Result<(), CredentialError> {
         let unrelated = |why: &dyn std::fmt::Display| {
-            AuthorityError(format!("the authority's certificate and key do not belong together: {why}"))
+            CredentialError(format!("the authority's certificate and key do not belong together: {why}"))
         };
         let root = CertificateDer::from_pem_slice(self.certificate.as_bytes());
         let mut roots = RootCertStore::empty();
@@ -118,29 +116,11 @@ fn is_host(name: &str) -> bool {
 
 /// Returns the parameters of the authority's certificate. They are always the same, so that an authority can
 /// be restored from its key.
-fn params() -> Result<CertificateParams, AuthorityError> {
-    let mut params = CertificateParams::new(Vec::new()).map_err(authority_error)?;
+fn params() -> CertificateParams {
+    let mut params = CertificateParams::default();
     params.distinguished_name.push(DnType::CommonName, AUTHORITY);
     // A path length of 0: this authority signs no other authorities.
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::DigitalSignature];
-    Ok(params)
-}
-
-#[expect(clippy::needless_pass_by_value, reason = "what map_err hands over")]
-fn authority_error(error: rcgen::Error) -> AuthorityError {
-    AuthorityError(error.to_string())
-}
-
-/// Leaves out the key, so that it does not get into logs.
-impl std::fmt::Debug for IssuedCertificate {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Issued").finish_non_exhaustive()
-    }
-}
-
-impl std::fmt::Debug for Authority {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Authority").finish_non_exhaustive()
-    }
+    params
 }

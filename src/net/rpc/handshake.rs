@@ -189,7 +189,7 @@ const MAGIC: &[u8; 8] = b"coterie\x01";
 /// The first bytes that a TLS server sends in reply to a client without TLS: the record type of an alert, and the first
 /// byte of the version, which is always 3 (RFC 8446, section 5.1).
 const TLS_ALERT: &[u8] = &[21, 3];
-/// The greatest length of a part of a handshake, in bytes.
+/// The greatest length of a part of a handshake (a hello or a verdict), in bytes.
 const PART_MAX: usize = 256 << 10;
 /// The version of the encoding of the parts. Later builds may only append fields to a part.
 const ENCODING: u16 = 1;
@@ -238,10 +238,18 @@ struct HandshakeVerdict {
     refusal: Option<HandshakeRefusal>,
 }
 
+/// A stream of bytes in both directions.
+pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
+
 /// A connection on which a handshake can be made.
-pub trait Channel: AsyncRead + AsyncWrite + Unpin {
-    /// Returns the channel binding that the proofs must cover, if nothing else authenticates this
-    /// connection's encryption.
+pub trait Channel {
+    /// Returns the stream to read from and write to.
+    fn io(&mut self) -> &mut dyn ByteStream;
+
+    /// Returns the channel binding: a value that identifies the TLS session, and that the proofs must cover.
+    /// Returns `None` if there is no TLS, or if certificates authenticate the session.
     fn binding(&self) -> io::Result<Option<[u8; 32]>>;
 
     /// Returns a checksum of the connection's two addresses. Both ends of one TCP connection compute the same value.
@@ -259,15 +267,15 @@ pub async fn dial_in<S: Channel>(
 ) -> Result<Agreement, HandshakeError> {
     let handshake = async {
         let route = stream.route();
-        let mut ours = WireHello::new(hello, version, secret, route)?;
+        let mut ours = WireHello::new(hello.clone(), version, secret, route)?;
         if let Some(user) = secret.and_then(Secret::user) {
             // The accepting end derives the named secret from this name. The proof covers the hello, so the
             // name cannot be changed on the way.
             ours.hello.name = format!("{USER}{user}");
         }
         let ours = ours.to_bytes();
-        send(stream, &ours).await?;
-        let theirs = receive(stream).await?;
+        send(stream.io(), &ours).await?;
+        let theirs = receive(stream.io()).await?;
         let opening: WireHello = decode(theirs.clone())?;
         // Both hellos hold a fresh challenge, so a recorded proof is useless on another connection. The proofs cover
         // the raw bytes of the hellos, because these may have fields that this build does not know.
@@ -277,18 +285,18 @@ pub async fn dial_in<S: Channel>(
         // Send the proof even when this end refuses, so that the other end can also determine the reason for the
         // refusal.
         let proof = secret.map_or_else(Bytes::new, |secret| secret.prove(DIALS, said));
-        send(stream, &HandshakeVerdict { proof, refusal: refusal.clone() }.to_bytes()).await?;
+        send(stream.io(), &HandshakeVerdict { proof, refusal: refusal.clone() }.to_bytes()).await?;
         if let Some(refusal) = refusal {
             return Err(HandshakeError::Here(refusal));
         }
-        let verdict: HandshakeVerdict = decode(receive(stream).await?)?;
+        let verdict: HandshakeVerdict = decode(receive(stream.io()).await?)?;
         // The accepting end must prove the secret too, because any process could be listening on that port.
         let is_proved = secret.is_none_or(|secret| secret.verify(ACCEPTS, said, &verdict.proof));
         match verdict.refusal {
             None if is_proved => Ok(opening.agree(version, route)),
             None => Err(HandshakeError::Here(HandshakeRefusal::Secret)),
-            // `NameTaken` stops a new member, so require a proof with it. Without a channel binding, refusals
-            // never carry a proof, so there it is accepted unverified.
+            // `NameTaken` stops a new member, so this refusal needs a proof. But refusals carry a proof only on
+            // connections with a channel binding, so on other connections it is accepted unverified.
             Some(HandshakeRefusal::NameTaken { .. }) if binding.is_some() && !is_proved => {
                 Err(HandshakeError::Here(HandshakeRefusal::Secret))
             }
@@ -310,7 +318,7 @@ pub async fn accept<S: Channel>(
     judge: impl FnOnce(&Hello, u16) -> Option<HandshakeRefusal>,
 ) -> Result<Agreement, HandshakeError> {
     in_time(timeout, async {
-        let theirs = receive(stream).await?;
+        let theirs = receive(stream.io()).await?;
         let opening: WireHello = decode(theirs.clone())?;
         // A client with a named secret proves that it knows that secret. This end derives the named secret from the
         // cluster's secret.
@@ -323,11 +331,11 @@ pub async fn accept<S: Channel>(
         // wrong secret does learn them, because its proof arrives only later.
         let shown = if hello_refusal.is_some() { hello.anonymous() } else { hello.clone() };
         let route = stream.route();
-        let ours = WireHello::new(&shown, version, secret, route)?.to_bytes();
-        send(stream, &ours).await?;
+        let ours = WireHello::new(shown, version, secret, route)?.to_bytes();
+        send(stream.io(), &ours).await?;
         let binding = stream.binding()?;
         let said = &transcript(&theirs, &ours, binding.as_ref());
-        let their_verdict: HandshakeVerdict = decode(receive(stream).await?)?;
+        let their_verdict: HandshakeVerdict = decode(receive(stream.io()).await?)?;
         let proved = accepted.iter().find(|secret| secret.verify(DIALS, said, &their_verdict.proof));
         let unproved = secret.filter(|_| proved.is_none());
         // Call `judge` last, so that only an end that knows the secret learns its verdict, such as `NameTaken`.
@@ -341,7 +349,7 @@ pub async fn accept<S: Channel>(
             Some(secret) if refusal.is_none() || binding.is_some() => secret.prove(ACCEPTS, said),
             _ => Bytes::new(),
         };
-        send(stream, &HandshakeVerdict { proof, refusal: refusal.clone() }.to_bytes()).await?;
+        send(stream.io(), &HandshakeVerdict { proof, refusal: refusal.clone() }.to_bytes()).await?;
         match (refusal, their_verdict.refusal) {
             (Some(refusal), _) => Err(HandshakeError::Here(refusal)),
             (None, Some(refusal)) => Err(HandshakeError::ByPeer(refusal)),
@@ -358,18 +366,13 @@ fn transcript<'a>(dialling: &'a [u8], accepting: &'a [u8], binding: Option<&'a [
 }
 
 impl WireHello {
-    fn new(
-        hello: &Hello,
-        version: u16,
-        secret: Option<&Secret>,
-        route: Option<u32>,
-    ) -> Result<Self, HandshakeError> {
+    fn new(hello: Hello, version: u16, secret: Option<&Secret>, route: Option<u32>) -> io::Result<Self> {
         Ok(Self {
             version_min: VERSION_MIN,
             version_max: version,
             proves: secret.is_some(),
             challenge: Bytes::copy_from_slice(&random_bytes::<CHALLENGE>()?),
-            hello: hello.clone(),
+            hello,
             reads_parts: LaterField(true),
             reads_large_replies: LaterField(true),
             can_witness: LaterField(true),
@@ -391,12 +394,11 @@ impl WireHello {
     }
 
     fn agree(self, version: u16, route: Option<u32>) -> Agreement {
-        let (reads_parts, reads_large_replies) = (self.reads_parts.0, self.reads_large_replies.0);
         Agreement {
             hello: self.hello,
             version: version.min(self.version_max),
-            reads_parts,
-            reads_large_replies,
+            reads_parts: self.reads_parts.0,
+            reads_large_replies: self.reads_large_replies.0,
             can_witness: self.can_witness.0,
             is_direct: route.is_some() && route == self.route.0,
         }
@@ -423,19 +425,14 @@ async fn in_time<T>(
     tokio::time::timeout(timeout, handshake).await.unwrap_or(Err(HandshakeError::TooSlow))
 }
 
-async fn send(stream: &mut (impl AsyncWrite + Unpin), part: &[u8]) -> Result<(), HandshakeError> {
-    let mut bytes = Vec::with_capacity(MAGIC.len() + 8 + part.len());
-    bytes.extend_from_slice(MAGIC);
-    (part.len() as u32).encode(&mut bytes);
-    crc32c::crc32c(part).encode(&mut bytes);
-    bytes.extend_from_slice(part);
-    stream.write_all(&bytes).await?;
+async fn send(stream: &mut dyn ByteStream, part: &[u8]) -> io::Result<()> {
+    let (length, checksum) = ((part.len() as u32).to_le_bytes(), crc32c::crc32c(part).to_le_bytes());
+    stream.write_all(&[MAGIC.as_slice(), &length, &checksum, part].concat()).await?;
     // Flush, because TLS may hold the bytes in its buffer while the other end waits for them.
-    stream.flush().await?;
-    Ok(())
+    stream.flush().await
 }
 
-async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, HandshakeError> {
+async fn receive(stream: &mut dyn ByteStream) -> Result<Bytes, HandshakeError> {
     // Stops at the first byte that differs, because the answer of another protocol may be shorter than the
     // magic bytes.
     let mut magic = [0; MAGIC.len()];
@@ -446,12 +443,10 @@ async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, Handsha
             more => read += more,
         }
     }
-    if magic != *MAGIC {
-        return Err(if magic.starts_with(TLS_ALERT) {
-            HandshakeError::Encrypted
-        } else {
-            HandshakeError::Garbage("its handshake has an unknown beginning")
-        });
+    if magic.starts_with(TLS_ALERT) {
+        return Err(HandshakeError::Encrypted);
+    } else if magic != *MAGIC {
+        return Err(HandshakeError::Garbage("its handshake has an unknown beginning"));
     }
     let (length, checksum) = (stream.read_u32_le().await? as usize, stream.read_u32_le().await?);
     // The other end is not authenticated yet, so limit how much memory it can make this end allocate.
@@ -472,8 +467,8 @@ async fn receive(stream: &mut (impl AsyncRead + Unpin)) -> Result<Bytes, Handsha
 
 /// Decodes a part, and ignores fields that a later build has appended.
 fn decode<T: Decode>(part: Bytes) -> Result<T, HandshakeError> {
-    let decoded: Result<T, Malformed> = T::decode(&mut WireReader::new(part, ENCODING));
-    decoded.map_err(|malformed| HandshakeError::Garbage(malformed.what))
+    T::decode(&mut WireReader::new(part, ENCODING))
+        .map_err(|malformed| HandshakeError::Garbage(malformed.what))
 }
 
 #[cfg(test)]
@@ -484,6 +479,10 @@ mod tests {
     use super::*;
 
     impl Channel for DuplexStream {
+        fn io(&mut self) -> &mut dyn ByteStream {
+            self
+        }
+
         fn binding(&self) -> io::Result<Option<[u8; 32]>> {
             Ok(None)
         }
@@ -515,58 +514,44 @@ mod tests {
         }
     }
 
-    /// The results of a handshake at the dialling and at the accepting end.
-    fn meet(
-        one: &Hello,
-        two: &Hello,
-        secrets: (Option<&str>, Option<&str>),
-        judge: impl FnOnce(&Hello, u16) -> Option<HandshakeRefusal>,
-    ) -> (Result<Agreement, HandshakeError>, Result<Agreement, HandshakeError>) {
-        meet_in((VERSION, VERSION), one, two, secrets, judge)
+    type Outcome = Result<Agreement, HandshakeError>;
+
+    /// Returns the results of a handshake at the dialling end, which sends `dialler`, and at the accepting end "b".
+    async fn meet(
+        dialler: &Hello,
+        versions: [u16; 2],
+        secrets: [Option<&str>; 2],
+        refusal: Option<HandshakeRefusal>,
+    ) -> [Outcome; 2] {
+        let [dials, accepts] = secrets.map(|words| Some(Secret::new(words?.as_bytes())));
+        let ((mut left, mut right), acceptor) = (duplex(1 << 16), hello("b"));
+        let dialling = dial_in(&mut left, dialler, versions[0], dials.as_ref());
+        let accepting =
+            accept(HANDSHAKE_TIMEOUT, &mut right, &acceptor, versions[1], accepts.as_ref(), |_, _| refusal);
+        tokio::join!(dialling, accepting).into()
     }
 
-    fn meet_in(
-        versions: (u16, u16),
-        one: &Hello,
-        two: &Hello,
-        secrets: (Option<&str>, Option<&str>),
-        judge: impl FnOnce(&Hello, u16) -> Option<HandshakeRefusal>,
-    ) -> (Result<Agreement, HandshakeError>, Result<Agreement, HandshakeError>) {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-        let secret = |words: Option<&str>| words.map(|words| Secret::new(words.as_bytes()));
-        let (dials, accepts) = (secret(secrets.0), secret(secrets.1));
-        let (mut left, mut right) = duplex(1 << 16);
-        runtime.expect("a runtime").block_on(async {
-            tokio::join!(
-                dial_in(&mut left, one, versions.0, dials.as_ref()),
-                accept(HANDSHAKE_TIMEOUT, &mut right, two, versions.1, accepts.as_ref(), judge)
-            )
-        })
-    }
-
-    fn why(outcome: Result<Agreement, HandshakeError>) -> String {
+    fn why(outcome: Outcome) -> String {
         outcome.expect_err("a refusal").to_string()
     }
 
-    #[test]
-    fn ends_with_the_same_cluster_and_secret_exchange_hellos() {
+    #[tokio::test]
+    async fn ends_with_the_same_cluster_and_secret_exchange_hellos() {
         for secret in [None, Some("a secret")] {
-            let (dialled, accepted) = meet(&hello("a"), &hello("b"), (secret, secret), |_, _| None);
+            let [dialled, accepted] = meet(&hello("a"), [VERSION; 2], [secret; 2], None).await;
             assert_eq!(dialled.expect("welcome"), agreement("b"));
             assert_eq!(accepted.expect("welcome"), agreement("a"));
         }
     }
 
-    #[test]
-    fn both_ends_speak_the_newest_version_that_both_know() {
-        let (dials, accepts) = (VERSION + 3, VERSION + 1);
-        for versions in [(dials, accepts), (accepts, dials)] {
-            let (dialled, accepted) = meet_in(versions, &hello("a"), &hello("b"), (None, None), |_, _| None);
-            assert_eq!(dialled.expect("welcome").version, accepts);
-            assert_eq!(accepted.expect("welcome").version, accepts);
+    #[tokio::test]
+    async fn both_ends_speak_the_newest_version_that_both_know() {
+        let (newer, older) = (VERSION + 3, VERSION + 1);
+        for versions in [[newer, older], [older, newer]] {
+            let outcomes = meet(&hello("a"), versions, [None; 2], None).await;
+            assert_eq!(outcomes.map(|outcome| outcome.expect("welcome").version), [older; 2]);
         }
-        let (dialled, accepted) =
-            meet_in((VERSION_MIN - 1, VERSION), &hello("a"), &hello("b"), (None, None), |_, _| None);
+        let [dialled, accepted] = meet(&hello("a"), [VERSION_MIN - 1, VERSION], [None; 2], None).await;
         let complaint = format!(
             "this end refused the connection: the refusing end knows the protocol versions {VERSION_MIN} to {VERSION}"
         );
@@ -574,68 +559,55 @@ mod tests {
         assert!(dialled.is_err());
     }
 
-    #[test]
-    fn both_ends_learn_the_reason_for_a_refusal() {
+    #[tokio::test]
+    async fn both_ends_learn_the_reason_for_a_refusal() {
         let other = Hello { cluster: "theirs".to_owned(), ..hello("a") };
-        let (dialled, accepted) = meet(&other, &hello("b"), (None, None), |_, _| None);
+        let reasons = meet(&other, [VERSION; 2], [None; 2], None).await.map(why);
         assert_eq!(
-            why(dialled),
-            "this end refused the connection: the two ends belong to different clusters"
+            reasons,
+            ["this end refused the connection: the two ends belong to different clusters"; 2]
         );
-        assert_eq!(
-            why(accepted),
-            "this end refused the connection: the two ends belong to different clusters"
-        );
-        let (dialled, accepted) = meet(&hello("a"), &hello("b"), (Some("wrong"), Some("right")), |_, _| None);
-        assert_eq!(
-            why(dialled),
-            format!("the other end refused the connection: {}", HandshakeRefusal::Secret)
-        );
-        assert_eq!(why(accepted), format!("this end refused the connection: {}", HandshakeRefusal::Secret));
-        let taken =
-            |_: &Hello, _: u16| Some(HandshakeRefusal::NameTaken { name: "a".to_owned(), id: NodeId(7) });
-        let (dialled, _) = meet(&hello("a"), &hello("b"), (Some("right"), Some("right")), taken);
+        let reasons = meet(&hello("a"), [VERSION; 2], [Some("wrong"), Some("right")], None).await.map(why);
+        let refused = |end| format!("{end} refused the connection: {}", HandshakeRefusal::Secret);
+        assert_eq!(reasons, ["the other end", "this end"].map(refused));
+        let taken = HandshakeRefusal::NameTaken { name: "a".to_owned(), id: NodeId(7) };
+        let [dialled, _] = meet(&hello("a"), [VERSION; 2], [Some("right"); 2], Some(taken)).await;
         assert_eq!(
             why(dialled),
             "the other end refused the connection: another member, with id 7, has the name a already"
         );
     }
 
-    #[test]
-    fn an_end_without_a_secret_does_not_learn_the_members() {
-        let (dialled, accepted) = meet(&hello("a"), &hello("b"), (None, Some("right")), |_, _| None);
-        assert_eq!(why(dialled), format!("this end refused the connection: {}", HandshakeRefusal::Secret));
-        assert_eq!(why(accepted), format!("this end refused the connection: {}", HandshakeRefusal::Secret));
+    #[tokio::test]
+    async fn an_end_without_a_secret_does_not_learn_the_members() {
+        let reasons = meet(&hello("a"), [VERSION; 2], [None, Some("right")], None).await.map(why);
+        let expected = format!("this end refused the connection: {}", HandshakeRefusal::Secret);
+        assert_eq!(reasons, [expected.as_str(); 2]);
         assert!(hello("b").anonymous().members.is_empty());
     }
 
-    #[test]
-    fn garbage_a_lie_about_a_length_and_silence_are_refused() {
-        let outcome = |said: &'static [u8], ends: bool| {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();
-            runtime.expect("a runtime").block_on(async {
-                let (mut left, mut right) = duplex(1 << 16);
-                left.write_all(said).await.expect("room");
-                if ends {
-                    left.shutdown().await.expect("an end");
-                }
-                accept(Duration::from_millis(20), &mut right, &hello("b"), VERSION, None, |_, _| None).await
-            })
+    #[tokio::test]
+    async fn garbage_a_lie_about_a_length_and_silence_are_refused() {
+        use HandshakeError::{Garbage, Network, TooSlow};
+        let outcome = async |said: &[u8], ends: bool| {
+            let (mut left, mut right) = duplex(1 << 16);
+            left.write_all(said).await.expect("room");
+            if ends {
+                left.shutdown().await.expect("an end");
+            }
+            accept(Duration::from_millis(20), &mut right, &hello("b"), VERSION, None, |_, _| None).await
         };
-        assert!(matches!(outcome(b"GET / HTTP/1.1\r\n\r\n", false), Err(HandshakeError::Garbage(_))));
-        assert!(matches!(
-            outcome(b"coterie\x01\xff\xff\xff\xff\0\0\0\0", false),
-            Err(HandshakeError::Garbage(_))
-        ));
-        assert!(matches!(outcome(b"coterie\x01\x01\0\0\0\0\0\0\0x", false), Err(HandshakeError::Garbage(_))));
-        assert!(matches!(outcome(b"coterie\x01\x09\0\0\0\0\0\0\0x", true), Err(HandshakeError::Network(_))));
-        assert!(matches!(outcome(b"coterie\x01\x09\0\0\0", false), Err(HandshakeError::TooSlow)));
-        assert!(matches!(outcome(b"", false), Err(HandshakeError::TooSlow)));
+        assert!(matches!(outcome(b"GET / HTTP/1.1\r\n\r\n", false).await, Err(Garbage(_))));
+        assert!(matches!(outcome(b"coterie\x01\xff\xff\xff\xff\0\0\0\0", false).await, Err(Garbage(_))));
+        assert!(matches!(outcome(b"coterie\x01\x01\0\0\0\0\0\0\0x", false).await, Err(Garbage(_))));
+        assert!(matches!(outcome(b"coterie\x01\x09\0\0\0\0\0\0\0x", true).await, Err(Network(_))));
+        assert!(matches!(outcome(b"coterie\x01\x09\0\0\0", false).await, Err(TooSlow)));
+        assert!(matches!(outcome(b"", false).await, Err(TooSlow)));
     }
 
     #[test]
     fn ends_of_earlier_releases_say_nothing_about_parts_and_get_none() {
-        let mut sent = WireHello::new(&hello("a"), VERSION, None, Some(7)).expect("random bytes").to_bytes();
+        let mut sent = WireHello::new(hello("a"), VERSION, None, Some(7)).expect("random bytes").to_bytes();
         let read = |part| decode::<WireHello>(part).expect("a hello").agree(VERSION, Some(7));
         assert!(read(sent.clone()).is_direct);
         sent.truncate(sent.len() - 5);

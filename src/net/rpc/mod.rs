@@ -32,22 +32,28 @@ mod tls;
 
 use std::time::Duration;
 
-pub use authority::{Authority, AuthorityError, IssuedCertificate};
+pub use authority::{Authority, IssuedCertificate};
 use coterie_core::base::wire::{Encode, frame};
 pub use counters::{Counters, Statistics};
 pub use handshake::{
-    Agreement, Channel, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, KnownMember, accept,
-    dial_in,
+    Agreement, ByteStream, Channel, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, KnownMember,
+    accept, dial_in,
 };
 pub use names::{CertificateOwner, CertificateSummary, PresentedCertificate};
 pub use outgoing::{OutgoingBytes, Priority};
 pub use protection::Protection;
-pub use secret::{Secret, SecretFileError, random_bytes};
+pub(crate) use secret::hexadecimal;
+pub use secret::{Secret, random_bytes};
 pub use secret_tls::SecretTls;
 pub use stream::{FrameReader, NetworkStream, Receiving, Sending, StreamEnd, connect, prepare};
-pub use tls::{Pem, Tls, TlsError};
+pub use tls::{Pem, Tls};
 
 pub use crate::descriptors::{MarkedDescriptor, OwnedSocket, forks};
+
+/// Why a secret, a certificate or a key cannot be read, created or used.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{0}")]
+pub struct CredentialError(String);
 
 /// The greatest payload of a frame from a peer, in bytes. It may hold a batch of log entries, or of messages
 /// about forwarded commands.
@@ -77,7 +83,7 @@ pub const INITIAL_QUOTA: u8 = 5;
 
 /// The interval at which the end that has dialled sends a ping.
 pub const PING_EVERY: Duration = Duration::from_secs(5);
-/// The interval of the pings of an end that receives a large frame.
+/// The interval at which the receiver of a large frame sends a ping.
 pub const PROGRESS_EVERY: Duration = Duration::from_millis(50);
 /// The time without any received byte after which a connection counts as lost.
 pub const SILENCE_MAX: Duration = Duration::from_secs(20);

@@ -4,6 +4,7 @@
 //! client whose certificate has no common name has the empty user name. Its permissions and leases are stored
 //! under that name, so deriving a name from the alternative names would make it lose them.
 
+use rustls::client::verify_server_name;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
@@ -56,11 +57,8 @@ impl PresentedCertificate {
 
     /// Returns whether a server at `host:port` may use this certificate.
     pub fn is_valid_at(&self, address: &str) -> bool {
-        let parsed =
-            ParsedCertificate::try_from(&self.leaf).ok().zip(ServerName::try_from(host_of(address)).ok());
-        parsed.is_some_and(|(certificate, host)| {
-            rustls::client::verify_server_name(&certificate, &host).is_ok()
-        })
+        let Ok(host) = ServerName::try_from(host_of(address)) else { return false };
+        ParsedCertificate::try_from(&self.leaf).and_then(|leaf| verify_server_name(&leaf, &host)).is_ok()
     }
 }
 
@@ -145,8 +143,8 @@ pub(super) fn parse_list(der: &[u8]) -> Option<CertificateRevocationList<'_>> {
 }
 
 /// Returns a distinguished name without its DER tag and length, which is how rustls stores the names of
-/// authorities. Returns `None` if a component of the name is malformed: the parser silently drops everything
-/// from there on, and the truncated name could be someone else's.
+/// authorities. Returns `None` if a component of the name is malformed. The parser silently drops that component
+/// and all later ones, and the truncated name could be someone else's.
 pub(super) fn encoded<'a>(name: &X509Name<'a>) -> Option<&'a [u8]> {
     Any::from_der(name.as_raw()).ok().map(|(_, sequence)| sequence.data)
 }

@@ -25,7 +25,7 @@ pub enum Priority {
 }
 
 /// A bounded queue of bytes to send.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct OutgoingBytes {
     queue: Mutex<OutgoingQueue>,
     wakeup: Notify,
@@ -56,45 +56,42 @@ impl OutgoingBytes {
     /// Returns an empty queue. It accepts messages until it holds more than `bytes_max` bytes, so the last
     /// message may exceed the bound.
     pub fn new(bytes_max: usize) -> Self {
-        Self { queue: Mutex::default(), wakeup: Notify::new(), bytes_max }
+        Self { bytes_max, ..Self::default() }
     }
 
     /// Appends the output of `write`, unless the queue is full or closed. Returns whether it was appended.
     pub fn push(&self, priority: Priority, write: impl FnOnce(&mut Vec<u8>)) -> bool {
-        let mut queue = locked(&self.queue);
-        if queue.closed || queue.len() > self.bytes_max {
-            return false;
-        }
-        match priority {
-            Priority::Urgent => write(&mut queue.urgent),
-            Priority::Bulk => {
-                let OutgoingQueue { bulk, bulk_bytes, spare, .. } = &mut *queue;
-                // Small messages share a block, so that one system call sends them all.
-                if bulk.back().is_none_or(|block| block.len() >= BLOCK_BYTES || !block.tail.is_empty()) {
-                    bulk.push_back(BulkBlock { bytes: std::mem::take(spare), tail: Bytes::new() });
-                }
-                if let Some(block) = bulk.back_mut() {
-                    let before = block.len();
-                    write(&mut block.bytes);
-                    *bulk_bytes += block.len() - before;
-                }
+        self.enqueue(|OutgoingQueue { urgent, bulk, bulk_bytes, spare, .. }| {
+            if priority == Priority::Urgent {
+                return write(urgent);
             }
-        }
-        drop(queue);
-        self.wakeup.notify_one();
-        true
+            // Small messages share a block, so that one system call sends them all.
+            if bulk.back().is_none_or(|block| block.len() >= BLOCK_BYTES || !block.tail.is_empty()) {
+                bulk.push_back(BulkBlock { bytes: std::mem::take(spare), tail: Bytes::new() });
+            }
+            if let Some(block) = bulk.back_mut() {
+                let before = block.len();
+                write(&mut block.bytes);
+                *bulk_bytes += block.len() - before;
+            }
+        })
     }
 
     /// Like [`OutgoingBytes::push`], for a bulk message. `tail` is not copied, because other queues may hold
     /// the same bytes.
     pub fn push_shared(&self, head: Vec<u8>, tail: Bytes) -> bool {
+        self.enqueue(|queue| {
+            queue.bulk_bytes += head.len() + tail.len();
+            queue.bulk.push_back(BulkBlock { bytes: head, tail });
+        })
+    }
+
+    fn enqueue(&self, add: impl FnOnce(&mut OutgoingQueue)) -> bool {
         let mut queue = locked(&self.queue);
-        if queue.closed || queue.len() > self.bytes_max {
+        if queue.closed || queue.urgent.len() + queue.bulk_bytes > self.bytes_max {
             return false;
         }
-        let block = BulkBlock { bytes: head, tail };
-        queue.bulk_bytes += block.len();
-        queue.bulk.push_back(block);
+        add(&mut queue);
         drop(queue);
         self.wakeup.notify_one();
         true
@@ -103,7 +100,7 @@ impl OutgoingBytes {
     /// Returns the number of queued bytes.
     pub fn bytes(&self) -> usize {
         let queue = locked(&self.queue);
-        queue.len() + queue.large_bytes
+        queue.urgent.len() + queue.bulk_bytes + queue.large_bytes
     }
 
     /// Closes the queue: the queued bytes are still sent, and then the connection ends.
@@ -156,15 +153,15 @@ impl OutgoingBytes {
     fn take(&self, into: &mut Vec<u8>, parts: Option<u16>, large: &mut LargeBlock) -> bool {
         let mut queue = locked(&self.queue);
         std::mem::swap(&mut queue.urgent, into);
-        // Take no bulk block while many urgent bytes are queued, or while `large` is still being sent in
-        // parts. The second condition keeps bulk messages in order.
+        // Add no bulk block if there are many urgent bytes to send. Also wait until all parts of `large` are sent,
+        // so that bulk messages keep their order.
         if into.len() < BLOCK_BYTES
             && large.is_sent()
             && let Some(mut block) = queue.bulk.pop_front()
         {
             queue.bulk_bytes -= block.len();
-            // A block takes no more messages once it reaches `BLOCK_BYTES`, so it gets this long only if it holds a
-            // message larger than `PART_BYTES`.
+            // No message is added to a block that has reached `BLOCK_BYTES`. So a block is this long only if its
+            // last message is larger than `PART_BYTES`.
             if parts.is_some() && block.len() >= BLOCK_BYTES + PART_BYTES {
                 *large = LargeBlock { block, sent: 0 };
             } else {
@@ -221,25 +218,17 @@ impl LargeBlock {
 
     /// Appends the next part to `into`, as a frame.
     fn write_part(&mut self, version: u16, into: &mut Vec<u8>) {
-        let end = self.block.len().min(self.sent + PART_BYTES);
         let BulkBlock { bytes, tail } = &self.block;
+        let (split, end) = (bytes.len(), self.block.len().min(self.sent + PART_BYTES));
         frame::write_in(version, PART, 0, into, |payload| {
-            payload.extend_from_slice(&bytes[self.sent.min(bytes.len())..end.min(bytes.len())]);
-            payload.extend_from_slice(
-                &tail[self.sent.saturating_sub(bytes.len())..end.saturating_sub(bytes.len())],
-            );
+            payload.extend_from_slice(&bytes[self.sent.min(split)..end.min(split)]);
+            payload.extend_from_slice(&tail[self.sent.saturating_sub(split)..end.saturating_sub(split)]);
         });
         self.sent = end;
         if self.is_sent() {
             // Frees the block at once, because it may be large.
             *self = Self::default();
         }
-    }
-}
-
-impl OutgoingQueue {
-    const fn len(&self) -> usize {
-        self.urgent.len() + self.bulk_bytes
     }
 }
 

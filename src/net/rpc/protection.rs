@@ -58,7 +58,7 @@ impl<'a> Protection<'a> {
         dial: impl Fn(Self, Option<Secret>) -> F,
     ) -> Result<T, HandshakeError> {
         match (self.with_each_secret(&dial).await, fallback) {
-            (Err(first), Some(fallback)) if self.may_be_unknown(&first) => {
+            (Err(first), Some(fallback)) if self.may_be_unsupported(&first) => {
                 match fallback.with_each_secret(&dial).await {
                     // The member does not offer the fallback either, or the fallback needs the certificate that was
                     // just refused. Return the first error, which is more informative.
@@ -92,7 +92,7 @@ impl<'a> Protection<'a> {
     }
 
     /// Returns whether this error can mean that the other end does not offer this protection.
-    fn may_be_unknown(self, error: &HandshakeError) -> bool {
+    fn may_be_unsupported(self, error: &HandshakeError) -> bool {
         match (self, error) {
             (Self::Plain(_), HandshakeError::Encrypted) => true,
             (Self::Certificates(..), HandshakeError::Network(error)) => {

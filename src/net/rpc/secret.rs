@@ -11,7 +11,7 @@ use bytes::Bytes;
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
 
-use super::ConnectionParty;
+use super::{ConnectionParty, CredentialError};
 use crate::system::locked;
 
 /// The secret that the members and clients of a cluster share, or one user's named secret, which members
@@ -25,11 +25,6 @@ pub struct Secret {
     /// The path of the secret's file, which is read again for each connection, and the last valid secret read from it.
     file: Option<Arc<(PathBuf, Mutex<Self>)>>,
 }
-
-/// Why the file of a secret cannot be used.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct SecretFileError(String);
 
 /// The marker before each further secret in a file. A line break alone would not do: a secret may have
 /// several lines.
@@ -56,7 +51,7 @@ impl Secret {
     pub const BYTES_MIN: usize = 16;
 
     /// Reads a file with a secret, and perhaps further lines `also-accept: SECRET`.
-    pub fn from_file(path: &Path) -> Result<Self, SecretFileError> {
+    pub fn from_file(path: &Path) -> Result<Self, CredentialError> {
         let secret = Self::read(path)?;
         // Keep the path for reloading only if it is a regular file, because a pipe can be read only once.
         // Make it absolute, because the working directory may change.
@@ -65,15 +60,13 @@ impl Secret {
     }
 
     /// Reads the secret's file again, if it has one. After an error the earlier secret stays in use.
-    pub fn reload(&self, party: ConnectionParty) -> Result<(), SecretFileError> {
+    pub fn reload(&self, party: ConnectionParty) -> Result<(), CredentialError> {
         let Some((path, latest)) = self.file.as_deref() else { return Ok(()) };
         let secret = Self::read(path)?;
         // A member must not use a named secret, because that secret's user could then act as a member.
         if party == ConnectionParty::Peer && secret.user.is_some() {
-            return Err(SecretFileError(format!(
-                "{} has a named secret; members need the cluster's own",
-                path.display()
-            )));
+            let why = "has a named secret; members need the cluster's own";
+            return Err(CredentialError(format!("{} {why}", path.display())));
         }
         *locked(latest) = secret;
         Ok(())
@@ -87,8 +80,8 @@ impl Secret {
         std::iter::once(first).chain(others).collect()
     }
 
-    fn read(path: &Path) -> Result<Self, SecretFileError> {
-        let file_error = |why: &dyn fmt::Display| SecretFileError(format!("{}: {why}", path.display()));
+    fn read(path: &Path) -> Result<Self, CredentialError> {
+        let file_error = |why: &dyn fmt::Display| CredentialError(format!("{}: {why}", path.display()));
         let contents = fs::read(path).map_err(|error| file_error(&error))?;
         if contents.trim_ascii_start().starts_with(&ALSO[1..]) {
             return Err(file_error(&"the secret to use must come before `also-accept:`"));
@@ -129,9 +122,7 @@ impl Secret {
 
     /// Returns the text of a user's named secret.
     pub fn named(&self, user: &str) -> String {
-        let proof = self.prove("coterie: user", &[user.as_bytes()]);
-        let digits: Vec<String> = proof.iter().map(|byte| format!("{byte:02x}")).collect();
-        format!("{USER}{user}:{}", digits.concat())
+        format!("{USER}{user}:{}", hexadecimal(&self.prove("coterie: user", &[user.as_bytes()])))
     }
 
     /// Returns the proof that this end knows the secret: a message authentication code over the handshake so far.
@@ -156,6 +147,10 @@ fn message(part: &str, transcript: &[&[u8]]) -> Vec<u8> {
         message.extend_from_slice(piece);
     }
     message
+}
+
+pub(crate) fn hexadecimal(bytes: &[u8]) -> String {
+    bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
 }
 
 /// Returns random bytes from the operating system, which are fit for secrets.

@@ -20,7 +20,7 @@ use rustls::{ClientConfig, DigitallySignedStruct, PeerIncompatible, ServerConfig
 use tokio::net::TcpStream;
 use tokio_rustls::{LazyConfigAcceptor, TlsConnector};
 
-use super::tls::TlsStream;
+use super::tls::{TlsStream, builder};
 use super::{HandshakeError, NetworkStream, Secret, Tls};
 
 /// The application protocol (ALPN) that distinguishes these connections from those that use certificates.
@@ -45,12 +45,9 @@ impl SecretTls {
     pub fn new(secret: Secret, is_required: bool) -> io::Result<Self> {
         let made = rcgen::generate_simple_self_signed(Vec::new()).map_err(io::Error::other)?;
         let key = PrivatePkcs8KeyDer::from(made.signing_key.serialize_der());
-        let provider = Arc::new(rustls::crypto::ring::default_provider());
-        // Before version 1.3, a relay can give two sessions the same exporter value.
-        let mut server = ServerConfig::builder_with_provider(provider)
-            .with_protocol_versions(&[&rustls::version::TLS13])
-            .and_then(|it| it.with_no_client_auth().with_single_cert(vec![made.cert.into()], key.into()))
-            .map_err(io::Error::other)?;
+        let server = builder(ServerConfig::builder_with_provider).with_no_client_auth();
+        let mut server =
+            server.with_single_cert(vec![made.cert.into()], key.into()).map_err(io::Error::other)?;
         server.alpn_protocols = vec![PROTOCOL.to_vec()];
         server.send_tls13_tickets = 0;
         Ok(Self { secret, is_required, server: Arc::new(server) })
@@ -80,14 +77,9 @@ impl SecretTls {
 
 /// Performs the TLS handshake of the end that has dialled.
 pub(super) async fn connect(stream: TcpStream) -> Result<NetworkStream, HandshakeError> {
-    let provider = Arc::new(rustls::crypto::ring::default_provider());
-    let verifier = Arc::new(AnyCertificate(provider.signature_verification_algorithms));
-    let mut client = ClientConfig::builder_with_provider(provider)
-        .with_protocol_versions(&[&rustls::version::TLS13])
-        .map_err(io::Error::other)?
-        .dangerous()
-        .with_custom_certificate_verifier(verifier)
-        .with_no_client_auth();
+    let client = builder(ClientConfig::builder_with_provider);
+    let verifier = Arc::new(AnyCertificate(client.crypto_provider().signature_verification_algorithms));
+    let mut client = client.dangerous().with_custom_certificate_verifier(verifier).with_no_client_auth();
     client.alpn_protocols = vec![PROTOCOL.to_vec()];
     client.resumption = Resumption::disabled();
     let name = ServerName::from(stream.peer_addr()?.ip());

@@ -1,19 +1,17 @@
 //! Connections, with or without TLS, and the frames that are received on them.
 
 use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::BytesMut;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::Malformed;
 use coterie_core::base::wire::frame::{self, BadFrame, Frame};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::TcpStream;
 
 use super::tls::TlsStream;
-use super::{Channel, Counters, PART, PROGRESS_EVERY, PresentedCertificate, Tls, secret_tls};
+use super::{ByteStream, Channel, Counters, PART, PROGRESS_EVERY, PresentedCertificate, Tls, secret_tls};
 
 /// A connection to another process.
 #[derive(Debug)]
@@ -99,6 +97,13 @@ impl NetworkStream {
 }
 
 impl Channel for NetworkStream {
+    fn io(&mut self) -> &mut dyn ByteStream {
+        match self {
+            Self::Plain(stream) => stream,
+            Self::Tls(stream) | Self::SecretTls(stream) => stream,
+        }
+    }
+
     fn binding(&self) -> io::Result<Option<[u8; 32]>> {
         match self {
             Self::SecretTls(stream) => secret_tls::exporter_value(stream).map(Some),
@@ -111,46 +116,6 @@ impl Channel for NetworkStream {
         let mut ends = ends.map(|end| format!("{} {}", end.ip().to_canonical(), end.port()));
         ends.sort();
         Some(crc32c::crc32c(ends.join(" ").as_bytes()))
-    }
-}
-
-impl AsyncRead for NetworkStream {
-    fn poll_read(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        buffer: &mut ReadBuf<'_>,
-    ) -> Poll<io::Result<()>> {
-        match &mut *self {
-            Self::Plain(stream) => Pin::new(stream).poll_read(context, buffer),
-            Self::Tls(stream) | Self::SecretTls(stream) => Pin::new(stream).poll_read(context, buffer),
-        }
-    }
-}
-
-impl AsyncWrite for NetworkStream {
-    fn poll_write(
-        mut self: Pin<&mut Self>,
-        context: &mut Context<'_>,
-        bytes: &[u8],
-    ) -> Poll<io::Result<usize>> {
-        match &mut *self {
-            Self::Plain(stream) => Pin::new(stream).poll_write(context, bytes),
-            Self::Tls(stream) | Self::SecretTls(stream) => Pin::new(stream).poll_write(context, bytes),
-        }
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut *self {
-            Self::Plain(stream) => Pin::new(stream).poll_flush(context),
-            Self::Tls(stream) | Self::SecretTls(stream) => Pin::new(stream).poll_flush(context),
-        }
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        match &mut *self {
-            Self::Plain(stream) => Pin::new(stream).poll_shutdown(context),
-            Self::Tls(stream) | Self::SecretTls(stream) => Pin::new(stream).poll_shutdown(context),
-        }
     }
 }
 
@@ -215,8 +180,7 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
     /// Returns a reader that accepts frames of the agreed `version` with payloads of at most `payload_max`
     /// bytes.
     pub fn new(receiving: R, payload_max: usize, version: u16) -> Self {
-        let buffer = BytesMut::with_capacity(READ_MIN);
-        let parts = BytesMut::new();
+        let (buffer, parts) = (BytesMut::with_capacity(READ_MIN), BytesMut::new());
         Self { receiving, buffer, parts, payload_max, version, reported: Instant::ZERO }
     }
 
@@ -252,8 +216,8 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
 
     /// Waits for more bytes, at most for `silence_max`.
     pub async fn fill(&mut self, silence_max: Duration, counters: &Counters) -> Result<(), StreamEnd> {
-        // Reserve more room when little is left, or reads would become tiny. The space of frames that were
-        // taken is not reclaimed, because they still refer to the buffer.
+        // Reserve more room when little is left, or reads would become tiny. The frames that `take` has returned
+        // still share the buffer's memory, so their space cannot be reused.
         if self.buffer.capacity() - self.buffer.len() < READ_MIN / 4 {
             self.buffer.reserve(READ_MIN);
         }

@@ -7,14 +7,19 @@ use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 
 use rustls::client::WebPkiServerVerifier;
-use rustls::pki_types::pem::PemObject;
+use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::{self, PemObject};
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer, ServerName};
 use rustls::server::WebPkiClientVerifier;
 use rustls::server::danger::ClientCertVerifier;
-use rustls::{AlertDescription, CertificateError, ClientConfig, InvalidMessage, RootCertStore, ServerConfig};
+use rustls::{
+    AlertDescription, CertificateError, ClientConfig, ConfigBuilder, ConfigSide, InvalidMessage,
+    RootCertStore, ServerConfig, WantsVerifier, WantsVersions,
+};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
+use super::CredentialError;
 use super::names::{self, CertificateOwner, PresentedCertificate};
 use crate::system::locked;
 
@@ -34,7 +39,7 @@ pub enum Pem {
 /// read again for each new connection, so that they can be replaced without a restart.
 #[derive(Clone)]
 pub struct Tls {
-    sources: Arc<[Pem; 3]>,
+    sources: Arc<[PemSource; 3]>,
     loaded: Arc<Mutex<LoadedTls>>,
 }
 
@@ -46,32 +51,32 @@ struct LoadedTls {
     server: Arc<ServerConfig>,
     verifier: Arc<dyn ClientCertVerifier>,
     owner: CertificateOwner,
-    allows_clients: bool,
+    /// See [`Tls::check_dialling`].
+    dialling: Result<(), CredentialError>,
     /// The number of times that the files have changed.
     generation: u64,
 }
 
-const PARTS: [&str; 3] = ["the certificate", "the key", "the authority"];
+const KEY: &str = "the key";
+const SERVER_ONLY: &str =
+    "is for servers only: issue it with the extended key usage clientAuth, which members need, too";
 const UNUSABLE_LIST: &str = "has a revocation list that cannot be used: it must be complete (no delta), of version 2, and name its next update";
 const VERSION_1: &str =
     "is of X.509 version 1: issue it with extensions, such as subjectAltName, which make it version 3";
-
-/// Why certificates cannot be used: a file cannot be read or does not contain what it should, the certificate
-/// and the key do not match, or the other end's certificate was refused.
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("{0}")]
-pub struct TlsError(String);
 
 impl Tls {
     /// Creates the configuration from this end's certificate (with the intermediate certificates up to its
     /// authority), its private key, and the authority that must have signed the certificates of the other
     /// ends.
-    pub fn new(certificate: &Pem, key: &Pem, authority: &Pem) -> Result<Self, TlsError> {
-        // Make the paths absolute, because the program may change its working directory.
-        let sources = [certificate, key, authority].map(|source| match source {
-            Pem::File(path) => Pem::File(std::path::absolute(path).unwrap_or_else(|_| path.clone())),
-            Pem::Bytes(_) => source.clone(),
-        });
+    pub fn new(certificate: &Pem, key: &Pem, authority: &Pem) -> Result<Self, CredentialError> {
+        let sources = [("the certificate", certificate), (KEY, key), ("the authority", authority)];
+        let mut sources = sources.map(|(what, pem)| PemSource { what, pem: pem.clone() });
+        for source in &mut sources {
+            // Make the path absolute, because the program may change its working directory.
+            if let Pem::File(path) = &mut source.pem {
+                *path = std::path::absolute(&path).unwrap_or_else(|_| path.clone());
+            }
+        }
         let loaded = Self::load(&sources, Self::read(&sources)?)?;
         Ok(Self { sources: Arc::new(sources), loaded: Arc::new(Mutex::new(loaded)) })
     }
@@ -87,8 +92,8 @@ impl Tls {
     }
 
     /// Returns an error if this end's certificate is for servers only, so that it cannot dial.
-    pub fn check_dialling(&self) -> Result<(), TlsError> {
-        if self.loaded().allows_clients { Ok(()) } else { Err(self.server_only()) }
+    pub fn check_dialling(&self) -> Result<(), CredentialError> {
+        self.loaded().dialling.clone()
     }
 
     /// Returns whether the revocation lists name the certificate of an open connection, or one in its chain.
@@ -99,19 +104,13 @@ impl Tls {
         matches!(verified, Err(rustls::Error::InvalidCertificate(CertificateError::Revoked)))
     }
 
-    fn server_only(&self) -> TlsError {
-        let why =
-            "is for servers only: issue it with the extended key usage clientAuth, which members need, too";
-        self.sources[0].unreadable(PARTS[0], &why)
-    }
-
     fn loaded(&self) -> MutexGuard<'_, LoadedTls> {
         locked(&self.loaded)
     }
 
     /// Loads the files if they have changed, and returns whether they have. After an error, such as a new certificate
     /// whose key is not there yet, the previously loaded files stay in use.
-    pub fn reload(&self) -> Result<bool, TlsError> {
+    pub fn reload(&self) -> Result<bool, CredentialError> {
         let contents = Self::read(&self.sources)?;
         let mut loaded = self.loaded();
         // Compare contents rather than modification times, because copying a file may preserve its time.
@@ -129,89 +128,51 @@ impl Tls {
         self.loaded().clone()
     }
 
-    fn read([certificate, key, authority]: &[Pem; 3]) -> Result<[Vec<u8>; 3], TlsError> {
-        Ok([certificate.bytes(PARTS[0])?, key.bytes(PARTS[1])?, authority.bytes(PARTS[2])?].map(separated))
+    fn read([certificate, key, authority]: &[PemSource; 3]) -> Result<[Vec<u8>; 3], CredentialError> {
+        Ok([certificate.read()?, key.read()?, authority.read()?].map(separated))
     }
 
-    fn load(sources: &[Pem; 3], contents: [Vec<u8>; 3]) -> Result<LoadedTls, TlsError> {
-        (0..3).try_for_each(|part| sources[part].check_encoding(PARTS[part], &contents[part]))?;
+    fn load(sources: &[PemSource; 3], contents: [Vec<u8>; 3]) -> Result<LoadedTls, CredentialError> {
+        sources.iter().zip(&contents).try_for_each(|(source, bytes)| source.check_encoding(bytes))?;
         let [certificate, key, authority] = sources;
-        let chain = certificate.certificates(PARTS[0], &contents[0])?;
+        let chain = certificate.certificates(&contents[0])?;
         if names::is_version_1(&chain[0]) {
-            return Err(certificate.unreadable(PARTS[0], &VERSION_1));
+            return Err(certificate.error(VERSION_1));
         }
-        let (owner, allows_clients) = (names::owner_of(&chain[0]), names::allows_clients(&chain[0]));
+        let owner = names::owner_of(&chain[0]);
+        let dialling =
+            if names::allows_clients(&chain[0]) { Ok(()) } else { Err(certificate.error(SERVER_ONLY)) };
         let private = PrivateKeyDer::from_pem_slice(&contents[1]).map_err(|error| match error {
-            rustls::pki_types::pem::Error::NoItemsFound => {
-                key.unreadable(PARTS[1], &"the file contains no private key")
-            }
-            error => key.unreadable(PARTS[1], &error),
+            pem::Error::NoItemsFound => key.error("the file contains no private key"),
+            error => key.error(error),
         })?;
-        let mut roots = RootCertStore::empty();
-        let listed: Vec<_> = CertificateRevocationListDer::pem_slice_iter(&contents[2]).flatten().collect();
-        let listed: Vec<_> = listed.iter().filter_map(|list| names::parse_list(list)).collect();
-        let damaged = || authority.unreadable(PARTS[2], &"has a damaged certificate");
-        for root in authority.certificates(PARTS[2], &contents[2])? {
-            // Leave revoked authorities out of the roots, because rustls never checks a trust anchor against
-            // the revocation lists.
-            if !listed.is_empty() {
-                let parsed = names::parse(&root).ok_or_else(damaged)?;
-                if listed.iter().any(|list| names::revokes(list, &parsed)) {
-                    continue;
-                }
-            }
-            roots.add(root).map_err(|_| damaged())?;
-        }
-        let (lists, roots) = (authority.revocation_lists(&contents[2], &roots)?, Arc::new(roots));
+        let roots = Arc::new(authority.roots(&contents[2])?);
+        let lists = authority.revocation_lists(&contents[2], &roots)?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let bad_list = |_| authority.unreadable(PARTS[2], &UNUSABLE_LIST);
+        let bad_list = |_| authority.error(UNUSABLE_LIST);
         // If an authority has no revocation list, none of its certificates counts as revoked.
         let of_servers =
-            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider));
-        let of_servers = of_servers
-            .with_crls(lists.clone())
-            .allow_unknown_revocation_status()
-            .build()
-            .map_err(bad_list)?;
-        let verifier = WebPkiClientVerifier::builder_with_provider(roots, Arc::clone(&provider));
-        let verifier =
-            verifier.with_crls(lists).allow_unknown_revocation_status().build().map_err(bad_list)?;
+            WebPkiServerVerifier::builder_with_provider(Arc::clone(&roots), Arc::clone(&provider))
+                .with_crls(lists.clone());
+        let of_servers = of_servers.allow_unknown_revocation_status().build().map_err(bad_list)?;
+        let verifier = WebPkiClientVerifier::builder_with_provider(roots, provider).with_crls(lists);
+        let verifier = verifier.allow_unknown_revocation_status().build().map_err(bad_list)?;
         let unfit = |error| match error {
-            rustls::Error::InvalidCertificate(error) => certificate.unreadable(PARTS[0], &defect(&error)),
-            rustls::Error::InconsistentKeys(_) => key.unreadable(
-                PARTS[1],
-                &"does not belong to the certificate, which must be the first in its file",
-            ),
-            error => key.unreadable(
-                PARTS[1],
-                &format!("must be RSA of 2048 to 4096 bits, P-256, P-384 or Ed25519 ({error})"),
-            ),
+            rustls::Error::InvalidCertificate(error) => certificate.error(defect(&error)),
+            rustls::Error::InconsistentKeys(_) => {
+                key.error("does not belong to the certificate, which must be the first in its file")
+            }
+            error => {
+                key.error(format!("must be RSA of 2048 to 4096 bits, P-256, P-384 or Ed25519 ({error})"))
+            }
         };
-        // Both ends run Coterie, so no earlier version of TLS is needed.
-        let versions = &[&rustls::version::TLS13];
-        let client = ClientConfig::builder_with_provider(Arc::clone(&provider))
-            .with_protocol_versions(versions)
-            .and_then(|builder| {
-                builder
-                    .with_webpki_verifier(of_servers)
-                    .with_client_auth_cert(chain.clone(), private.clone_key())
-            })
-            .map_err(unfit)?;
-        let server = ServerConfig::builder_with_provider(provider)
-            .with_protocol_versions(versions)
-            .and_then(|builder| {
-                builder.with_client_cert_verifier(Arc::clone(&verifier)).with_single_cert(chain, private)
-            })
-            .map_err(unfit)?;
-        Ok(LoadedTls {
-            contents: Arc::new(contents),
-            client: Arc::new(client).into(),
-            server: Arc::new(server),
-            verifier,
-            owner,
-            allows_clients,
-            generation: 0,
-        })
+        let client = builder(ClientConfig::builder_with_provider).with_webpki_verifier(of_servers);
+        let client = client.with_client_auth_cert(chain.clone(), private.clone_key()).map_err(unfit)?;
+        let server =
+            builder(ServerConfig::builder_with_provider).with_client_cert_verifier(Arc::clone(&verifier));
+        let server = Arc::new(server.with_single_cert(chain, private).map_err(unfit)?);
+        let (contents, client) = (Arc::new(contents), Arc::new(client).into());
+        Ok(LoadedTls { contents, client, server, verifier, owner, dialling, generation: 0 })
     }
 
     /// Performs the TLS handshake of the end that has dialled. The other end's certificate must be valid for
@@ -219,13 +180,11 @@ impl Tls {
     /// attempt would fail as well; errors of the network are returned as they are.
     pub(super) async fn connect(&self, address: &str, stream: TcpStream) -> io::Result<TlsStream> {
         let host = names::host_of(address);
-        let refused = |why: String| io::Error::new(io::ErrorKind::PermissionDenied, TlsError(why));
+        let refused = |why: String| io::Error::new(io::ErrorKind::PermissionDenied, CredentialError(why));
         let name = ServerName::try_from(host.to_owned()).map_err(|error| refused(error.to_string()))?;
         let loaded = self.current();
         // The other end would refuse a server-only certificate without saying why.
-        if !loaded.allows_clients {
-            return Err(refused(self.server_only().0));
-        }
+        loaded.dialling.map_err(|error| refused(error.0))?;
         let connected = loaded.client.connect(name, stream).await;
         connected.map(Into::into).map_err(|error| match error.kind() {
             io::ErrorKind::InvalidData => refused(explained(&error)),
@@ -243,25 +202,57 @@ impl Tls {
     }
 }
 
-impl Pem {
-    fn certificates(&self, what: &str, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, TlsError> {
-        let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes).collect();
-        let certificates = certificates.map_err(|error| self.unreadable(what, &error))?;
-        if certificates.is_empty() {
-            Err(self.unreadable(what, &"the file contains no certificate"))
-        } else {
-            Ok(certificates)
+/// Begins the configuration of a client or a server. It allows only TLS 1.3, as both ends run Coterie. With
+/// earlier versions of TLS, a relay can give two sessions the same exporter value and so defeat the channel binding.
+pub(super) fn builder<S: ConfigSide>(
+    with_provider: fn(Arc<CryptoProvider>) -> ConfigBuilder<S, WantsVersions>,
+) -> ConfigBuilder<S, WantsVerifier> {
+    let builder = with_provider(Arc::new(rustls::crypto::ring::default_provider()));
+    builder.with_protocol_versions(&[&rustls::version::TLS13]).expect("ring supports TLS 1.3")
+}
+
+/// One of the three inputs of [`Tls::new`].
+struct PemSource {
+    /// The name of the input in error messages.
+    what: &'static str,
+    pem: Pem,
+}
+
+impl PemSource {
+    fn certificates(&self, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, CredentialError> {
+        match CertificateDer::pem_slice_iter(bytes).collect::<Result<Vec<_>, _>>() {
+            Ok(certificates) if certificates.is_empty() => {
+                Err(self.error("the file contains no certificate"))
+            }
+            parsed => parsed.map_err(|error| self.error(error)),
         }
+    }
+
+    /// Returns the authorities that are not revoked. rustls never checks a root against the revocation lists.
+    fn roots(&self, bytes: &[u8]) -> Result<RootCertStore, CredentialError> {
+        let lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(bytes).flatten().collect();
+        let lists: Vec<_> = lists.iter().filter_map(|list| names::parse_list(list)).collect();
+        let damaged = || self.error("has a damaged certificate");
+        let mut roots = RootCertStore::empty();
+        for root in self.certificates(bytes)? {
+            if !lists.is_empty() {
+                let parsed = names::parse(&root).ok_or_else(damaged)?;
+                if lists.iter().any(|list| names::revokes(list, &parsed)) {
+                    continue;
+                }
+            }
+            roots.add(root).map_err(|_| damaged())?;
+        }
+        Ok(roots)
     }
 
     fn revocation_lists(
         &self,
         bytes: &[u8],
         roots: &RootCertStore,
-    ) -> Result<Vec<CertificateRevocationListDer<'static>>, TlsError> {
+    ) -> Result<Vec<CertificateRevocationListDer<'static>>, CredentialError> {
         let lists: Result<Vec<_>, _> = CertificateRevocationListDer::pem_slice_iter(bytes).collect();
-        let lists = lists
-            .map_err(|_| self.unreadable(PARTS[2], &"has a revocation list that is damaged or cut off"))?;
+        let lists = lists.map_err(|_| self.error("has a revocation list that is damaged or cut off"))?;
         // Reject two lists from one issuer, because the verifier would use the first and silently ignore the newer
         // list.
         let issuers: BTreeSet<_> =
@@ -287,16 +278,16 @@ impl Pem {
         } else {
             return Ok(lists);
         };
-        Err(self.unreadable(PARTS[2], &why))
+        Err(self.error(why))
     }
 
     /// Rejects encodings that the PEM parser would skip, or report only as "no items found".
-    fn check_encoding(&self, what: &str, bytes: &[u8]) -> Result<(), TlsError> {
+    fn check_encoding(&self, bytes: &[u8]) -> Result<(), CredentialError> {
         let contains = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
         let why =
             if contains(b"\xef\xbb\xbf-----BEGIN") || matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
                 "has a byte-order mark: save it as ASCII, or as UTF-8 without the mark"
-            } else if what == PARTS[1]
+            } else if self.what == KEY
                 && (contains(b"BEGIN ENCRYPTED PRIVATE KEY") || contains(b"Proc-Type: 4,ENCRYPTED"))
             {
                 "is encrypted with a password: decrypt it with `openssl pkey -in OLD -out NEW`"
@@ -305,20 +296,20 @@ impl Pem {
             } else {
                 return Ok(());
             };
-        Err(self.unreadable(what, &why))
+        Err(self.error(why))
     }
 
-    fn bytes(&self, what: &str) -> Result<Vec<u8>, TlsError> {
-        match self {
-            Self::File(path) => std::fs::read(path).map_err(|error| self.unreadable(what, &error)),
-            Self::Bytes(bytes) => Ok(bytes.clone()),
+    fn read(&self) -> Result<Vec<u8>, CredentialError> {
+        match &self.pem {
+            Pem::File(path) => std::fs::read(path).map_err(|error| self.error(error)),
+            Pem::Bytes(bytes) => Ok(bytes.clone()),
         }
     }
 
-    fn unreadable(&self, what: &str, why: &dyn Display) -> TlsError {
-        match self {
-            Self::File(path) => TlsError(format!("{what}, {}: {why}", path.display())),
-            Self::Bytes(_) => TlsError(format!("{what}: {why}")),
+    fn error(&self, why: impl Display) -> CredentialError {
+        match &self.pem {
+            Pem::File(path) => CredentialError(format!("{}, {}: {why}", self.what, path.display())),
+            Pem::Bytes(_) => CredentialError(format!("{}: {why}", self.what)),
         }
     }
 }
