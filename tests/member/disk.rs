@@ -26,7 +26,7 @@ fn a_flipped_bit_is_reported_with_its_file_and_offset_and_a_remedy() {
     let mut bytes = fs::read(&file).expect("readable");
     bytes[300] ^= 1;
     fs::write(&file, bytes).expect("written");
-    let Err(StartError::Failure(MemberFailure::Storage { path, offset, complaint, full: false })) =
+    let Err(StartError::Failure(MemberFailure::Storage { path, offset, complaint })) =
         Member::start(&group.config("a"))
     else {
         panic!("it started")

@@ -18,12 +18,13 @@ use crate::rpc::OwnedSocket;
 pub(super) struct AuditFile {
     path: PathBuf,
     file: OwnedSocket<File>,
-    /// The head of the audit trail as of the file's last line.
+    /// The number, revision and hash of the file's last line.
     head: AuditHead,
-    /// The member's directory. `written` is a file in it that stores the number of the last line written. A
-    /// new audit file continues after that number, because the earlier lines are in a rotated file.
+    /// The member's data directory.
     directory: PathBuf,
+    /// A file in `directory` that stores the number of the last line written.
     written: File,
+    /// The number of the last line in the rotated files, if this file began empty. Otherwise 0.
     begins_after: u64,
 }
 
@@ -38,9 +39,8 @@ impl AuditFile {
         let path = std::path::absolute(path)?;
         let file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&path)?;
         if !file.metadata()?.is_file() {
-            return Err(io::Error::other(
-                "it must be an ordinary file, because the member reads where it ends",
-            ));
+            let why = "it must be an ordinary file, because the member reads where it ends";
+            return Err(io::Error::other(why));
         }
         if !try_lock(&file)? {
             return Err(io::Error::other("another member writes it: each needs a file of its own"));
@@ -89,15 +89,12 @@ impl AuditFile {
         } else if open.len() == 0 {
             self.head = AuditHead::default();
         }
-        let (mut head, mut text, known) = (*after, &text[..], self.head.line.max(self.begins_after));
+        let known = self.head.line.max(self.begins_after);
         // After a restart, the member reapplies entries whose lines were already written, so skip those lines.
-        let mut skipped =
-            text.split_inclusive(|byte| *byte == b'\n').take(known.saturating_sub(head.line) as usize);
-        if let Some(first) = skipped.next() {
-            let (bytes, last) =
-                skipped.fold((first.len(), first), |(bytes, _), line| (bytes + line.len(), line));
-            (head, text) = (AuditHead::after(last.trim_ascii_end()).unwrap_or(head), &text[bytes..]);
-        }
+        let lines = text.split_inclusive(|byte| *byte == b'\n');
+        let skipped = lines.take(known.saturating_sub(after.line) as usize).map(<[u8]>::len).sum();
+        let (skipped, text) = text.split_at(skipped);
+        let head = head_after(skipped).unwrap_or(*after);
         if head.line < self.begins_after {
             // All these lines are in a file that was moved away.
             return Ok(());
@@ -113,8 +110,7 @@ impl AuditFile {
             )));
         }
         self.file.write_all(text)?;
-        let last = text.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
-        self.head = last.and_then(AuditHead::after).unwrap_or(self.head);
+        self.head = head_after(text).unwrap_or(self.head);
         // The error is ignored: at worst, a new audit file repeats some lines.
         let _ = self.written.write_all_at(&self.head.line.to_le_bytes(), 0);
         Ok(())
@@ -163,4 +159,9 @@ impl AuditFile {
         reader.seek(SeekFrom::Start(offset))?;
         Ok(reader)
     }
+}
+
+/// Returns the number, revision and hash of the last line of `text`.
+fn head_after(text: &[u8]) -> Option<AuditHead> {
+    AuditHead::after(text.trim_ascii_end().rsplit(|byte| *byte == b'\n').next()?)
 }

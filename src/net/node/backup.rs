@@ -2,6 +2,7 @@
 //! restored into the directories of new members.
 
 use std::collections::BTreeMap;
+use std::fmt::Display;
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -57,9 +58,8 @@ pub struct SavedBackup {
 impl BackupWriter {
     /// Creates a backup. An existing file at `path` is replaced when the backup is finished.
     pub fn create(path: &Path) -> io::Result<Self> {
-        let mut part = path.as_os_str().to_owned();
-        part.push(".part");
-        let part = PathBuf::from(part);
+        let mut part = path.to_owned();
+        part.as_mut_os_string().push(".part");
         let file = create_private(&part)?;
         // Fetch the roles as a separate page, because a query for all keys omits them. Only a user who may read
         // everything can read the roles, so a restricted user cannot make an incomplete backup by accident.
@@ -145,10 +145,10 @@ impl StoppedMember {
     /// if the directory does not record it.
     pub fn read(data_dir: &Path, quota: Option<u64>) -> Result<Self, StartError> {
         let directory = DataDirectory::find(data_dir)?;
-        let unusable = |complaint: &str| MemberFailure::damaged(directory.path(), None, complaint);
+        let unusable = |complaint: &str| MemberFailure::unusable(&directory.path, complaint);
         let identity =
             directory.read_identity()?.ok_or_else(|| unusable("has no data: its member never ran"))?;
-        let journal = |error| MemberFailure::journal(&directory.wal(), &error);
+        let journal = |error| MemberFailure::journal(&directory, &error);
         let (_, recovery) =
             Wal::open(&mut directory.journal_files(), WalSettings::default()).map_err(journal)?;
         let settings = RaftSettings { cluster: cluster_id(&identity.cluster), ..RaftSettings::default() };
@@ -182,10 +182,8 @@ impl StoppedMember {
         machine.hear(ReplicaEvent::Apply { entries, wanted: false });
         let membership = raft.membership();
         let is_complete = membership.voters().len() == 1 && membership.is_voter(identity.id);
-        let damage = machine
-            .damage()
-            .or_else(|| (last.index == 0).then_some("its member has never been part of a cluster"));
-        if let Some(damage) = damage {
+        let emptiness = (last.index == 0).then_some("its member has never been part of a cluster");
+        if let Some(damage) = machine.damage().or(emptiness) {
             return Err(unusable(&format!("cannot be used: {damage}")).into());
         }
         Ok(Self { name: identity.name, last, is_complete, knows_quota, store: machine.into_state() })
@@ -235,7 +233,7 @@ fn restored_id(backup: &[u8], member: &RestoreTarget) -> Result<NodeId, MemberFa
     let settings =
         member.peers.keys().fold(member.quota, |seed, name| xxh3_64_with_seed(name.as_bytes(), seed));
     let fingerprint = xxh3_64_with_seed(backup, settings) >> 32;
-    let random = random_bytes().map_err(|error| MemberFailure::Internal { complaint: error.to_string() })?;
+    let random = random_bytes().map_err(MemberFailure::internal)?;
     // The lower half is at least 2, because clients use the id 0 in their hello.
     Ok(NodeId(fingerprint << 32 | u64::from(u32::from_le_bytes(random).max(2) & !1)))
 }
@@ -244,11 +242,10 @@ fn restored_id(backup: &[u8], member: &RestoreTarget) -> Result<NodeId, MemberFa
 /// that are restored from the same backup with the same `peers` form a new cluster once all of them are running, just
 /// as members with empty directories do.
 pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
-    let wrong = |setting, complaint| ConfigError { setting, complaint };
-    let unreadable = |what: &dyn std::fmt::Display| wrong("file", format!("{}: {what}", file.display()));
+    let unreadable = |what: &dyn Display| ConfigError::new("file", format!("{}: {what}", file.display()));
     let RestoreTarget { data_dir, cluster, name, peers, quota } = member;
     if !peers.is_empty() && !peers.contains_key(name) {
-        return Err(wrong("peers", format!("{name:?} is not among them")).into());
+        return Err(ConfigError::new("peers", format!("{name:?} is not among them")).into());
     }
     // The directory must be empty, because a restored member is a new member, and an old write-ahead log would bring
     // back the old id and log. `lost+found` is allowed, because a fresh ext4 volume has it.
@@ -258,13 +255,13 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     if !is_empty {
         let complaint =
             format!("{} is not empty: a member is restored into a new directory", data_dir.display());
-        return Err(wrong("data_dir", complaint).into());
+        return Err(ConfigError::new("data_dir", complaint).into());
     }
     let backup = Bytes::from(fs::read(file).map_err(|error| unreadable(&error))?);
     let store = Store::from_backup(&backup, *quota).map_err(|what| unreadable(&what))?;
     let (id, revision) = (restored_id(&backup, member)?, store.revision());
-    // The other members' ids are not known yet, so the members are listed in the entry after the snapshot. A member
-    // that is added later receives both the snapshot and that entry.
+    // The snapshot lists only this member, because the ids of the others are not known yet. The first entry after the
+    // snapshot will list all members. A member that is added later receives both the snapshot and that entry.
     let alone = (1, Arc::new(Membership::new([(id, WEIGHT)], [])));
     let membership = if peers.len() > 1 { (0, Arc::default()) } else { alone.clone() };
     // Session ids are log indexes. The new log begins at an index equal to the revision, far beyond the old indexes, so
@@ -277,7 +274,7 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     let directory = DataDirectory::open(data_dir, WalSettings::default().segment_bytes)?;
     // The snapshot must be durable before the write-ahead log's checkpoint, which refers to it.
     snapshots::save(&directory.snapshots(), &snapshot, &bytes)?;
-    let journal = |error| MemberFailure::journal(&directory.wal(), &error);
+    let journal = |error| MemberFailure::journal(&directory, &error);
     let mut files = directory.journal_files();
     let (mut wal, _) = Wal::open(&mut files, WalSettings::default()).map_err(journal)?;
     let checkpoint = Checkpoint {
@@ -294,12 +291,8 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
         wal.end_sync(sync.run(&mut files)).map_err(journal)?;
     }
     let identity = MemberIdentity::new(cluster, name, id);
-    let initial = peers.iter().map(|(name, address)| KnownMember {
-        id: NodeId(0),
-        name: name.clone(),
-        address: address.clone(),
-        life: 0,
-    });
+    let without_id = |(name, address)| KnownMember { id: NodeId(0), name, address, life: 0 };
+    let initial = peers.clone().into_iter().map(without_id);
     directory.write_restored(&MemberIdentity { members: initial.collect(), ..identity.clone() })?;
     directory.write_identity(&identity, VERSION)?;
     Ok(revision)

@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::base::id::{NodeId, RequestId};
+use coterie_core::base::time::Instant;
 use coterie_core::base::wire::frame::{self, Frame};
 use coterie_core::base::wire::{Decode, Encode, Malformed};
 use coterie_core::replica::asks::{
@@ -18,15 +19,17 @@ use coterie_core::store::{Caller, LeaseId};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 
+use super::clock;
 use super::inbox::{Inbox, MemberInput, RequestSource};
-use super::lease_count::LeaseCount;
+use super::shared::MemberShared;
 use crate::rpc::{
-    Agreement, CLIENT_PAYLOAD_MAX, Counters, FrameReader, OutgoingBytes, PEER_PAYLOAD_MAX, PING,
-    PresentedCertificate, Priority, REPLY_PAYLOAD_MAX, Receiving, SILENCE_MAX, Sending, StreamEnd, ping,
+    Agreement, CLIENT_PAYLOAD_MAX, FrameReader, OutgoingBytes, PEER_PAYLOAD_MAX, PING, PresentedCertificate,
+    Priority, REPLY_PAYLOAD_MAX, Receiving, SILENCE_MAX, Sending, StreamEnd, ping,
 };
 use crate::system::locked;
 
 /// A connection from a client.
+#[derive(Default)]
 pub(super) struct ServedConnection {
     pub(super) caller: Caller,
     /// The client's certificate, if the client is trusted only because it presents the certificate of a member.
@@ -34,7 +37,7 @@ pub(super) struct ServedConnection {
     out: OutgoingBytes,
     /// The version that was agreed on with the client.
     version: u16,
-    /// The version of the frames in which large replies are sent in parts, if the client can read parts.
+    /// See [`Agreement::parts`].
     parts: Option<u16>,
     /// The replies from the current batch of inputs.
     replies: Mutex<AnswerBatch>,
@@ -43,15 +46,15 @@ pub(super) struct ServedConnection {
     lease_count: Mutex<LeaseCount>,
     /// The number of requests that wait for their reply.
     waiting: AtomicUsize,
-    /// Signals that replies were sent, so that [`ServedConnection::has_room`] may be true again.
+    /// Signals that replies were sent, so that there may be room for more requests.
     room: Notify,
     /// The leases held over this connection, grouped by the client's witness: the member to which its second connection
     /// goes.
-    holds: Mutex<BTreeMap<Option<NodeId>, ConnectionLeases>>,
+    pub(super) holds: Mutex<BTreeMap<Option<NodeId>, ConnectionLeases>>,
     /// The client's watches, keyed by the ids that the client gave them. Each value is the replica request that the
     /// watch is waiting for.
-    watches: Mutex<BTreeMap<u64, RequestId>>,
-    open: AtomicBool,
+    pub(super) watches: Mutex<BTreeMap<u64, RequestId>>,
+    is_closed: AtomicBool,
     /// The time that the client needs to reconnect, in nanoseconds. 0 means that it needs no longer than usual.
     grace: AtomicU64,
 }
@@ -86,22 +89,9 @@ impl ServedConnection {
         caller: Caller,
         peer_certificate: Option<PresentedCertificate>,
     ) -> Self {
-        Self {
-            caller,
-            peer_certificate,
-            version: agreed.version,
-            parts: agreed.parts(),
-            out: OutgoingBytes::new(OUT_BYTES_MAX),
-            replies: Mutex::default(),
-            reads_large_replies: agreed.reads_large_replies,
-            lease_count: Mutex::default(),
-            waiting: AtomicUsize::new(0),
-            room: Notify::new(),
-            holds: Mutex::default(),
-            watches: Mutex::default(),
-            open: AtomicBool::new(true),
-            grace: AtomicU64::new(0),
-        }
+        let Agreement { version, reads_large_replies, .. } = *agreed;
+        let (out, parts) = (OutgoingBytes::new(OUT_BYTES_MAX), agreed.parts());
+        Self { caller, peer_certificate, out, version, parts, reads_large_replies, ..Self::default() }
     }
 
     /// Queues a reply until [`ServedConnection::send_replies`] is called. Returns whether it is the first in
@@ -124,8 +114,7 @@ impl ServedConnection {
 
     /// Returns the size of the replies that wait to be sent, in bytes; 0 once the connection is closed.
     pub(super) fn backlog(&self) -> usize {
-        let queued = || locked(&self.replies).bytes + self.out.bytes();
-        if self.open.load(Relaxed) { queued() } else { 0 }
+        if self.is_closed.load(Relaxed) { 0 } else { locked(&self.replies).bytes + self.out.bytes() }
     }
 
     /// Replaces a reply that is too large for the client with an error. The client would treat an oversized
@@ -143,11 +132,6 @@ impl ServedConnection {
         }
     }
 
-    /// Returns the number of the client's subscriptions.
-    pub(super) fn watch_count(&self) -> usize {
-        locked(&self.watches).len()
-    }
-
     /// Returns the leases that count towards the client's limit.
     pub(super) fn lease_count(&self) -> MutexGuard<'_, LeaseCount> {
         locked(&self.lease_count)
@@ -157,16 +141,6 @@ impl ServedConnection {
     /// limit of waiting requests.
     pub(super) fn begin_watch(&self) {
         self.waiting.fetch_sub(1, Relaxed);
-    }
-
-    /// Sets the request that a watch is waiting for, or removes the watch if `request` is `None`. Returns the
-    /// previous request.
-    pub(super) fn watches(&self, watch: u64, request: Option<RequestId>) -> Option<RequestId> {
-        let mut watches = locked(&self.watches);
-        match request {
-            Some(request) => watches.insert(watch, request),
-            None => watches.remove(&watch),
-        }
     }
 
     /// Sends all queued replies, in as few frames as their size allows.
@@ -179,7 +153,7 @@ impl ServedConnection {
 
     fn send(&self, priority: Priority, replies: &[AnswerEnvelope]) {
         let mut rest = replies;
-        while !rest.is_empty() && self.open.load(Relaxed) {
+        while !rest.is_empty() && !self.is_closed.load(Relaxed) {
             let (now, later) = rest.split_at(fitting(rest));
             let sent = match now {
                 [AnswerEnvelope { id, reply: Ok(MemberAnswer::Queried(answer)) }]
@@ -215,7 +189,7 @@ impl ServedConnection {
 
     /// Records that the holder of a lease uses this connection, and perhaps a second one to the member
     /// `other`.
-    pub(super) fn hold(&self, (lease, attachment): (LeaseId, u64), other: Option<NodeId>, replica: &Replica) {
+    pub(super) fn hold(&self, lease: LeaseId, attachment: u64, other: Option<NodeId>, replica: &Replica) {
         let is_outdated = |lease, attachment| replica.is_outdated(lease, attachment);
         let mut holds = locked(&self.holds);
         if !holds.contains_key(&other) {
@@ -227,19 +201,10 @@ impl ServedConnection {
         self.lease_count().add(lease, attachment, replica);
     }
 
-    /// Returns whether `is_attached` is true for any lease that the client holds over this connection.
-    pub(super) fn holds_any(&self, is_attached: impl Fn(LeaseId, u64) -> bool) -> bool {
-        let holds = locked(&self.holds);
-        holds
-            .values()
-            .flat_map(ConnectionLeases::iter)
-            .any(|(lease, attachment)| is_attached(lease, attachment))
-    }
-
-    /// Takes the leases held over this connection, grouped by the client's witness: the member to which its second
-    /// connection goes.
-    pub(super) fn take_holds(&self) -> BTreeMap<Option<NodeId>, ConnectionLeases> {
-        std::mem::take(&mut locked(&self.holds))
+    /// Returns whether any lease that the client has held over this connection is still attached to it.
+    pub(super) fn holds_any(&self, replica: &Replica) -> bool {
+        let is_held = |(lease, attachment)| replica.is_attached(lease, attachment);
+        locked(&self.holds).values().flat_map(ConnectionLeases::iter).any(is_held)
     }
 
     /// Takes the time that the client needs to reconnect, leaving zero. Zero means that the usual grace is enough.
@@ -247,21 +212,10 @@ impl ServedConnection {
         Duration::from_nanos(self.grace.swap(0, Relaxed))
     }
 
-    /// Grants the client the time that it needs to connect again, and tells it so.
-    pub(super) fn grant(&self, needed: Duration) {
-        let grace = needed.min(GRACE_MAX);
-        self.grace.store(grace.as_nanos() as u64, Relaxed);
-        self.out.push(Priority::Urgent, |out| ping(self.version, Some(grace), out));
-    }
-
     /// Closes the connection once the queued data has been sent.
     pub(super) fn close(&self) {
-        self.open.store(false, Relaxed);
+        self.is_closed.store(true, Relaxed);
         self.out.close();
-    }
-
-    fn has_room(&self) -> bool {
-        self.waiting.load(Relaxed) < ASKS_MAX && self.out.bytes() < REPLY_BYTES_MAX
     }
 }
 
@@ -284,76 +238,112 @@ fn fitting(replies: &[AnswerEnvelope]) -> usize {
     fits.count().max(1)
 }
 
-/// Serves a client until its connection ends, or `dismissal` is ready.
-pub(super) async fn serve(
-    connection: Arc<ServedConnection>,
-    (receiving, sending): (&mut Receiving, &mut Sending),
-    dismissal: impl Future<Output = ()>,
-    inbox: &Inbox,
-    counters: &Counters,
-) {
-    let exchange = async {
-        let end = tokio::select! {
-            sent = connection.out.run(sending, connection.parts, counters) => StreamEnd::from(sent.err()?),
-            Err(end) = hear(&connection, receiving, inbox, counters) => end,
+/// Serving the connection.
+impl ServedConnection {
+    /// Serves the client until its connection ends, or until `dismissal` completes.
+    pub(super) async fn serve(
+        self: Arc<Self>,
+        (receiving, sending): (&mut Receiving, &mut Sending),
+        dismissal: impl Future<Output = ()>,
+        shared: &MemberShared,
+    ) {
+        let exchange = async {
+            let end = tokio::select! {
+                sent = self.out.run(sending, self.parts, &shared.counters) => StreamEnd::from(sent.err()?),
+                Err(end) = self.receive(receiving, shared) => end,
+            };
+            end.count(&shared.counters);
+            Some(end)
         };
-        end.count(counters);
-        Some(end)
-    };
-    let end = tokio::select! {
-        // Poll `dismissal` first, so that no further request is read with rights that the client has lost.
-        biased;
-        () = dismissal => None,
-        end = exchange => end,
-    };
-    connection.close();
-    inbox.push(MemberInput::Gone { connection, is_by_client: end.is_some_and(|end| end.is_by_other_end()) });
-}
+        let end = tokio::select! {
+            // Poll `dismissal` first, so that no further request is read with rights that the client has lost.
+            biased;
+            () = dismissal => None,
+            end = exchange => end,
+        };
+        self.close();
+        let is_by_client = end.is_some_and(|end| end.is_by_other_end());
+        shared.inbox.push(MemberInput::Gone { connection: self, is_by_client });
+    }
 
-async fn hear(
-    connection: &Arc<ServedConnection>,
-    receiving: &mut Receiving,
-    inbox: &Inbox,
-    counters: &Counters,
-) -> Result<Infallible, StreamEnd> {
-    let mut frames = FrameReader::new(receiving, CLIENT_PAYLOAD_MAX, connection.version);
-    loop {
-        // Back-pressure: while nothing is read, TCP makes the client wait.
-        while !connection.has_room() {
-            let _ = timeout(ROOM_EVERY, connection.room.notified()).await;
+    async fn receive(
+        self: &Arc<Self>,
+        receiving: &mut Receiving,
+        shared: &MemberShared,
+    ) -> Result<Infallible, StreamEnd> {
+        let mut frames = FrameReader::new(receiving, CLIENT_PAYLOAD_MAX, self.version);
+        loop {
+            // Back-pressure: while nothing is read, TCP makes the client wait.
+            while self.waiting.load(Relaxed) >= ASKS_MAX || self.out.bytes() >= REPLY_BYTES_MAX {
+                let _ = timeout(ROOM_EVERY, self.room.notified()).await;
+            }
+            if let Some(frame) = frames.take()? {
+                self.handle(frame, &shared.inbox)?;
+                continue;
+            }
+            frames.fill(SILENCE_MAX, &shared.counters).await?;
+            // Send a ping, because a client that is uploading a large request hears nothing else in the meantime, and
+            // would consider this member dead.
+            if frames.makes_progress(clock::now()) {
+                self.out.push(Priority::Urgent, |out| ping(self.version, None, out));
+            }
         }
-        if let Some(frame) = frames.take()? {
-            take(connection, frame, inbox)?;
-            continue;
-        }
-        frames.fill(SILENCE_MAX, counters).await?;
-        // Send a ping, because a client that is uploading a large request hears nothing else in the meantime, and would
-        // consider this member dead.
-        if frames.makes_progress(super::clock::now()) {
-            connection.out.push(Priority::Urgent, |out| ping(connection.version, None, out));
+    }
+
+    fn handle(self: &Arc<Self>, frame: Frame, inbox: &Inbox) -> Result<(), Malformed> {
+        match frame.kind {
+            // A ping may say how long the client needs to reconnect. Grant that time, and tell the client so.
+            PING => {
+                if let Ok(grace) = frame.decode().map(|needed| GRACE_MAX.min(needed)) {
+                    self.grace.store(grace.as_nanos() as u64, Relaxed);
+                    self.out.push(Priority::Urgent, |out| ping(self.version, Some(grace), out));
+                }
+                Ok(())
+            }
+            ASKS => {
+                let mut input = frame.reader();
+                for _ in 0..input.count(RequestEnvelope::SIZE_MIN)? {
+                    let RequestEnvelope { id, timeout, ask } = RequestEnvelope::decode(&mut input)?;
+                    self.waiting.fetch_add(1, Relaxed);
+                    inbox.push(MemberInput::Ask(RequestSource::Client(Arc::clone(self), id), timeout, ask));
+                }
+                input.finish()
+            }
+            _ => Err(frame.reader().malformed("a kind of frame that clients send")),
         }
     }
 }
 
-/// Handles a frame from a client.
-fn take(connection: &Arc<ServedConnection>, frame: Frame, inbox: &Inbox) -> Result<(), Malformed> {
-    match frame.kind {
-        PING => {
-            // An empty ping is only a keep-alive.
-            if let Ok(grace) = frame.decode() {
-                inbox.push(MemberInput::ClientGrace(Arc::clone(connection), grace));
+/// The leases that a client has created, or holds, over one connection.
+#[derive(Default)]
+pub(super) struct LeaseCount {
+    leases: ConnectionLeases,
+    /// The number of the client's commands for new leases that are not answered yet.
+    pub(super) requested: usize,
+    /// The earliest time at which the leases may be recounted to drop those that have ended.
+    recount_at: Instant,
+}
+
+/// After a recount, the next one waits this many times as long as the recount took. This bounds the time
+/// spent on a client that stays at its limit.
+const RECOUNT_SHARE: u32 = 20;
+
+impl LeaseCount {
+    pub(super) fn add(&mut self, lease: LeaseId, attachment: u64, replica: &Replica) {
+        self.leases.insert(lease, attachment, |lease, attachment| replica.is_outdated(lease, attachment));
+    }
+
+    /// Returns whether the client has fewer than `limit` leases.
+    pub(super) fn is_below(&mut self, limit: usize, replica: &Replica) -> bool {
+        if self.leases.count() + self.requested >= limit {
+            let began = clock::now();
+            // Always recount a small set, which is cheap. If this thread is paused during a recount, `recount_at`
+            // moves far into the future, and waiting for it would block the client for a long time.
+            if self.recount_at <= began || self.leases.count() <= 1024 {
+                self.leases.drop_outdated(|lease, attachment| replica.is_outdated(lease, attachment));
+                self.recount_at = began + clock::now().since(began) * RECOUNT_SHARE;
             }
-            Ok(())
         }
-        ASKS => {
-            let mut input = frame.reader();
-            for _ in 0..input.count(RequestEnvelope::SIZE_MIN)? {
-                let RequestEnvelope { id, timeout, ask } = RequestEnvelope::decode(&mut input)?;
-                connection.waiting.fetch_add(1, Relaxed);
-                inbox.push(MemberInput::Ask(RequestSource::Client(Arc::clone(connection), id), timeout, ask));
-            }
-            input.finish()
-        }
-        _ => Err(frame.reader().malformed("a kind of frame that clients send")),
+        self.leases.count() + self.requested < limit
     }
 }

@@ -1,15 +1,16 @@
 //! The settings of a member, which are checked before anything is started.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, ToSocketAddrs};
+use std::fmt::Display;
+use std::net::ToSocketAddrs;
 use std::path::PathBuf;
 use std::time::Duration;
 
 use coterie_core::base::wal;
 use coterie_core::base::wire::{VERSION, VERSION_MIN};
 use coterie_core::raft::{self, InvalidSetting, LeaderLease};
-use coterie_core::replica;
-use coterie_core::store;
+use coterie_core::replica::ReplicaSettings;
+use coterie_core::store::{self, CALLERS_FROM};
 use coterie_macros::Settings;
 
 use crate::rpc::{Pem, Secret, SecretTls, Tls};
@@ -128,21 +129,17 @@ pub struct ConfigError {
 
 impl From<InvalidSetting> for ConfigError {
     fn from(InvalidSetting { setting, complaint }: InvalidSetting) -> Self {
-        Self { setting, complaint: complaint.to_owned() }
+        Self::new(setting, complaint)
     }
 }
 
-/// Validated settings, with the values that are derived from them.
-#[derive(Clone, Debug)]
-pub(super) struct Checked {
-    pub(super) config: Config,
-    pub(super) replica: replica::ReplicaSettings,
-    pub(super) wal: wal::WalSettings,
-    pub(super) credentials: Credentials,
+impl ConfigError {
+    pub(super) fn new(setting: &'static str, complaint: impl Display) -> Self {
+        Self { setting, complaint: complaint.to_string() }
+    }
 }
 
 /// A member's credentials.
-#[derive(Clone, Debug)]
 pub(super) struct Credentials {
     /// The secret for plaintext connections and for those that use certificates.
     pub(super) secret: Option<Secret>,
@@ -155,7 +152,7 @@ const NAME_BYTES_MAX: usize = 64;
 impl Config {
     /// Returns the default settings for a member with this name and data directory.
     pub fn new(name: impl Into<String>, data_dir: impl Into<PathBuf>) -> Self {
-        let (raft, replica) = (raft::RaftSettings::default(), replica::ReplicaSettings::default());
+        let (raft, replica) = (raft::RaftSettings::default(), ReplicaSettings::default());
         Self {
             name: name.into(),
             listen: "127.0.0.1:7433".to_owned(),
@@ -188,7 +185,7 @@ impl Config {
     }
 
     /// Checks the settings. Resolves the address to listen at, and reads the secret and the certificates.
-    pub(super) fn check(&self) -> Result<Checked, ConfigError> {
+    pub(super) fn check(&self) -> Result<(ReplicaSettings, Credentials), ConfigError> {
         check_name("name", &self.name)?;
         check_name("cluster", &self.cluster)?;
         for (name, address) in &self.peers {
@@ -221,16 +218,12 @@ impl Config {
             return complain("format_version", complaint);
         }
         let credentials = self.credentials()?;
-        if self.audit.is_some() && self.format_version < store::CALLERS_FROM {
-            return complain(
-                "audit",
-                format!("needs format {}, but `format_version` is lower", store::CALLERS_FROM),
-            );
+        if self.audit.is_some() && self.format_version < CALLERS_FROM {
+            return complain("audit", format!("needs format {CALLERS_FROM}, but `format_version` is lower"));
         }
         let replica = self.replica();
         replica.check()?;
-        let wal = wal::WalSettings { segment_bytes: self.segment_bytes, version: self.format_version };
-        Ok(Checked { config: self.clone(), replica, wal, credentials })
+        Ok((replica, credentials))
     }
 
     fn credentials(&self) -> Result<Credentials, ConfigError> {
@@ -239,26 +232,21 @@ impl Config {
         // A member that forms a cluster alone dials nobody.
         let dials = self.peers.len() > 1 || self.joins;
         if let Some(Err(error)) = tls.as_ref().filter(|_| dials).map(Tls::check_dialling) {
-            return complain("tls", error.to_string());
+            return complain("tls", error);
         }
-        let secret = self.own_secret("secret", &self.secret, loopback && tls.is_none())?;
+        let secret = self.secret.load_own("secret", &self.cluster, loopback && tls.is_none())?;
         let is_required = !loopback && tls.is_none() && !self.insecure;
         // Without a secret, everyone who can reach the port could read and write all data.
         if is_required && secret.is_none() {
-            return complain(
-                "listen",
-                format!(
-                    "{} is not on loopback: give certificates with `tls`, or a secret of `coterie secret` with \
-                     `secret` or in COTERIE_SECRET; or set `insecure` if everyone who can reach the port may read \
-                     and change all data",
-                    self.listen
-                ),
-            );
+            let remedy = "give certificates with `tls`, or a secret of `coterie secret` with `secret` or in \
+                          COTERIE_SECRET; or set `insecure` if everyone who can reach the port may read and \
+                          change all data";
+            return complain("listen", format!("{} is not on loopback: {remedy}", self.listen));
         }
         // With certificates, the secret is an additional requirement, and must not be sufficient by itself.
         let sufficient = match (&self.next_secret, secret.clone().filter(|_| tls.is_none())) {
             (None, sufficient) => sufficient,
-            (Some(next), None) => self.own_secret("next_secret", next, false)?,
+            (Some(next), None) => next.load_own("next_secret", &self.cluster, false)?,
             (Some(_), Some(_)) => {
                 let complaint = "this member accepts its secret alone already; to change that secret, put a \
                                  line `also-accept: SECRET` into its file";
@@ -270,26 +258,7 @@ impl Config {
         Ok(Credentials { secret, tls, secret_tls })
     }
 
-    fn own_secret(
-        &self,
-        setting: &'static str,
-        source: &SecretSource,
-        loopback: bool,
-    ) -> Result<Option<Secret>, ConfigError> {
-        let secret =
-            source.load(&self.cluster, loopback).map_err(|error| ConfigError { setting, ..error })?;
-        // Users' named secrets are derived from the members' secret, so the members' secret cannot itself be a named
-        // secret.
-        if let Some(user) = secret.as_ref().and_then(Secret::user) {
-            return complain(
-                setting,
-                format!("is the named secret of {user:?}; members need the cluster's own"),
-            );
-        }
-        Ok(secret)
-    }
-
-    fn replica(&self) -> replica::ReplicaSettings {
+    fn replica(&self) -> ReplicaSettings {
         let lease = self.read_lease.map(|length| LeaderLease { length, drift: length / 10 });
         // Heartbeats renew the lease. With three heartbeats per lease, losing one does not let the lease expire.
         let heartbeat =
@@ -308,23 +277,16 @@ impl Config {
             ..raft::RaftSettings::default()
         };
         let semantics = self.format_version.min(store::SEMANTICS);
-        replica::ReplicaSettings {
-            raft,
-            grace: self.grace,
-            history: self.history,
-            semantics,
-            ..replica::ReplicaSettings::default()
-        }
+        let Self { grace, history, .. } = *self;
+        ReplicaSettings { raft, grace, history, semantics, ..ReplicaSettings::default() }
     }
 
     fn is_on_loopback(&self) -> Result<bool, ConfigError> {
         check_address("listen", &self.listen)?;
-        let addresses: Vec<IpAddr> = match self.listen.to_socket_addrs() {
-            Ok(addresses) => addresses.map(|address| address.ip()).collect(),
-            Err(error) => return complain("listen", format!("{}: {error}", self.listen)),
-        };
+        let unresolved = |error| ConfigError::new("listen", format!("{}: {error}", self.listen));
+        let mut addresses = self.listen.to_socket_addrs().map_err(unresolved)?;
         // A name may have several addresses, and the listener may get any of them.
-        Ok(!addresses.is_empty() && addresses.iter().all(IpAddr::is_loopback))
+        Ok(addresses.len() > 0 && addresses.all(|address| address.ip().is_loopback()))
     }
 }
 
@@ -339,13 +301,10 @@ impl SecretSource {
         let bytes = match self {
             Self::None => return Ok(None),
             Self::Automatic if !loopback => return Ok(None),
-            Self::Automatic => super::secrets::of_this_user(cluster)
-                .map_err(|error| ConfigError { setting: "secret", complaint: error.to_string() })?,
+            Self::Automatic => super::secrets::of_this_user(cluster)?,
             Self::Bytes(bytes) => bytes.clone(),
             Self::File(path) => {
-                return Secret::from_file(path)
-                    .map(Some)
-                    .or_else(|error| complain("secret", error.to_string()));
+                return Secret::from_file(path).map(Some).or_else(|why| complain("secret", why));
             }
         };
         if bytes.len() < Secret::BYTES_MIN {
@@ -353,35 +312,47 @@ impl SecretSource {
         }
         Ok(Some(Secret::new(&bytes)))
     }
+
+    /// Like [`SecretSource::load`], for a member's own secret in the given setting.
+    fn load_own(
+        &self,
+        setting: &'static str,
+        cluster: &str,
+        loopback: bool,
+    ) -> Result<Option<Secret>, ConfigError> {
+        let secret = self.load(cluster, loopback).map_err(|error| ConfigError { setting, ..error })?;
+        // Users' named secrets are derived from the members' secret, so the members' secret cannot itself be a named
+        // secret.
+        if let Some(user) = secret.as_ref().and_then(Secret::user) {
+            let complaint = format!("is the named secret of {user:?}; members need the cluster's own");
+            return complain(setting, complaint);
+        }
+        Ok(secret)
+    }
 }
 
 impl Certificates {
     /// Reads the certificates and the key.
     pub fn load(&self) -> Result<Tls, ConfigError> {
-        Tls::new(&self.certificate, &self.key, &self.authority)
-            .map_err(|error| ConfigError { setting: "tls", complaint: error.to_string() })
+        Tls::new(&self.certificate, &self.key, &self.authority).or_else(|error| complain("tls", error))
     }
 }
 
 fn check_name(setting: &'static str, name: &str) -> Result<(), ConfigError> {
     if name.is_empty() || name.len() > NAME_BYTES_MAX || name.chars().any(char::is_control) {
-        return complain(
-            setting,
-            format!("{name:?} must have 1 to {NAME_BYTES_MAX} bytes and no control characters"),
-        );
+        let complaint = format!("{name:?} must have 1 to {NAME_BYTES_MAX} bytes and no control characters");
+        return complain(setting, complaint);
     }
     Ok(())
 }
 
 fn check_address(setting: &'static str, address: &str) -> Result<(), ConfigError> {
-    let port =
-        address.rsplit_once(':').filter(|(host, _)| !host.is_empty()).map(|(_, port)| port.parse::<u16>());
-    if matches!(port, Some(Ok(_))) {
-        return Ok(());
+    match address.rsplit_once(':') {
+        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(()),
+        _ => complain(setting, format!("{address:?} must be host:port")),
     }
-    complain(setting, format!("{address:?} must be host:port"))
 }
 
-fn complain<T>(setting: &'static str, complaint: impl Into<String>) -> Result<T, ConfigError> {
-    Err(ConfigError { setting, complaint: complaint.into() })
+fn complain<T>(setting: &'static str, complaint: impl Display) -> Result<T, ConfigError> {
+    Err(ConfigError::new(setting, complaint))
 }

@@ -6,7 +6,7 @@
 //!   member.json     the same for people and `coterie doctor`; no member reads it back
 //!   restored        like `member`, with the peers given to a restore; read until the cluster is formed
 //!   quota           the quota under which the log began, checksummed; earlier releases did not write it
-//!   superseded      why the member must not start: its name is in an older cluster, or a copy has run
+//!   superseded      why the member must not start: an older cluster has its name, or a copy of this directory has run
 //!   wal/            the write-ahead log, which is authoritative
 //!   newest          the high-water mark of synced data in wal/, checksummed; absent in earlier releases
 //!   snap/           snapshots
@@ -29,14 +29,14 @@ use serde_json::json;
 
 use super::files::WalFiles;
 use super::reserve::Reserve;
-use super::{ConfigError, MemberFailure, StartError};
+use super::{Config, ConfigError, MemberFailure, StartError};
 use crate::rpc::{KnownMember, OwnedSocket};
 
 /// A locked data directory, which only this process uses.
 #[derive(Debug)]
 pub(super) struct DataDirectory {
-    path: PathBuf,
-    reserve: Arc<Reserve>,
+    pub(super) path: PathBuf,
+    pub(super) reserve: Arc<Reserve>,
     /// The open lock file, which holds the lock.
     _lock: OwnedSocket<File>,
 }
@@ -69,10 +69,7 @@ impl DataDirectory {
     /// Opens and locks a directory, and reserves disk space in it. Creates the directory if it does not
     /// exist.
     pub(super) fn open(path: &Path, segment_bytes: u64) -> Result<Self, StartError> {
-        let complain = |error: io::Error| ConfigError {
-            setting: "data_dir",
-            complaint: format!("{}: {error}", path.display()),
-        };
+        let complain = |error| ConfigError::new("data_dir", format!("{}: {error}", path.display()));
         let new: Vec<&Path> = path.ancestors().take_while(|directory| !directory.exists()).collect();
         for directory in [path.to_owned(), path.join("wal"), path.join("snap")] {
             DirBuilder::new().recursive(true).mode(0o700).create(directory).map_err(complain)?;
@@ -90,9 +87,8 @@ impl DataDirectory {
             let complaint = format!("{} is in use by process {process}", path.display());
             return Err(ConfigError { setting: "data_dir", complaint }.into());
         }
-        lock.set_len(0)
-            .and_then(|()| lock.write_all(std::process::id().to_string().as_bytes()))
-            .map_err(complain)?;
+        lock.set_len(0).map_err(complain)?;
+        lock.write_all(std::process::id().to_string().as_bytes()).map_err(complain)?;
         // Make the path absolute, because the program may change its working directory.
         let path = fs::canonicalize(path).map_err(complain)?;
         let reserve = Arc::new(Reserve::take(&path, segment_bytes)?);
@@ -110,10 +106,6 @@ impl DataDirectory {
         Err(ConfigError { setting: "data_dir", complaint }.into())
     }
 
-    pub(super) fn path(&self) -> &Path {
-        &self.path
-    }
-
     pub(super) fn wal(&self) -> PathBuf {
         self.path.join("wal")
     }
@@ -127,11 +119,6 @@ impl DataDirectory {
         self.path.join("snap")
     }
 
-    /// Returns the reserved disk space.
-    pub(super) const fn reserve(&self) -> &Arc<Reserve> {
-        &self.reserve
-    }
-
     /// Reads the identity file. Returns `None` if it was never written.
     pub(super) fn read_identity(&self) -> Result<Option<MemberIdentity>, MemberFailure> {
         self.read(IDENTITY, decode_identity)
@@ -139,9 +126,8 @@ impl DataDirectory {
 
     /// Returns the initial members of a restored cluster, without their ids.
     pub(super) fn read_restored(&self) -> Result<Vec<KnownMember>, MemberFailure> {
-        let missing = || {
-            MemberFailure::damaged(self.path.join(RESTORED), None, "is missing: restore this member again")
-        };
+        let missing =
+            || MemberFailure::unusable(self.path.join(RESTORED), "is missing: restore this member again");
         Ok(self.read(RESTORED, decode_identity)?.ok_or_else(missing)?.members)
     }
 
@@ -183,13 +169,10 @@ impl DataDirectory {
 
     /// Returns an error if the member must not start again.
     pub(super) fn check_superseded(&self) -> Result<(), MemberFailure> {
-        let Some(why) = self.read(SUPERSEDED, |bytes| Ok(String::from_utf8_lossy(bytes).into_owned()))?
-        else {
-            return Ok(());
-        };
         let file = self.path.join(SUPERSEDED);
-        let complaint =
-            format!("{why}. If the data of the others is lost for good, delete {} instead", file.display());
+        let Some(why) = read_if_exists(&file)? else { return Ok(()) };
+        let (why, file) = (String::from_utf8_lossy(&why), file.display());
+        let complaint = format!("{why}. If the data of the others is lost for good, delete {file} instead");
         Err(MemberFailure::Refused { complaint })
     }
 
@@ -200,11 +183,8 @@ impl DataDirectory {
         decode: fn(&[u8]) -> Result<T, String>,
     ) -> Result<Option<T>, MemberFailure> {
         let path = self.path.join(name);
-        match fs::read(&path) {
-            Ok(bytes) => decode(&bytes).map(Some).map_err(|why| MemberFailure::damaged(path, Some(0), why)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            Err(error) => Err(MemberFailure::storage(path, "could not be read", &error)),
-        }
+        let decoded = read_if_exists(&path)?.as_deref().map(decode).transpose();
+        decoded.map_err(|complaint| MemberFailure::Storage { path, offset: Some(0), complaint })
     }
 
     fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), MemberFailure> {
@@ -223,11 +203,7 @@ impl DataDirectory {
 
 fn encode_identity(identity: &MemberIdentity, version: u16) -> Vec<u8> {
     let body = identity.to_bytes();
-    let mut bytes = MAGIC.to_vec();
-    version.encode(&mut bytes);
-    crc32c::crc32c(&body).encode(&mut bytes);
-    bytes.extend_from_slice(&body);
-    bytes
+    [MAGIC.as_slice(), &version.to_le_bytes(), &crc32c::crc32c(&body).to_le_bytes(), &body].concat()
 }
 
 /// Decodes the identity file, or returns what is wrong with it.
@@ -249,6 +225,23 @@ fn decode_identity(bytes: &[u8]) -> Result<MemberIdentity, String> {
 }
 
 impl MemberIdentity {
+    pub(super) fn new(cluster: &str, name: &str, id: NodeId) -> Self {
+        let (cluster, name) = (cluster.to_owned(), name.to_owned());
+        Self { cluster, id, name, listen: String::new(), life: 0, members: Vec::new() }
+    }
+
+    /// Returns an error if the settings name another cluster or member.
+    pub(super) fn check(&self, config: &Config) -> Result<(), ConfigError> {
+        let check = |setting, owner, stored: &str, given: &str| {
+            let path = config.data_dir.display();
+            let complaint =
+                format!("the directory {path} belongs to the {owner} {stored:?}, not to {given:?}");
+            if stored == given { Ok(()) } else { Err(ConfigError { setting, complaint }) }
+        };
+        check("cluster", "cluster", &self.cluster, &config.cluster)?;
+        check("name", "member", &self.name, &config.name)
+    }
+
     fn to_json(&self, version: u16) -> String {
         let hexadecimal = |id: u64| format!("{id:016x}");
         let entry = |known: &KnownMember| json!({"id": hexadecimal(known.id.0), "name": known.name, "address": known.address});
@@ -262,6 +255,13 @@ impl MemberIdentity {
             "members": self.members.iter().map(entry).collect::<Vec<_>>(),
         });
         format!("{identity:#}\n")
+    }
+}
+
+pub(super) fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, MemberFailure> {
+    match fs::read(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
+        read => read.map(Some).map_err(|error| MemberFailure::storage(path, "could not be read", &error)),
     }
 }
 
@@ -281,12 +281,8 @@ pub(super) fn sync_directory(path: &Path) -> io::Result<()> {
 }
 
 pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
-    let parent = match path.parent() {
-        Some(parent) if parent.as_os_str().is_empty() => Path::new("."),
-        Some(parent) => parent,
-        None => return Ok(()),
-    };
-    match sync_directory(parent) {
+    let Some(parent) = path.parent() else { return Ok(()) };
+    match sync_directory(if parent.as_os_str().is_empty() { Path::new(".") } else { parent }) {
         // Ignore this error: if this process may not read the parent directory, it did not create the entry
         // there either.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),

@@ -11,7 +11,7 @@ mod report;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, PoisonError, mpsc};
 use std::time::Duration;
 
@@ -31,7 +31,7 @@ use crossbeam_channel::Sender;
 use tokio::net::TcpListener;
 use tokio::task::spawn_local;
 
-use self::callers::HeldRequests;
+use self::callers::{HeldRequests, HoldReason};
 use self::closing::ClosingStage;
 use self::outages::OutageWatch;
 use self::quota::QuotaState;
@@ -41,29 +41,27 @@ use super::clients::ServedConnection;
 use super::clock::{self, ThreadAlarm};
 use super::directory::{DataDirectory, MemberIdentity};
 use super::failure::REPLACE;
-use super::inbox::{Inbox, MemberInput, RequestSource};
+use super::inbox::{MemberInput, RequestSource};
 use super::log::LogLevel;
 use super::network::MemberNetwork;
 use super::requests::{RequestKind, RequestTable};
-use super::shared::{MemberPart, PublishedStatus};
+use super::shared::{MemberPart, MemberShared};
 use super::snapshots::{self, SnapshotJob};
 use super::subscriptions::Subscription;
 use super::{Config, MemberFailure};
 use crate::rpc::{Hello, Priority};
+use crate::system::locked;
 
 /// The state of a member's thread.
 pub(super) struct Driver {
     pub(super) config: Config,
     pub(super) executor: Executor<Replica, Wal>,
-    pub(super) shared: Arc<PublishedStatus>,
-    pub(super) inbox: Arc<Inbox>,
+    pub(super) shared: Arc<MemberShared>,
     pub(super) network: Rc<MemberNetwork>,
     pub(super) directory: DataDirectory,
     pub(super) identity: MemberIdentity,
     pub(super) syncs: mpsc::Sender<wal::SyncPlan>,
     pub(super) jobs: Sender<SnapshotJob>,
-    /// The number of pieces of this member's own snapshot that wait to be written to disk.
-    pub(super) pieces: Arc<AtomicUsize>,
     pub(super) work: MemberWork,
 }
 
@@ -73,8 +71,8 @@ pub(super) struct Driver {
 pub(super) struct MemberWork {
     requests: RequestTable,
     reads: ReadLanes,
-    /// The pending requests of watches and connections that ended in this batch of inputs. They are abandoned
-    /// together, because one search for all of them costs no more than a search for a single one.
+    /// The pending requests of the watches and connections that ended in this batch of inputs. They are abandoned in
+    /// one call, because the replica's search for all of them costs no more than its search for a single one.
     abandoned: Vec<RequestId>,
     /// The messages to other members from this batch of inputs.
     messages: Vec<(NodeId, ReplicaMessage)>,
@@ -88,8 +86,7 @@ pub(super) struct MemberWork {
     too_new: BTreeMap<NodeId, SnapshotId>,
     /// The members of other clusters that have connected. Their messages are dropped.
     foreign: BTreeSet<NodeId>,
-    /// The peers that know this member's name under another id. This matters only while this member's membership is
-    /// empty.
+    /// The peers that know this member's name under another id. Used only until this member belongs to a cluster.
     mistaken: BTreeSet<NodeId>,
     /// Whether a peer of this cluster has completed a handshake since the start.
     has_met_peer: bool,
@@ -106,10 +103,8 @@ pub(super) struct MemberWork {
     semantics: u16,
     /// The identity of callers in this process.
     own_caller: Caller,
-    /// The commands that are held until the member knows whether commands must identify their caller.
-    held: HeldRequests,
-    /// The requests that wait until the member knows the roles and the members.
-    awaiting_roles: HeldRequests,
+    /// The held requests, indexed by their [`HoldReason`].
+    held: [HeldRequests; 2],
     /// Whether the member has caught up with a majority since its start. With certificates and roles, this is
     /// reset whenever the member has no leader.
     has_caught_up: bool,
@@ -151,24 +146,13 @@ impl Driver {
         let mut alarm = ThreadAlarm::new();
         let mut batch = Vec::new();
         self.begin(random, records);
-        // No input is taken before this check, so a member that must not serve acknowledges no write.
+        // Check before handling any input, so that a member that fails the check has acknowledged no write.
         if let Some(failure) = self.look_for_another_cluster().await {
             self.fail(failure);
         }
         while !self.has_ended() {
-            let next = self.executor.next_alarm().min(self.work.reads.next_alarm());
-            let next = self.work.closing.as_ref().map_or(next, |closing| closing.next().min(next));
-            let next = [
-                self.work.held.until,
-                self.work.awaiting_roles.until,
-                self.work.audit_at,
-                self.next_pause_check(),
-            ]
-            .into_iter()
-            .flatten()
-            .fold(next, Instant::min);
-            alarm.wait(next, &self.inbox).await;
-            self.inbox.take(&mut batch);
+            alarm.wait(self.next_alarm(), &self.shared.inbox).await;
+            self.shared.inbox.take(&mut batch);
             // Read the clock after taking the inputs, so that `now` is not earlier than any of them.
             let now = clock::now();
             for input in batch.drain(..) {
@@ -182,7 +166,7 @@ impl Driver {
             self.advance_watches(now);
             self.run_effects(now);
             // Retry the held requests: the entries just applied may have settled the roles or the semantics version.
-            if self.release_awaiting_roles(now) | self.release_held(now) {
+            if self.release(now, HoldReason::Roles) | self.release(now, HoldReason::Semantics) {
                 self.run_effects(now);
             }
             if self.work.audit_at.is_some_and(|at| at <= now) {
@@ -206,11 +190,19 @@ impl Driver {
         self.work.failure.map_or(Ok(()), Err)
     }
 
+    /// Returns when the next round must run, even if no input arrives.
+    fn next_alarm(&self) -> Instant {
+        let MemberWork { reads, closing, held, audit_at, .. } = &self.work;
+        let closing = closing.as_ref().map(ClosingStage::next);
+        let optional = [closing, held[0].until, held[1].until, *audit_at, self.next_pause_check()];
+        optional.into_iter().flatten().fold(self.executor.next_alarm().min(reads.next_alarm()), Instant::min)
+    }
+
     fn begin(&mut self, random: Random, records: Vec<RaftRecord>) {
         let now = clock::now();
         self.work.observations.started = now;
         self.work.own_caller = Caller { name: self.config.name.clone(), is_trusted: true };
-        let (address, directory) = (self.network.address(), self.directory.path().display());
+        let (address, directory) = (self.network.address(), self.directory.path.display());
         self.log(LogLevel::Info, format!("starts at {address}, with the data in {directory}"));
         self.executor.start(now, random, records);
         self.begin_quota();
@@ -233,7 +225,7 @@ impl Driver {
             MemberInput::Message(_, ReplicaMessage::Raft(ref message))
                 if self.replica().raft().is_contradicted_by(message) =>
             {
-                let (name, directory) = (&self.config.name, self.directory.path().display());
+                let (name, directory) = (&self.config.name, self.directory.path.display());
                 let complaint = format!(
                     "{name:?} has committed writes that the leader lacks, as after `coterie accept-loss` on the others. \
                      Save them with `coterie backup {directory} FILE --accept-loss`. Then restore that file on all \
@@ -245,26 +237,25 @@ impl Driver {
                 self.adopt_initial_quota(from);
                 self.executor.receive(now, from, message);
             }
-            MemberInput::InitialQuota(peer, bytes) => self.work.quota.note_initial(peer, bytes),
+            MemberInput::InitialQuota(peer, bytes) => _ = self.work.quota.initial.insert(peer, bytes),
             MemberInput::Link(peer, link) => {
                 self.executor.link(now, peer, link);
                 self.show_members();
             }
             MemberInput::Heard(peer) => self.executor.heard(now, peer),
             MemberInput::PeerGrace(member, grace) => self.ask([ReplicaRequest::Grace { member, grace }]),
-            MemberInput::ClientGrace(client, grace) => client.grant(grace),
             MemberInput::Met(agreement) => self.handle_handshake(now, agreement),
             MemberInput::KnownMembers(peer, members) => self.learn(peer, members),
             MemberInput::Refused(refusal) => self.be_refused(refusal),
             MemberInput::Synced(outcome) => self.synced(now, outcome),
             MemberInput::Ask(asker, timeout, ask) => self.take_ask(now, asker, timeout, ask),
             MemberInput::Change(asker, change) => match change.and_then(|it| self.check_majority(now, it)) {
-                Ok(change) => self.request(now, asker, ReplicaRequest::Raft(change)),
+                Ok(change) => _ = self.request(now, asker, ReplicaRequest::Raft(change)),
                 Err(why) => self.reply(asker, Err(ReplicaError::Refused(why.into()))),
             },
             MemberInput::Snapshots(Ok(request)) => self.ask([ReplicaRequest::Raft(request)]),
             MemberInput::Snapshots(Err(failure)) => self.fail(failure),
-            MemberInput::TooNew(snapshot, to) => self.rewrite_snapshot(snapshot, to),
+            MemberInput::TooNew(snapshot, to) => self.warn_too_new(snapshot, to),
             MemberInput::Gone { connection, is_by_client } => self.lose_client(now, connection, is_by_client),
             MemberInput::Partition(peer) => self.network.cut(&peer),
             MemberInput::Heal => self.network.heal(),
@@ -290,7 +281,7 @@ impl Driver {
         }
         if self.work.reads.has_work() {
             // Handle the remaining reads in the next round, even if no input arrives.
-            self.inbox.wake();
+            self.shared.inbox.wake();
         }
         // Each message takes a system call, so the order matters. Clients come first, because they are waiting for
         // their replies. The other members come next, because they still have to sync what they receive. This member's
@@ -313,7 +304,7 @@ impl Driver {
             match self.executor.next(now) {
                 Ok(Some(task)) => self.perform(task),
                 Ok(None) => break,
-                Err(error) => self.fail(MemberFailure::journal(&self.directory.wal(), &error)),
+                Err(error) => self.fail(MemberFailure::journal(&self.directory, &error)),
             }
         }
         self.queue_woken_watches();
@@ -338,15 +329,12 @@ impl Driver {
                 if self.work.roles_probe.take_if(|probe| *probe == id).is_some() && answer.is_ok() {
                     self.note_caught_up();
                 }
-                if let Some((asker, kind, began)) = self.work.requests.get(id) {
-                    if kind == RequestKind::Grant {
-                        self.count_lease(asker, &answer);
-                    }
-                    self.work.observations.note_answer(kind, began);
+                let Some((asker, kind, began)) = self.work.requests.take(id) else { return };
+                if kind == RequestKind::Grant {
+                    self.count_lease(&asker, &answer);
                 }
-                if let Some(asker) = self.work.requests.take(id) {
-                    self.reply(asker, answer);
-                }
+                self.work.observations.note_answer(kind, began);
+                self.reply(asker, answer);
             }
             ExecutorTask::Notify(event) => self.notify(event),
         }
@@ -373,7 +361,7 @@ impl Driver {
                 // The messages that have waited for this sync are sent with the effects of this batch.
                 self.executor.synced();
             }
-            Err(error) => self.fail(MemberFailure::journal(&self.directory.wal(), &error)),
+            Err(error) => self.fail(MemberFailure::journal(&self.directory, &error)),
         }
     }
 
@@ -398,9 +386,9 @@ impl Driver {
             // More replies follow, unless this one ends the watch.
             RequestSource::Watcher(connection, number, mut subscription) => {
                 let goes_on = subscription.hear(&reply);
-                // The watch has no pending request until `self.watch` makes the next one, so clear it. An
-                // `Unwatch` then has nothing to abandon.
-                connection.watches(number, None);
+                // The watch's request is answered, so an `Unwatch` must no longer abandon it. `self.watch` below
+                // records the next request.
+                locked(&connection.watches).remove(&number);
                 // The replies of a watch must keep their order, so they all have the same priority regardless of size.
                 if connection.tell(Priority::Bulk, number, reply) {
                     self.work.replied.push(Arc::clone(&connection));
@@ -417,7 +405,7 @@ impl Driver {
     fn watch(&mut self, connection: &Arc<ServedConnection>, number: u64, subscription: Box<Subscription>) {
         let request = subscription.request(&connection.caller);
         let id = self.work.requests.add(RequestSource::Watcher(Arc::clone(connection), number, subscription));
-        connection.watches(number, Some(id));
+        locked(&connection.watches).insert(number, id);
         self.executor.request_later(id, request);
     }
 
@@ -457,10 +445,9 @@ impl Driver {
             self.write_audit();
         }
         // The replica has never seen the held and the queued requests, so they certainly had no effect.
-        let held = std::mem::take(&mut self.work.held).requests.into_iter();
-        let held = held.chain(std::mem::take(&mut self.work.awaiting_roles).requests);
+        let held = std::mem::take(&mut self.work.held).into_iter().flat_map(|held| held.requests);
         let held = held.map(|(asker, _, ask)| MemberInput::Ask(asker, Duration::ZERO, ask));
-        for input in held.chain(self.inbox.close()) {
+        for input in held.chain(self.shared.inbox.close()) {
             if let MemberInput::Ask(asker, ..) | MemberInput::Change(asker, ..) = input {
                 let why = self.work.failure.as_ref().map_or("closed".to_owned(), ToString::to_string);
                 self.reply(asker, Err(ReplicaError::Stopped(why.into())));
@@ -473,7 +460,7 @@ impl Driver {
     }
 }
 
-/// The application: the store and its snapshots.
+/// The application: the store, its snapshots, and the state that other threads read.
 impl Driver {
     fn notify(&mut self, event: ReplicaEvent) {
         let event = match event {
@@ -519,7 +506,7 @@ impl Driver {
             }
             RaftEvent::Halted(why) => {
                 let complaint = format!("cannot be used: {why}; {REPLACE}");
-                self.fail(MemberFailure::damaged(self.directory.path(), None, complaint));
+                self.fail(MemberFailure::unusable(&self.directory.path, complaint));
             }
             RaftEvent::Committed(_) => self.pass_to_store(ReplicaEvent::Raft(event)),
         }
@@ -535,14 +522,10 @@ impl Driver {
         let before = std::mem::replace(&mut self.work.leader, leader.map(|leader| (term, leader)));
         let text = match (leader, before) {
             (Some(_), _) if before == self.work.leader => return,
-            (Some(_), _) if role == RaftRole::Leader => {
-                format!("was elected the leader of term {term}")
-            }
+            (Some(_), _) if role == RaftRole::Leader => format!("was elected the leader of term {term}"),
             (Some(leader), _) => format!("follows the leader {} in term {term}", self.name_of(leader)),
             (None, _) if role == RaftRole::Candidate => format!("asks for votes in term {term}"),
-            (None, Some((_, leader))) if leader == self.replica().id() => {
-                "is no longer the leader".to_owned()
-            }
+            (None, Some((_, id))) if id == self.replica().id() => "is no longer the leader".to_owned(),
             (None, Some((_, leader))) => format!("no longer follows the leader {}", self.name_of(leader)),
             (None, None) => return,
         };
@@ -603,6 +586,9 @@ impl Driver {
     }
 
     fn send_snapshot_job(&self, job: SnapshotJob) {
+        if matches!(job, SnapshotJob::Append { .. }) {
+            self.shared.pieces.fetch_add(1, Relaxed);
+        }
         // The snapshot thread ends early only after it has reported its error, so this result can be ignored.
         let _ = self.jobs.send(job);
     }
@@ -611,20 +597,19 @@ impl Driver {
     fn begin_snapshot(&mut self) {
         // Skip this if a snapshot is in progress, because a second snapshot would wait behind the first and then
         // replace it immediately.
-        if self.work.writing.is_none() && self.pieces.load(Relaxed) == 0 {
+        if self.work.writing.is_none() && self.shared.pieces.load(Relaxed) == 0 {
             // Send the audit lines to the snapshot thread before the snapshot, so that they are durable when the
             // snapshot is complete. That matters because a restart does not reapply the entries that a snapshot covers.
             self.write_audit();
             let version = self.network.version_of_all(self.work.membership.each());
-            let writing = self.with_machine(|machine| machine.begin_snapshot(version));
-            self.work.writing = Some(writing);
+            self.work.writing = Some(self.with_machine(|machine| machine.begin_snapshot(version)));
         }
     }
 
     /// Warns that a member cannot read the version of a snapshot that it needs. This happens if the member
     /// was added after the snapshot was made, or was rolled back to an earlier build. The member must wait
     /// for a new snapshot, which the replica requests if entries were applied since the last one.
-    fn rewrite_snapshot(&mut self, snapshot: SnapshotId, to: NodeId) {
+    fn warn_too_new(&mut self, snapshot: SnapshotId, to: NodeId) {
         // The replica may try again; warn once for each member and snapshot.
         if self.work.too_new.insert(to, snapshot) != Some(snapshot) {
             let peer = self.name_of(to);
@@ -638,8 +623,8 @@ impl Driver {
 
     /// Writes the next piece of a snapshot, between two batches of inputs.
     fn write_snapshot(&mut self) {
-        // Wait if the disk is slow. Otherwise the whole state would queue up in memory.
-        if self.pieces.load(Relaxed) >= PIECES_MAX {
+        // Pause while the disk is behind. Otherwise the whole state would queue up in memory.
+        if self.shared.pieces.load(Relaxed) >= PIECES_MAX {
             return;
         }
         let Some(mut writing) = self.work.writing.take() else { return };
@@ -648,29 +633,22 @@ impl Driver {
         let more = self.with_machine(|machine| machine.write_snapshot(&mut writing, PIECE_BYTES, &mut data));
         let id = writing.id();
         if more {
-            self.pieces.fetch_add(1, Relaxed);
             self.send_snapshot_job(SnapshotJob::Append { id, data, last: false });
             self.work.writing = Some(writing);
             // Write the next piece in the next round, even if no input arrives.
-            self.inbox.wake();
+            self.shared.inbox.wake();
             return;
         }
-        // A snapshot from another member may have replaced the state that was being written.
-        let whole = writing.is_whole();
+        // The snapshot is incomplete if one from another member has replaced the store in the meantime.
+        let is_whole = writing.is_whole();
         self.with_machine(|machine| machine.end_snapshot(writing));
-        self.pieces.fetch_add(usize::from(whole), Relaxed);
-        self.send_snapshot_job(if whole {
-            SnapshotJob::Append { id, data, last: true }
-        } else {
-            SnapshotJob::Discard(id)
-        });
+        let last = SnapshotJob::Append { id, data, last: true };
+        self.send_snapshot_job(if is_whole { last } else { SnapshotJob::Discard(id) });
         // Most of the log's memory is free now.
         self.send_snapshot_job(SnapshotJob::TrimMemory);
     }
-}
 
-/// Publishing the member's status to other threads.
-impl Driver {
+    /// Publishes the member's lease and status to other threads.
     fn publish(&self, now: Instant) {
         let raft = self.replica().raft();
         // The lease allows reads only once an entry of the current term is applied, which implies that all entries
@@ -685,8 +663,13 @@ impl Driver {
             (member.last, member.commit) = (raft.last().index, raft.commit());
             member.applied = self.replica().applied();
             member.pending = self.replica().pending() as u64;
-            let votes = self.work.membership.is_voter(self.replica().id());
-            status.part = MemberPart::of(raft.role(), votes, !self.work.membership.is_empty());
+            status.part = match raft.role() {
+                _ if self.work.membership.is_empty() => MemberPart::Waiting,
+                RaftRole::Leader => MemberPart::Leader,
+                RaftRole::PreCandidate | RaftRole::Candidate => MemberPart::Candidate,
+                RaftRole::Follower if self.work.membership.is_voter(raft.id()) => MemberPart::Follower,
+                RaftRole::Follower => MemberPart::Learner,
+            };
             status.syncs = self.work.syncs;
         });
     }

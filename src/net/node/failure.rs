@@ -1,10 +1,12 @@
 //! Why a member has stopped by itself.
 
+use std::fmt::Display;
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
-use coterie_core::base::wal::{FileError, FileErrorReason, WalError};
+use coterie_core::base::wal::{FileErrorReason, WalError};
 
+use super::directory::DataDirectory;
 use super::files::is_full;
 
 /// The remedy for a data directory that cannot be used.
@@ -22,8 +24,6 @@ pub enum MemberFailure {
         offset: Option<u64>,
         /// The problem and its remedy.
         complaint: String,
-        /// Whether the only cause is a full disk.
-        full: bool,
     },
     /// The cluster refuses this member. For example, the cluster already has a member with this name, and this member
     /// does not have that member's data.
@@ -41,87 +41,72 @@ pub enum MemberFailure {
 }
 
 impl MemberFailure {
+    pub(super) fn internal(complaint: impl Display) -> Self {
+        Self::Internal { complaint: complaint.to_string() }
+    }
+
+    /// Returns the failure for a file or directory that cannot be used.
+    pub(super) fn unusable(path: impl Into<PathBuf>, complaint: impl Into<String>) -> Self {
+        Self::Storage { path: path.into(), offset: None, complaint: complaint.into() }
+    }
+
     pub(super) fn storage(path: impl Into<PathBuf>, what: &str, error: &io::Error) -> Self {
-        let full = is_full(error);
-        let advice = if full { "; free disk space and start the member again" } else { "" };
-        Self::Storage { path: path.into(), offset: None, complaint: format!("{what}: {error}{advice}"), full }
-    }
-
-    /// Returns the failure for a file or directory whose contents cannot be used.
-    pub(super) fn damaged(
-        path: impl Into<PathBuf>,
-        offset: Option<u64>,
-        complaint: impl Into<String>,
-    ) -> Self {
-        Self::Storage { path: path.into(), offset, complaint: complaint.into(), full: false }
-    }
-
-    /// Returns the failure of a member that has used its reserve of disk space to close gracefully.
-    pub(super) fn crowded(directory: &Path) -> Self {
-        let complaint = "is on a full disk: the member has completed its writes, transferred its leadership and stopped; free \
-                         disk space and start it again";
-        Self::Storage { path: directory.into(), offset: None, complaint: complaint.to_owned(), full: true }
+        let advice = if is_full(error) { "; free disk space and start the member again" } else { "" };
+        Self::unusable(path, format!("{what}: {error}{advice}"))
     }
 
     /// Returns the failure for an error of the write-ahead log in `directory`.
-    pub(super) fn journal(directory: &Path, error: &WalError) -> Self {
+    pub(super) fn journal(directory: &DataDirectory, error: &WalError) -> Self {
+        let accept_loss = format!("coterie accept-loss {}", directory.path.display());
+        let at = |file: &str, offset, complaint| Self::Storage {
+            path: directory.wal().join(file),
+            offset,
+            complaint,
+        };
         match error {
-            WalError::Disk(error) => Self::disk(directory, error),
+            WalError::Disk(error) => {
+                let advice =
+                    if error.reason == FileErrorReason::Full { "free disk space" } else { "check the disk" };
+                let complaint =
+                    format!("failed ({error}): the member has stopped; {advice} and start it again");
+                at(&error.file, None, complaint)
+            }
             WalError::Rotten { segment, offset, what } => {
                 let complaint = format!(
                     "is damaged at byte {offset}, where there should be {what}: while a majority of the other members \
-                     works, {REPLACE}. Otherwise restore all \
-                     members from a backup, best one of an intact member's directory, or accept the loss of all later writes: coterie accept-loss {}",
-                    directory.parent().unwrap_or(directory).display()
+                     works, {REPLACE}. Otherwise restore all members from a backup, best one of an intact member's \
+                     directory, or accept the loss of all later writes: {accept_loss}"
                 );
-                Self::damaged(directory.join(segment), Some(*offset), complaint)
+                at(segment, Some(*offset), complaint)
             }
             WalError::LostEnd { segment, offset } => {
-                let state = if *offset == 0 {
-                    "is missing or blank".to_owned()
-                } else {
-                    format!("ends at byte {offset}")
-                };
+                let state =
+                    if *offset == 0 { "is missing or blank" } else { &format!("ends at byte {offset}") };
                 let complaint = format!(
-                    "{state}, and acknowledged writes are lost: put this very file back or, while a majority of the other \
-                     members works, {REPLACE}. Otherwise restore \
-                     all members from a backup, or accept the loss of those writes: coterie accept-loss {}",
-                    directory.parent().unwrap_or(directory).display()
+                    "{state}, and acknowledged writes are lost: put this very file back or, while a majority of the \
+                     other members works, {REPLACE}. Otherwise restore all members from a backup, or accept the loss \
+                     of those writes: {accept_loss}"
                 );
-                Self::damaged(directory.join(segment), Some(*offset), complaint)
+                at(segment, Some(*offset), complaint)
             }
             WalError::Missing { segment } => {
-                let complaint = format!(
-                    "is missing or blank: {REPLACE}, or put this very file back; an older copy would lose \
-                     acknowledged writes"
-                );
-                Self::damaged(directory.join(segment), None, complaint)
+                let remedy = "put this very file back; an older copy would lose acknowledged writes";
+                at(segment, None, format!("is missing or blank: {REPLACE}, or {remedy}"))
             }
             WalError::UnknownVersion { segment, version } => {
-                let complaint =
-                    format!("is of version {version}, which this build cannot read: start a build that can");
-                Self::damaged(directory.join(segment), Some(0), complaint)
+                let remedy = "start a build that can";
+                at(
+                    segment,
+                    Some(0),
+                    format!("is of version {version}, which this build cannot read: {remedy}"),
+                )
             }
             WalError::Malformed { segment, offset, malformed } => {
-                let complaint =
-                    format!("has a record at byte {offset} that cannot be read ({malformed}): {REPLACE}");
-                Self::damaged(directory.join(segment), Some(*offset), complaint)
+                let problem = format!("has a record at byte {offset} that cannot be read ({malformed})");
+                at(segment, Some(*offset), format!("{problem}: {REPLACE}"))
             }
-            WalError::Exhausted => Self::damaged(directory, None, error.to_string()),
-            WalError::TooLarge { .. } | WalError::Poisoned => Self::Internal { complaint: error.to_string() },
-        }
-    }
-
-    fn disk(directory: &Path, error: &FileError) -> Self {
-        let advice = match error.reason {
-            FileErrorReason::Full => "free disk space",
-            FileErrorReason::Failed(_) => "check the disk",
-        };
-        Self::Storage {
-            path: directory.join(&error.file),
-            offset: None,
-            complaint: format!("failed ({error}): the member has stopped; {advice} and start it again"),
-            full: error.reason == FileErrorReason::Full,
+            WalError::Exhausted => Self::unusable(directory.wal(), error.to_string()),
+            WalError::TooLarge { .. } | WalError::Poisoned => Self::internal(error),
         }
     }
 }

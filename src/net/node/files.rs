@@ -28,7 +28,7 @@ pub(super) struct WalFiles {
     /// The files that are open for writing, usually one or two.
     open: BTreeMap<String, OpenSegment>,
     /// The thread that removes files, so that the write-ahead log does not wait for it.
-    remover: Option<Sender<SnapshotJob>>,
+    pub(super) remover: Option<Sender<SnapshotJob>>,
     reserve: Arc<Reserve>,
     /// The file that holds the high-water mark; `None` until the first mark is written.
     high_water: Option<OwnedSocket<File>>,
@@ -49,18 +49,13 @@ const ZEROS_BYTES: u64 = 256 << 10;
 const SMALL_BYTES: usize = 64 << 10;
 /// The greatest number of open files. Older ones are closed, and opened again when they are needed.
 const OPEN_MAX: usize = 4;
-/// The file of the high-water mark. It is stored outside the log's directory, so that it survives if that
-/// directory's contents are deleted.
+/// The file of the high-water mark, which says how far the log has been synced. It is stored outside the log's
+/// directory, so that it survives if that directory's contents are deleted.
 const HIGH_WATER: &str = "newest";
 
 impl WalFiles {
     pub(super) const fn new(path: PathBuf, reserve: Arc<Reserve>) -> Self {
         Self { path, open: BTreeMap::new(), remover: None, reserve, high_water: None }
-    }
-
-    /// Hands all future file removals to the thread that receives from `jobs`.
-    pub(super) fn removes_by(&mut self, jobs: Sender<SnapshotJob>) {
-        self.remover = Some(jobs);
     }
 
     fn segment(&mut self, name: &str) -> io::Result<&mut OpenSegment> {
@@ -83,9 +78,9 @@ impl WalFiles {
 }
 
 impl OpenSegment {
-    /// Writes a batch. A small batch that reaches unwritten space is followed by zeros, as an optimization. The first
-    /// sync of a block must also record that the block is in use, which costs extra disk writes. The zeros let one sync
-    /// pay that cost for many later batches. They change no contents, because unwritten space reads as zeros.
+    /// Writes a batch. If it is small and reaches unwritten space, also writes zeros after it, to speed up later syncs:
+    /// the first sync of a block must record that the block is in use, which costs extra disk writes. With the zeros,
+    /// one sync pays that cost for many batches. The contents do not change, because unwritten space reads as zeros.
     fn write(&mut self, offset: u64, bytes: &[u8], reserve: &Reserve) -> io::Result<()> {
         let end = offset + bytes.len() as u64;
         let is_new_space = end > self.unwritten;
@@ -106,15 +101,10 @@ impl OpenSegment {
 
 impl DirectoryAccess for WalFiles {
     fn list(&mut self) -> Result<Vec<String>, FileError> {
-        let list = || {
-            let mut names = Vec::new();
-            for entry in fs::read_dir(&self.path)? {
-                // The write-ahead log has no file whose name is not valid UTF-8.
-                names.extend(entry?.file_name().into_string());
-            }
-            Ok(names)
-        };
-        list().map_err(|error| refused(FileAction::List, "", &error))
+        let entries = fs::read_dir(&self.path).and_then(Iterator::collect::<io::Result<Vec<_>>>);
+        let entries = entries.map_err(|error| refused(FileAction::List, "", &error))?;
+        // Skip names that are not valid UTF-8, because the write-ahead log creates no such file.
+        Ok(entries.iter().filter_map(|entry| entry.file_name().into_string().ok()).collect())
     }
 
     fn read(&mut self, file: &str) -> Result<Bytes, FileError> {
@@ -139,8 +129,7 @@ impl DirectoryAccess for WalFiles {
                 OpenOptions::new().read(true).write(true).create_new(true).mode(0o600).open(&path)?;
             // Do not preallocate once the reserve has been freed: the remaining space is needed for actual writes.
             let allocated = if self.reserve.is_given_up() { Ok(false) } else { allocate(&created, room) };
-            let made = allocated.and_then(|done| if done { Ok(()) } else { created.set_len(room) });
-            if let Err(error) = made {
+            if let Err(error) = allocated.and_then(|done| if done { Ok(()) } else { created.set_len(room) }) {
                 // `cover` may run this again, and `create_new` would fail on the file of the first attempt.
                 fs::remove_file(&path)?;
                 return Err(error);
@@ -323,7 +312,8 @@ mod tests {
         fs::create_dir_all(&path).expect("a directory");
         let settings = WalSettings { segment_bytes: 1 << 16, ..WalSettings::default() };
         let reserve = Arc::new(Reserve::take(scratch.path(), 1 << 16).expect("room"));
-        let mut files = WalFiles::new(path.clone(), Arc::clone(&reserve));
+        let open = || WalFiles::new(path.clone(), Arc::clone(&reserve));
+        let mut files = open();
         let (mut wal, recovery) = Wal::open(&mut files, settings).expect("a write-ahead log");
         assert!(recovery.records.is_empty());
         for number in 0..40u8 {
@@ -333,14 +323,9 @@ mod tests {
         }
         assert!(files.list().expect("names").len() > 2, "several segments");
         drop((wal, files));
-        let newest = WalFiles::new(path.clone(), Arc::clone(&reserve))
-            .list()
-            .expect("names")
-            .into_iter()
-            .max()
-            .expect("one");
+        let newest = open().list().expect("names").into_iter().max().expect("one");
         // Simulate the remains of a batch that a crash has cut off.
-        let mut files = WalFiles::new(path.clone(), reserve);
+        let mut files = open();
         let (wal, recovery) = Wal::open(&mut files, settings).expect("a write-ahead log");
         assert_eq!(recovery.records.len(), 40);
         assert_eq!(recovery.records[39].bytes, [39; 4000][..]);

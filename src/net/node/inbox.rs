@@ -8,7 +8,7 @@ use coterie_core::base::protocol::PeerLink;
 use coterie_core::base::wal::FileError;
 use coterie_core::raft::{RaftRequest, SnapshotId};
 use coterie_core::replica::ReplicaMessage;
-use coterie_core::replica::asks::{MemberRequest, MemberResult};
+use coterie_core::replica::asks::{MemberRequest, MemberResult, ReplicaError};
 use tokio::sync::Notify;
 
 use super::MemberFailure;
@@ -17,13 +17,10 @@ use super::subscriptions::Subscription;
 use crate::rpc::{Agreement, HandshakeRefusal, KnownMember};
 use crate::system::locked;
 
-/// Receives the reply to a request from this process. Called on the member's thread, so it must not block.
-pub(super) type AnswerCallback = Box<dyn FnOnce(MemberResult) + Send>;
-
 /// The source of a request, which receives the reply.
 pub(super) enum RequestSource {
-    /// A caller in this process.
-    Local(AnswerCallback),
+    /// A caller in this process. The callback runs on the member's thread, so it must not block.
+    Local(Box<dyn FnOnce(MemberResult) + Send>),
     /// A connected client, with the client's id for the request.
     Client(Arc<ServedConnection>, u64),
     /// A connected client that has subscribed to a watch, with the client's id for the watch.
@@ -54,8 +51,6 @@ pub(super) enum MemberInput {
     PeerGrace(NodeId, Duration),
     /// A peer's initial quota: the one in force at the start of its log.
     InitialQuota(NodeId, u64),
-    /// How long a client needs to reconnect.
-    ClientGrace(Arc<ServedConnection>, Duration),
     /// The handshake with a peer is complete.
     Met(Agreement),
     /// A peer has sent its address book.
@@ -72,8 +67,8 @@ pub(super) enum MemberInput {
     Snapshots(Result<RaftRequest, MemberFailure>),
     /// A member needs this snapshot but cannot read its version.
     TooNew(SnapshotId, NodeId),
-    /// A client's connection has ended. `is_by_client` is true if the client side closed it; otherwise the client may
-    /// still be alive.
+    /// A client's connection has ended. `is_by_client` is true if the client's side closed the connection. Otherwise
+    /// the client may still be alive.
     Gone { connection: Arc<ServedConnection>, is_by_client: bool },
     /// For tests: drop all messages to and from the peer with this name.
     Partition(String),
@@ -83,6 +78,18 @@ pub(super) enum MemberInput {
     Close,
     /// End the member at once, as if its process were killed.
     Kill,
+}
+
+impl MemberInput {
+    /// Tells the caller of a request from this process that the member has ended.
+    pub(super) fn refuse(self, failure: Option<&MemberFailure>) {
+        if let Self::Ask(RequestSource::Local(respond), ..)
+        | Self::Change(RequestSource::Local(respond), ..) = self
+        {
+            let why = failure.map_or_else(|| "the member has ended".to_owned(), ToString::to_string);
+            respond(Err(ReplicaError::Stopped(why.into())));
+        }
+    }
 }
 
 /// A queue that any thread may fill.

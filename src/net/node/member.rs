@@ -1,41 +1,39 @@
 //! The handle of a running member.
 
 use std::net::{SocketAddr, TcpListener as StdListener};
-use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::atomic::Ordering::SeqCst;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
 use coterie_core::base::executor::Executor;
 use coterie_core::base::id::NodeId;
 use coterie_core::base::random::Random;
-use coterie_core::base::wal::Wal;
+use coterie_core::base::wal::{Wal, WalSettings};
 use coterie_core::raft::RaftRecord;
 use coterie_core::replica::asks::{MemberRequest, MemberResult, MemberStatus, ReplicaError};
 use coterie_core::replica::{Machine, Replica, SessionLimits, SnapshotStore};
 use coterie_core::store::{Store, StoreLimits};
 
 use super::audit_file::AuditFile;
-use super::config::{Checked, cluster_id};
+use super::config::cluster_id;
 use super::directory::{DataDirectory, MemberIdentity};
 use super::driver::{Driver, MemberWork};
 use super::failure::REPLACE;
 use super::files::WalFiles;
-use super::inbox::{Inbox, MemberInput, RequestSource};
+use super::inbox::{MemberInput, RequestSource};
 use super::network::MemberNetwork;
-use super::shared::{NodeStatus, PublishedStatus};
-use super::threads::{panicked, run_journal, run_tasks, spawn};
+use super::shared::{MemberShared, NodeStatus};
+use super::snapshots::SnapshotFiles;
+use super::threads::{run_journal, run_member, run_tasks, spawn};
 use super::{Config, ConfigError, MemberFailure, open_files, snapshots};
 use crate::rpc::{ConnectionParty, Hello, KnownMember, forks, random_bytes};
 use crate::system::locked;
 
 /// A running member. Dropping it closes the member.
 pub struct Member {
-    inbox: Arc<Inbox>,
-    shared: Arc<PublishedStatus>,
-    end: Arc<MemberEnd>,
+    shared: Arc<MemberShared>,
     id: NodeId,
     name: String,
     address: SocketAddr,
@@ -56,19 +54,11 @@ pub enum StartError {
     Failure(#[from] MemberFailure),
 }
 
-/// The outcome of a member's run, which other threads can wait for.
-#[derive(Default)]
-struct MemberEnd {
-    /// `None` while the member is running.
-    how: Mutex<Option<Result<(), MemberFailure>>>,
-    known: Condvar,
-}
-
 /// Truncates a member's write-ahead log at the first damage. The member forgets the votes and entries after
 /// that point. Returns the file and the offset at which the log was cut off, or `None` if nothing is damaged.
 pub fn accept_loss(data_dir: &Path) -> Result<Option<(PathBuf, u64)>, StartError> {
     let directory = DataDirectory::find(data_dir)?;
-    let journal = |error| MemberFailure::journal(&directory.wal(), &error);
+    let journal = |error| MemberFailure::journal(&directory, &error);
     let lost = Wal::accept_loss(&mut directory.journal_files()).map_err(journal)?;
     Ok(lost.map(|torn| (directory.wal().join(torn.segment), torn.offset)))
 }
@@ -77,95 +67,50 @@ impl Member {
     /// Checks the settings, opens the directory, reads the write-ahead log, listens, and starts the member's
     /// threads. A member of a cluster that is not formed yet waits for the others.
     pub fn start(config: &Config) -> Result<Self, StartError> {
-        let checked = config.check()?;
+        let (replica, credentials) = config.check()?;
         open_files::raise_limit(config.clients_max);
-        // The directory is locked before anything in it is read, and before the port is taken.
+        // Lock the directory before reading anything in it, and before binding the port.
         let directory = DataDirectory::open(&config.data_dir, config.segment_bytes)?;
         directory.check_superseded()?;
-        let mut opened = OpenedDirectory::open(&directory, &checked)?;
-        let listener = opened.listen(&checked.config)?;
-        let address = listener.local_addr().map_err(|error| unusable(&checked.config.listen, &error))?;
-        opened.identity.listen = address.to_string();
+        let OpenedDirectory { mut files, wal, records, mut identity, mut random, audit } =
+            OpenedDirectory::open(&directory, config)?;
+        let (listener, address) = listen(config, &identity.listen)?;
+        identity.listen = address.to_string();
         // Make the start counter durable before any peer sees it. Peers use it to tell which of a member's
         // addresses is newer, so no value may be used twice.
-        directory.write_identity(&opened.identity, checked.config.format_version)?;
-        let quota = opened.settle_initial_quota(&directory, &checked.config)?;
-        Self::spawn(checked, directory, (opened, quota), listener, address)
-    }
+        directory.write_identity(&identity, config.format_version)?;
+        let quota = settle_initial_quota(&directory, &records, config)?;
 
-    fn spawn(
-        checked: Checked,
-        directory: DataDirectory,
-        (opened, quota): (OpenedDirectory, u64),
-        listener: StdListener,
-        address: SocketAddr,
-    ) -> Result<Self, StartError> {
-        let OpenedDirectory { mut files, wal, records, identity, mut random, audit } = opened;
-        let Checked { config, replica, credentials, .. } = checked;
-        let (id, name) = (identity.id, config.name.clone());
+        let (id, name, config) = (identity.id, config.name.clone(), config.clone());
         let executor = Executor::new(id, Replica::new(id, replica).map_err(ConfigError::from)?, wal);
-        let limits = StoreLimits { quota, ..StoreLimits::default() };
-        let mut store = Store::new(limits);
+        let mut store = Store::new(StoreLimits { quota, ..StoreLimits::default() });
         store.pace_watches();
         if audit.is_some() {
             store.keep_audit_lines();
         }
         let machine = Machine::open(id, store, SessionLimits::default(), SnapshotStore::new());
-        let shared = Arc::new(PublishedStatus::new(machine, first_status(&config, id, &address)));
-        let inbox = Arc::new(Inbox::default());
-        let end = Arc::new(MemberEnd::default());
+        let own = first_hello(&config, &identity, &address);
+        let shared = Arc::new(MemberShared::new(machine, first_status(&own)));
+
         // Use the standard channel. Crossbeam's receiver spins before it sleeps, which would take the core
         // just when the member's thread needs it.
         let (syncs, to_sync) = std::sync::mpsc::channel();
         let (jobs, to_do) = crossbeam_channel::unbounded();
-        files.removes_by(jobs.clone());
-        let own = first_hello(&config, &identity, &address);
-
-        let mut threads = Vec::new();
-        let (snap, reserve) = (directory.snapshots(), Arc::clone(directory.reserve()));
-        threads.push(spawn(&name, "journal", {
-            let inbox = Arc::clone(&inbox);
-            move || run_journal(files, &to_sync, &inbox)
-        })?);
-        let pieces = Arc::new(AtomicUsize::new(0));
-        threads.push(spawn(&name, "snapshots", {
-            let (inbox, pieces) = (Arc::clone(&inbox), Arc::clone(&pieces));
-            move || snapshots::run(snap, (reserve, audit), &to_do, &pieces, &inbox)
-        })?);
-        let handles = (Arc::clone(&inbox), Arc::clone(&shared));
+        files.remover = Some(jobs.clone());
+        let (snapshot_files, for_driver) = (SnapshotFiles::new(&directory, audit), Arc::clone(&shared));
         // The network uses `Rc`, so it and the driver are built on the member's thread.
         let drive = move |listener| {
-            let network = MemberNetwork::new(own, &config, credentials, handles.clone(), random.split());
-            let ((inbox, shared), work) = (handles, MemberWork::default());
-            let driver = Driver {
-                config,
-                executor,
-                shared,
-                inbox,
-                network,
-                directory,
-                identity,
-                syncs,
-                jobs,
-                pieces,
-                work,
-            };
+            let (shared, work) = (for_driver, MemberWork::default());
+            let network = MemberNetwork::new(own, &config, credentials, Arc::clone(&shared), random.split());
+            let driver = Driver { config, executor, shared, network, directory, identity, syncs, jobs, work };
             driver.run(listener, random, records)
         };
-        threads.push(spawn(&name, "member", {
-            let (inbox, end) = (Arc::clone(&inbox), Arc::clone(&end));
-            move || {
-                let caught = catch_unwind(AssertUnwindSafe(|| run_tasks(listener, drive)));
-                let outcome = caught.unwrap_or_else(|panic| Err(panicked(&*panic)));
-                // After a panic, the driver has not answered the requests that were still queued.
-                for input in inbox.close() {
-                    refuse(input, outcome.as_ref().err());
-                }
-                *end.lock() = Some(outcome);
-                end.known.notify_all();
-            }
-        })?);
-        Ok(Self { inbox, shared, end, id, name, address, forks: forks(), threads: Mutex::new(threads) })
+        let threads = vec![
+            spawn(&name, "journal", &shared, move |shared| run_journal(files, &to_sync, &shared.inbox))?,
+            spawn(&name, "snapshots", &shared, move |shared| snapshots::run(snapshot_files, &to_do, shared))?,
+            spawn(&name, "member", &shared, move |shared| run_member(shared, || run_tasks(listener, drive)))?,
+        ];
+        Ok(Self { shared, id, name, address, forks: forks(), threads: Mutex::new(threads) })
     }
 
     /// Returns the member's id.
@@ -192,12 +137,11 @@ impl Member {
         respond: impl FnOnce(MemberResult) + Send + 'static,
     ) {
         if self.is_inherited() {
-            respond(Err(ReplicaError::Stopped("the member belongs to the parent process".into())));
-            return;
+            return respond(Err(ReplicaError::Stopped("the member belongs to the parent process".into())));
         }
         let asked = MemberInput::Ask(RequestSource::Local(Box::new(respond)), timeout, ask);
-        if let Err(input) = self.inbox.offer(asked) {
-            refuse(input, self.failure().as_ref());
+        if let Err(input) = self.shared.inbox.offer(asked) {
+            input.refuse(self.failure().as_ref());
         }
     }
 
@@ -215,12 +159,12 @@ impl Member {
 
     /// Returns why the member has failed, if it has.
     pub fn failure(&self) -> Option<MemberFailure> {
-        if self.is_inherited() { None } else { self.end.lock().clone()?.err() }
+        if self.is_inherited() { None } else { locked(&self.shared.outcome).clone()?.err() }
     }
 
     /// Returns whether the member has ended.
     pub fn has_ended(&self) -> bool {
-        self.is_inherited() || self.end.lock().is_some()
+        self.is_inherited() || locked(&self.shared.outcome).is_some()
     }
 
     /// Waits until the member has ended, at most for `timeout`. Returns whether it has ended.
@@ -228,7 +172,8 @@ impl Member {
         if self.is_inherited() {
             return true;
         }
-        let waited = self.end.known.wait_timeout_while(self.end.lock(), timeout, |how| how.is_none());
+        let MemberShared { outcome, ended, .. } = &*self.shared;
+        let waited = ended.wait_timeout_while(locked(outcome), timeout, |outcome| outcome.is_none());
         waited.unwrap_or_else(PoisonError::into_inner).0.is_some()
     }
 
@@ -263,7 +208,7 @@ impl Member {
 
     fn push(&self, input: MemberInput) {
         if !self.is_inherited() {
-            self.inbox.push(input);
+            self.shared.inbox.push(input);
         }
     }
 
@@ -274,7 +219,7 @@ impl Member {
         // Set the flag on the caller's thread, so that no new connection is accepted while the input waits in the
         // queue.
         self.shared.stopping.store(true, SeqCst);
-        self.inbox.push(how);
+        self.shared.inbox.push(how);
         let threads = std::mem::take(&mut *locked(&self.threads));
         for thread in threads {
             // A panic of the thread is recorded as the member's failure already.
@@ -305,12 +250,6 @@ impl std::fmt::Debug for Member {
     }
 }
 
-impl MemberEnd {
-    fn lock(&self) -> MutexGuard<'_, Option<Result<(), MemberFailure>>> {
-        locked(&self.how)
-    }
-}
-
 /// The state that a starting member has read from its directory.
 struct OpenedDirectory {
     files: WalFiles,
@@ -322,32 +261,25 @@ struct OpenedDirectory {
 }
 
 impl OpenedDirectory {
-    fn open(directory: &DataDirectory, checked: &Checked) -> Result<Self, StartError> {
-        let config = &checked.config;
+    fn open(directory: &DataDirectory, config: &Config) -> Result<Self, StartError> {
         let identity = directory.read_identity()?;
-        if let Some(identity) = &identity {
-            identity.check(config)?;
-        }
+        identity.iter().try_for_each(|identity| identity.check(config))?;
         let open_audit = |path: &PathBuf| {
-            let complain =
-                |error| ConfigError { setting: "audit", complaint: format!("{}: {error}", path.display()) };
-            AuditFile::open(path, directory.path()).map_err(complain)
+            let complain = |error| ConfigError::new("audit", format!("{}: {error}", path.display()));
+            AuditFile::open(path, &directory.path).map_err(complain)
         };
         let audit = config.audit.as_ref().map(open_audit).transpose()?;
-        let journal = |error| MemberFailure::journal(&directory.wal(), &error);
+        let journal = |error| MemberFailure::journal(directory, &error);
         let mut files = directory.journal_files();
-        let (mut wal, recovery) = Wal::open(&mut files, checked.wal).map_err(journal)?;
+        let settings = WalSettings { segment_bytes: config.segment_bytes, version: config.format_version };
+        let (mut wal, recovery) = Wal::open(&mut files, settings).map_err(journal)?;
         let mut records: Vec<RaftRecord> = recovery.decode().map_err(journal)?;
-        let seed =
-            random_bytes().map_err(|error| MemberFailure::Internal { complaint: error.to_string() })?;
-        let mut random = Random::new(u64::from_le_bytes(seed));
+        let mut random = Random::new(u64::from_le_bytes(random_bytes().map_err(MemberFailure::internal)?));
         let id = match (identity_in(&records), &identity) {
             (Some((cluster, _)), _) if cluster != cluster_id(&config.cluster) => {
-                let complaint = format!(
-                    "the directory {} belongs to another cluster, not to {:?}",
-                    directory.path().display(),
-                    config.cluster
-                );
+                let (path, cluster) = (directory.path.display(), &config.cluster);
+                let complaint =
+                    format!("the directory {path} belongs to another cluster, not to {cluster:?}");
                 return Err(ConfigError { setting: "cluster", complaint }.into());
             }
             // The id in the write-ahead log is authoritative, because the first start may have crashed before the
@@ -358,7 +290,7 @@ impl OpenedDirectory {
             (None, Some(_)) => {
                 let complaint =
                     format!("has no write-ahead log any more, though the member had one: {REPLACE}");
-                return Err(MemberFailure::damaged(directory.wal(), None, complaint).into());
+                return Err(MemberFailure::unusable(directory.wal(), complaint).into());
             }
             (None, None) => {
                 // The id is made durable before any other member learns it, because a member that forgot its id would
@@ -385,69 +317,47 @@ impl OpenedDirectory {
         let identity = MemberIdentity { id, life: before.life + 1, ..before };
         // If the write-ahead log names a snapshot, the driver tidies the directory later, when it restores that
         // snapshot.
-        if !records.iter().any(
-            |record| matches!(record, RaftRecord::Checkpoint(checkpoint) if checkpoint.snapshot.is_some()),
-        ) {
+        if !records.iter().any(|record| matches!(record, RaftRecord::Checkpoint(it) if it.snapshot.is_some()))
+        {
             snapshots::tidy(&directory.snapshots(), None)?;
         }
         Ok(Self { files, wal, records, identity, random, audit })
     }
-
-    /// Returns the initial quota, under which the log must be replayed. If there is no log yet, or an earlier
-    /// release wrote the log without recording its quota, records and returns the quota from the settings.
-    fn settle_initial_quota(&self, directory: &DataDirectory, config: &Config) -> Result<u64, MemberFailure> {
-        let has_log = self
-            .records
-            .iter()
-            .any(|record| matches!(record, RaftRecord::Append(_) | RaftRecord::Checkpoint(_)));
-        if let Some(quota) = directory.read_initial_quota()?.filter(|_| has_log) {
-            return Ok(quota);
-        }
-        let quota = config.quota.unwrap_or_else(|| StoreLimits::default().quota);
-        directory.write_initial_quota(quota)?;
-        Ok(quota)
-    }
-
-    /// Listens at the address in the settings. If the configured port is 0, reuses the port of the member's first
-    /// start.
-    fn listen(&self, config: &Config) -> Result<StdListener, ConfigError> {
-        let address = match (config.listen.rsplit_once(':'), self.identity.listen.rsplit_once(':')) {
-            (Some((host, "0")), Some((_, port))) => format!("{host}:{port}"),
-            _ => config.listen.clone(),
-        };
-        let listener = address.strip_suffix(":0").map_or_else(|| StdListener::bind(&address), bind_free_port);
-        let listener = listener.map_err(|error| unusable(&address, &error))?;
-        // Enlarge the backlog: when a leader stops, all its clients reconnect at once, and a full backlog
-        // delays a client by a second. Calling `listen` again on a listening socket changes only the backlog.
-        let _ = rustix::net::listen(&listener, config.clients_max.clamp(128, 65_535) as i32);
-        // Tokio requires this of a listener that it takes over.
-        listener.set_nonblocking(true).map_err(|error| unusable(&address, &error))?;
-        Ok(listener)
-    }
 }
 
-impl MemberIdentity {
-    pub(super) fn new(cluster: &str, name: &str, id: NodeId) -> Self {
-        let (cluster, name) = (cluster.to_owned(), name.to_owned());
-        Self { cluster, id, name, listen: String::new(), life: 0, members: Vec::new() }
+/// Returns the initial quota, under which the log must be replayed. If there is no log yet, or an earlier
+/// release wrote the log without recording its quota, records and returns the quota from the settings.
+fn settle_initial_quota(
+    directory: &DataDirectory,
+    records: &[RaftRecord],
+    config: &Config,
+) -> Result<u64, MemberFailure> {
+    let has_log = records.iter().any(|it| matches!(it, RaftRecord::Append(_) | RaftRecord::Checkpoint(_)));
+    if let Some(quota) = directory.read_initial_quota()?.filter(|_| has_log) {
+        return Ok(quota);
     }
+    let quota = config.quota.unwrap_or_else(|| StoreLimits::default().quota);
+    directory.write_initial_quota(quota)?;
+    Ok(quota)
+}
 
-    pub(super) fn check(&self, config: &Config) -> Result<(), ConfigError> {
-        let of = config.data_dir.display();
-        if self.cluster != config.cluster {
-            let complaint = format!(
-                "the directory {of} belongs to the cluster {:?}, not to {:?}",
-                self.cluster, config.cluster
-            );
-            return Err(ConfigError { setting: "cluster", complaint });
-        }
-        if self.name != config.name {
-            let complaint =
-                format!("the directory {of} belongs to the member {:?}, not to {:?}", self.name, config.name);
-            return Err(ConfigError { setting: "name", complaint });
-        }
-        Ok(())
-    }
+/// Listens at the address in the settings. If its port is 0, reuses the port of `former`, the address at which
+/// the member listened last.
+fn listen(config: &Config, former: &str) -> Result<(StdListener, SocketAddr), ConfigError> {
+    let address = match (config.listen.rsplit_once(':'), former.rsplit_once(':')) {
+        (Some((host, "0")), Some((_, port))) => format!("{host}:{port}"),
+        _ => config.listen.clone(),
+    };
+    let unusable = |error| ConfigError::new("listen", format!("{address}: {error}"));
+    let listener = address.strip_suffix(":0").map_or_else(|| StdListener::bind(&address), bind_free_port);
+    let listener = listener.map_err(unusable)?;
+    // Enlarge the backlog: when a leader stops, all its clients reconnect at once, and a full backlog
+    // delays a client by a second. Calling `listen` again on a listening socket changes only the backlog.
+    let _ = rustix::net::listen(&listener, config.clients_max.clamp(128, 65_535) as i32);
+    // Tokio requires a non-blocking listener.
+    listener.set_nonblocking(true).map_err(unusable)?;
+    let bound = listener.local_addr().map_err(unusable)?;
+    Ok((listener, bound))
 }
 
 /// Returns the cluster and the member to which a write-ahead log belongs.
@@ -459,25 +369,22 @@ fn identity_in(records: &[RaftRecord]) -> Option<(u64, NodeId)> {
     })
 }
 
-fn first_hello(config: &Config, identity: &MemberIdentity, address: &SocketAddr) -> Hello {
-    let (id, name, address) = (identity.id, config.name.clone(), advertised(config, address));
+fn first_hello(config: &Config, identity: &MemberIdentity, bound: &SocketAddr) -> Hello {
+    // Other members use `advertise` if it is set. Otherwise, a member that listens on all interfaces announces its own
+    // entry in `peers`.
+    let in_peers = config.peers.get(&config.name).filter(|_| bound.ip().is_unspecified());
+    let address = config.advertise.as_ref().or(in_peers).cloned().unwrap_or_else(|| bound.to_string());
+    let (id, name) = (identity.id, config.name.clone());
     let itself = KnownMember { id, name: name.clone(), address: address.clone(), life: identity.life };
     let members = identity.members.iter().filter(|known| known.id != id).cloned().chain([itself]).collect();
     let (cluster, observes) = (config.cluster.clone(), config.observer);
     Hello { party: ConnectionParty::Peer, cluster, id, name, address, formed: false, observes, members }
 }
 
-fn first_status(config: &Config, id: NodeId, address: &SocketAddr) -> NodeStatus {
-    let (cluster, name) = (cluster_id(&config.cluster), config.name.clone());
-    let member = MemberStatus { cluster, id, name, ..MemberStatus::default() };
-    NodeStatus { member, address: advertised(config, address), revision: 1, ..NodeStatus::default() }
-}
-
-/// Returns the address that other members use. That is `advertise` if it is set. Otherwise, a member that listens on
-/// all interfaces uses its own entry in `peers`.
-fn advertised(config: &Config, address: &SocketAddr) -> String {
-    let named = config.peers.get(&config.name).filter(|_| address.ip().is_unspecified());
-    config.advertise.as_ref().or(named).cloned().unwrap_or_else(|| address.to_string())
+fn first_status(own: &Hello) -> NodeStatus {
+    let (cluster, name) = (cluster_id(&own.cluster), own.name.clone());
+    let member = MemberStatus { cluster, id: own.id, name, ..MemberStatus::default() };
+    NodeStatus { member, address: own.address.clone(), revision: 1, ..NodeStatus::default() }
 }
 
 /// Listens at a free port below the ephemeral range, so that no outgoing connection takes the port while the
@@ -491,18 +398,4 @@ fn bind_free_port(host: &str) -> std::io::Result<StdListener> {
         }
     }
     StdListener::bind(format!("{host}:0"))
-}
-
-fn unusable(address: &str, error: &std::io::Error) -> ConfigError {
-    ConfigError { setting: "listen", complaint: format!("{address}: {error}") }
-}
-
-/// Answers a request that the ended member will not handle.
-fn refuse(input: MemberInput, failure: Option<&MemberFailure>) {
-    if let MemberInput::Ask(RequestSource::Local(respond), ..)
-    | MemberInput::Change(RequestSource::Local(respond), ..) = input
-    {
-        let why = failure.map_or_else(|| "the member has ended".to_owned(), ToString::to_string);
-        respond(Err(ReplicaError::Stopped(why.into())));
-    }
 }

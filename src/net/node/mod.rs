@@ -38,8 +38,6 @@ mod driver;
 mod failure;
 mod files;
 mod inbox;
-mod latency;
-mod lease_count;
 mod log;
 mod member;
 mod network;

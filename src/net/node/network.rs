@@ -25,6 +25,7 @@ use coterie_core::base::wire::{Encode, Malformed, VERSION_MIN};
 use coterie_core::raft::Membership;
 use coterie_core::replica::ReplicaMessage;
 use coterie_core::store::LOGGED_QUOTA_FROM;
+use tokio::io::AsyncReadExt;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Notify;
 use tokio::task::AbortHandle;
@@ -32,12 +33,12 @@ use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
 
 use self::trust::MemberTrust;
 use super::Config;
-use super::clients::{self, ServedConnection};
+use super::clients::ServedConnection;
 use super::config::Credentials;
-use super::inbox::{Inbox, MemberInput};
+use super::inbox::MemberInput;
 use super::log::{LogLevel, MemberLog};
 use super::open_files::{ConnectionRoom, room_for};
-use super::shared::PublishedStatus;
+use super::shared::MemberShared;
 use crate::rpc::{
     ADDRESS_BOOK, Agreement, ConnectionParty, Counters, FrameReader, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX,
     HandshakeError, HandshakeRefusal, Hello, INITIAL_QUOTA, KnownMember, MESSAGE, MarkedDescriptor,
@@ -62,12 +63,11 @@ pub(super) struct MemberNetwork {
     tls: Option<Tls>,
     secret_tls: Option<SecretTls>,
     joins: bool,
-    inbox: Arc<Inbox>,
-    shared: Arc<PublishedStatus>,
+    shared: Arc<MemberShared>,
     /// The known members with their names and addresses, by id. This member is always among them.
     address_book: RefCell<BTreeMap<NodeId, KnownMember>>,
-    /// The addresses in the settings, by name. Dialling alternates between these and the address book, which
-    /// is out of date if all members have moved while the cluster was down.
+    /// The peers' addresses in the settings, by name. Dialling alternates between these and the address book,
+    /// because the address book is out of date if all members have moved while the cluster was down.
     given: BTreeMap<String, String>,
     /// The members that the log names.
     members: RefCell<Arc<Membership>>,
@@ -87,6 +87,7 @@ pub(super) struct MemberNetwork {
 }
 
 /// A peer to which this member keeps a connection. It is dialled again when the connection ends.
+#[derive(Default)]
 struct DialledPeer {
     name: String,
     address: RefCell<String>,
@@ -106,6 +107,14 @@ struct DialledPeer {
     /// Interrupts the pause before the next attempt to dial, or closes the connection if the peer has restarted.
     redial: Notify,
     task: Cell<Option<AbortHandle>>,
+}
+
+impl DialledPeer {
+    /// Queues a frame in the version of the current connection. Returns false if the queue is full or closed.
+    fn send(&self, priority: Priority, kind: u8, payload: &impl Encode) -> bool {
+        let version = self.version.get();
+        self.out.push(priority, |out| frame::write_in(version, kind, 0, out, |out| payload.encode(out)))
+    }
 }
 
 /// A connection whose handshake is complete.
@@ -168,7 +177,7 @@ impl MemberNetwork {
         own: Hello,
         config: &Config,
         Credentials { secret, tls, secret_tls }: Credentials,
-        (inbox, shared): (Arc<Inbox>, Arc<PublishedStatus>),
+        shared: Arc<MemberShared>,
         random: Random,
     ) -> Rc<Self> {
         let address_book = own.members.iter().map(|known| (known.id, known.clone())).collect();
@@ -183,7 +192,6 @@ impl MemberNetwork {
             tls,
             secret_tls,
             joins: config.joins,
-            inbox,
             shared,
             address_book: RefCell::new(address_book),
             given: config.peers.clone(),
@@ -201,6 +209,11 @@ impl MemberNetwork {
         })
     }
 
+    /// Passes an input to the driver.
+    pub(super) fn report(&self, input: MemberInput) {
+        self.shared.inbox.push(input);
+    }
+
     /// Sends a message to a peer. The message is dropped if the peer is not connected, and Raft sends it
     /// again.
     pub(super) fn send(&self, to: NodeId, priority: Priority, message: &ReplicaMessage) {
@@ -210,10 +223,7 @@ impl MemberNetwork {
         if matches!(message, ReplicaMessage::HalfClosed(_)) && !peer.can_witness.get() {
             return;
         }
-        let sent = peer.out.push(priority, |out| {
-            frame::write_in(peer.version.get(), MESSAGE, 0, out, |payload| message.encode(payload));
-        });
-        if !sent {
+        if !peer.send(priority, MESSAGE, message) {
             Counters::count(&self.shared.counters.dropped);
         }
     }
@@ -234,17 +244,14 @@ impl MemberNetwork {
     }
 
     /// Records the version that was agreed on with a member.
-    fn note_version(&self, agreement: &Agreement) {
-        let Agreement { hello, version, .. } = agreement;
+    fn note_version(&self, Agreement { hello, version, .. }: &Agreement) {
         let mut versions = self.versions.borrow_mut();
         if versions.get(&hello.id).is_none_or(|(before, _)| before != version) {
             versions.insert(hello.id, (*version, super::clock::now()));
             if *version < self.version {
                 let (peer, own) = (&hello.name, self.version);
-                self.log.write(
-                    LogLevel::Info,
-                    format!("{peer} uses format {version}, and this member format {own}"),
-                );
+                let text = format!("{peer} uses format {version}, and this member format {own}");
+                self.log.write(LogLevel::Info, text);
             }
         }
     }
@@ -327,9 +334,9 @@ impl MemberNetwork {
         let members = self.known();
         if news {
             // Only changes are passed on, so the gossip ends when all address books agree.
-            self.tell_peers(|version, out| {
-                frame::write_in(version, ADDRESS_BOOK, 0, out, |payload| members.encode(payload));
-            });
+            for peer in self.peers.borrow().values().filter(|peer| peer.up.get()) {
+                peer.send(Priority::Urgent, ADDRESS_BOOK, &members);
+            }
             self.dial_members();
         }
         self.own.borrow_mut().members = members;
@@ -340,14 +347,6 @@ impl MemberNetwork {
     fn has_restarted(&self, hello: &Hello) -> bool {
         let then = hello.members.iter().find(|known| known.id == hello.id);
         then.zip(self.find(hello.id)).is_some_and(|(then, now)| then.life < now.life)
-    }
-
-    /// Sends an urgent frame to every connected peer. `write` gets the version that was agreed on with the
-    /// peer.
-    fn tell_peers(&self, write: impl Fn(u16, &mut Vec<u8>)) {
-        for peer in self.peers.borrow().values().filter(|peer| peer.up.get()) {
-            peer.out.push(Priority::Urgent, |out| write(peer.version.get(), out));
-        }
     }
 
     /// Keeps connections to exactly the members in the log, as far as their addresses are known.
@@ -401,14 +400,7 @@ impl MemberNetwork {
             address: RefCell::new(address.to_owned()),
             id: Cell::new(id),
             out: OutgoingBytes::new(PEER_BYTES_MAX),
-            up: Cell::new(false),
-            trouble: RefCell::default(),
-            refuses: Cell::new(false),
-            version: Cell::new(VERSION_MIN),
-            can_witness: Cell::new(false),
-            cut: Cell::new(false),
-            redial: Notify::new(),
-            task: Cell::new(None),
+            ..DialledPeer::default()
         });
         self.peers.borrow_mut().insert(name.to_owned(), Rc::clone(&peer));
         let task = tokio::task::spawn_local(Rc::clone(self).keep_dialling(Rc::clone(&peer)));
@@ -444,14 +436,14 @@ impl MemberNetwork {
                     self.note_trouble(&peer, LogLevel::Warning, &address, &why);
                 }
                 Err(HandshakeError::Network(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
-                    // Report `Refused` only if the last connection was direct, because behind a proxy a
-                    // refused connection does not prove that the peer's process has ended. Both `Refused` and
-                    // `Down` let the other members elect a leader without waiting for a timeout.
+                    // `PeerLink::Refused` says that the peer's process has ended. Behind a proxy, a refused connection
+                    // does not prove this, so the last connection must have been direct. Both `Refused` and `Down`
+                    // let the other members elect a leader without waiting for a timeout.
                     let ended = direct.take_if(|(at, hello)| *at == address && !self.has_restarted(hello));
                     if let Some((_, hello)) = ended {
-                        self.inbox.push(MemberInput::Link(hello.id, PeerLink::Refused));
+                        self.report(MemberInput::Link(hello.id, PeerLink::Refused));
                     } else if let Some(id) = peer.id.get().filter(|_| !refused) {
-                        self.inbox.push(MemberInput::Link(id, PeerLink::Down));
+                        self.report(MemberInput::Link(id, PeerLink::Down));
                     }
                     refused = true;
                     self.note_trouble(&peer, LogLevel::Info, &address, &"nothing listens there");
@@ -462,7 +454,7 @@ impl MemberNetwork {
                 Err(HandshakeError::ByPeer(refusal)) => {
                     let why = format!("it refuses: {}", for_operators(&refusal));
                     self.note_trouble(&peer, LogLevel::Warning, &address, &why);
-                    self.inbox.push(MemberInput::Refused(refusal));
+                    self.report(MemberInput::Refused(refusal));
                 }
                 Err(HandshakeError::Here(refusal)) => {
                     let why = format!("this end refused the connection: {}", for_operators(&refusal));
@@ -489,7 +481,7 @@ impl MemberNetwork {
 
     /// Connects to a peer's address and completes the handshake.
     pub(super) async fn introduce(&self, address: &str) -> Result<AgreedConnection, HandshakeError> {
-        // Loads changed certificates here, where the outcome is logged; `Tls` would do it silently.
+        // Reload changed certificates here, so that the outcome is logged. `Tls` would reload them silently.
         self.reload_credentials();
         let by_secret = self.secret_tls.as_ref().map(|it| (Protection::Secret(&it.secret), it.is_required));
         let fallback = by_secret.map(|(protection, _)| protection);
@@ -498,28 +490,18 @@ impl MemberNetwork {
             (_, Some(tls)) => (Protection::Certificates(tls, self.secret.as_ref()), fallback),
             (_, None) => (Protection::Plain(self.secret.as_ref()), fallback),
         };
-        first.dial_or(fallback, |protection, secret| self.introduce_with(address, protection, secret)).await
-    }
-
-    async fn introduce_with(
-        &self,
-        address: &str,
-        protection: Protection<'_>,
-        secret: Option<Secret>,
-    ) -> Result<AgreedConnection, HandshakeError> {
-        let connected = timeout(HANDSHAKE_TIMEOUT, protection.connect(address)).await;
-        let mut stream = connected.map_err(|_| HandshakeError::TooSlow)??;
-        let socket = self.register(stream.tcp());
-        // Clone the hello, because other tasks may change it while this task waits.
-        let own = self.own.borrow().clone();
-        let agreement = dial_in(&mut stream, &own, self.version, secret.as_ref()).await?;
-        self.note_version(&agreement);
-        if agreement.version < self.version_min.get() {
-            // A peer this old would execute commands differently. `refusal_for` makes the same check for incoming
-            // connections.
-            return Err(HandshakeError::Here(self.too_old()));
-        }
-        Ok(AgreedConnection::new(socket, stream, agreement))
+        let dialling = first.dial_or(fallback, |protection, secret| async move {
+            let connected = timeout(HANDSHAKE_TIMEOUT, protection.connect(address)).await;
+            let mut stream = connected.map_err(|_| HandshakeError::TooSlow)??;
+            let socket = self.register(stream.tcp());
+            // Clone the hello, because other tasks may change it while this task waits.
+            let own = self.own.borrow().clone();
+            let agreement = dial_in(&mut stream, &own, self.version, secret.as_ref()).await?;
+            self.note_version(&agreement);
+            self.check_version(agreement.version).map_err(HandshakeError::Here)?;
+            Ok(AgreedConnection::new(socket, stream, agreement))
+        });
+        dialling.await
     }
 
     /// Sends to a peer until the connection ends.
@@ -527,26 +509,25 @@ impl MemberNetwork {
         let agreement = connection.agreement;
         let (id, version, parts) = (agreement.hello.id, agreement.version, agreement.parts());
         let certificate = connection.certificate.as_ref();
-        self.trust
-            .dialled
-            .borrow_mut()
-            .extend(certificate.map(|certificate| (id, certificate.owner.clone())));
+        self.trust.dialled.borrow_mut().extend(certificate.map(|it| (id, it.owner.clone())));
         peer.id.set(Some(id));
         // The queued messages belong to the last connection, and may be encoded in another version.
         peer.out.clear();
         peer.version.set(version);
         peer.can_witness.set(agreement.can_witness);
-        peer.out.push(Priority::Urgent, |out| self.write_initial_quota(version, out));
+        self.send_initial_quota(peer);
         peer.up.set(true);
         self.by_id.borrow_mut().insert(id, Rc::clone(peer));
         Counters::count(&self.shared.counters.connected);
         self.log.write(LogLevel::Info, format!("connected to {}", peer.name));
         // `Met` comes before `Up`, so that the driver knows the peer when the replica begins to send to it.
-        self.inbox.push(MemberInput::Met(agreement.clone()));
-        self.inbox.push(MemberInput::Link(id, PeerLink::Up));
+        self.report(MemberInput::Met(agreement.clone()));
+        self.report(MemberInput::Link(id, PeerLink::Up));
         tokio::select! {
             _ = peer.out.run(&mut connection.sending, parts, &self.shared.counters) => {}
-            () = self.await_end(&mut connection.receiving, version) => {}
+            // The peer sends nothing on this connection, so the read waits for its end. It needs no timeout: TCP
+            // detects a lost peer when the data that this member sends is not acknowledged.
+            _ = connection.receiving.read_u8() => {}
             () = self.await_restart(peer, &agreement.hello) => {}
             () = self.keep_pinging(&peer.out, version) => {}
             () = self.dismissal(certificate, || false) => {}
@@ -555,11 +536,11 @@ impl MemberNetwork {
         if !peer.out.is_closed() {
             self.log.write(LogLevel::Info, format!("lost the connection to {}", peer.name));
         }
-        self.inbox.push(MemberInput::Link(id, PeerLink::Down));
+        self.report(MemberInput::Link(id, PeerLink::Down));
     }
 
-    /// Waits until a connected peer is known to have restarted. The connection to a paused process does not
-    /// end by itself.
+    /// Waits until a connected peer is known to have restarted. Its old process may only be paused, and then the
+    /// connection to that process does not end by itself.
     async fn await_restart(&self, peer: &DialledPeer, hello: &Hello) {
         loop {
             peer.redial.notified().await;
@@ -576,9 +557,9 @@ impl MemberNetwork {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            // Always report a grace period, because members of release 0.4.0 extend their clients' grace only
-            // if all peers report one. Report zero: this member's clients need no extra time from the leader,
-            // because their leases do not end with this member.
+            // Report a grace period of zero. This member's clients need no extra time to reconnect, because their
+            // leases do not end with this member. The value cannot be left out, because members of release 0.4.0
+            // extend their own clients' grace only if all peers report one.
             out.push(Priority::Urgent, |out| ping(version, Some(Duration::ZERO), out));
         }
     }
@@ -586,41 +567,26 @@ impl MemberNetwork {
     /// Sets this member's initial quota, and sends it to the peers now and at the start of each later connection.
     pub(super) fn share_initial_quota(&self, bytes: u64) {
         self.initial_quota.set(bytes);
-        self.tell_peers(|version, out| self.write_initial_quota(version, out));
-    }
-
-    fn write_initial_quota(&self, version: u16, out: &mut Vec<u8>) {
-        if version >= LOGGED_QUOTA_FROM {
-            frame::write_in(version, INITIAL_QUOTA, 0, out, |payload| {
-                self.initial_quota.get().encode(payload);
-            });
+        for peer in self.peers.borrow().values().filter(|peer| peer.up.get()) {
+            self.send_initial_quota(peer);
         }
     }
 
-    /// Waits for the end of a connection that this member has dialled. The peer sends nothing on it.
-    async fn await_end(&self, receiving: &mut Receiving, version: u16) {
-        let mut frames = FrameReader::new(receiving, 0, version);
-        // Silence is normal here, so there is practically no timeout. TCP detects a lost peer when the data
-        // that this member sends is not acknowledged.
-        while frames.fill(Duration::from_secs(1 << 30), &self.shared.counters).await.is_ok() {
-            if !matches!(frames.take(), Ok(None)) {
-                return;
-            }
+    fn send_initial_quota(&self, peer: &DialledPeer) {
+        if peer.version.get() >= LOGGED_QUOTA_FROM {
+            peer.send(Priority::Urgent, INITIAL_QUOTA, &self.initial_quota.get());
         }
     }
 
     /// Accepts connections, and serves each in a task of its own.
     pub(super) async fn listen(self: Rc<Self>, listener: TcpListener) {
+        // Anybody can begin a handshake, so both the number of handshakes and their duration are limited.
+        let is_full = |stream: &TcpStream| {
+            self.handshakes.get() >= HANDSHAKES_MAX || room_for(stream) == ConnectionRoom::Nobody
+        };
         loop {
             match listener.accept().await {
-                // Anybody can begin a handshake, so both the number of handshakes and their duration are limited.
-                Ok((stream, _))
-                    if self.handshakes.get() >= HANDSHAKES_MAX
-                        || room_for(&stream) == ConnectionRoom::Nobody =>
-                {
-                    Counters::count(&self.shared.counters.too_many);
-                    drop(stream);
-                }
+                Ok((stream, _)) if is_full(&stream) => Counters::count(&self.shared.counters.too_many),
                 Ok((stream, from)) => {
                     Counters::count(&self.shared.counters.accepted);
                     tokio::task::spawn_local(Rc::clone(&self).serve(stream, from));
@@ -645,29 +611,41 @@ impl MemberNetwork {
                 ConnectionParty::Peer => self.receive_from_peer(connection).await,
                 ConnectionParty::Client => self.serve_client(connection, from).await,
             },
-            Err(refused) => {
-                self.count(&refused);
-                let level = match refused {
-                    // Port probes, and clients that have chosen another member, disconnect in this way.
-                    HandshakeError::Network(error) if error.kind() != io::ErrorKind::InvalidData => return,
-                    HandshakeError::Here(HandshakeRefusal::Stopping) => return,
-                    // Any program that finds the port can cause these two errors. The other errors suggest a wrong
-                    // setting.
-                    HandshakeError::TooSlow | HandshakeError::Garbage(_) => LogLevel::Info,
-                    _ => LogLevel::Warning,
-                };
-                let why = match refused {
-                    HandshakeError::Here(HandshakeRefusal::Secret) => {
-                        "its secret is not that of the cluster".to_owned()
-                    }
-                    HandshakeError::Here(refusal) => for_operators(&refusal),
-                    HandshakeError::Network(_) => format!("TLS has failed: {refused}"),
-                    _ => refused.to_string(),
-                };
-                // The text leaves out the port, which differs for each attempt, so that `once` recognizes it.
-                self.log.once(level, format!("refused a connection from {}, because {why}", from.ip()));
-            }
+            Err(error) => self.note_refusal(&error, from),
         }
+    }
+
+    /// Counts and logs an incoming connection whose handshake has failed.
+    fn note_refusal(&self, error: &HandshakeError, from: SocketAddr) {
+        use HandshakeError::{ByPeer, Encrypted, Garbage, Here, Network, NoCertificate, TooSlow};
+        use HandshakeRefusal::{Full, NameTaken, NoMember, OtherCluster, Secret, Stopping, Version};
+        let counters = &self.shared.counters;
+        let (counter, level) = match error {
+            // Any program that finds the port can cause the first two errors. The others suggest a wrong setting.
+            TooSlow => (&counters.too_slow, LogLevel::Info),
+            Garbage(_) => (&counters.garbage, LogLevel::Info),
+            Encrypted | NoCertificate => (&counters.garbage, LogLevel::Warning),
+            Here(OtherCluster) => (&counters.other_clusters, LogLevel::Warning),
+            Here(Version { .. }) => (&counters.other_versions, LogLevel::Warning),
+            Here(NameTaken { .. }) => (&counters.names_taken, LogLevel::Warning),
+            Here(Full) => (&counters.too_many, LogLevel::Warning),
+            Here(Stopping) => return Counters::count(&counters.too_many),
+            // Port probes, and clients that have chosen another member, disconnect in this way.
+            Network(error) if error.kind() != io::ErrorKind::InvalidData => {
+                return Counters::count(&counters.half_open);
+            }
+            // The remaining network errors mean that the other end has no certificate from this cluster's authority.
+            Here(Secret | NoMember) | ByPeer(_) | Network(_) => (&counters.strangers, LogLevel::Warning),
+        };
+        Counters::count(counter);
+        let why = match error {
+            Here(Secret) => "its secret is not that of the cluster".to_owned(),
+            Here(refusal) => for_operators(refusal),
+            Network(_) => format!("TLS has failed: {error}"),
+            _ => error.to_string(),
+        };
+        // The text leaves out the port, which differs for each attempt, so that `once` recognizes the repetition.
+        self.log.once(level, format!("refused a connection from {}, because {why}", from.ip()));
     }
 
     async fn shake_hands(&self, stream: TcpStream) -> Result<AgreedConnection, HandshakeError> {
@@ -693,19 +671,18 @@ impl MemberNetwork {
             _ => self.secret.as_ref(),
         };
         let may_be_member = self.may_be_peer(stream.certificate().as_ref());
-        let check = |hello: &Hello, version| {
-            let is_impostor = hello.party == ConnectionParty::Peer && !may_be_member;
-            is_impostor
-                .then_some(HandshakeRefusal::NoMember)
-                .or_else(|| self.refusal_for(hello, version, room))
+        let check = |hello: &Hello, version| match hello.party {
+            ConnectionParty::Peer if !may_be_member => Some(HandshakeRefusal::NoMember),
+            _ => self.refusal_for(hello, version, room),
         };
         let agreement = accept(HANDSHAKE_TIMEOUT, &mut stream, &own, self.version, secret, check).await?;
         Ok(AgreedConnection::new(socket, stream, agreement))
     }
 
-    /// Returns the refusal for a peer of an earlier release, which would execute commands differently.
-    fn too_old(&self) -> HandshakeRefusal {
-        HandshakeRefusal::Version { min: self.version_min.get(), max: self.version }
+    /// Refuses a peer whose version is so old that it would execute commands differently.
+    fn check_version(&self, version: u16) -> Result<(), HandshakeRefusal> {
+        let (min, max) = (self.version_min.get(), self.version);
+        if version < min { Err(HandshakeRefusal::Version { min, max }) } else { Ok(()) }
     }
 
     /// From now on, refuses peers that speak a version earlier than `version`.
@@ -718,57 +695,24 @@ impl MemberNetwork {
         if self.shared.stopping.load(SeqCst) {
             return Some(HandshakeRefusal::Stopping);
         }
-        match hello.party {
-            ConnectionParty::Client => {
-                let is_full =
-                    self.clients.borrow().len() >= self.clients_max || room != ConnectionRoom::Anybody;
-                is_full.then_some(HandshakeRefusal::Full)
-            }
-            // `Stopping` is used because a peer that receives it dials again without logging a warning.
-            ConnectionParty::Peer
-                if self.joins
-                    && self.members.borrow().is_empty()
-                    && !self.shared.admits_peers.load(SeqCst) =>
-            {
-                Some(HandshakeRefusal::Stopping)
-            }
-            ConnectionParty::Peer if version < self.version_min.get() => Some(self.too_old()),
-            ConnectionParty::Peer => {
-                let members = self.members.borrow();
-                let address_book = self.address_book.borrow();
-                // A member that has lost its data comes back with its old name and a new id. It has forgotten
-                // its votes and its log, and must not take the place of the old member.
-                let namesake = address_book.values().find(|known| {
-                    known.name == hello.name && known.id != hello.id && members.contains(known.id)
-                });
-                // Skip the check while this member's log does not list it yet, as its membership is outdated
-                // until then.
-                let namesake = namesake.filter(|_| members.contains(self.own.borrow().id));
-                namesake.map(|known| HandshakeRefusal::NameTaken { name: hello.name.clone(), id: known.id })
-            }
+        if hello.party == ConnectionParty::Client {
+            let is_full = self.clients.borrow().len() >= self.clients_max || room != ConnectionRoom::Anybody;
+            return is_full.then_some(HandshakeRefusal::Full);
         }
-    }
-
-    fn count(&self, refused: &HandshakeError) {
-        let counters = &self.shared.counters;
-        let counter = match refused {
-            HandshakeError::TooSlow => &counters.too_slow,
-            HandshakeError::Garbage(_) | HandshakeError::Encrypted | HandshakeError::NoCertificate => {
-                &counters.garbage
-            }
-            HandshakeError::Here(HandshakeRefusal::OtherCluster) => &counters.other_clusters,
-            HandshakeError::Here(HandshakeRefusal::Version { .. }) => &counters.other_versions,
-            HandshakeError::Here(HandshakeRefusal::NameTaken { .. }) => &counters.names_taken,
-            HandshakeError::Here(HandshakeRefusal::Full | HandshakeRefusal::Stopping) => &counters.too_many,
-            HandshakeError::Here(HandshakeRefusal::Secret | HandshakeRefusal::NoMember)
-            | HandshakeError::ByPeer(_) => &counters.strangers,
-            // The other end has no certificate from this cluster's authority.
-            HandshakeError::Network(error) if error.kind() == io::ErrorKind::InvalidData => {
-                &counters.strangers
-            }
-            HandshakeError::Network(_) => &counters.half_open,
-        };
-        Counters::count(counter);
+        let (members, address_book) = (self.members.borrow(), self.address_book.borrow());
+        if self.joins && members.is_empty() && !self.shared.admits_peers.load(SeqCst) {
+            // A peer that receives `Stopping` dials again without logging a warning.
+            return Some(HandshakeRefusal::Stopping);
+        }
+        // A member that has lost its data comes back with its old name and a new id. It has forgotten its votes and
+        // its log, and must not take the place of the old member.
+        let is_namesake =
+            |it: &&KnownMember| it.name == hello.name && it.id != hello.id && members.contains(it.id);
+        // Skip this check while this member's own id is missing from its membership, which is then out of date.
+        let namesake =
+            address_book.values().find(is_namesake).filter(|_| members.contains(self.own.borrow().id));
+        let name_taken = namesake.map(|it| HandshakeRefusal::NameTaken { name: it.name.clone(), id: it.id });
+        self.check_version(version).err().or(name_taken)
     }
 
     /// Receives the messages of a peer until its connection ends.
@@ -780,7 +724,7 @@ impl MemberNetwork {
         if let Some(peer) = self.peers.borrow().get(&agreement.hello.name).filter(|peer| !peer.up.get()) {
             peer.redial.notify_one();
         }
-        self.inbox.push(MemberInput::Met(agreement));
+        self.report(MemberInput::Met(agreement));
         let mut frames = FrameReader::new(&mut connection.receiving, PEER_PAYLOAD_MAX, version);
         // Wait for data before replacing the peer's earlier connection. A peer that dialled this address in search of
         // another member sends nothing, and keeps using its earlier connection.
@@ -801,7 +745,7 @@ impl MemberNetwork {
         // The end of a connection that was replaced says nothing about the peer.
         if latest.get(&id).is_some_and(|latest| Rc::ptr_eq(latest, &replaced)) {
             latest.remove(&id);
-            self.inbox.push(MemberInput::Link(id, PeerLink::Down));
+            self.report(MemberInput::Link(id, PeerLink::Down));
         }
     }
 
@@ -830,7 +774,7 @@ impl MemberNetwork {
         let Some(peer) = by_id.get(&from).filter(|peer| !peer.cut.get()) else { return };
         // The peer's heartbeats may wait behind the large message, or the peer may be waiting for the reply
         // to it.
-        self.inbox.push(MemberInput::Heard(from));
+        self.report(MemberInput::Heard(from));
         if peer.up.get() {
             peer.out.push(Priority::Urgent, |out| ping(peer.version.get(), None, out));
         }
@@ -839,14 +783,14 @@ impl MemberNetwork {
     /// Handles a frame from a peer.
     fn take_frame(&self, from: NodeId, frame: Frame) -> Result<(), Malformed> {
         match frame.kind {
-            MESSAGE => self.inbox.push(MemberInput::Message(from, frame.decode()?)),
-            ADDRESS_BOOK => self.inbox.push(MemberInput::KnownMembers(from, frame.decode()?)),
-            INITIAL_QUOTA => self.inbox.push(MemberInput::InitialQuota(from, frame.decode()?)),
+            MESSAGE => self.report(MemberInput::Message(from, frame.decode()?)),
+            ADDRESS_BOOK => self.report(MemberInput::KnownMembers(from, frame.decode()?)),
+            INITIAL_QUOTA => self.report(MemberInput::InitialQuota(from, frame.decode()?)),
             PING => {
-                self.inbox.push(MemberInput::Heard(from));
+                self.report(MemberInput::Heard(from));
                 // Pings from earlier releases, and pings that acknowledge progress, have no payload.
                 if let Ok(grace) = frame.decode() {
-                    self.inbox.push(MemberInput::PeerGrace(from, grace));
+                    self.report(MemberInput::PeerGrace(from, grace));
                 }
             }
             _ => return Err(frame.reader().malformed("a kind of frame that peers send")),
@@ -859,15 +803,15 @@ impl MemberNetwork {
         let client = format!("{} at {from}", caller.described());
         self.log.write(LogLevel::Debug, format!("{client} has connected"));
         let own = self.tls.as_ref().map(Tls::owner);
-        let peer_certificate = connection.certificate.clone();
-        let peer_certificate =
-            peer_certificate.filter(|it| caller.is_trusted && own.as_ref() != Some(&it.owner));
-        let served = Arc::new(ServedConnection::new(&connection.agreement, caller, peer_certificate));
+        let (certificate, is_trusted) = (connection.certificate.as_ref(), caller.is_trusted);
+        let of_peer = certificate.filter(|it| is_trusted && own.as_ref() != Some(&it.owner)).cloned();
+        let served = Arc::new(ServedConnection::new(&connection.agreement, caller, of_peer));
         let number = self.next_client.replace(self.next_client.get() + 1);
         self.clients.borrow_mut().insert(number, Arc::clone(&served));
         let halves = (&mut connection.receiving, &mut connection.sending);
-        let dismissal = self.dismissal_of_client(connection.certificate.as_ref(), &served.caller);
-        clients::serve(Arc::clone(&served), halves, dismissal, &self.inbox, &self.shared.counters).await;
+        // A client that has lost a member's rights is disconnected. It gets its current rights when it reconnects.
+        let has_lost_trust = || is_trusted && self.has_roles() && !self.is_of_a_member(certificate);
+        served.serve(halves, self.dismissal(certificate, has_lost_trust), &self.shared).await;
         self.clients.borrow_mut().remove(&number);
         self.log.write(LogLevel::Debug, format!("{client} has left"));
     }

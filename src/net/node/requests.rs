@@ -8,7 +8,7 @@ use coterie_core::store::{StoreCommand, StoreQuery};
 use super::inbox::RequestSource;
 
 /// The kind of a request, for the member's statistics and limits.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum RequestKind {
     /// A query that is answered without waiting for events.
     Read,
@@ -18,7 +18,6 @@ pub(super) enum RequestKind {
     Grant,
     /// A subscription, or a query for events.
     Watch,
-    #[default]
     Other,
 }
 
@@ -45,9 +44,8 @@ pub(super) struct RequestTable {
 struct RequestSlot {
     /// The number of times that the slot was used before: the upper half of the request's id.
     generation: u32,
-    asker: Option<RequestSource>,
-    kind: RequestKind,
-    began: Instant,
+    /// The source and the kind of the request in this slot, and when it began.
+    request: Option<(RequestSource, RequestKind, Instant)>,
 }
 
 impl RequestTable {
@@ -61,44 +59,41 @@ impl RequestTable {
             self.slots.len() as u32 - 1
         });
         let slot = &mut self.slots[index as usize];
-        (slot.asker, slot.kind, slot.began) = (Some(asker), kind, began);
+        slot.request = Some((asker, kind, began));
         RequestId(u64::from(slot.generation) << 32 | u64::from(index))
     }
 
-    /// Returns the source and the kind of a pending request, and when it began.
-    pub(super) fn get(&self, id: RequestId) -> Option<(&RequestSource, RequestKind, Instant)> {
-        let slot =
-            self.slots.get(id.0 as u32 as usize).filter(|slot| u64::from(slot.generation) == id.0 >> 32)?;
-        Some((slot.asker.as_ref()?, slot.kind, slot.began))
+    /// Returns the source of a pending request.
+    pub(super) fn get(&self, id: RequestId) -> Option<&RequestSource> {
+        let slot = self.slots.get(id.0 as u32 as usize)?;
+        slot.request.as_ref().filter(|_| u64::from(slot.generation) == id.0 >> 32).map(|(asker, ..)| asker)
     }
 
-    pub(super) fn take(&mut self, id: RequestId) -> Option<RequestSource> {
+    /// Removes a pending request. Returns its source and its kind, and when it began.
+    pub(super) fn take(&mut self, id: RequestId) -> Option<(RequestSource, RequestKind, Instant)> {
         let index = id.0 as u32;
         let slot = self.slots.get_mut(index as usize)?;
-        // The request was already removed, and its slot may belong to another request.
-        if u64::from(slot.generation) != id.0 >> 32 {
-            return None;
-        }
-        let asker = slot.asker.take()?;
+        // If the generation differs, the request was already removed, and its slot may belong to another request.
+        let request = slot.request.take_if(|_| u64::from(slot.generation) == id.0 >> 32)?;
         // A slot is retired when its generations are used up, so that no id is reused.
         if let Some(next) = slot.generation.checked_add(1) {
             slot.generation = next;
             self.free.push(index);
         }
-        Some(asker)
+        Some(request)
     }
 
     /// Returns the ids of the pending requests whose source matches `whose`.
     pub(super) fn of(&self, whose: impl Fn(&RequestSource) -> bool) -> Vec<RequestId> {
         let each = self.slots.iter().enumerate();
-        let theirs = each.filter(|(_, slot)| slot.asker.as_ref().is_some_and(&whose));
+        let theirs = each.filter(|(_, slot)| slot.request.as_ref().is_some_and(|(asker, ..)| whose(asker)));
         theirs.map(|(index, slot)| RequestId(u64::from(slot.generation) << 32 | index as u64)).collect()
     }
 
     /// Removes all requests and returns their sources.
     pub(super) fn drain(&mut self) -> Vec<RequestSource> {
         // The slots are not freed, so a late answer of the replica cannot reach a later request.
-        self.slots.iter_mut().filter_map(|slot| slot.asker.take()).collect()
+        self.slots.iter_mut().filter_map(|slot| Some(slot.request.take()?.0)).collect()
     }
 }
 

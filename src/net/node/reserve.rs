@@ -4,23 +4,22 @@
 //! The member stops rather than staying on only to vote, because the operator might then not notice the full disk.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::Once;
 
 use coterie_core::base::random::Random;
 
 use super::MemberFailure;
 use super::directory::open_private;
 use super::files::{allocate, is_full};
-use crate::system::locked;
 
 /// A file that occupies the reserved space until the space is needed.
 #[derive(Debug)]
 pub(super) struct Reserve {
     path: PathBuf,
-    given_up: Mutex<bool>,
+    given_up: Once,
 }
 
 /// The greatest size of the reserve, in bytes. A member writes far less than this while it hands over.
@@ -38,7 +37,7 @@ impl Reserve {
             let complaint = format!("could not be given {bytes} bytes, which a member needs to start");
             return Err(MemberFailure::storage(path, &complaint, &error));
         }
-        Ok(Self { path, given_up: Mutex::new(false) })
+        Ok(Self { path, given_up: Once::new() })
     }
 
     /// Runs `work`, which may need disk space. If the disk is full, frees the reserve and runs `work` a
@@ -56,18 +55,16 @@ impl Reserve {
 
     /// Returns whether the disk was full, so that the reserve was freed.
     pub(super) fn is_given_up(&self) -> bool {
-        *locked(&self.given_up)
+        self.given_up.is_completed()
     }
 
     /// Frees the reserve. When several threads call this, each returns after the space is free.
     fn give_up(&self) {
-        let mut given_up = locked(&self.given_up);
-        if !*given_up {
-            *given_up = true;
+        self.given_up.call_once(|| {
             if let Err(error) = fs::remove_file(&self.path) {
                 tracing::warn!(%error, "the reserve could not be given up");
             }
-        }
+        });
     }
 }
 
@@ -102,7 +99,7 @@ fn fill(file: &File, bytes: u64) -> io::Result<()> {
         for word in noise.chunks_exact_mut(size_of::<u64>()) {
             word.copy_from_slice(&random.word().to_le_bytes());
         }
-        let length = noise.len().min(usize::try_from(bytes - offset).map_err(|_| ErrorKind::FileTooLarge)?);
+        let length = noise.len().min((bytes - offset) as usize);
         file.write_all_at(&noise[..length], offset)?;
     }
     Ok(())
@@ -110,6 +107,8 @@ fn fill(file: &File, bytes: u64) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use std::io::ErrorKind;
+
     use super::*;
 
     #[test]
@@ -117,8 +116,7 @@ mod tests {
         let scratch = tempfile::tempdir().expect("a directory");
         let path = scratch.path();
         let reserve = Reserve::take(path, 1 << 20).expect("room");
-        let held = fs::metadata(path.join("reserve")).expect("there").len();
-        assert_eq!(held, 1 << 20);
+        assert_eq!(fs::metadata(path.join("reserve")).expect("there").len(), 1 << 20);
         assert_eq!(reserve.cover(|| Ok(7)).expect("nothing is wrong"), 7);
         let other = reserve.cover(|| Err::<(), _>(ErrorKind::PermissionDenied.into()));
         assert_eq!(other.expect_err("not for want of room").kind(), ErrorKind::PermissionDenied);

@@ -7,45 +7,33 @@
 //! none.
 
 use std::env;
-use std::fs::{self, DirBuilder, File, OpenOptions};
+use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use crate::rpc::random_bytes;
+use super::ConfigError;
+use crate::rpc::{hexadecimal, random_bytes};
 
 const BYTES: usize = 32;
 
-/// Why the secret of a user is not available.
-#[derive(Debug, thiserror::Error)]
-pub enum SecretError {
-    /// The user's directory for the secret cannot be determined.
-    #[error("neither XDG_STATE_HOME nor HOME is set, so there is no directory for the secret; give `secret`")]
-    Homeless,
-    /// Other users can read or write the file.
-    #[error("{} can be read by other users; remove it, or set its mode to 0600", .0.display())]
-    Exposed(PathBuf),
-    /// The file cannot be created or read.
-    #[error("{}: {error}; give `secret`", path.display())]
-    Unusable {
-        /// The file.
-        path: PathBuf,
-        /// The error that the system has returned.
-        error: io::Error,
-    },
-}
-
 /// Returns this user's secret for a cluster. Creates it if there is none.
-pub fn of_this_user(cluster: &str) -> Result<Vec<u8>, SecretError> {
-    let file = file_of(cluster)?;
-    in_file(&file).map_err(|error| match error.kind() {
-        io::ErrorKind::PermissionDenied if file.exists() => SecretError::Exposed(file.clone()),
-        _ => SecretError::Unusable { path: file.clone(), error },
-    })
+pub(super) fn of_this_user(cluster: &str) -> Result<Vec<u8>, ConfigError> {
+    let no_home =
+        "neither XDG_STATE_HOME nor HOME is set, so there is no directory for the secret; give `secret`";
+    let file = file_of(cluster).ok_or_else(|| ConfigError::new("secret", no_home))?;
+    let complaint = match in_file(&file) {
+        Ok(secret) => return Ok(secret),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied && file.exists() => {
+            format!("{} can be read by other users; remove it, or set its mode to 0600", file.display())
+        }
+        Err(error) => format!("{}: {error}; give `secret`", file.display()),
+    };
+    Err(ConfigError::new("secret", complaint))
 }
 
 /// Returns the path of the file with the secret of `cluster`.
-pub fn file_of(cluster: &str) -> Result<PathBuf, SecretError> {
+fn file_of(cluster: &str) -> Option<PathBuf> {
     let set = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     // The XDG base directory specification says "All paths set in these environment variables must be
     // absolute", so a relative path is ignored.
@@ -56,11 +44,11 @@ pub fn file_of(cluster: &str) -> Result<PathBuf, SecretError> {
     let plain = cluster.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
     let plain = plain && !cluster.starts_with('.');
     let name = if plain { cluster.to_owned() } else { format!("={}", hexadecimal(cluster.as_bytes())) };
-    Ok(state.ok_or(SecretError::Homeless)?.join("coterie").join(format!("{name}.secret")))
+    Some(state?.join("coterie").join(format!("{name}.secret")))
 }
 
 /// Returns the secret in a file. Creates the file if it does not exist.
-pub fn in_file(path: &Path) -> io::Result<Vec<u8>> {
+fn in_file(path: &Path) -> io::Result<Vec<u8>> {
     match read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {}
         result => return result,
@@ -72,7 +60,7 @@ pub fn in_file(path: &Path) -> io::Result<Vec<u8>> {
     // secret, and two processes that create the file at once end up with the same secret. The temporary name is random,
     // because several threads of one process may get here at once.
     let beside = path.with_extension(format!("{}.new", hexadecimal(&random_bytes::<8>()?)));
-    let mut file: File = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
+    let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&beside)?;
     file.write_all(hexadecimal(&random_bytes::<BYTES>()?).as_bytes())?;
     file.sync_all()?;
     // Unlike a rename, a link fails if the path exists, and so never replaces a secret that is in use.
@@ -82,10 +70,6 @@ pub fn in_file(path: &Path) -> io::Result<Vec<u8>> {
         Err(error) if error.kind() != io::ErrorKind::AlreadyExists => Err(error),
         _ => read(path),
     }
-}
-
-fn hexadecimal(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect::<Vec<_>>().concat()
 }
 
 fn read(path: &Path) -> io::Result<Vec<u8>> {

@@ -1,15 +1,16 @@
 //! The state of a member that other threads can read: its store, its lease and its status.
 
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering::SeqCst};
-use std::sync::{Mutex, PoisonError, RwLock};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::SeqCst};
+use std::sync::{Condvar, Mutex, PoisonError, RwLock};
 
 use coterie_core::base::id::NodeId;
-use coterie_core::raft::{Index, RaftRole, Term};
+use coterie_core::raft::{Index, Term};
 use coterie_core::replica::Machine;
 use coterie_core::replica::asks::{MemberInfo, MemberStatus};
 use coterie_core::store::{Revision, Store};
 
-use super::clock;
+use super::inbox::Inbox;
+use super::{MemberFailure, clock};
 use crate::rpc::{Counters, Statistics};
 use crate::system::locked;
 
@@ -57,16 +58,22 @@ pub struct NodeStatus {
     pub network: Statistics,
 }
 
-/// The state that the member's thread publishes to other threads.
-pub(super) struct PublishedStatus {
+/// The state that a member's threads and its handle share.
+pub(super) struct MemberShared {
+    pub(super) inbox: Inbox,
     pub(super) machine: RwLock<Machine<Store>>,
     pub(super) lease: PublishedLease,
     pub(super) counters: Counters,
     status: Mutex<NodeStatus>,
+    /// The number of pieces of this member's own snapshot that wait to be written to disk.
+    pub(super) pieces: AtomicUsize,
     /// Set when the member is about to end: all new connections are refused.
     pub(super) stopping: AtomicBool,
     /// Set when peers may connect to a member that joins.
     pub(super) admits_peers: AtomicBool,
+    /// The outcome of the member's run; `None` while it is running. `ended` signals that it has been set.
+    pub(super) outcome: Mutex<Option<Result<(), MemberFailure>>>,
+    pub(super) ended: Condvar,
 }
 
 /// The leader's lease: until it expires, this member's store may be read without asking other members.
@@ -86,29 +93,29 @@ impl PublishedLease {
         // Store the index first, so that a reader that sees the new lease also sees the matching index. All accesses
         // are `SeqCst`, so that readers see the stores to these three fields in order.
         self.read_index.store(commit, SeqCst);
-        match lease {
-            Some((term, until)) => {
-                // Clear the term first, so that no reader combines the old term with the new expiry.
-                if self.term.load(SeqCst) != term {
-                    self.term.store(0, SeqCst);
-                }
-                self.until.store(until, SeqCst);
-                self.term.store(term, SeqCst);
-            }
-            None => self.term.store(0, SeqCst),
+        let Some((term, until)) = lease else { return self.term.store(0, SeqCst) };
+        // Clear the term first, so that no reader combines the old term with the new expiry.
+        if self.term.load(SeqCst) != term {
+            self.term.store(0, SeqCst);
         }
+        self.until.store(until, SeqCst);
+        self.term.store(term, SeqCst);
     }
 }
 
-impl PublishedStatus {
+impl MemberShared {
     pub(super) fn new(machine: Machine<Store>, status: NodeStatus) -> Self {
         Self {
+            inbox: Inbox::default(),
             machine: RwLock::new(machine),
             lease: PublishedLease::default(),
             counters: Counters::default(),
             status: Mutex::new(status),
+            pieces: AtomicUsize::new(0),
             stopping: AtomicBool::new(false),
             admits_peers: AtomicBool::new(false),
+            outcome: Mutex::default(),
+            ended: Condvar::new(),
         }
     }
 
@@ -149,17 +156,5 @@ impl PublishedStatus {
 
     pub(super) fn update(&self, change: impl FnOnce(&mut NodeStatus)) {
         change(&mut locked(&self.status));
-    }
-}
-
-impl MemberPart {
-    pub(super) const fn of(role: RaftRole, votes: bool, formed: bool) -> Self {
-        match role {
-            _ if !formed => Self::Waiting,
-            RaftRole::Leader => Self::Leader,
-            RaftRole::PreCandidate | RaftRole::Candidate => Self::Candidate,
-            RaftRole::Follower if votes => Self::Follower,
-            RaftRole::Follower => Self::Learner,
-        }
     }
 }

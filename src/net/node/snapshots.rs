@@ -4,13 +4,13 @@
 //! position and the member that made the snapshot. To complete a snapshot, the thread syncs and renames its file, syncs
 //! the directory, and only then tells the replica. Incomplete files are removed when the member starts.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::{BTreeMap, Entry};
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::sync::atomic::Ordering::Relaxed;
 
 use bytes::Bytes;
 use coterie_core::base::id::NodeId;
@@ -20,9 +20,10 @@ use crossbeam_channel::Receiver;
 
 use super::MemberFailure;
 use super::audit_file::AuditFile;
-use super::directory::{create_private, sync_directory};
+use super::directory::{DataDirectory, create_private, read_if_exists, sync_directory};
 use super::inbox::{Inbox, MemberInput};
 use super::reserve::Reserve;
+use super::shared::MemberShared;
 use crate::rpc::OwnedSocket;
 use crate::system::trim_memory;
 
@@ -47,19 +48,12 @@ pub(super) enum SnapshotJob {
     Audit(AuditLines),
 }
 
-/// Runs the jobs in order until the member closes their channel. `pieces` counts the parts of this member's
-/// own snapshot that wait to be written.
-pub(super) fn run(
-    path: PathBuf,
-    (reserve, audit): (Arc<Reserve>, Option<AuditFile>),
-    jobs: &Receiver<SnapshotJob>,
-    pieces: &AtomicUsize,
-    inbox: &Inbox,
-) {
-    let mut snapshots = SnapshotFiles { path, reserve, audit, parts: BTreeMap::new() };
+/// Runs the jobs in order until the member closes their channel.
+pub(super) fn run(mut snapshots: SnapshotFiles, jobs: &Receiver<SnapshotJob>, shared: &MemberShared) {
+    let MemberShared { inbox, pieces, .. } = shared;
     for job in jobs {
         let piece = matches!(job, SnapshotJob::Append { .. });
-        let result = snapshots.take(job, inbox);
+        let result = snapshots.perform(job, inbox);
         if piece {
             // Decrement the count before reporting the last piece. The replica may then ask for the next snapshot, and
             // the driver begins a snapshot only if no piece is pending.
@@ -79,38 +73,28 @@ pub(super) fn run(
 
 /// Returns a whole snapshot, or `None` if there is none with this id and length.
 pub(super) fn load(path: &Path, snapshot: &Snapshot) -> Result<Option<Bytes>, MemberFailure> {
-    let file = path.join(name(snapshot.id, FINISHED));
-    match fs::read(&file) {
-        Ok(bytes) if bytes.len() as u64 == snapshot.length => Ok(Some(bytes.into())),
-        Ok(_) => Ok(None),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(MemberFailure::storage(file, "could not be read", &error)),
-    }
+    let bytes = read_if_exists(&path.join(name(snapshot.id, FINISHED)))?;
+    Ok(bytes.filter(|bytes| bytes.len() as u64 == snapshot.length).map(Bytes::from))
 }
 
 /// Writes a whole snapshot, for a member that is not running yet.
 pub(super) fn save(path: &Path, snapshot: &Snapshot, bytes: &[u8]) -> Result<(), MemberFailure> {
     let file = path.join(name(snapshot.id, FINISHED));
-    let saved = (|| {
-        fs::write(&file, bytes)?;
-        File::open(&file)?.sync_all()?;
-        sync_directory(path)
-    })();
-    saved.map_err(|error: io::Error| MemberFailure::storage(file, "could not be written", &error))
+    let written = fs::write(&file, bytes).and_then(|()| File::open(&file)?.sync_all());
+    let saved = written.and_then(|()| sync_directory(path));
+    saved.map_err(|error| MemberFailure::storage(file, "could not be written", &error))
 }
 
 /// Removes the files of earlier runs: all snapshots but `kept`, and all incomplete ones.
 pub(super) fn tidy(path: &Path, kept: Option<SnapshotId>) -> Result<(), MemberFailure> {
-    let kept = kept.map(|id| name(id, FINISHED));
+    let kept = kept.map(|id| path.join(name(id, FINISHED)));
     let tidied = (|| {
         for entry in fs::read_dir(path)? {
-            let entry = entry?;
-            let file = entry.file_name();
+            let file = entry?.path();
             // Files with other extensions do not belong to the member, and are left alone.
-            let ours =
-                Path::new(&file).extension().is_some_and(|ending| ending == FINISHED || ending == PART);
-            if ours && kept.as_ref().is_none_or(|kept| file != kept.as_str()) {
-                fs::remove_file(entry.path())?;
+            let ours = file.extension().is_some_and(|ending| ending == FINISHED || ending == PART);
+            if ours && kept.as_ref() != Some(&file) {
+                fs::remove_file(file)?;
             }
         }
         Ok(())
@@ -119,8 +103,8 @@ pub(super) fn tidy(path: &Path, kept: Option<SnapshotId>) -> Result<(), MemberFa
 }
 
 /// An incomplete snapshot is synced each time it grows by this many bytes. A smaller value would slow
-/// snapshots down, as a sync may take 10 ms however little it writes. Writers block if the log reaches its
-/// limit before the snapshot is complete.
+/// snapshots down, as a sync may take 10 ms however little it writes. Snapshots must be fast, because writers
+/// block if the log reaches its limit before the snapshot is complete.
 const SYNC_BYTES: u64 = 2 << 20;
 
 const FINISHED: &str = "snap";
@@ -130,7 +114,8 @@ fn name(id: SnapshotId, ending: &str) -> String {
     format!("{:016x}-{:016x}-{:016x}.{ending}", id.last.index, id.last.term, id.by.0)
 }
 
-struct SnapshotFiles {
+/// The state of the snapshot thread.
+pub(super) struct SnapshotFiles {
     path: PathBuf,
     reserve: Arc<Reserve>,
     audit: Option<AuditFile>,
@@ -139,64 +124,60 @@ struct SnapshotFiles {
 }
 
 impl SnapshotFiles {
-    /// Runs a job. Returns the request that reports its result to the replica, if there is one.
-    fn take(&mut self, job: SnapshotJob, inbox: &Inbox) -> Result<Option<RaftRequest>, MemberFailure> {
-        match (&job, &mut self.audit) {
-            (SnapshotJob::Audit(lines), Some(audit)) => audit.append(lines)?,
-            // Sync the audit file first. Once the snapshot is complete, its entries are never replayed, so lost audit
-            // lines could not be written again.
-            (SnapshotJob::Append { last: true, .. }, Some(audit)) => audit.sync()?,
-            _ => {}
-        }
-        let (path, complaint) = match &job {
-            SnapshotJob::Write { id, .. }
-            | SnapshotJob::Append { id, .. }
-            | SnapshotJob::Read { id, .. }
-            | SnapshotJob::Discard(id) => (self.path.join(name(*id, FINISHED)), "could not be written"),
-            SnapshotJob::Remove(path) => (path.clone(), "could not be removed"),
-            SnapshotJob::TrimMemory | SnapshotJob::Audit(_) => (self.path.clone(), "could not be used"),
-        };
-        self.perform(job, inbox).map_err(|error| MemberFailure::storage(path, complaint, &error))
+    pub(super) fn new(directory: &DataDirectory, audit: Option<AuditFile>) -> Self {
+        let reserve = Arc::clone(&directory.reserve);
+        Self { path: directory.snapshots(), reserve, audit, parts: BTreeMap::new() }
     }
 
-    fn perform(&mut self, job: SnapshotJob, inbox: &Inbox) -> io::Result<Option<RaftRequest>> {
+    /// Runs a job. Returns the request that reports its result to the replica, if there is one.
+    fn perform(&mut self, job: SnapshotJob, inbox: &Inbox) -> Result<Option<RaftRequest>, MemberFailure> {
         match job {
             SnapshotJob::Write { id, length, offset, data } => {
-                let there = self.write(id, length, offset, &data)?;
-                return Ok(Some(RaftRequest::Written { snapshot: id, offset: there }));
+                let offset = self.write(id, length, offset, &data).map_err(self.unwritten(id))?;
+                return Ok(Some(RaftRequest::Written { snapshot: id, offset }));
             }
-            SnapshotJob::Append { id, data, last } => {
-                let length = self.append(id, &data)?;
-                if last {
-                    self.finish(id)?;
-                    return Ok(Some(RaftRequest::Snapshotted { last: id.last.index, length }));
-                }
+            SnapshotJob::Append { id, data, last: false } => {
+                self.append(id, &data).map_err(self.unwritten(id))?;
+            }
+            SnapshotJob::Append { id, data, last: true } => {
+                // Sync the audit file first. Once the snapshot is complete, its entries are never replayed, so lost
+                // audit lines could not be written again.
+                self.audit.iter().try_for_each(AuditFile::sync)?;
+                let length = self.append(id, &data).map_err(self.unwritten(id))?;
+                self.finish(id).map_err(self.unwritten(id))?;
+                return Ok(Some(RaftRequest::Snapshotted { last: id.last.index, length }));
             }
             SnapshotJob::Read { id, offset, length, to, version } => {
-                let data = match self.read(id, offset, length) {
-                    Ok((written, _)) if written > version => {
-                        inbox.push(MemberInput::TooNew(id, to));
-                        None
-                    }
-                    // The snapshot may have been discarded meanwhile, so an error does not stop the member.
-                    read => read.ok().map(|(_, data)| data),
-                };
+                // The snapshot may have been discarded meanwhile, so an error does not stop the member.
+                let mut read = self.read(id, offset, length).ok();
+                if read.take_if(|(written, _)| *written > version).is_some() {
+                    inbox.push(MemberInput::TooNew(id, to));
+                }
+                let data = read.map(|(_, data)| data);
                 return Ok(Some(RaftRequest::Chunk { snapshot: id, offset, to, data }));
             }
             SnapshotJob::Discard(id) => {
                 self.parts.remove(&id);
                 for ending in [FINISHED, PART] {
                     match fs::remove_file(self.path.join(name(id, ending))) {
-                        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-                        _ => {}
+                        Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                        removed => removed.map_err(self.unwritten(id))?,
                     }
                 }
             }
-            SnapshotJob::Remove(path) => fs::remove_file(path)?,
+            SnapshotJob::Remove(path) => fs::remove_file(&path)
+                .map_err(|error| MemberFailure::storage(path, "could not be removed", &error))?,
             SnapshotJob::TrimMemory => trim_memory(),
-            SnapshotJob::Audit(_) => {}
+            SnapshotJob::Audit(lines) => self.audit.iter_mut().try_for_each(|audit| audit.append(&lines))?,
         }
         Ok(None)
+    }
+
+    /// Returns the conversion from an error in writing a snapshot to the member's failure.
+    fn unwritten(&self, id: SnapshotId) -> impl FnOnce(io::Error) -> MemberFailure {
+        move |error| {
+            MemberFailure::storage(self.path.join(name(id, FINISHED)), "could not be written", &error)
+        }
     }
 
     /// Writes a part and returns the number of contiguous bytes received so far. A part that leaves a gap,
@@ -234,12 +215,11 @@ impl SnapshotFiles {
     }
 
     fn part(&mut self, id: SnapshotId) -> io::Result<&mut (OwnedSocket<File>, u64)> {
-        if !self.parts.contains_key(&id) {
-            let path = self.path.join(name(id, PART));
-            let file = self.reserve.cover(|| create_private(&path))?;
-            self.parts.insert(id, (OwnedSocket::new(file), 0));
-        }
-        self.parts.get_mut(&id).ok_or_else(|| io::ErrorKind::NotFound.into())
+        let create = || create_private(&self.path.join(name(id, PART)));
+        Ok(match self.parts.entry(id) {
+            Entry::Occupied(part) => part.into_mut(),
+            Entry::Vacant(part) => part.insert((OwnedSocket::new(self.reserve.cover(create)?), 0)),
+        })
     }
 
     fn finish(&mut self, id: SnapshotId) -> io::Result<()> {

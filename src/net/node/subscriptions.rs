@@ -6,10 +6,9 @@ use coterie_core::base::time::Instant;
 use coterie_core::base::wire::{Decode, Encode};
 use coterie_core::replica::asks::{MemberAnswer, MemberResult};
 use coterie_core::replica::{Consistency, ReplicaRequest};
-use coterie_core::store::{self, Caller, StoreQuery, WatchQuery};
+use coterie_core::store::{self, Caller, CommandOutcome, StoreAnswer, StoreQuery, WatchQuery};
 
 /// A watch that a client has subscribed to.
-#[derive(Clone, Debug, PartialEq)]
 pub(super) struct Subscription {
     watch: WatchQuery,
     /// Whether the store has answered once.
@@ -37,12 +36,9 @@ impl Subscription {
     /// Handles the answer to the last request. Returns whether the subscription goes on.
     pub(super) fn hear(&mut self, reply: &MemberResult) -> bool {
         let Ok(MemberAnswer::Queried(answer)) = reply else { return false };
-        match store::StoreAnswer::from_bytes(answer.clone(), store::VERSION).map(|answer| answer.reply) {
-            Ok(store::CommandOutcome::Events { next, .. }) => {
-                (self.watch.from, self.has_begun) = (next, true);
-                true
-            }
-            _ => false,
-        }
+        let outcome = StoreAnswer::from_bytes(answer.clone(), store::VERSION).map(|answer| answer.reply);
+        let Ok(CommandOutcome::Events { next, .. }) = outcome else { return false };
+        (self.watch.from, self.has_begun) = (next, true);
+        true
     }
 }

@@ -1,8 +1,8 @@
 //! The threads of a member.
 
-use std::any::Any;
 use std::net::TcpListener as StdListener;
-use std::panic::resume_unwind;
+use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
 use std::sync::mpsc::Receiver;
 use std::thread::{self, JoinHandle};
 
@@ -14,17 +14,20 @@ use tokio::task::{LocalSet, spawn_local};
 use super::MemberFailure;
 use super::files::WalFiles;
 use super::inbox::{Inbox, MemberInput};
+use super::shared::MemberShared;
 use crate::rpc::MarkedDescriptor;
+use crate::system::locked;
 
+/// Starts a thread of the member `name`.
 pub(super) fn spawn(
-    member: &str,
+    name: &str,
     what: &str,
-    work: impl FnOnce() + Send + 'static,
+    shared: &Arc<MemberShared>,
+    work: impl FnOnce(&MemberShared) + Send + 'static,
 ) -> Result<JoinHandle<()>, MemberFailure> {
-    let thread = thread::Builder::new().name(format!("coterie-{what} {member}")).spawn(work);
-    thread.map_err(|error| MemberFailure::Internal {
-        complaint: format!("no thread could be started: {error}"),
-    })
+    let shared = Arc::clone(shared);
+    let thread = thread::Builder::new().name(format!("coterie-{what} {name}")).spawn(move || work(&shared));
+    thread.map_err(|error| MemberFailure::internal(format!("no thread could be started: {error}")))
 }
 
 /// Writes and syncs the batches of the write-ahead log in a thread of its own, so that the member's thread
@@ -47,17 +50,31 @@ pub(super) fn run_journal(mut files: WalFiles, syncs: &Receiver<SyncPlan>, inbox
     }
 }
 
+/// Runs the member's own thread, and records how it has ended.
+pub(super) fn run_member(shared: &MemberShared, run: impl FnOnce() -> Result<(), MemberFailure>) {
+    let outcome = catch_unwind(AssertUnwindSafe(run)).unwrap_or_else(|panic| {
+        let text = panic.downcast_ref::<String>().map(String::as_str);
+        let text = text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("without a message");
+        Err(MemberFailure::internal(format!("the member's thread panicked: {text}")))
+    });
+    // After a panic, the driver has not answered the requests that were still queued.
+    for input in shared.inbox.close() {
+        input.refuse(outcome.as_ref().err());
+    }
+    *locked(&shared.outcome) = Some(outcome);
+    shared.ended.notify_all();
+}
+
 /// Runs a member's tasks on this thread until `drive` has finished.
 pub(super) fn run_tasks<F: Future<Output = Result<(), MemberFailure>> + 'static>(
     listener: StdListener,
     drive: impl FnOnce(TcpListener) -> F,
 ) -> Result<(), MemberFailure> {
-    let internal = |complaint| MemberFailure::Internal { complaint };
-    let runtime = runtime::Builder::new_current_thread().enable_all().build();
-    let runtime = runtime.map_err(|error| internal(format!("no event loop could be started: {error}")))?;
+    let no_runtime = |error| MemberFailure::internal(format!("no event loop could be started: {error}"));
+    let runtime = runtime::Builder::new_current_thread().enable_all().build().map_err(no_runtime)?;
     let tasks = LocalSet::new();
     let outcome = tasks.block_on(&runtime, async {
-        let listener = TcpListener::from_std(listener).map_err(|error| internal(error.to_string()))?;
+        let listener = TcpListener::from_std(listener).map_err(MemberFailure::internal)?;
         let _mark = MarkedDescriptor::of(&listener);
         // Spawn the driver as a task. The runtime switches between tasks without polling for network events,
         // which saves a system call.
@@ -68,12 +85,4 @@ pub(super) fn run_tasks<F: Future<Output = Result<(), MemberFailure>> + 'static>
     drop(tasks);
     runtime.shutdown_background();
     outcome
-}
-
-/// Returns the failure for a panic of a member's thread, with the panic's message.
-pub(super) fn panicked(panic: &(dyn Any + Send)) -> MemberFailure {
-    let known = panic.downcast_ref::<&str>().map(|text| (*text).to_owned());
-    let known = known.or_else(|| panic.downcast_ref::<String>().cloned());
-    let words = known.unwrap_or_else(|| "without a message".to_owned());
-    MemberFailure::Internal { complaint: format!("the member's thread panicked: {words}") }
 }

@@ -4,7 +4,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::time::Duration;
 
-use coterie_core::base::id::NodeId;
+use coterie_core::base::id::{NodeId, RequestId};
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::Decode;
 use coterie_core::raft::{MembershipChange, RaftError, RaftRequest, RaftRole};
@@ -17,6 +17,8 @@ use coterie_core::store::{self, CommandOutcome, StoreAnswer, StoreCommand};
 use tokio::time::timeout;
 
 use super::Driver;
+use super::callers::HoldReason;
+use crate::node::Config;
 use crate::node::backup::backup_of;
 use crate::node::clients::ServedConnection;
 use crate::node::inbox::{MemberInput, RequestSource};
@@ -25,6 +27,7 @@ use crate::node::network::{AgreedConnection, MemberNetwork};
 use crate::node::requests::RequestKind;
 use crate::node::subscriptions::Subscription;
 use crate::rpc::CertificateOwner;
+use crate::system::locked;
 
 /// A voter that has been silent for this many election timeouts does not count toward the majority that must remain
 /// after a membership change.
@@ -47,10 +50,10 @@ impl Driver {
         if let MemberRequest::Unwatch(watch) = ask
             && let RequestSource::Client(connection, _) = &asker
         {
-            self.work.abandoned.extend(connection.watches(watch, None));
+            self.work.abandoned.extend(locked(&connection.watches).remove(&watch));
         }
         if self.must_await_roles(&asker, &ask) {
-            return self.await_roles(asker, deadline, ask);
+            return self.hold(HoldReason::Roles, asker, deadline, ask);
         }
         if let Some(denial) = self.deny(&asker, &ask) {
             return self.reply(asker, Err(denial));
@@ -63,7 +66,7 @@ impl Driver {
             return self.reply(asker, Err(ReplicaError::Stopped("the member is closing".into())));
         }
         if self.must_hold(&ask) {
-            return self.hold(asker, deadline, ask);
+            return self.hold(HoldReason::Semantics, asker, deadline, ask);
         }
         if let MemberRequest::Transfer(to) = ask
             && let Some(outcome) = self.forward_transfer(to)
@@ -72,10 +75,8 @@ impl Driver {
         }
         let kind = RequestKind::of(&ask);
         if let Some(limit) = self.limit_reached(&asker, kind) {
-            let text = format!(
-                "refused a request of {}, which has reached {limit}",
-                self.caller_of(&asker).described()
-            );
+            let caller = self.caller_of(&asker).described();
+            let text = format!("refused a request of {caller}, which has reached {limit}");
             self.network.log.once(LogLevel::Warning, text);
             return self.reply(asker, Err(ReplicaError::Overloaded { limit: limit.into() }));
         }
@@ -102,9 +103,15 @@ impl Driver {
         }
     }
 
-    pub(super) fn request(&mut self, now: Instant, asker: RequestSource, request: ReplicaRequest) {
+    pub(super) fn request(
+        &mut self,
+        now: Instant,
+        asker: RequestSource,
+        request: ReplicaRequest,
+    ) -> RequestId {
         let id = self.work.requests.add(asker);
         self.executor.request(now, id, request);
+        id
     }
 
     /// Forwards a leadership transfer, if another member is the leader and supports forwarded transfers. Returns the
@@ -126,11 +133,10 @@ impl Driver {
     /// Returns the name of the per-client limit that a request would exceed, if any.
     fn limit_reached(&self, asker: &RequestSource, kind: RequestKind) -> Option<&'static str> {
         let connection = asker.connection()?;
+        let Config { watches_max, leases_max, .. } = self.config;
         match kind {
-            RequestKind::Watch if connection.watch_count() >= self.config.watches_max => Some(WATCHES_LIMIT),
-            RequestKind::Grant
-                if !connection.lease_count().is_below(self.config.leases_max, self.replica()) =>
-            {
+            RequestKind::Watch if locked(&connection.watches).len() >= watches_max => Some(WATCHES_LIMIT),
+            RequestKind::Grant if !connection.lease_count().is_below(leases_max, self.replica()) => {
                 Some(LEASES_LIMIT)
             }
             _ => None,
@@ -152,33 +158,22 @@ impl Driver {
 
     /// Returns the answer to a request that does not need the replica.
     fn answer_at_once(&self, asker: &RequestSource, ask: &MemberRequest) -> Option<MemberAnswer> {
-        Some(match ask {
+        let hold = |lease, attachment, other| {
+            // A caller inside this process ends together with the member, so its leases need not be recorded.
+            if let RequestSource::Client(connection, _) = asker {
+                connection.hold(lease, attachment, other, self.replica());
+            }
+            MemberAnswer::Done
+        };
+        Some(match *ask {
             MemberRequest::Status => MemberAnswer::Status(self.replica().status(&self.config.name)),
             MemberRequest::Members => self.members(),
-            MemberRequest::Report(first) => MemberAnswer::Report(self.report(self.caller_of(asker), *first)),
-            MemberRequest::Hold { lease, attachment } => {
-                self.watch_holder(asker, (*lease, *attachment), None)
-            }
-            MemberRequest::HoldHalf { lease, attachment, other } => {
-                self.watch_holder(asker, (*lease, *attachment), Some(*other))
-            }
+            MemberRequest::Report(first) => MemberAnswer::Report(self.report(self.caller_of(asker), first)),
+            MemberRequest::Hold { lease, attachment } => hold(lease, attachment, None),
+            MemberRequest::HoldHalf { lease, attachment, other } => hold(lease, attachment, Some(other)),
             MemberRequest::Unwatch(_) => MemberAnswer::Done,
             _ => return None,
         })
-    }
-
-    /// Records the connection over which a lease is held.
-    fn watch_holder(
-        &self,
-        asker: &RequestSource,
-        lease: (store::LeaseId, u64),
-        other: Option<NodeId>,
-    ) -> MemberAnswer {
-        // A caller inside this process ends together with the member, so its connection needs no watching.
-        if let RequestSource::Client(connection, _) = asker {
-            connection.hold(lease, other, self.replica());
-        }
-        MemberAnswer::Done
     }
 
     /// Returns the members and their leader, as far as this member knows.
@@ -225,14 +220,12 @@ impl Driver {
             self.network.log.once(LogLevel::Info, format!("{caller} asks to {what}"));
         }
         // Use a separate task, because a handshake may take seconds and must not block the driver.
-        let (network, inbox) = (Rc::clone(&self.network), Arc::clone(&self.inbox));
+        let network = Rc::clone(&self.network);
         tokio::task::spawn_local(async move {
             let resolved = timeout(deadline.since(now), find_all(&network, changes)).await;
             let resolved = resolved.unwrap_or_else(|_| Err("the new member does not answer".to_owned()));
-            inbox.push(MemberInput::Change(
-                asker,
-                resolved.map(|changes| RaftRequest::Change { changes, deadline }),
-            ));
+            let request = resolved.map(|changes| RaftRequest::Change { changes, deadline });
+            network.report(MemberInput::Change(asker, request));
         });
     }
 
@@ -241,7 +234,7 @@ impl Driver {
     pub(super) fn check_majority(&self, now: Instant, request: RaftRequest) -> Result<RaftRequest, String> {
         let raft = self.replica().raft();
         let RaftRequest::Change { changes, .. } = &request else { return Ok(request) };
-        // Raft refuses an invalid change, and any change on a follower.
+        // An invalid change, or any change on a follower, needs no check here, because Raft refuses it.
         let (Ok(joint), RaftRole::Leader) = (raft.membership().begin(changes), raft.role()) else {
             return Ok(request);
         };
@@ -274,25 +267,27 @@ impl Driver {
     ) {
         let theirs =
             |asker: &RequestSource| asker.connection().is_some_and(|whose| Arc::ptr_eq(whose, &connection));
-        for held in [&mut self.work.held, &mut self.work.awaiting_roles] {
+        for held in &mut self.work.held {
             held.requests.retain(|(asker, ..)| !theirs(asker));
         }
         self.work.abandoned.extend(self.work.requests.of(theirs));
         if !is_by_client {
             return;
         }
-        // After the report, the leader waits for the usual grace period, so wait here only for the extra time that this
-        // client was granted. `take_grace` resets that time, so the second `Gone` reports the leases at once.
+        // The leader waits for the usual grace period once the leases are reported as detached. If this client was
+        // granted more time, first wait for the difference and then handle `Gone` again. `take_grace` resets the time,
+        // so there is no second wait.
         let wait = connection.take_grace().saturating_sub(self.config.grace.unwrap_or_default());
         if !wait.is_zero() {
-            let inbox = Arc::clone(&self.inbox);
+            let network = Rc::clone(&self.network);
             tokio::task::spawn_local(async move {
                 tokio::time::sleep(wait).await;
-                inbox.push(MemberInput::Gone { connection, is_by_client });
+                network.report(MemberInput::Gone { connection, is_by_client });
             });
             return;
         }
-        for (other, leases) in connection.take_holds() {
+        let holds = std::mem::take(&mut *locked(&connection.holds));
+        for (other, leases) in holds {
             if let Some(other) = other {
                 let leases = leases.iter().collect();
                 self.request(now, RequestSource::Nobody, ReplicaRequest::HalfClosed { other, leases });

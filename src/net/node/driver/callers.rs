@@ -8,7 +8,7 @@ use coterie_core::base::time::Instant;
 use coterie_core::raft::RaftSettings;
 use coterie_core::replica::asks::{MemberAnswer, MemberRequest, MemberResult, ReplicaError};
 use coterie_core::replica::{Consistency, HEADER_BYTES, ReplicaRequest};
-use coterie_core::store::{CALLERS_FROM, Caller, Right, StoreAnswer};
+use coterie_core::store::{CALLERS_FROM, Caller, LeaseId, Right, StoreAnswer};
 
 use super::Driver;
 use crate::node::clock;
@@ -20,48 +20,45 @@ use crate::node::log::LogLevel;
 pub(super) struct HeldRequests {
     pub(super) requests: VecDeque<(RequestSource, Instant, MemberRequest)>,
     bytes: usize,
-    /// A lower bound on the requests' deadlines.
+    /// No request has a deadline before this time.
     pub(super) until: Option<Instant>,
+}
+
+/// What a held request waits for.
+#[derive(Clone, Copy)]
+pub(super) enum HoldReason {
+    /// See [`Driver::must_hold`].
+    Semantics,
+    /// See [`Driver::must_await_roles`].
+    Roles,
 }
 
 const HELD_BYTES_MAX: usize = 64 << 20;
 /// The greatest number of bytes of a key that an error shows.
 const SHOWN_MAX: usize = 200;
 
-impl HeldRequests {
-    /// Adds a request. Returns its source if there is no room.
-    fn push(&mut self, asker: RequestSource, deadline: Instant, ask: MemberRequest) -> Option<RequestSource> {
-        if self.bytes > HELD_BYTES_MAX {
-            return Some(asker);
-        }
-        // Charge a fixed overhead per request, so that the limit also bounds requests that carry no command.
-        self.bytes += 64 + if let MemberRequest::Command { command, .. } = &ask { command.len() } else { 0 };
-        self.until = Some(self.until.map_or(deadline, |until| until.min(deadline)));
-        self.requests.push_back((asker, deadline, ask));
-        None
-    }
+/// Returns whether the answer to a request depends on the caller. Every user may ask about the members'
+/// health, and for a report without log records (`Report(u64::MAX)`).
+const fn needs_rights(ask: &MemberRequest) -> bool {
+    use MemberRequest::{Members, Report, Status, Unwatch};
+    !matches!(ask, Status | Members | Report(u64::MAX) | Unwatch(_))
 }
 
-/// Returns whether the answer to a request depends on the caller. Every user may ask about the members'
-/// health.
-const fn needs_rights(ask: &MemberRequest) -> bool {
-    !matches!(
-        ask,
-        MemberRequest::Status
-            | MemberRequest::Members
-            | MemberRequest::Report(u64::MAX)
-            | MemberRequest::Unwatch(_)
-    )
+/// For a request that the store does not see, returns the right that it needs, and the lease if it uses one.
+const fn needed_right(ask: &MemberRequest) -> Option<(Right, Option<LeaseId>)> {
+    match *ask {
+        MemberRequest::Lease { lease, .. }
+        | MemberRequest::Hold { lease, .. }
+        | MemberRequest::HoldHalf { lease, .. }
+        | MemberRequest::Detached { lease, .. } => Some((Right::Lease, Some(lease))),
+        MemberRequest::Change(_) | MemberRequest::Transfer(_) => Some((Right::Administer, None)),
+        _ => None,
+    }
 }
 
 impl Driver {
     pub(super) fn caller_of<'a>(&'a self, asker: &'a RequestSource) -> &'a Caller {
-        match asker {
-            RequestSource::Client(connection, _) | RequestSource::Watcher(connection, ..) => {
-                &connection.caller
-            }
-            RequestSource::Local(_) | RequestSource::Nobody => &self.work.own_caller,
-        }
+        asker.connection().map_or(&self.work.own_caller, |connection| &connection.caller)
     }
 
     /// Authorizes a request that the store does not see. Returns the error if the roles deny it.
@@ -80,17 +77,10 @@ impl Driver {
         // Roles do not restrict a caller that authenticates as a member, because it could append anything to the log
         // anyway.
         let caller = Some(self.caller_of(asker)).filter(|caller| !caller.is_trusted)?;
-        let (right, is_allowed) = match *ask {
-            MemberRequest::Lease { lease, .. }
-            | MemberRequest::Hold { lease, .. }
-            | MemberRequest::HoldHalf { lease, .. }
-            | MemberRequest::Detached { lease, .. } => {
-                (Right::Lease, self.with_machine(|machine| machine.state().may_use_lease(caller, lease)))
-            }
-            MemberRequest::Change(_) | MemberRequest::Transfer(_) => {
-                (Right::Administer, self.may_administer(caller))
-            }
-            _ => return None,
+        let (right, lease) = needed_right(ask)?;
+        let is_allowed = match lease {
+            Some(lease) => self.with_machine(|machine| machine.state().may_use_lease(caller, lease)),
+            None => self.may_administer(caller),
         };
         (!is_allowed).then(|| self.denial(caller, right, b""))
     }
@@ -175,8 +165,9 @@ impl Driver {
             ask,
             MemberRequest::Command { .. } | MemberRequest::CloseSession(_) | MemberRequest::Change(_)
         );
+        let held = &self.work.held[HoldReason::Semantics as usize];
         // A request also waits behind those that are held already, so that requests keep their order.
-        is_ordered && (!self.work.held.requests.is_empty() || !self.knows_semantics() || self.awaits_quota())
+        is_ordered && (!held.requests.is_empty() || !self.knows_semantics() || self.awaits_quota())
     }
 
     fn knows_semantics(&self) -> bool {
@@ -188,25 +179,6 @@ impl Driver {
         let term = self.with_machine(|machine| machine.applied().term);
         let is_current = term > 0 && term == self.replica().raft().term();
         is_current && self.network.version_of_all(self.work.membership.each()) < CALLERS_FROM
-    }
-
-    pub(super) fn hold(&mut self, asker: RequestSource, deadline: Instant, ask: MemberRequest) {
-        if let Some(asker) = self.work.held.push(asker, deadline, ask) {
-            self.reply(asker, Err(ReplicaError::Overloaded { limit: "pending_bytes_max".into() }));
-        }
-    }
-
-    /// Resumes the held requests, or fails those that have timed out. Returns whether there may be new
-    /// effects.
-    pub(super) fn release_held(&mut self, now: Instant) -> bool {
-        let Some(until) = self.work.held.until else { return false };
-        let is_known = self.knows_semantics() && !self.awaits_quota();
-        if !is_known && now < until {
-            return false;
-        }
-        let held = std::mem::take(&mut self.work.held);
-        self.retake(now, held, is_known);
-        true
     }
 
     /// Returns whether a request must wait until the member knows the current roles. The member may have started from a
@@ -224,47 +196,53 @@ impl Driver {
             return false;
         }
         match ask {
-            // A report without log records need not wait: all users may read it, and `coterie doctor` needs it most
-            // when there is no majority. Nor need a member outside any cluster, whose records name no keys.
+            // A report without log records does not wait: all users may read it, and `coterie doctor` needs it most
+            // when there is no majority. A member outside any cluster also answers at once: its records name no keys.
             MemberRequest::Report(first_record) => {
                 *first_record < u64::MAX && !self.work.membership.is_empty()
             }
-            MemberRequest::Lease { .. }
-            | MemberRequest::Hold { .. }
-            | MemberRequest::HoldHalf { .. }
-            | MemberRequest::Detached { .. }
-            | MemberRequest::Change(_)
-            | MemberRequest::Transfer(_) => true,
-            _ => false,
+            _ => needed_right(ask).is_some(),
         }
     }
 
-    pub(super) fn await_roles(&mut self, asker: RequestSource, deadline: Instant, ask: MemberRequest) {
-        if let Some(asker) = self.work.awaiting_roles.push(asker, deadline, ask) {
-            self.reply(asker, Err(ReplicaError::Overloaded { limit: "pending_bytes_max".into() }));
+    /// Holds a request until [`Driver::release`] retries it, or refuses it if too many are held.
+    pub(super) fn hold(
+        &mut self,
+        reason: HoldReason,
+        asker: RequestSource,
+        deadline: Instant,
+        ask: MemberRequest,
+    ) {
+        let held = &mut self.work.held[reason as usize];
+        if held.bytes > HELD_BYTES_MAX {
+            return self.reply(asker, Err(ReplicaError::Overloaded { limit: "pending_bytes_max".into() }));
         }
+        // Charge a fixed overhead per request, so that the limit also bounds requests that carry no command.
+        held.bytes += 64 + if let MemberRequest::Command { command, .. } = &ask { command.len() } else { 0 };
+        held.until = Some(held.until.map_or(deadline, |until| until.min(deadline)));
+        held.requests.push_back((asker, deadline, ask));
     }
 
-    /// As [`Driver::release_held`], for the requests that wait for the roles.
-    pub(super) fn release_awaiting_roles(&mut self, now: Instant) -> bool {
-        let is_known = self.work.has_caught_up;
-        if self.work.awaiting_roles.until.is_none_or(|until| !is_known && now < until) {
+    /// Retries the held requests once `reason` no longer applies, and fails those that have timed out. Returns
+    /// whether there may be new effects.
+    pub(super) fn release(&mut self, now: Instant, reason: HoldReason) -> bool {
+        let Some(until) = self.work.held[reason as usize].until else { return false };
+        let is_settled = match reason {
+            HoldReason::Semantics => self.knows_semantics() && !self.awaits_quota(),
+            HoldReason::Roles => self.work.has_caught_up,
+        };
+        if !is_settled && now < until {
             return false;
         }
-        let held = std::mem::take(&mut self.work.awaiting_roles);
-        self.retake(now, held, is_known);
-        true
-    }
-
-    /// Retries held requests. Those that still cannot be handled keep waiting until their deadline.
-    fn retake(&mut self, now: Instant, held: HeldRequests, is_known: bool) {
-        for (asker, deadline, ask) in held.requests {
-            if is_known || now < deadline {
+        for (asker, deadline, ask) in std::mem::take(&mut self.work.held[reason as usize]).requests {
+            if is_settled || now < deadline {
+                // This holds the request again if it still cannot be handled.
                 self.take_ask(now, asker, deadline.since(now), ask);
             } else {
                 self.reply(asker, Err(ReplicaError::TimedOut));
             }
         }
+        true
     }
 
     /// Notes that this member has no leader, and may miss the removal of a member from now on.
@@ -290,14 +268,9 @@ impl Driver {
             && self.work.roles_probe.is_none()
             && self.replica().raft().leader().is_some()
         {
-            let id = self.work.requests.add(RequestSource::Nobody);
             let (query, consistency) = (Bytes::new(), Consistency::Linearizable);
-            self.executor.request(
-                now,
-                id,
-                ReplicaRequest::Query { query, consistency, deadline: Instant::NEVER },
-            );
-            self.work.roles_probe = Some(id);
+            let read = ReplicaRequest::Query { query, consistency, deadline: Instant::NEVER };
+            self.work.roles_probe = Some(self.request(now, RequestSource::Nobody, read));
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Closes a member gracefully: transfers its leadership, lets its clients move to the leader, makes its
 //! write-ahead log durable, and then ends its connections.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use coterie_core::base::id::RequestId;
@@ -12,7 +11,6 @@ use coterie_core::replica::asks::{MEMBERS_REQUEST_ID, ReplicaError};
 
 use super::Driver;
 use crate::node::MemberFailure;
-use crate::node::clients::ServedConnection;
 use crate::node::inbox::RequestSource;
 use crate::node::log::LogLevel;
 use crate::rpc::Priority;
@@ -22,9 +20,9 @@ use crate::rpc::Priority;
 pub(super) enum ClosingStage {
     /// The leadership is being transferred to another member.
     HandingOver { request: RequestId, until: Instant },
-    /// The clients are moving to the leader and attaching their leases there, because a lease would end soon after its
-    /// connection closes. `again` is when the next notification is due. `left` is the number of clients that still hold
-    /// leases over a connection to this member. `round` counts the rounds of notifications.
+    /// The clients are moving their leases to the leader, because a lease ends soon after its connection closes.
+    /// They are told to move in rounds: `round` is the number of the next one, and `again` is when it is due. `left`
+    /// is the number of clients that still hold leases over a connection to this member.
     MovingClients { until: Instant, again: Instant, left: usize, round: usize },
     /// The write-ahead log is being made durable.
     Flushing { until: Instant },
@@ -78,8 +76,8 @@ impl Driver {
             .max_by_key(|id| self.replica().raft().matched(*id));
         self.work.closing = Some(match successor.filter(|_| leads) {
             Some(to) => {
-                let request = self.work.requests.add(RequestSource::Nobody);
-                self.executor.request(now, request, ReplicaRequest::Raft(raft::RaftRequest::Transfer { to }));
+                let transfer = ReplicaRequest::Raft(raft::RaftRequest::Transfer { to });
+                let request = self.request(now, RequestSource::Nobody, transfer);
                 self.run_effects(now);
                 ClosingStage::HandingOver { request, until: now + HAND_OVER_MAX }
             }
@@ -90,7 +88,7 @@ impl Driver {
     /// Begins to close the member if the disk is full. Freeing the reserve has made room for the requests in
     /// progress and for the transfer of the leadership.
     pub(super) fn check_disk_space(&mut self, now: Instant) {
-        if self.work.closing.is_none() && self.directory.reserve().is_given_up() {
+        if self.work.closing.is_none() && self.directory.reserve.is_given_up() {
             self.log(LogLevel::Error, "the disk is full: handing over, then stopping".to_owned());
             self.work.is_disk_full = true;
             self.begin_closing(now);
@@ -135,7 +133,9 @@ impl Driver {
             {
                 self.work.closing = Some(ClosingStage::Over);
                 if self.work.is_disk_full {
-                    self.fail(MemberFailure::crowded(self.directory.path()));
+                    let complaint = "is on a full disk: the member has completed its writes, transferred its \
+                                     leadership and stopped; free disk space and start it again";
+                    self.fail(MemberFailure::unusable(&self.directory.path, complaint));
                 }
             }
             _ => {}
@@ -147,9 +147,8 @@ impl Driver {
     fn move_clients(&self, round: usize) -> usize {
         let clients = self.network.clients();
         let replica = self.replica();
-        let stays =
-            |client: &&Arc<ServedConnection>| client.holds_any(|lease, at| replica.is_attached(lease, at));
-        let (holders, others): (Vec<_>, Vec<_>) = clients.iter().partition(stays);
+        let (holders, others): (Vec<_>, Vec<_>) =
+            clients.iter().partition(|client| client.holds_any(replica));
         let left = holders.len();
         // If this member is connected to no peer, it has no other member to send its clients to.
         if left == 0 || self.network.connected().is_empty() {

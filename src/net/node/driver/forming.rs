@@ -1,8 +1,8 @@
 //! Forms the cluster, and learns the names and addresses of its members.
 //!
-//! An empty member forms a cluster only if all its peers are empty, too. If a peer already belongs to a
-//! cluster, the member only sets [`NodeStatus::has_met_cluster`](crate::node::NodeStatus::has_met_cluster),
-//! and waits for a client to add it to that cluster.
+//! A member is *empty* until its log names the members of a cluster. An empty member forms a cluster only if all
+//! its peers are empty, too. If a peer already belongs to a cluster, the member waits for a client to add it to
+//! that cluster, and sets [`NodeStatus::has_met_cluster`](crate::node::NodeStatus::has_met_cluster).
 
 use std::rc::Rc;
 use std::time::Duration;
@@ -95,11 +95,10 @@ impl Driver {
     /// This happens when both were first started without `peers`, so that each formed a cluster alone. This
     /// member must not serve then, because the others would not receive its writes.
     pub(super) async fn look_for_another_cluster(&self) -> Option<MemberFailure> {
-        let is_alone = self.work.membership.members().len() == 1;
-        let known = self.network.known();
-        let strangers = self.config.peers.iter().filter(|(name, _)| {
-            is_alone && **name != self.config.name && known.iter().all(|known| known.name != **name)
-        });
+        let (is_alone, known) = (self.work.membership.members().len() == 1, self.network.known());
+        // `known` includes this member.
+        let is_stranger = |name: &String| is_alone && known.iter().all(|known| known.name != *name);
+        let strangers = self.config.peers.iter().filter(|(name, _)| is_stranger(name));
         // Ask all peers concurrently, so that unresponsive peers delay the start by at most one `PROBE_TIMEOUT`.
         let mut asking = tokio::task::JoinSet::new();
         for (name, address) in strangers {
@@ -113,7 +112,7 @@ impl Driver {
             if let Ok(Some((name, address, hello))) = shown
                 && self.is_of_another_cluster(&hello)
             {
-                let (own, directory) = (&self.config.name, self.directory.path().display());
+                let (own, directory) = (&self.config.name, self.directory.path.display());
                 let complaint = format!(
                     "{own:?} is a cluster of its own since it was first started without `peers`, and so is \
                      {name:?} at {address}. Choose the cluster whose data to keep, start each other member \
@@ -131,14 +130,11 @@ impl Driver {
     /// backup.
     fn is_of_another_cluster(&self, hello: &Hello) -> bool {
         let own = self.replica().id();
-        if self.work.membership.is_empty() && hello.formed && self.backup().is_some() {
-            return !hello
-                .members
-                .iter()
-                .any(|known| known.id != own && backup_of(known.id) == self.backup());
+        if self.work.membership.is_empty() {
+            let shares_backup = |known: &KnownMember| known.id != own && backup_of(known.id) == self.backup();
+            return hello.formed && self.backup().is_some() && !hello.members.iter().any(shares_backup);
         }
-        let is_formed = !self.work.membership.is_empty() && hello.formed;
-        is_formed
+        hello.formed
             && !self.work.membership.contains(hello.id)
             && hello.members.iter().all(|known| known.id != own)
             && self.network.find(hello.id).is_none()
@@ -149,20 +145,21 @@ impl Driver {
         if self.is_of_another_cluster(&hello) {
             return self.meet_another_cluster(&hello);
         }
+        let is_empty = self.work.membership.is_empty();
         // The peer may have been added to this cluster since its last handshake.
         self.work.foreign.remove(&hello.id);
-        if !std::mem::replace(&mut self.work.has_met_peer, true) && !self.work.membership.is_empty() {
+        if !std::mem::replace(&mut self.work.has_met_peer, true) && !is_empty {
             self.write_identity();
         }
-        if self.work.membership.is_empty() && hello.formed {
+        if is_empty && hello.formed {
             let own = self.replica().id();
             if hello.members.iter().any(|known| known.name == self.config.name && known.id != own) {
                 self.work.mistaken.insert(hello.id);
             }
-            self.note_cluster();
-            self.shared.update(|status| status.met_address = Some(hello.address.clone()));
+            let address = Some(hello.address.clone());
+            self.shared.update(|status| (status.has_met_cluster, status.met_address) = (true, address));
         }
-        if self.work.membership.is_empty() && !hello.formed && backup_of(hello.id) != self.backup() {
+        if is_empty && !hello.formed && backup_of(hello.id) != self.backup() {
             let text = format!(
                 "cannot form a cluster with {}, which begins with other data: restore all members from the same backup, \
                  with the same --at, --above, --quota and --peers",
@@ -179,27 +176,22 @@ impl Driver {
         self.executor.request(now, RequestId(INTERNAL_REQUEST), known);
         // Clusters are told apart by the member ids that they know. An empty member may still form another cluster, so
         // it exchanges no ids with an existing cluster until it is added to that cluster.
-        if hello.formed || self.work.membership.is_empty() || self.work.membership.contains(hello.id) {
+        if hello.formed || is_empty || self.work.membership.contains(hello.id) {
             self.learn(hello.id, hello.members.clone());
         }
         let is_new_peer = hello.formed && !self.config.peers.contains_key(&hello.name);
-        if self.work.membership.is_empty() && (self.config.joins || is_new_peer) {
+        if is_empty && (self.config.joins || is_new_peer) {
             // Dial the peer, because replies go only over connections that this member has dialled, and this member has
             // no log yet that names the leader.
             self.network.dial(&hello.name, &hello.address, None);
         }
-        if self.work.membership.is_empty() && !self.config.joins {
+        if is_empty && !self.config.joins {
             let is_news = self.work.met.insert(hello.name.clone(), hello).is_none();
             self.form(now);
             if is_news {
                 self.show_awaited();
             }
         }
-    }
-
-    /// Records in this empty member's status that one of its peers already belongs to a cluster.
-    fn note_cluster(&self) {
-        self.shared.update(|status| status.has_met_cluster = true);
     }
 
     /// Returns whether a peer mistakes this member for an earlier member with the same name. The peer refuses
@@ -216,9 +208,9 @@ impl Driver {
         self.work.foreign.insert(*id);
         let text = format!("{name} ({address}) belongs to a cluster that does not include this member");
         self.network.log.once(LogLevel::Error, text);
-        let (own, directory) = (&self.config.name, self.directory.path().display());
-        // The peer's cluster is older if it lists this member's name while this cluster does not list the
-        // peer. This can happen because forming a cluster involves only the peers in the settings.
+        let (own, directory) = (&self.config.name, self.directory.path.display());
+        // The peer's cluster is older if it lists this member's name and this cluster lacks the peer's name.
+        // The second cluster could be formed because its members asked only the peers in their settings.
         let is_older = members.iter().any(|known| known.name == *own)
             && self.work.membership.each().all(|member| self.name_of(member) != *name);
         // A restore replaces an older cluster on purpose.
@@ -259,8 +251,8 @@ impl Driver {
             return;
         }
         let (own, life, address) = (self.replica().id(), self.identity.life, self.network.address());
-        let (name, directory) = (&self.config.name, self.directory.path().display());
-        // Earlier starts of this directory have lower start counts, so they do not match.
+        let (name, directory) = (&self.config.name, self.directory.path.display());
+        // Ignore entries from earlier starts of this member, which have a lower start count (`life`).
         let latest = members.iter().find(|it| it.id == own && it.life >= life);
         if let Some(copy) = latest.filter(|it| it.address != address) {
             return self.stop_for_good(format!(
@@ -314,14 +306,14 @@ impl Driver {
 
     /// Handles a peer's refusal of this member's connection.
     pub(super) fn be_refused(&mut self, refusal: HandshakeRefusal) {
-        // Only an empty member that is not joining reacts. If this member has the cluster's log, the peer may just be
-        // behind. If it is joining, the peer has not yet heard that the earlier member with this name was removed.
+        // Ignore `NameTaken` if this member has the cluster's log, because the peer may just be behind. Also ignore it
+        // while joining, because then the peer has not yet heard that the earlier member with this name was removed.
         if let HandshakeRefusal::NameTaken { name, id } = refusal
             && self.work.membership.is_empty()
             && !self.config.joins
         {
             if self.backup().is_none() {
-                return self.note_cluster();
+                return self.shared.update(|status| status.has_met_cluster = true);
             }
             let complaint = format!(
                 "{name:?} is a member of the cluster already, with the id {:016x}, and {} holds a restored backup \
@@ -329,7 +321,7 @@ impl Driver {
                  from before: stop and restore that one, and start this one again. Otherwise, start this member with its \
                  own data, or with an empty directory",
                 id.0,
-                self.directory.path().display()
+                self.directory.path.display()
             );
             self.fail(MemberFailure::Refused { complaint });
         }

@@ -10,16 +10,9 @@ use super::Driver;
 pub(super) struct OutageWatch {
     /// When the last round began, or `None` if no lease existed at its end.
     last_round: Option<Instant>,
-    leader: KnownLeader,
-}
-
-/// Whether this member knew of a leader in the last round.
-#[derive(Clone, Copy, Default)]
-enum KnownLeader {
-    #[default]
-    NoneSinceStart,
-    NoneSince(Instant),
-    Present,
+    /// If a leader is found only after this time, there was an outage. The value is zero at the start,
+    /// [`Instant::NEVER`] while there is a leader, and otherwise one election timeout after the leader was lost.
+    leaderless_limit: Instant,
 }
 
 impl Driver {
@@ -35,22 +28,14 @@ impl Driver {
         // The limit is the election timeout: after a longer pause the leader would be replaced, which also
         // resets the leases' time to live.
         let limit = self.config.election_timeout;
-        let OutageWatch { last_round, leader } = self.work.outages;
+        let OutageWatch { last_round, leaderless_limit } = self.work.outages;
         let has_paused = last_round.is_some_and(|at| now.since(at) > limit);
         let has_leader = self.replica().raft().leader().is_some();
-        let was_leaderless = match leader {
-            KnownLeader::NoneSinceStart => true,
-            KnownLeader::NoneSince(since) => now.since(since) > limit,
-            KnownLeader::Present => false,
-        };
-        if has_paused || (has_leader && was_leaderless) {
+        if has_paused || (has_leader && now > leaderless_limit) {
             self.executor.protocol.resume_leases(now);
         }
-        self.work.outages.leader = match leader {
-            _ if has_leader => KnownLeader::Present,
-            KnownLeader::Present => KnownLeader::NoneSince(now),
-            unchanged => unchanged,
-        };
+        self.work.outages.leaderless_limit =
+            if has_leader { Instant::NEVER } else { leaderless_limit.min(now + limit) };
     }
 
     /// Notes the end of the round that began at `now`.

@@ -22,13 +22,7 @@ pub(super) struct QuotaState {
     /// Whether the member has logged that its setting differs from `present`.
     has_warned: bool,
     /// The initial quota of each peer: the one in force at the start of its log.
-    initial: BTreeMap<NodeId, u64>,
-}
-
-impl QuotaState {
-    pub(super) fn note_initial(&mut self, peer: NodeId, bytes: u64) {
-        self.initial.insert(peer, bytes);
-    }
+    pub(super) initial: BTreeMap<NodeId, u64>,
 }
 
 impl Driver {

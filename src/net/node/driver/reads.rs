@@ -24,8 +24,8 @@ use crate::node::clock;
 use crate::node::inbox::RequestSource;
 use crate::rpc::Priority;
 
-/// The minimum time for reads after a batch of inputs. If the batch took longer, reads get as much time as it took, so
-/// that writes cannot starve them.
+/// The minimum time for reads after a batch of inputs. After a slower batch, reads get as much time as the batch
+/// took, so that writes cannot starve them.
 const SLICE_MIN: Duration = Duration::from_millis(2);
 /// No query is answered while this many bytes are queued for its client. Watches pause at half this limit, so
 /// that they leave room for the client's other calls.
@@ -41,9 +41,9 @@ const PROGRESS_EVERY: Duration = Duration::from_secs(5);
 /// The interval between groups of progress notifications. They are staggered, because a thousand clients that
 /// wake up together delay everything else on their machine.
 const PROGRESS_STEP: Duration = Duration::from_millis(50);
-/// The maximum number of steps (groups of progress notifications), chosen so that all fit into
-/// [`PROGRESS_EVERY`]. [`PROGRESS_WATCHES_MIN`] is the minimum number of watches per step.
+/// The maximum number of steps (groups of progress notifications), chosen so that all fit into [`PROGRESS_EVERY`].
 const PROGRESS_STEPS_MAX: usize = 80;
+/// The minimum number of watches per step.
 const PROGRESS_WATCHES_MIN: usize = 128;
 
 /// The queries and watches that wait for their turn.
@@ -155,8 +155,8 @@ impl Driver {
         }
     }
 
-    /// Returns the watches that are behind the current revision, grouped by step. The watches of one
-    /// connection stay in one step, so that they share a frame.
+    /// Returns the watches that are behind the current revision, grouped by step. They are sorted by connection, so
+    /// that the notifications for one client can share a frame.
     fn lagging_in_steps(&self) -> Vec<Vec<(LaneKey, RequestToken)>> {
         let with_lane = |token| match self.source_of(token)? {
             RequestSource::Watcher(connection, ..) => Some(((Arc::as_ptr(connection).addr(), true), token)),
@@ -208,7 +208,7 @@ impl Driver {
 
     /// Returns the source of a query, if it is still pending.
     fn source_of(&self, token: RequestToken) -> Option<&RequestSource> {
-        self.work.requests.get(self.replica().request_of(token)?).map(|(source, ..)| source)
+        self.work.requests.get(self.replica().request_of(token)?)
     }
 
     fn queue_read(&mut self, token: RequestToken, job: ReadJob) {
@@ -275,18 +275,15 @@ impl Driver {
             events.push(event);
         }
         let next = if unsent.events.is_empty() { unsent.next } else { 0 };
-        let piece = StoreAnswer { revision: unsent.revision, reply: CommandOutcome::Events { events, next } }
-            .to_bytes();
+        let reply = CommandOutcome::Events { events, next };
+        let piece = StoreAnswer { revision: unsent.revision, reply }.to_bytes();
         if unsent.events.is_empty() {
             return self.answer_query(token, piece);
         }
         if let Some(RequestSource::Watcher(connection, number, _)) = self.source_of(token) {
             let (connection, number) = (Arc::clone(connection), *number);
-            if connection.tell(
-                Priority::Bulk,
-                number,
-                Ok(MemberAnswer::Queried(self.work.reads.share(piece))),
-            ) {
+            let piece = MemberAnswer::Queried(self.work.reads.share(piece));
+            if connection.tell(Priority::Bulk, number, Ok(piece)) {
                 self.work.replied.push(connection);
             }
         }

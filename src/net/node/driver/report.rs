@@ -15,7 +15,6 @@ use serde_json::{Value, json};
 
 use super::Driver;
 use crate::node::clock;
-use crate::node::latency::{BUCKET_BOUNDS, LatencyHistogram};
 use crate::node::open_files::soft_limit;
 use crate::node::requests::RequestKind;
 
@@ -38,6 +37,27 @@ const SYNCS_KEPT: usize = 3;
 /// The age after which a sync's duration is ignored.
 const SYNCS_COUNT_FOR: Duration = Duration::from_secs(600);
 
+/// The upper bounds of the buckets of latency, in microseconds.
+const BUCKET_BOUNDS: [u64; 16] = [
+    100, 250, 500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
+    2_500_000, 5_000_000, 10_000_000,
+];
+
+/// The number of requests by the time that they took.
+#[derive(Default)]
+struct LatencyHistogram {
+    /// One count for each of [`BUCKET_BOUNDS`], and one for all slower requests. They are not cumulative.
+    counts: [u64; BUCKET_BOUNDS.len() + 1],
+    sum: Duration,
+}
+
+impl LatencyHistogram {
+    fn record(&mut self, latency: Duration) {
+        self.counts[BUCKET_BOUNDS.partition_point(|bound| Duration::from_micros(*bound) < latency)] += 1;
+        self.sum += latency;
+    }
+}
+
 impl Observations {
     pub(super) fn note_sync(&mut self, now: Instant) {
         let Some(began) = self.syncing.take() else { return };
@@ -47,7 +67,7 @@ impl Observations {
         self.syncs.push_back((now, now.since(began)));
     }
 
-    /// Records the latency of a request, unless it is one that may wait for other clients.
+    /// Records the latency of a read or a write. Watches and lock requests are left out: they wait for other clients.
     pub(super) fn note_answer(&mut self, kind: RequestKind, began: Instant) {
         let histogram = match kind {
             RequestKind::Read => &mut self.reads,
@@ -104,7 +124,7 @@ impl Driver {
             "time": time,
             "format": config.format_version,
             "semantics": semantics,
-            "disk_free": free_bytes(self.directory.path()),
+            "disk_free": free_bytes(&self.directory.path),
             // Space for the next file of the write-ahead log and for the next snapshot.
             "disk_needed": config.segment_bytes + bytes,
             "sync_seconds": seen.sync_time(now).map(|took| took.as_secs_f64()),
@@ -128,7 +148,7 @@ impl Driver {
             "caller_is_trusted": caller.is_trusted,
             "records": administers.then(|| records.collect::<Vec<_>>()),
         });
-        with_directory(&fields, self.directory.path())
+        with_directory(&fields, &self.directory.path)
     }
 }
 
@@ -166,6 +186,16 @@ fn open_files() -> Option<u64> {
         // Counting needs a descriptor itself, so `EMFILE` means that the limit is reached.
         Err(error) => (Errno::from_io_error(&error) == Some(Errno::MFILE)).then(soft_limit),
     }
+}
+
+#[test]
+fn a_bucket_includes_its_upper_bound() {
+    let mut histogram = LatencyHistogram::default();
+    for micros in [0, 100, 101, 10_000_001] {
+        histogram.record(Duration::from_micros(micros));
+    }
+    assert_eq!((histogram.counts[0], histogram.counts[1], histogram.counts[16]), (2, 1, 1));
+    assert_eq!(histogram.sum, Duration::from_micros(10_000_202));
 }
 
 #[test]

@@ -26,8 +26,8 @@ pub(super) struct MemberTrust {
     knows_roles: Cell<bool>,
     /// The owners of the certificates of the members that this one has dialled.
     pub(super) dialled: RefCell<BTreeMap<NodeId, CertificateOwner>>,
-    /// The ids of former members. An entry of the address book that is missing from the membership need not
-    /// be one: it may be a member that was added while this member was offline.
+    /// The ids of former members. They cannot be derived from the address book and the membership, because the
+    /// address book may also list members that were added while this member was offline.
     pub(super) removed: RefCell<BTreeSet<NodeId>>,
     /// The initial members of a restored cluster. Such a cluster may have roles on before it is formed.
     expected: RefCell<Vec<KnownMember>>,
@@ -67,11 +67,8 @@ impl MemberNetwork {
         self.trust.knows_roles.set(true);
         // This member's view of the membership is now current, so all other entries in the address book are former
         // members.
-        let members = self.members.borrow();
-        self.trust
-            .removed
-            .borrow_mut()
-            .extend(self.address_book.borrow().keys().filter(|id| !members.contains(**id)));
+        let (members, address_book) = (self.members.borrow(), self.address_book.borrow());
+        self.trust.removed.borrow_mut().extend(address_book.keys().filter(|id| !members.contains(**id)));
         self.trust.changed.notify_waiters();
     }
 
@@ -84,13 +81,12 @@ impl MemberNetwork {
     /// have the member's name, and members may share one.
     pub(in crate::node) fn is_of_a_member(&self, certificate: Option<&PresentedCertificate>) -> bool {
         let (dialled, address_book) = (self.trust.dialled.borrow(), self.address_book.borrow());
-        certificate.zip(self.tls.as_ref()).is_none_or(|(certificate, tls)| {
-            let has_it = |id| {
-                dialled.get(&id) == Some(&certificate.owner)
-                    || address_book.get(&id).is_some_and(|known| known.name == certificate.name())
-            };
-            certificate.owner == tls.owner() || self.members.borrow().each().any(has_it)
-        })
+        let Some((certificate, tls)) = certificate.zip(self.tls.as_ref()) else { return true };
+        let has_it = |id| {
+            dialled.get(&id) == Some(&certificate.owner)
+                || address_book.get(&id).is_some_and(|known| known.name == certificate.name())
+        };
+        certificate.owner == tls.owner() || self.members.borrow().each().any(has_it)
     }
 
     /// Returns whether the owner of a certificate may connect as a member.
@@ -99,8 +95,8 @@ impl MemberNetwork {
         let may_have_roles = self.has_roles() || !(self.knows_roles() || self.members.borrow().is_empty());
         let Some(certificate) = certificate.filter(|_| may_have_roles) else { return true };
         let dialled = self.trust.dialled.borrow();
-        // The leader may have been added while this member was offline. This member then knows of the leader only
-        // through the other members.
+        // Accept the whole address book, not only the membership. The leader may have been added while this member was
+        // offline, and then this member knows of it only through the other members.
         let has_it = |known: &KnownMember| match (dialled.get(&known.id), &certificate.owner) {
             (Some(owner), _) if *owner == certificate.owner => true,
             (_, CertificateOwner::Named(name)) => *name == known.name,
@@ -128,18 +124,6 @@ impl MemberNetwork {
             }
             _ => Caller { name: name.to_owned(), is_trusted: is_of_a_member },
         }
-    }
-
-    /// Waits until a client's connection must end. The client gets its current rights when it reconnects.
-    pub(super) async fn dismissal_of_client(
-        &self,
-        certificate: Option<&PresentedCertificate>,
-        caller: &Caller,
-    ) {
-        self.dismissal(certificate, || {
-            caller.is_trusted && self.has_roles() && !self.is_of_a_member(certificate)
-        })
-        .await;
     }
 
     /// Waits until a connection that a peer has dialled must end.
@@ -171,8 +155,8 @@ impl MemberNetwork {
         let Some((certificate, tls)) = certificate.zip(self.tls.as_ref()) else {
             return std::future::pending().await;
         };
-        // The handshake checked the certificate against generation 0 of the revocation list or a later one.
-        // So check again if the current generation is not 0.
+        // The generation counts reloads of the revocation list. It is unknown which generation the handshake has
+        // checked, so assume the first one, 0.
         let mut checked = 0;
         let why = loop {
             let generation = tls.generation();
@@ -184,11 +168,8 @@ impl MemberNetwork {
             }
             self.trust.changed.notified().await;
         };
-        let name = certificate.name();
-        self.log.once(
-            LogLevel::Warning,
-            format!("closed a connection, because the certificate of {name:?} {why}"),
-        );
+        let text = format!("closed a connection, because the certificate of {:?} {why}", certificate.name());
+        self.log.once(LogLevel::Warning, text);
     }
 
     /// Reloads changed certificates even while nobody connects, so that a revocation reaches open connections.
@@ -230,7 +211,7 @@ impl MemberNetwork {
                 self.log.once(LogLevel::Warning, format!("keeps its earlier certificates: {error}"));
             }
         }
-        // A member that is alone dials nobody.
+        // A server-only certificate is no problem for a member that is alone, because it dials nobody.
         let dialling = tls.check_dialling().err().filter(|_| self.members.borrow().each().count() > 1);
         reloaded.err().or(dialling).map(|error| error.to_string())
     }
