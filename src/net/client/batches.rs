@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::base::time::Instant;
-use coterie_core::store::{Put, Revision, StoreAnswer, StoreCommand, StoreRefusal};
+use coterie_core::store::{Put, Revision, StoreCommand, StoreRefusal};
 
-use super::calls::{CallHandler, ClientInner};
+use super::calls::{CallHandler, CallResult, ClientInner};
 use super::{Client, ClientFailure, now};
 use crate::system::locked;
 
-/// The maximum size of a batch. A member serves no other request while it applies one.
+/// The maximum size of a batch. It is small because a member serves no other request while it applies a batch.
 const BATCH_BYTES_MAX: usize = 64 << 10;
 /// The overhead in bytes that each item adds to the size of a batch, on top of its key and value.
 const ITEM_WEIGHT: usize = 64;
@@ -20,12 +20,11 @@ const ASK_AGAIN: Duration = Duration::from_secs(60);
 
 /// Whether the members support [`StoreCommand::PutMany`].
 #[derive(Clone, Copy, Default)]
-pub(super) enum BatchSupport {
-    #[default]
-    Unknown,
-    Present,
-    /// The members refused a batch at this time. They may have been upgraded since.
-    Missing(Instant),
+pub(super) struct BatchSupport {
+    /// The size of a batch, or 0 if each item needs its own command.
+    bytes_max: usize,
+    /// When the client must test for support (again). Members that have refused a batch may be upgraded later.
+    test_at: Instant,
 }
 
 impl Client {
@@ -38,22 +37,21 @@ impl Client {
         done: impl FnOnce(Result<Revision, ClientFailure>) + Send + 'static,
     ) {
         let (inner, deadline, done) = (Arc::clone(&self.inner), now() + timeout, Box::new(done));
-        let support = *locked(&inner.batches);
-        match support {
-            _ if items.len() < 2 => inner.put_all(items, 0, deadline, done),
-            BatchSupport::Present => inner.put_all(items, BATCH_BYTES_MAX, deadline, done),
-            BatchSupport::Missing(at) if now() < at + ASK_AGAIN => inner.put_all(items, 0, deadline, done),
-            // Probe with an empty batch, because resending refused batches could reorder writes to one key.
-            _ => self.command(&StoreCommand::PutMany(Vec::new()), timeout, move |answer| {
-                let (support, bytes_max) = match answer {
-                    Ok(_) => (BatchSupport::Present, BATCH_BYTES_MAX),
-                    Err(ClientFailure::Refused(StoreRefusal::Malformed)) => (BatchSupport::Missing(now()), 0),
-                    Err(failure) => return done(Err(failure)),
-                };
-                *locked(&inner.batches) = support;
-                inner.put_all(items, bytes_max, deadline, done);
-            }),
+        let BatchSupport { bytes_max, test_at } = *locked(&inner.batches);
+        if items.len() < 2 || now() < test_at {
+            return inner.put_all(items, bytes_max, deadline, done);
         }
+        // Test for support with an empty batch first. If real batches were refused and their items sent again, the
+        // writes to one key could be reordered.
+        self.command(&StoreCommand::PutMany(Vec::new()), timeout, move |answer| {
+            let (bytes_max, test_at) = match answer {
+                Ok(_) => (BATCH_BYTES_MAX, Instant::NEVER),
+                Err(ClientFailure::Refused(StoreRefusal::Malformed)) => (0, now() + ASK_AGAIN),
+                Err(failure) => return done(Err(failure)),
+            };
+            *locked(&inner.batches) = BatchSupport { bytes_max, test_at };
+            inner.put_all(items, bytes_max, deadline, done);
+        });
     }
 }
 
@@ -87,8 +85,7 @@ impl ClientInner {
                 Ok([(key, value)]) => StoreCommand::Put(Put::new(key, value)),
                 Err(batch) => StoreCommand::PutMany(batch),
             };
-            let answered = move |answer| locked(&outcome).add(position, count, answer);
-            self.command(&command, deadline, Box::new(answered));
+            self.command(&command, deadline, move |answer| locked(&outcome).add(position, count, answer));
         }
     }
 }
@@ -109,7 +106,7 @@ struct Outcome {
 
 impl Outcome {
     /// Adds the answer to a command of `count` items, and reports the result after the last answer.
-    fn add(&mut self, position: usize, count: usize, answer: Result<StoreAnswer, ClientFailure>) {
+    fn add(&mut self, position: usize, count: usize, answer: CallResult) {
         match answer {
             Ok(answer) => self.revision = self.revision.max(answer.revision),
             Err(failure) if self.failure.as_ref().is_none_or(|(first, _)| position < *first) => {

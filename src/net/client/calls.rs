@@ -10,7 +10,7 @@ use coterie_core::base::time::Instant;
 use coterie_core::base::wire::{Decode, Encode};
 use coterie_core::replica::asks::{self, MemberRequest, MemberResult, ReplicaError};
 use coterie_core::replica::{Consistency, SessionId, SessionStamp};
-use coterie_core::store::{self, RESTORED_BY, Revision, StoreCommand, StoreQuery};
+use coterie_core::store::{self, RESTORED_BY, Revision, StoreAnswer, StoreCommand, StoreQuery};
 
 use super::batches::BatchSupport;
 use super::leases::LeaseRenewer;
@@ -23,9 +23,9 @@ use crate::system::locked;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientSettings {
     /// The members' [`grace`](coterie_core::replica::ReplicaSettings::grace) period. Once all its connections have
-    /// ended, the client treats its leases as lost slightly before this period is over, unless it reattaches them. If
-    /// the member agrees, a nonzero grace is extended for a client that is far away or on a busy machine. With `None`,
-    /// the client relies on its leases until they expire by its own clock. Default 30 ms.
+    /// ended, the client has slightly less than this period to reattach its leases, and then treats them as lost. A
+    /// client that is far away or on a busy machine asks its member to extend a nonzero grace. With `None`, the client
+    /// relies on its leases until they expire by its own clock. Default 30 ms.
     pub grace: Option<Duration>,
 }
 
@@ -45,51 +45,41 @@ pub(super) struct ClientInner {
     pub(super) transport: Arc<dyn Transport>,
     pub(super) settings: ClientSettings,
     sessions: Mutex<ClientSessions>,
-    pub(super) leases: LeaseRenewer,
+    pub(super) leases: Arc<LeaseRenewer>,
     closed: AtomicBool,
-    /// Whether the connected member knows only the requests of the first release.
+    /// Whether the connected member runs Coterie's first release, and so knows no newer requests.
     first_release: AtomicBool,
     pub(super) batches: Mutex<BatchSupport>,
     /// The latest revision in any answer so far.
     seen: AtomicU64,
     /// The number of watches created so far, used to number the next watch.
-    watches: AtomicU64,
+    pub(super) watches: AtomicU64,
     /// Why the client has closed itself, if it was not closed by its user.
     why: OnceLock<String>,
 }
 
-/// The callback that receives the result of a command or query.
+/// The result of a command or query.
+pub(super) type CallResult = Result<StoreAnswer, ClientFailure>;
+
+/// The callback that receives the result of a call.
 pub(super) type CallHandler<T> = Box<dyn FnOnce(Result<T, ClientFailure>) + Send>;
 
 #[derive(Default)]
 struct ClientSessions {
-    current: SessionState,
+    /// The session in which commands are sent, if one is open.
+    current: Option<Stamps>,
+    /// The commands that wait for a session. The queue exists from the request for the session until all of them
+    /// have been sent, and new commands join it meanwhile.
+    queue: Option<VecDeque<PendingCommand>>,
     /// Sessions that were replaced, but have commands that still wait for their results.
     retired: BTreeMap<SessionId, Stamps>,
 }
 
-#[derive(Default)]
-enum SessionState {
-    #[default]
-    None,
-    /// A session has been requested, and these commands are waiting for it.
-    Opening(VecDeque<PendingCommand>),
-    /// A thread sends the commands that waited for the session. New commands queue up behind them.
-    Sending(Stamps, VecDeque<PendingCommand>),
-    Open(Stamps),
-}
-
 impl ClientSessions {
-    /// Retires the current session, if there is one. Returns the commands that waited to be sent in it.
-    fn leave(&mut self) -> VecDeque<PendingCommand> {
-        let (over, queue) = match std::mem::take(&mut self.current) {
-            SessionState::None => return VecDeque::new(),
-            SessionState::Opening(queue) => return queue,
-            SessionState::Sending(stamps, queue) => (stamps, queue),
-            SessionState::Open(stamps) => (stamps, VecDeque::new()),
-        };
-        self.retired.insert(over.session(), over);
-        queue
+    /// Retires the current session, if there is one. Returns the commands that have not been sent yet.
+    fn retire(&mut self) -> VecDeque<PendingCommand> {
+        self.retired.extend(self.current.take().map(|stamps| (stamps.session, stamps)));
+        self.queue.take().unwrap_or_default()
     }
 }
 
@@ -103,7 +93,7 @@ struct PendingCommand {
     /// Whether the outcome of an earlier attempt is unknown. If so, that attempt may have applied the command, so an
     /// error from a later attempt does not prove that the command had no effect.
     uncertain: bool,
-    done: CallHandler<store::StoreAnswer>,
+    done: CallHandler<StoreAnswer>,
 }
 
 /// The maximum distance between a session's latest command and its oldest unanswered command. Beyond this distance the
@@ -123,7 +113,7 @@ const TRIES_MAX: u32 = 16;
 const BACKOFF_MIN: Duration = Duration::from_millis(2);
 const BACKOFF_MAX: Duration = Duration::from_millis(128);
 
-/// The timeout of a request to close a session.
+/// The timeout of a request to close a session, and of the requests that revoke a closing client's leases.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Client {
@@ -133,7 +123,7 @@ impl Client {
             transport,
             settings,
             sessions: Mutex::default(),
-            leases: LeaseRenewer::default(),
+            leases: Arc::default(),
             closed: AtomicBool::new(false),
             first_release: AtomicBool::new(false),
             batches: Mutex::default(),
@@ -153,9 +143,9 @@ impl Client {
         &self,
         command: &StoreCommand,
         timeout: Duration,
-        done: impl FnOnce(Result<store::StoreAnswer, ClientFailure>) + Send + 'static,
+        done: impl FnOnce(CallResult) + Send + 'static,
     ) {
-        self.inner.command(command, now() + timeout, Box::new(done));
+        self.inner.command(command, now() + timeout, done);
     }
 
     /// Sends a query to the store. If the cluster uses leader leases, the leader may answer without a quorum.
@@ -163,9 +153,9 @@ impl Client {
         &self,
         query: &StoreQuery,
         timeout: Duration,
-        done: impl FnOnce(Result<store::StoreAnswer, ClientFailure>) + Send + 'static,
+        done: impl FnOnce(CallResult) + Send + 'static,
     ) {
-        self.inner.query(query, Consistency::Lease, now() + timeout, Box::new(done));
+        self.inner.query(query, Consistency::Lease, now() + timeout, done);
     }
 
     /// Asks a member about itself or its cluster.
@@ -175,9 +165,7 @@ impl Client {
         timeout: Duration,
         done: impl FnOnce(Result<asks::MemberAnswer, ClientFailure>) + Send + 'static,
     ) {
-        let inner = Arc::clone(&self.inner);
-        let respond = move |reply: MemberResult| done(reply.map_err(|error| inner.failure(error)));
-        self.inner.transport.submit(timeout, ask, Box::new(respond));
+        self.inner.submit(timeout, ask, |inner, reply| done(reply.map_err(|error| inner.failure(error))));
     }
 
     /// Turns corking on or off. While it is on, new requests are held back for up to about a millisecond.
@@ -186,7 +174,7 @@ impl Client {
         self.inner.transport.cork(is_on);
     }
 
-    /// Polls `call` on this thread until it is ready or `until` has come. Returns whether it is ready.
+    /// Polls `call` on this thread until it is ready or the time is `until`. Returns whether it is ready.
     pub fn wait(&self, until: Instant, call: &mut WaitingCall<'_>) -> bool {
         self.inner.transport.wait(until, call)
     }
@@ -194,15 +182,25 @@ impl Client {
     /// Closes the client: revokes its leases, which releases its locks, ends its sessions and closes the
     /// transport. `done` is called after that, at the latest after two seconds.
     pub fn close(&self, done: impl FnOnce() + Send + 'static) {
-        if self.inner.closed.swap(true, Ordering::AcqRel) {
-            done();
-            return;
+        let inner = &self.inner;
+        if inner.closed.swap(true, Ordering::AcqRel) {
+            return done();
         }
         // The transport closes when the last of the requests below is answered, or at once if there are none.
-        let close_guard =
-            Arc::new(CloseOnDrop { inner: Arc::clone(&self.inner), done: Mutex::new(Some(Box::new(done))) });
-        self.inner.leases.close(&self.inner, &close_guard);
-        self.inner.end_sessions(&close_guard);
+        let guard =
+            Arc::new(CloseOnDrop { inner: Arc::clone(inner), done: Mutex::new(Some(Box::new(done))) });
+        let send = |ask| {
+            let guard = Arc::clone(&guard);
+            inner.transport.submit(CLOSE_TIMEOUT, ask, Box::new(move |_| drop(guard)));
+        };
+        inner.revoke_leases(send);
+        let mut sessions = locked(&inner.sessions);
+        let (unsent, open) = (sessions.retire(), std::mem::take(&mut sessions.retired));
+        drop(sessions);
+        for waiting in unsent {
+            (waiting.done)(Err(inner.stopped()));
+        }
+        open.into_keys().map(MemberRequest::CloseSession).for_each(send);
     }
 
     /// Returns why the cluster is unavailable, if no member can be reached or there is no leader.
@@ -224,7 +222,7 @@ impl Client {
 
 /// Closes the client's transport when dropped. Each of the client's final requests holds a reference to this guard
 /// until its reply arrives.
-pub(super) struct CloseOnDrop {
+struct CloseOnDrop {
     inner: Arc<ClientInner>,
     done: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
@@ -249,14 +247,14 @@ impl ClientInner {
         self.transport.cut_off_at(connection, self.settings.grace?)
     }
 
-    /// Returns the failure of all calls to a closed client.
+    /// Returns the failure that each call to a closed client gets.
     pub(super) fn stopped(&self) -> ClientFailure {
         ClientFailure::Stopped(self.why.get().map_or("the client is closed", |why| why).to_owned())
     }
 
     /// Decodes an answer of the store. Returns an error if the store has refused the request.
-    fn read(&self, answer: Bytes) -> Result<store::StoreAnswer, ClientFailure> {
-        let answer = store::StoreAnswer::from_bytes(answer, store::VERSION);
+    fn read(&self, answer: Bytes) -> CallResult {
+        let answer = StoreAnswer::from_bytes(answer, store::VERSION);
         let answer = answer.map_err(|_| ClientFailure::Internal("an answer of the store cannot be read"))?;
         // Keep the maximum, because answers arrive in any order and may come from members that lag behind.
         self.seen.fetch_max(answer.revision, Ordering::AcqRel);
@@ -274,17 +272,27 @@ impl ClientInner {
         self.first_release.store(true, Ordering::Release);
     }
 
+    /// Submits a request, and keeps the client alive until `respond` has received the reply.
+    pub(super) fn submit(
+        self: &Arc<Self>,
+        timeout: Duration,
+        ask: MemberRequest,
+        respond: impl FnOnce(&Arc<Self>, MemberResult) + Send + 'static,
+    ) {
+        let inner = Arc::clone(self);
+        self.transport.submit(timeout, ask, Box::new(move |reply| respond(&inner, reply)));
+    }
+
     pub(super) fn command(
         self: &Arc<Self>,
         command: &StoreCommand,
         deadline: Instant,
-        done: CallHandler<store::StoreAnswer>,
+        done: impl FnOnce(CallResult) + Send + 'static,
     ) {
         if self.is_closed() {
-            done(Err(self.stopped()));
-            return;
+            return done(Err(self.stopped()));
         }
-        let command = command.to_bytes();
+        let (command, done) = (command.to_bytes(), Box::new(done));
         self.send(PendingCommand { command, deadline, tries: 0, refusals: 0, uncertain: false, done });
     }
 
@@ -293,11 +301,10 @@ impl ClientInner {
         query: &StoreQuery,
         consistency: Consistency,
         deadline: Instant,
-        done: CallHandler<store::StoreAnswer>,
+        done: impl FnOnce(CallResult) + Send + 'static,
     ) {
         if self.is_closed() {
-            done(Err(self.stopped()));
-            return;
+            return done(Err(self.stopped()));
         }
         // If the member is in this process and holds a read lease, it answers directly on this thread. A watch may have
         // to wait, so it is always submitted as a request.
@@ -305,10 +312,9 @@ impl ClientInner {
             && !matches!(query, StoreQuery::Watch(_))
             && let Some(answer) = self.transport.read(query)
         {
-            done(answer.refusal().map_or(Ok(answer), |refusal| Err(ClientFailure::Refused(refusal))));
-            return;
+            return done(answer.refusal().map_or(Ok(answer), |refusal| Err(ClientFailure::Refused(refusal))));
         }
-        self.send_query(query.to_bytes(), consistency, deadline, 0, done);
+        self.send_query(query.to_bytes(), consistency, deadline, 0, Box::new(done));
     }
 
     fn send_query(
@@ -317,23 +323,21 @@ impl ClientInner {
         consistency: Consistency,
         deadline: Instant,
         refusals: u32,
-        done: CallHandler<store::StoreAnswer>,
+        done: CallHandler<StoreAnswer>,
     ) {
         let ask = MemberRequest::Query { query: query.clone(), consistency };
-        let inner = Arc::clone(self);
-        let respond = move |reply: MemberResult| match reply {
-            Err(ReplicaError::Overloaded { limit }) if inner.may_back_off(&limit, refusals, deadline) => {
-                inner.leases.run_later(&inner, backoff(refusals), move |inner| {
+        self.submit(deadline - now(), ask, move |inner, reply| match inner.queried(reply) {
+            Err(failure) if inner.may_back_off(&failure, refusals, deadline) => {
+                inner.run_later(backoff(refusals), move |inner| {
                     inner.send_query(query, consistency, deadline, refusals + 1, done);
                 });
             }
-            reply => done(inner.queried(reply)),
-        };
-        self.transport.submit(deadline - now(), ask, Box::new(respond));
+            answer => done(answer),
+        });
     }
 
     /// Returns the store's answer to a query, from a member's reply.
-    pub(super) fn queried(&self, reply: MemberResult) -> Result<store::StoreAnswer, ClientFailure> {
+    pub(super) fn queried(&self, reply: MemberResult) -> CallResult {
         match reply {
             Ok(asks::MemberAnswer::Queried(answer)) => self.read(answer),
             Ok(_) => Err(ClientFailure::Internal("the answer to a query has the wrong type")),
@@ -343,44 +347,36 @@ impl ClientInner {
         }
     }
 
-    /// Returns a number that no other watch of this client has.
-    pub(super) fn next_watch(&self) -> u64 {
-        self.watches.fetch_add(1, Ordering::Relaxed)
-    }
-
     fn send(self: &Arc<Self>, waiting: PendingCommand) {
         let mut sessions = locked(&self.sessions);
-        match &mut sessions.current {
-            SessionState::Open(stamps) if stamps.span() < SPAN_MAX => {
+        match &mut *sessions {
+            // The command must not overtake the commands that wait for the session.
+            ClientSessions { queue: Some(queue), .. } => queue.push_back(waiting),
+            ClientSessions { current: Some(stamps), .. } if stamps.span() < SPAN_MAX => {
                 // The lock is released before the command is sent, because a transport may call back at once.
                 let stamp = stamps.next();
                 drop(sessions);
                 self.send_stamped(stamp, waiting);
             }
-            // The command must not overtake those that wait for the session.
-            SessionState::Opening(queue) | SessionState::Sending(_, queue) => queue.push_back(waiting),
-            SessionState::Open(_) | SessionState::None => {
-                self.open_another(sessions, VecDeque::from([waiting]));
-            }
+            _ => self.open_another(sessions, VecDeque::from([waiting])),
         }
     }
 
     /// Sends the commands that have waited for a session, in the order in which they were submitted.
     fn send_queued(self: &Arc<Self>) {
         loop {
-            // The lock is taken anew for each command, because sending may call back and change the state.
+            // Lock again for each command, because sending may run a callback that changes the sessions.
             let mut sessions = locked(&self.sessions);
-            let SessionState::Sending(stamps, queue) = &mut sessions.current else { return };
+            let ClientSessions { current: Some(stamps), queue: Some(queue), .. } = &mut *sessions else {
+                return;
+            };
             if stamps.span() >= SPAN_MAX && !queue.is_empty() {
                 let rest = std::mem::take(queue);
-                self.open_another(sessions, rest);
-                return;
+                return self.open_another(sessions, rest);
             }
             // Other threads may send commands directly again only once the queue is empty.
             let Some(waiting) = queue.pop_front() else {
-                if let SessionState::Sending(stamps, _) = std::mem::take(&mut sessions.current) {
-                    sessions.current = SessionState::Open(stamps);
-                }
+                sessions.queue = None;
                 return;
             };
             let stamp = stamps.next();
@@ -396,74 +392,54 @@ impl ClientInner {
         mut sessions: MutexGuard<'_, ClientSessions>,
         queue: VecDeque<PendingCommand>,
     ) {
-        let timeout =
-            queue.iter().map(|waiting| waiting.deadline).max().map_or(OPEN_TIMEOUT, |last| last - now());
-        sessions.leave();
-        sessions.current = SessionState::Opening(queue);
+        let deadline = queue.iter().map(|waiting| waiting.deadline).max().unwrap_or(Instant::NEVER);
+        sessions.retire();
+        sessions.queue = Some(queue);
         drop(sessions);
-        self.open_session(timeout);
+        self.open_session(deadline - now());
     }
 
     fn open_session(self: &Arc<Self>, timeout: Duration) {
-        let inner = Arc::clone(self);
-        let respond = move |reply: MemberResult| inner.session_answered(reply);
-        self.transport.submit(timeout.min(OPEN_TIMEOUT), MemberRequest::OpenSession, Box::new(respond));
+        self.submit(timeout.min(OPEN_TIMEOUT), MemberRequest::OpenSession, Self::session_answered);
     }
 
     fn session_answered(self: &Arc<Self>, reply: MemberResult) {
         let mut sessions = locked(&self.sessions);
-        // If the state is not `Opening`, the client was closed in the meantime and has already failed the waiting
-        // commands.
-        let SessionState::Opening(all) = std::mem::take(&mut sessions.current) else { return };
-        let error = match reply {
+        // If no commands wait for a session, the client was closed in the meantime and has already failed them.
+        let ClientSessions { current: None, queue: Some(queue), .. } = &mut *sessions else { return };
+        let failure = match reply {
             Ok(asks::MemberAnswer::Session(session)) => {
-                sessions.current = SessionState::Sending(Stamps::new(session), all);
+                sessions.current = Some(Stamps::new(session));
                 drop(sessions);
-                self.send_queued();
-                return;
+                return self.send_queued();
             }
             Ok(_) => ClientFailure::Internal("the answer to the opening of a session has the wrong type"),
-            // None of the waiting commands was sent, whether or not the session was opened.
-            Err(ReplicaError::Unknown | ReplicaError::TimedOut) => self.failure(ReplicaError::TimedOut),
+            // Report an unknown outcome as a timeout, because none of the waiting commands was sent.
+            Err(ReplicaError::Unknown) => self.failure(ReplicaError::TimedOut),
             Err(error) => self.failure(error),
         };
-        if let ClientFailure::Overloaded { limit } = &error {
-            drop(sessions);
-            for waiting in all {
-                if self.may_back_off(limit, waiting.refusals, waiting.deadline) {
-                    self.send_later(waiting);
-                } else {
-                    (waiting.done)(Err(error.clone()));
-                }
-            }
-            return;
-        }
         // A request to open a session lasts at most `OPEN_TIMEOUT`, so commands whose deadlines have not passed wait
         // for another such request.
         let time = now();
-        let again = matches!(error, ClientFailure::Unavailable(_)) && !self.is_closed();
+        let again = matches!(failure, ClientFailure::Unavailable(_)) && !self.is_closed();
         let (retried, failed): (VecDeque<_>, VecDeque<_>) =
-            all.into_iter().partition(|waiting| again && waiting.deadline > time);
-        let first = retried.iter().map(|waiting| waiting.deadline - time).min();
-        // Restore the state before releasing the lock, so that new commands queue behind the retried commands.
-        if first.is_some() {
-            sessions.current = SessionState::Opening(retried);
-        }
+            queue.drain(..).partition(|waiting| again && waiting.deadline > time);
+        let timeout = retried.iter().map(|waiting| waiting.deadline - time).min();
+        // Restore the queue before releasing the lock, so that new commands queue behind the retried commands.
+        sessions.queue = timeout.is_some().then_some(retried);
         drop(sessions);
         for waiting in failed {
-            (waiting.done)(Err(error.clone()));
+            self.back_off_or_fail(waiting, failure.clone());
         }
-        if let Some(first) = first {
-            self.open_session(first);
+        if let Some(timeout) = timeout {
+            self.open_session(timeout);
         }
     }
 
     fn send_stamped(self: &Arc<Self>, stamp: SessionStamp, waiting: PendingCommand) {
         let ask = MemberRequest::Command { stamp: Some(stamp), command: waiting.command.clone() };
         let timeout = waiting.deadline - now();
-        let inner = Arc::clone(self);
-        let respond = move |reply: MemberResult| inner.command_answered(stamp, waiting, reply);
-        self.transport.submit(timeout, ask, Box::new(respond));
+        self.submit(timeout, ask, move |inner, reply| inner.command_answered(stamp, waiting, reply));
     }
 
     fn command_answered(
@@ -473,57 +449,43 @@ impl ClientInner {
         reply: MemberResult,
     ) {
         waiting.tries += 1;
-        if reply == Err(ReplicaError::Unknown)
-            && waiting.tries < TRIES_MAX
-            && waiting.deadline > now()
-            && !self.is_closed()
-        {
+        let has_tries = waiting.tries < TRIES_MAX;
+        if reply == Err(ReplicaError::Unknown) && has_tries && waiting.deadline > now() && !self.is_closed() {
             // The stamp tells the members whether they have already applied the command, so sending it again is safe.
             waiting.uncertain = true;
-            self.send_stamped(stamp, waiting);
-            return;
+            return self.send_stamped(stamp, waiting);
         }
-        let expired = reply == Err(ReplicaError::SessionExpired);
-        // The stamp is used up, whatever the reply: a command that is sent again below gets a new one.
-        self.mark_answered(stamp, expired);
+        // The stamp is used up, whatever the reply: a command that is sent again below gets a new stamp.
+        self.mark_answered(stamp, reply == Err(ReplicaError::SessionExpired));
         let answer = match reply {
             Ok(asks::MemberAnswer::Result { result, .. }) => self.read(result),
             Ok(_) => Err(ClientFailure::Internal("the answer to a command has the wrong type")),
-            // This arm must come before the arms that retry. They use a new stamp, so a command that was already
+            // This arm must come before the arms that retry. A retry uses a new stamp, so a command that was already
             // applied would be applied again.
             Err(_) if waiting.uncertain => Err(ClientFailure::Unknown),
             // The command was not applied in this session, so it is sent in a new one.
-            Err(ReplicaError::SessionExpired) if waiting.tries < TRIES_MAX => {
-                self.send(waiting);
-                return;
-            }
-            // The command was certainly not applied, and the member may have room for it in a moment.
-            Err(ReplicaError::Overloaded { limit })
-                if self.may_back_off(&limit, waiting.refusals, waiting.deadline) =>
-            {
-                self.send_later(waiting);
-                return;
-            }
-            Err(error) => Err(self.failure(error)),
+            Err(ReplicaError::SessionExpired) if has_tries => return self.send(waiting),
+            Err(error) => return self.back_off_or_fail(waiting, self.failure(error)),
         };
         (waiting.done)(answer);
     }
 
-    fn send_later(self: &Arc<Self>, mut waiting: PendingCommand) {
+    /// Fails a command, unless an overloaded member has refused it and may have room for it in a moment. Such a
+    /// command was certainly not applied, so it is sent again after a back-off.
+    fn back_off_or_fail(self: &Arc<Self>, mut waiting: PendingCommand, failure: ClientFailure) {
+        if !self.may_back_off(&failure, waiting.refusals, waiting.deadline) {
+            return (waiting.done)(Err(failure));
+        }
         let pause = backoff(waiting.refusals);
         waiting.refusals += 1;
-        self.leases.run_later(self, pause, |inner| {
-            if inner.is_closed() {
-                (waiting.done)(Err(inner.stopped()));
-            } else {
-                inner.send(waiting);
-            }
+        self.run_later(pause, |inner| {
+            if inner.is_closed() { (waiting.done)(Err(inner.stopped())) } else { inner.send(waiting) }
         });
     }
 
-    /// Whether a retry after the back-off may succeed, and there is time for it.
-    fn may_back_off(&self, limit: &str, refusals: u32, deadline: Instant) -> bool {
-        asks::is_transient(limit) && deadline > now() + backoff(refusals) && !self.is_closed()
+    /// Whether a retry after the back-off may succeed, and would begin before the deadline.
+    fn may_back_off(&self, failure: &ClientFailure, refusals: u32, deadline: Instant) -> bool {
+        failure.is_brief_overload() && deadline > now() + backoff(refusals) && !self.is_closed()
     }
 
     /// Converts an error into a failure for the caller, and adds the cause if the client knows it.
@@ -538,24 +500,14 @@ impl ClientInner {
 
     fn mark_answered(self: &Arc<Self>, stamp: SessionStamp, expired: bool) {
         let mut sessions = locked(&self.sessions);
-        let mut queue = VecDeque::new();
-        match &mut sessions.current {
-            SessionState::Open(stamps) | SessionState::Sending(stamps, _)
-                if stamps.session() == stamp.session =>
-            {
-                stamps.mark_answered(stamp.sequence);
-                if expired {
-                    // The members have forgotten this session, so the commands that wait for it need a new
-                    // one.
-                    queue = sessions.leave();
-                }
-            }
-            _ => {
-                if let Some(stamps) = sessions.retired.get_mut(&stamp.session) {
-                    stamps.mark_answered(stamp.sequence);
-                }
-            }
+        let ClientSessions { current, retired, .. } = &mut *sessions;
+        let current = current.as_mut().filter(|stamps| stamps.session == stamp.session);
+        let is_current = current.is_some();
+        if let Some(stamps) = current.or_else(|| retired.get_mut(&stamp.session)) {
+            stamps.mark_answered(stamp.sequence);
         }
+        // The members have forgotten an expired session, so the commands that are queued for it need a new one.
+        let queue = if is_current && expired { sessions.retire() } else { VecDeque::new() };
         // A retired session stays open while commands wait in it, because closing it would drop their
         // results.
         let over = sessions.retired.get(&stamp.session).is_some_and(Stamps::is_settled);
@@ -569,35 +521,8 @@ impl ClientInner {
         }
         // All commands of the session are answered, so the members may forget it.
         if over {
-            self.transport.submit(
-                CLOSE_TIMEOUT,
-                MemberRequest::CloseSession(stamp.session),
-                Box::new(|_| {}),
-            );
-        }
-    }
-
-    fn end_sessions(self: &Arc<Self>, close_guard: &Arc<CloseOnDrop>) {
-        let mut sessions = locked(&self.sessions);
-        let failed = sessions.leave();
-        let open = std::mem::take(&mut sessions.retired).into_keys();
-        drop(sessions);
-        for waiting in failed {
-            (waiting.done)(Err(self.stopped()));
-        }
-        for session in open {
-            let close_guard = Arc::clone(close_guard);
-            let respond = move |_| drop(close_guard);
-            self.transport.submit(CLOSE_TIMEOUT, MemberRequest::CloseSession(session), Box::new(respond));
-        }
-    }
-
-    /// Closes the client without revoking leases or ending sessions, because their ids may belong to other clients by
-    /// now.
-    fn leave(&self, why: String) {
-        if self.why.set(why).is_ok() && !self.closed.swap(true, Ordering::AcqRel) {
-            self.leases.forget();
-            self.transport.close();
+            let ask = MemberRequest::CloseSession(stamp.session);
+            self.transport.submit(CLOSE_TIMEOUT, ask, Box::new(|_| {}));
         }
     }
 }
@@ -618,7 +543,7 @@ impl ConnectionObserver for ClientInner {
     fn changed(&self) {
         // The new member may run a later release, so the client tries the newer requests again.
         self.first_release.store(false, Ordering::Release);
-        self.leases.follow_transport(self);
+        self.follow_transport();
     }
 
     fn seen(&self) -> Revision {
@@ -632,13 +557,19 @@ impl ConnectionObserver for ClientInner {
         // A restore adds `RESTORED_BY` to the revision. No cluster advances by half that much while a client is
         // reconnecting, so a larger jump means a restore.
         let is_known = (seen..seen.saturating_add(RESTORED_BY / 2)).contains(&revision);
-        if !is_known {
-            self.leave(format!(
-                "the cluster was put back to another state: it is at revision {revision}, but this client \
-                 has seen {seen}. What the client knows is no longer valid; connect anew"
-            ));
+        if is_known {
+            return true;
         }
-        is_known
+        let why = format!(
+            "the cluster was put back to another state: it is at revision {revision}, but this client \
+             has seen {seen}. What the client knows is no longer valid; connect anew"
+        );
+        // Neither revoke the leases nor end the sessions, because their ids may belong to other clients by now.
+        if self.why.set(why).is_ok() && !self.closed.swap(true, Ordering::AcqRel) {
+            self.leases.forget();
+            self.transport.close();
+        }
+        false
     }
 
     fn relies_on(&self, socket: u64) -> bool {
@@ -737,7 +668,7 @@ mod tests {
         let (sender, receiver) = crossbeam_channel::unbounded();
         // This task stands in for the back-off of a command that an overloaded member has refused. A real back-off
         // lasts milliseconds.
-        client.inner.leases.run_later(&client.inner, Duration::from_secs(3600), move |inner| {
+        client.inner.run_later(Duration::from_secs(3600), move |inner| {
             let _ = sender.send(inner.is_closed());
         });
         assert!(!client.inner.knows(RESTORED_BY));

@@ -15,11 +15,6 @@ use crate::system::locked;
 /// The callers that wait for replies of a member in this process, and their deadlines.
 #[derive(Default)]
 pub(super) struct Deadlines {
-    shared: Arc<SharedDeadlines>,
-}
-
-#[derive(Default)]
-struct SharedDeadlines {
     waiting: Mutex<WaitingCallers>,
     wakeup: Condvar,
 }
@@ -41,21 +36,20 @@ impl Deadlines {
     /// Returns the callback for the reply to `ask`. If no reply comes, `respond` receives an error a little
     /// after `timeout`.
     pub(super) fn guard(
-        &self,
+        self: &Arc<Self>,
         timeout: Duration,
         ask: &MemberRequest,
         respond: AnswerHandler,
     ) -> impl FnOnce(MemberResult) + Send + use<> {
         let error = if ask.only_reads() { ReplicaError::TimedOut } else { ReplicaError::Unknown };
-        let mut waiting = locked(&self.shared.waiting);
+        let mut waiting = locked(&self.waiting);
         waiting.count += 1;
         // The count keeps requests with the same deadline apart.
         let key = (now() + timeout + SLACK, waiting.count);
         let is_first = waiting.all.first_key_value().is_none_or(|(first, _)| key < *first);
         waiting.all.insert(key, (respond, error));
-        if !waiting.is_running {
-            waiting.is_running = true;
-            let shared = Arc::clone(&self.shared);
+        if !std::mem::replace(&mut waiting.is_running, true) {
+            let shared = Arc::clone(self);
             // If the thread cannot be started, requests end only when the member replies.
             let thread = std::thread::Builder::new().name("coterie-deadlines".to_owned());
             let _ = thread.spawn(move || shared.run());
@@ -63,9 +57,9 @@ impl Deadlines {
         drop(waiting);
         // The thread sleeps until the earliest deadline, so wake it only if the new deadline is earlier.
         if is_first {
-            self.shared.wakeup.notify_one();
+            self.wakeup.notify_one();
         }
-        let shared = Arc::clone(&self.shared);
+        let shared = Arc::clone(self);
         move |reply| {
             // The reply races with the deadline. Whichever side removes the entry runs the callback, so the callback
             // runs exactly once.
@@ -75,34 +69,26 @@ impl Deadlines {
             }
         }
     }
-}
 
-impl Drop for Deadlines {
-    fn drop(&mut self) {
-        locked(&self.shared.waiting).is_closed = true;
-        self.shared.wakeup.notify_one();
+    /// Lets the thread end once each waiting caller has been answered.
+    pub(super) fn close(&self) {
+        locked(&self.waiting).is_closed = true;
+        self.wakeup.notify_one();
     }
-}
 
-impl SharedDeadlines {
     fn run(&self) {
         let mut waiting = locked(&self.waiting);
-        // The thread outlives its transport until each waiting caller has been answered.
         while !waiting.is_closed || !waiting.all.is_empty() {
-            let time = now();
             let next = waiting.all.first_key_value().map_or(Instant::NEVER, |((at, _), _)| *at);
-            if next <= time {
+            let wait = (next - now()).min(Duration::from_secs(3600));
+            if !wait.is_zero() {
+                waiting = self.wakeup.wait_timeout(waiting, wait).unwrap_or_else(PoisonError::into_inner).0;
+            } else if let Some((_, (respond, error))) = waiting.all.pop_first() {
                 // The callback runs without the lock, because it may submit another request.
-                let late = waiting.all.pop_first();
                 drop(waiting);
-                if let Some((_, (respond, error))) = late {
-                    respond(Err(error));
-                }
+                respond(Err(error));
                 waiting = locked(&self.waiting);
-                continue;
             }
-            let wait = (next - time).min(Duration::from_secs(3600));
-            waiting = self.wakeup.wait_timeout(waiting, wait).unwrap_or_else(PoisonError::into_inner).0;
         }
     }
 }
@@ -113,7 +99,7 @@ mod tests {
 
     #[test]
     fn each_request_gets_one_reply_or_a_timeout() {
-        let deadlines = Deadlines::default();
+        let deadlines = Arc::<Deadlines>::default();
         let (sender, heard) = crossbeam_channel::unbounded();
         let respond = |name: &'static str| -> AnswerHandler {
             let sender = sender.clone();
@@ -131,5 +117,6 @@ mod tests {
         late(Err(ReplicaError::Unknown));
         drop(lost);
         assert!(heard.try_recv().is_err(), "whatever comes now is too late");
+        deadlines.close();
     }
 }

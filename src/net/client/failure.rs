@@ -1,7 +1,7 @@
 //! Why a call could not be answered.
 
 use coterie_core::base::id::NodeId;
-use coterie_core::replica::asks::ReplicaError;
+use coterie_core::replica::asks::{ReplicaError, is_transient};
 use coterie_core::store::StoreRefusal;
 
 fn unavailable(why: &str) -> String {
@@ -45,7 +45,7 @@ pub enum ClientFailure {
     /// The lease has expired, or a member has detected that its holder is gone.
     #[error("the lease has expired")]
     LeaseLost,
-    /// This client, or the member that it speaks to, was closed.
+    /// This client, or the member that it is connected to, was closed.
     #[error("stopped: {0}")]
     Stopped(String),
     /// The client could not authenticate to the members.
@@ -54,6 +54,13 @@ pub enum ClientFailure {
     /// The answer does not match the request, which is a bug in Coterie.
     #[error("{0}")]
     Internal(&'static str),
+}
+
+impl ClientFailure {
+    /// Whether a member is overloaded, but may have room for the request in a moment.
+    pub(super) fn is_brief_overload(&self) -> bool {
+        matches!(self, Self::Overloaded { limit } if is_transient(limit))
+    }
 }
 
 impl From<ReplicaError> for ClientFailure {

@@ -17,7 +17,7 @@ use crate::system::locked;
 pub struct Local {
     member: Arc<Member>,
     closed: AtomicBool,
-    deadlines: Deadlines,
+    deadlines: Arc<Deadlines>,
     observer: Mutex<Option<Weak<dyn ConnectionObserver>>>,
 }
 
@@ -67,10 +67,9 @@ impl Local {
     pub fn start(member: &Arc<Member>) -> std::io::Result<Arc<Self>> {
         let member = Arc::clone(member);
         let (closed, observer) = (AtomicBool::new(false), Mutex::new(None));
-        let local = Arc::new(Self { member, closed, deadlines: Deadlines::default(), observer });
+        let local = Arc::new(Self { member, closed, deadlines: Arc::default(), observer });
         let watched = Arc::downgrade(&local);
-        // A client loses the locks that it holds through a member when that member ends, so this thread waits for the
-        // member to end.
+        // When the member ends, the client loses its locks. This thread notices the end and tells the client.
         std::thread::Builder::new().name("coterie-member-end".to_owned()).spawn(move || {
             while let Some(local) = watched.upgrade() {
                 if local.member.wait(CHECK_INTERVAL) {
@@ -83,6 +82,12 @@ impl Local {
             }
         })?;
         Ok(local)
+    }
+}
+
+impl Drop for Local {
+    fn drop(&mut self) {
+        self.deadlines.close();
     }
 }
 

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::base::time::Instant;
-use coterie_core::store::{self, LeaseId, QueuePurpose, Revision, StoreCommand, StoreRefusal};
+use coterie_core::store::{CommandOutcome, LeaseId, QueuePurpose, Revision, StoreCommand, StoreRefusal};
 
-use super::calls::ClientInner;
-use super::leases::LeaseKind;
+use super::calls::{CallHandler, CallResult, ClientInner};
+use super::leases::{LeaseClaim, LeaseKind};
 use super::{Client, ClientFailure, Lost, now};
 use crate::system::locked;
 
@@ -24,7 +24,7 @@ pub struct AcquireOptions {
     pub name: Bytes,
     /// The value of the holder's key; for a semaphore, the number of its permits.
     pub value: Bytes,
-    /// The time to live of the lease: how long the lock stays held when no one can renew the lease.
+    /// The time to live of the lease: how long the lock stays held if the client cannot renew the lease.
     pub ttl: Duration,
     /// Whether the lock counts as held until a member reports that it has ended, no matter how long the members are
     /// unreachable. Another client may hold the lock by then, so use this only for a lock whose purpose is to keep the
@@ -38,11 +38,7 @@ pub struct AcquireOptions {
 
 /// A lock that is held. Dropping the value releases the lock, unless [`HeldLock::keep`] was called.
 pub struct HeldLock {
-    inner: Arc<ClientInner>,
-    name: Bytes,
-    lease: LeaseId,
-    token: Revision,
-    key: Bytes,
+    claim: LeaseClaim,
     lost: Arc<Lost>,
     kept: bool,
 }
@@ -56,11 +52,9 @@ pub struct Acquisition {
     progress: Mutex<AcquireState>,
 }
 
-type OnAcquired = Box<dyn FnOnce(Result<Option<HeldLock>, ClientFailure>) + Send>;
-
 struct AcquireState {
     /// The callback. `None` once it was called or the acquisition was cancelled.
-    done: Option<OnAcquired>,
+    done: Option<CallHandler<Option<HeldLock>>>,
     /// The lease with which the client queues.
     lease: Option<LeaseId>,
     /// When the client most recently joined the queue.
@@ -119,22 +113,26 @@ impl Acquisition {
         if pending.is_some()
             && let Some(lease) = lease
         {
-            leave_queue(&self.inner, lease, self.acquire.name.clone());
+            self.claim(lease).leave_queue();
         }
         pending.is_some()
+    }
+
+    fn claim(&self, lease: LeaseId) -> LeaseClaim {
+        LeaseClaim { inner: Arc::clone(&self.inner), lease, name: self.acquire.name.clone() }
     }
 
     fn begin(self: &Arc<Self>) {
         let this = Arc::clone(self);
         let AcquireOptions { ref name, ttl, outlasts_outages, .. } = self.acquire;
         let kind = LeaseKind { ttl, outlasts_outages };
-        self.inner.leases.take(&self.inner, name.clone(), kind, self.deadline, move |lease| match lease {
+        self.inner.claim_lease(name.clone(), kind, self.deadline, move |lease| match lease {
             Ok(lease) => this.queue(lease),
             Err(failure) => this.finish(Err(failure)),
         });
     }
 
-    /// Joins the queue again after the place in it was lost, or fails after too many attempts.
+    /// Joins the queue again after the client has lost its position. Fails after too many attempts.
     fn begin_again(self: &Arc<Self>) {
         let mut progress = locked(&self.progress);
         progress.lease = None;
@@ -154,15 +152,14 @@ impl Acquisition {
         // The acquisition was cancelled while the lease was being requested, so give the lease back unused.
         if progress.done.is_none() {
             drop(progress);
-            self.inner.leases.leave(&self.inner, lease, &name);
-            return;
+            return self.claim(lease).leave();
         }
         progress.lease = Some(lease);
         progress.since = now();
         progress.tries += 1;
         drop(progress);
-        // The first release's `Acquire` is exclusive, so it cannot stand in for a reader, a writer or a
-        // permit.
+        // Members of Coterie's first release know only `Acquire`. It is exclusive, so it cannot replace `AcquireFor`
+        // for a reader, a writer or a permit.
         let has_replacement =
             matches!(purpose, QueuePurpose::Any | QueuePurpose::Lock | QueuePurpose::Election);
         let is_of_first_release = self.inner.is_of_first_release() && has_replacement;
@@ -172,7 +169,7 @@ impl Acquisition {
             StoreCommand::AcquireFor { purpose, name, lease, value, wait }
         };
         let this = Arc::clone(self);
-        let answered = move |answer: Result<store::StoreAnswer, ClientFailure>| {
+        self.inner.command(&command, self.deadline, move |answer| {
             // A store reports an unknown command as malformed.
             let is_unknown = answer == Err(ClientFailure::Refused(StoreRefusal::Malformed));
             if is_unknown && !has_replacement {
@@ -184,18 +181,16 @@ impl Acquisition {
             } else {
                 this.answered(lease, answer);
             }
-        };
-        self.inner.command(&command, self.deadline, Box::new(answered));
+        });
     }
 
-    /// Retries the command soon, unless the members have refused it as unknown for [`UNKNOWN_FOR`].
+    /// Retries an acquire command that the members do not recognize. Fails after [`UNKNOWN_FOR`].
     fn await_upgrade(self: &Arc<Self>, lease: LeaseId) {
         if now() - self.begun < UNKNOWN_FOR {
             let this = Arc::clone(self);
-            self.inner.leases.run_later(&self.inner, RETRY_DELAY, move |_| this.queue(lease));
-            return;
+            return self.inner.run_later(RETRY_DELAY, move |_| this.queue(lease));
         }
-        self.inner.leases.leave(&self.inner, lease, &self.acquire.name);
+        self.claim(lease).leave();
         self.finish(Err(ClientFailure::Rejected(
             "read-write locks and semaphores need format 3 on every member: upgrade the members that run an \
              earlier release, and start none with a lower `format_version`"
@@ -203,61 +198,55 @@ impl Acquisition {
         )));
     }
 
-    fn answered(self: &Arc<Self>, lease: LeaseId, answer: Result<store::StoreAnswer, ClientFailure>) {
-        let (leases, name) = (&self.inner.leases, &self.acquire.name);
+    fn answered(self: &Arc<Self>, lease: LeaseId, answer: CallResult) {
+        let claim = self.claim(lease);
         match answer.map(|answer| answer.reply) {
-            Ok(store::CommandOutcome::Locked { key, token }) => self.granted(lease, key, token),
-            Ok(store::CommandOutcome::Held { .. }) => {
-                leases.leave(&self.inner, lease, name);
-                self.finish(Ok(None));
-            }
+            Ok(CommandOutcome::Locked { key, token }) => self.granted(&claim, key, token),
             // An operator has deleted the key of this client's queue entry, so the client joins the queue again.
-            Ok(store::CommandOutcome::Released { .. }) => {
-                leases.leave(&self.inner, lease, name);
+            Ok(CommandOutcome::Released { .. }) => {
+                claim.leave();
                 self.begin_again();
-            }
-            Ok(_) => {
-                give_back(&self.inner, lease, name);
-                self.finish(Err(ClientFailure::Internal(
-                    "the answer to the request for a lock has the wrong type",
-                )));
             }
             // The lease ended before the lock was granted. The caller has relied on nothing yet, so the
             // client queues again with another lease.
             Err(ClientFailure::Refused(StoreRefusal::LeaseNotFound)) => {
-                leases.lose(lease);
+                self.inner.leases.lose(lease);
                 self.begin_again();
             }
             // The lease may already be in the queue, or may still be added to it.
             Err(ClientFailure::Unknown) => {
-                leases.note_unknown(lease, name);
-                give_back(&self.inner, lease, name);
+                claim.update(|used| used.outcome_unknown = true);
+                claim.give_back();
                 let is_closed = self.inner.is_closed();
                 self.finish(Err(if is_closed { self.inner.stopped() } else { ClientFailure::Unknown }));
             }
-            Err(failure) => {
-                leases.leave(&self.inner, lease, name);
-                self.finish(Err(failure));
+            refused @ (Ok(CommandOutcome::Held { .. }) | Err(_)) => {
+                claim.leave();
+                self.finish(refused.map(|_| None));
+            }
+            Ok(_) => {
+                claim.give_back();
+                let bug = "the answer to the request for a lock has the wrong type";
+                self.finish(Err(ClientFailure::Internal(bug)));
             }
         }
     }
 
     /// Handles a lock that the members have granted to this lease. The lock is held only if the lease is
     /// still valid and attached to the current connection.
-    fn granted(self: &Arc<Self>, lease: LeaseId, key: Bytes, token: Revision) {
-        let lost = Arc::new(Lost::new(&self.inner, lease, key.clone(), token));
-        let (this, theirs) = (Arc::clone(self), Arc::clone(&lost));
+    fn granted(self: &Arc<Self>, claim: &LeaseClaim, key: Bytes, token: Revision) {
+        let lost = Arc::new(Lost::new(&self.inner, claim.lease, key, token));
+        let (this, own, theirs) = (Arc::clone(self), claim.clone(), Arc::clone(&lost));
         let confirmed = move |is_held| {
-            let (inner, name) = (Arc::clone(&this.inner), this.acquire.name.clone());
             if is_held {
                 // If the acquisition was cancelled meanwhile, the lock is dropped here, which releases it.
-                this.finish(Ok(Some(HeldLock { inner, name, lease, token, key, lost: theirs, kept: false })));
+                this.finish(Ok(Some(HeldLock { claim: own, lost: theirs, kept: false })));
             } else {
-                give_back(&inner, lease, &name);
+                own.give_back();
                 this.begin_again();
             }
         };
-        self.inner.leases.confirm(lease, &self.acquire.name, &lost, Box::new(confirmed));
+        claim.confirm(lost, Box::new(confirmed));
     }
 
     fn finish(&self, result: Result<Option<HeldLock>, ClientFailure>) {
@@ -271,22 +260,22 @@ impl Acquisition {
 impl HeldLock {
     /// Returns the client that holds the lock.
     pub fn client(&self) -> Client {
-        Client { inner: Arc::clone(&self.inner) }
+        Client { inner: Arc::clone(&self.claim.inner) }
     }
 
     /// The fencing token, which is greater than the token of every earlier holder.
-    pub const fn token(&self) -> Revision {
-        self.token
+    pub fn token(&self) -> Revision {
+        self.lost.token
     }
 
     /// The holder's key. The key exists exactly as long as the lock is held.
-    pub const fn key(&self) -> &Bytes {
-        &self.key
+    pub fn key(&self) -> &Bytes {
+        &self.lost.key
     }
 
     /// The lease on which the lock depends.
     pub const fn lease(&self) -> LeaseId {
-        self.lease
+        self.claim.lease
     }
 
     /// Returns the object that reports the loss of the lock.
@@ -308,84 +297,74 @@ impl HeldLock {
     ) {
         // Set `kept`, because otherwise dropping `self` would release the lock a second time.
         self.kept = true;
-        let (inner, lease, name) = (Arc::clone(&self.inner), self.lease, self.name.clone());
-        // A lost lock needs no release command, because its key is already deleted or will be deleted with its lease.
-        if self.is_over() {
-            inner.leases.leave(&inner, lease, &name);
-            done(Ok(false));
-            return;
-        }
-        let answered = move |answer: Result<store::StoreAnswer, ClientFailure>| {
-            let released =
-                answer.map(|answer| answer.reply == store::CommandOutcome::Released { was_queued: true });
-            handle_release(&inner, lease, name, released.is_ok());
-            done(released);
-        };
-        let command = StoreCommand::Release { name: self.name.clone(), lease: self.lease };
-        self.inner.command(&command, now() + timeout, Box::new(answered));
+        self.unlock(timeout, done);
     }
 
-    /// Returns whether the lock is lost, and stops watching for its loss.
-    fn is_over(&self) -> bool {
+    fn unlock(&self, timeout: Duration, done: impl FnOnce(Result<bool, ClientFailure>) + Send + 'static) {
         // Call `is_lost` before `settle`, because a settled lock no longer checks its lease.
         let is_lost = self.lost.is_lost();
         self.lost.settle();
-        self.inner.leases.unwatch(self.lease, &self.name);
-        is_lost
+        self.claim.update(|used| used.lost = None);
+        // A lost lock needs no release command, because its key is already deleted or will be deleted with its lease.
+        if is_lost {
+            self.claim.leave();
+            done(Ok(false));
+        } else {
+            self.claim.release(timeout, done);
+        }
     }
 }
 
 impl Drop for HeldLock {
     fn drop(&mut self) {
-        if self.kept {
-            return;
-        }
-        if self.is_over() {
-            self.inner.leases.leave(&self.inner, self.lease, &self.name);
-        } else {
-            give_back(&self.inner, self.lease, &self.name);
+        if !self.kept {
+            self.unlock(RELEASE_TIMEOUT, drop);
         }
     }
 }
 
-/// Releases a lock or a place in its queue, and retries as long as the client has the lease.
-fn give_back(inner: &Arc<ClientInner>, lease: LeaseId, name: &Bytes) {
-    let (again, name) = (Arc::clone(inner), name.clone());
-    let command = StoreCommand::Release { name: name.clone(), lease };
-    let answered = move |answer: Result<store::StoreAnswer, ClientFailure>| {
-        handle_release(&again, lease, name, answer.is_ok());
-    };
-    inner.command(&command, now() + RELEASE_TIMEOUT, Box::new(answered));
-}
+impl LeaseClaim {
+    /// Releases the lock, or the position in its queue, in the background.
+    fn give_back(&self) {
+        self.release(RELEASE_TIMEOUT, drop);
+    }
 
-/// Handles the outcome of a release, and retries the release if it failed.
-fn handle_release(inner: &Arc<ClientInner>, lease: LeaseId, name: Bytes, done: bool) {
-    if done {
-        inner.leases.leave(inner, lease, &name);
-    } else if inner.leases.contains(lease) {
-        // The failed release may still apply, and would then free a later acquisition with the same lease.
-        inner.leases.note_unknown(lease, &name);
-        inner.leases.run_later(inner, RETRY_DELAY, move |inner| {
-            if inner.leases.contains(lease) {
-                give_back(inner, lease, &name);
+    /// Releases the lock, or the position in its queue, and retries as long as the client has the lease. `done`
+    /// receives the result of the first attempt.
+    fn release(&self, timeout: Duration, done: impl FnOnce(Result<bool, ClientFailure>) + Send + 'static) {
+        self.send_release(timeout, |claim, answer| {
+            if answer.is_ok() {
+                claim.leave();
+            } else if claim.inner.leases.contains(claim.lease) {
+                // The failed release may still apply, and would then free a later acquisition with the same lease.
+                claim.update(|used| used.outcome_unknown = true);
+                // The task does not own the claim, so that it does not keep a dropped client alive.
+                let Self { inner, lease, name } = claim;
+                inner.run_later(RETRY_DELAY, move |inner| {
+                    if inner.leases.contains(lease) {
+                        Self { inner: Arc::clone(inner), lease, name }.give_back();
+                    }
+                });
             }
+            done(answer.map(|answer| answer.reply == CommandOutcome::Released { was_queued: true }));
         });
     }
-}
 
-/// Leaves a queue in which this client's acquire command is still waiting, which makes the members answer
-/// that command. If leaving fails, the lock is released as soon as it is granted.
-fn leave_queue(inner: &Arc<ClientInner>, lease: LeaseId, name: Bytes) {
-    // The lease stays reserved until this release is answered too. Otherwise the release could free a later
-    // acquisition of the same lock.
-    inner.leases.enter(lease, &name);
-    let again = Arc::clone(inner);
-    let command = StoreCommand::Release { name: name.clone(), lease };
-    let answered = move |answer: Result<store::StoreAnswer, ClientFailure>| {
-        if answer == Err(ClientFailure::Unknown) {
-            again.leases.note_unknown(lease, &name);
-        }
-        again.leases.leave(&again, lease, &name);
-    };
-    inner.command(&command, now() + RELEASE_TIMEOUT, Box::new(answered));
+    /// Leaves a queue in which this client's acquire command is still waiting, which makes the members answer
+    /// that command. If leaving fails, the lock is released as soon as it is granted.
+    fn leave_queue(&self) {
+        // The lease stays reserved until this release is answered too. Otherwise the release could free a later
+        // acquisition of the same lock.
+        self.update(|used| used.count += 1);
+        self.send_release(RELEASE_TIMEOUT, |claim, answer| {
+            claim.update(|used| used.outcome_unknown |= answer == Err(ClientFailure::Unknown));
+            claim.leave();
+        });
+    }
+
+    fn send_release(&self, timeout: Duration, done: impl FnOnce(Self, CallResult) + Send + 'static) {
+        let (claim, command) =
+            (self.clone(), StoreCommand::Release { name: self.name.clone(), lease: self.lease });
+        self.inner.command(&command, now() + timeout, |answer| done(claim, answer));
+    }
 }

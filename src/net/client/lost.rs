@@ -1,7 +1,7 @@
 //! Whether an acquired lock is still held.
 //!
-//! The client relies on a lease until the last instant at which no member can have ended it. Each call of
-//! [`Lost::is_lost`] checks whether that instant has passed. An operator can also free a lock by deleting its
+//! The client relies on a lease only until the earliest time at which a member could end it. Each call of
+//! [`Lost::is_lost`] checks whether that time has passed. An operator can also free a lock by deleting its
 //! key. To notice this, the client asks a member for the key after each renewal of the lease.
 
 use std::collections::BTreeMap;
@@ -11,12 +11,10 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::replica::Consistency;
-use coterie_core::store::{
-    CommandOutcome, LeaseId, OperationOutcome, RangeQuery, Revision, StoreAnswer, StoreQuery,
-};
+use coterie_core::store::{CommandOutcome, LeaseId, OperationOutcome, RangeQuery, Revision, StoreQuery};
 
 use super::calls::ClientInner;
-use super::{ClientFailure, now};
+use super::now;
 use crate::system::locked;
 
 /// The timeout for asking a member whether a key exists.
@@ -26,8 +24,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 pub struct Lost {
     inner: Weak<ClientInner>,
     lease: LeaseId,
-    key: Bytes,
-    token: Revision,
+    pub(super) key: Bytes,
+    pub(super) token: Revision,
     over: AtomicBool,
     /// Whether the holder has released the lock. From then on, `over` does not change.
     settled: AtomicBool,
@@ -53,8 +51,8 @@ impl Lost {
     pub fn is_lost(&self) -> bool {
         if !self.over.load(Ordering::Acquire) && !self.settled.load(Ordering::Acquire) {
             let inner = self.inner.upgrade();
-            // A client that was dropped renews no lease.
-            if inner.is_none_or(|inner| !inner.leases.lives(&inner, self.lease)) {
+            // If the client was dropped, nothing renews the lease any more.
+            if inner.is_none_or(|inner| !inner.lease_lives(self.lease)) {
                 self.lose();
             }
         }
@@ -64,7 +62,7 @@ impl Lost {
     /// Calls `hear` on the thread that notices the loss, or at once if the lock is lost already. `hear` must
     /// not block. Returns an id for [`Lost::stop_listening`].
     pub fn listen(&self, hear: impl FnOnce() + Send + 'static) -> u64 {
-        // `over` is read and set under this lock, so a callback is either taken by `lose` or called here.
+        // `over` is read and set under this lock, so either `lose` or this method runs the callback.
         let mut all = locked(&self.hear);
         let id = all.last_key_value().map_or(0, |(last, _)| last + 1);
         if self.over.load(Ordering::Acquire) {
@@ -102,18 +100,15 @@ impl Lost {
     /// Asks a member whether the lock's key still exists.
     pub(super) fn check(self: &Arc<Self>, inner: &Arc<ClientInner>) {
         let this = Arc::clone(self);
-        let answered = move |answer: Result<StoreAnswer, ClientFailure>| {
+        let query = StoreQuery::Range(RangeQuery { keys_only: true, ..RangeQuery::one(self.key.clone()) });
+        inner.query(&query, Consistency::Lease, now() + QUERY_TIMEOUT, move |answer| {
             // A failed query proves nothing. A key that was created at another revision belongs to a later acquisition.
-            if let Ok(StoreAnswer {
-                reply: CommandOutcome::Done(OperationOutcome::Range { entries, .. }),
-                ..
-            }) = answer
+            if let Ok(answer) = answer
+                && let CommandOutcome::Done(OperationOutcome::Range { entries, .. }) = answer.reply
                 && entries.first().is_none_or(|entry| entry.create_revision != this.token)
             {
                 this.lose();
             }
-        };
-        let query = StoreQuery::Range(RangeQuery { keys_only: true, ..RangeQuery::one(self.key.clone()) });
-        inner.query(&query, Consistency::Lease, now() + QUERY_TIMEOUT, Box::new(answered));
+        });
     }
 }

@@ -14,7 +14,7 @@ use coterie_core::base::protocol::Application;
 use coterie_core::base::random::Random;
 use coterie_core::base::time::Instant;
 use coterie_core::raft::{self, Membership};
-use coterie_core::replica::asks::{MemberAnswer, MemberInfo, MemberRequest, ReplicaError};
+use coterie_core::replica::asks::{MemberAnswer, MemberInfo, MemberRequest, MemberResult, ReplicaError};
 use coterie_core::replica::{
     ConnectionLeases, Machine, Replica, ReplicaRequest, ReplicaSettings, SessionLimits, SnapshotStore,
 };
@@ -156,6 +156,7 @@ impl Drop for MemoryConnection {
 struct MemoryDriver {
     executor: Executor<Replica, NoJournal>,
     machine: Machine<Store>,
+    /// The id of the latest request to the replica.
     asked: RequestId,
     responders: BTreeMap<RequestId, (u64, AnswerHandler)>,
     /// The leases of each connection.
@@ -192,14 +193,22 @@ impl MemoryDriver {
         loop {
             let first =
                 inputs.recv_timeout((self.executor.next_alarm() - now()).min(Duration::from_secs(60)));
-            // Collect the whole batch before handling it, so that clients that keep sending cannot delay any answer.
+            // Collect the batch before handling it. Otherwise clients that keep sending could postpone `run_effects`,
+            // which delivers the answers.
             let batch: Vec<MemoryInput> = first.into_iter().chain(inputs.try_iter()).collect();
             let time = now();
             self.executor.expire(time);
             for input in batch {
                 match input {
                     MemoryInput::Ask { connection, deadline, ask, respond } => {
-                        self.ask(time, connection, deadline, ask, respond);
+                        match ask.into_request(deadline) {
+                            Ok(request) => {
+                                self.asked.0 += 1;
+                                self.responders.insert(self.asked, (connection, respond));
+                                self.executor.request(time, self.asked, request);
+                            }
+                            Err(ask) => respond(self.answer(connection, &ask)),
+                        }
                     }
                     MemoryInput::Closed(connection) => self.close(time, connection),
                     MemoryInput::Stop => {
@@ -211,41 +220,25 @@ impl MemoryDriver {
         }
     }
 
-    fn ask(
-        &mut self,
-        time: Instant,
-        connection: u64,
-        deadline: Instant,
-        ask: MemberRequest,
-        respond: AnswerHandler,
-    ) {
-        match ask.into_request(deadline) {
-            Ok(request) => {
-                self.asked.0 += 1;
-                self.responders.insert(self.asked, (connection, respond));
-                self.executor.request(time, self.asked, request);
-            }
-            Err(MemberRequest::Hold { lease, attachment }) => {
-                let is_outdated = |lease, attachment| self.executor.protocol.is_outdated(lease, attachment);
+    /// Answers a request that is not for the replica.
+    fn answer(&mut self, connection: u64, ask: &MemberRequest) -> MemberResult {
+        let replica = &self.executor.protocol;
+        match *ask {
+            MemberRequest::Hold { lease, attachment } => {
+                let is_outdated = |lease, attachment| replica.is_outdated(lease, attachment);
                 self.holds.entry(connection).or_default().insert(lease, attachment, is_outdated);
-                respond(Ok(MemberAnswer::Done));
+                Ok(MemberAnswer::Done)
             }
-            Err(MemberRequest::Status) => {
-                respond(Ok(MemberAnswer::Status(self.executor.protocol.status(NAME))));
-            }
-            Err(MemberRequest::Members) => {
-                let raft = self.executor.protocol.raft();
+            MemberRequest::Status => Ok(MemberAnswer::Status(replica.status(NAME))),
+            MemberRequest::Members => {
+                let (term, leader) = (replica.raft().term(), replica.raft().leader());
                 let own =
                     MemberInfo { id: MEMBER, name: NAME.to_owned(), address: String::new(), vote: Some(1) };
-                respond(Ok(MemberAnswer::Members {
-                    term: raft.term(),
-                    leader: raft.leader(),
-                    members: vec![own],
-                }));
+                Ok(MemberAnswer::Members { term, leader, members: vec![own] })
             }
-            Err(_) => {
+            _ => {
                 let why = "a cluster at memory: always has exactly one member".to_owned();
-                respond(Err(ReplicaError::Refused(why.into())));
+                Err(ReplicaError::Refused(why.into()))
             }
         }
     }

@@ -11,8 +11,8 @@
 //!
 //! **Exactly once.** All commands carry the stamp of a session
 //! ([`SessionStamp`](coterie_core::replica::SessionStamp)), which is opened when the first command needs it.
-//! When a caller stops waiting for a command, the client gives up its sequence number: the members do not
-//! apply a command that arrives with that number afterwards.
+//! When a caller stops waiting for a command, the client marks the command's sequence number as answered. The
+//! members do not apply a command that arrives with that number afterwards.
 //!
 //! **Leases.** The client's position in a lock's queue is tied to one of its leases, and ends with that
 //! lease. One lease serves many locks, but never two concurrent acquisitions of the same lock, so that two
@@ -21,8 +21,8 @@
 //! so the client knows of a loss before any member can have given the lock to another client.
 //!
 //! **Sessions are not leases.** A session makes each command take effect once, and the members discard idle
-//! sessions. A lease shows that a process is alive. If they were the same thing, an idle holder would lose
-//! its lock because other clients are busy.
+//! sessions. A lease shows that a process is alive. If locks depended on sessions, an idle holder would lose
+//! its lock when the members discard its session to make room for busier clients.
 
 mod batches;
 mod calls;

@@ -71,8 +71,8 @@ pub struct ClientNetwork {
     thread: Mutex<Option<JoinHandle<()>>>,
 }
 
-/// The timeout of an attempt to connect to an endpoint, including the handshake. It doubles after each
-/// timeout, because a network or a machine may be slower than that.
+/// The initial timeout of an attempt to connect, including the handshake. It doubles whenever an attempt times out,
+/// so that the client also works with a slow network or machine.
 const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 /// The extra time that the client waits after a request's deadline, so that the member's own timeout reply can arrive.
 const SLACK: Duration = Duration::from_millis(50);
@@ -108,17 +108,14 @@ impl Transport for ClientNetwork {
     fn submit(&self, timeout: Duration, ask: MemberRequest, respond: AnswerHandler) {
         // A forked child has no thread that could answer, and may have inherited the inbox's lock in the locked state.
         if self.is_inherited() {
-            respond(Err(ReplicaError::Stopped(
-                "the client belongs to the parent process; connect again in this one".into(),
-            )));
-            return;
+            let why = "the client belongs to the parent process; connect again in this one";
+            return respond(Err(ReplicaError::Stopped(why.into())));
         }
         let (bytes, limit) = (weight(&ask), CLIENT_PAYLOAD_MAX / 2);
         if bytes > limit {
             // Fail the request here. A member would respond to such a large frame by closing the connection, on which
             // other requests are waiting too.
-            respond(Err(ReplicaError::TooLarge { bytes: bytes as u64, limit: limit as u64 }));
-            return;
+            return respond(Err(ReplicaError::TooLarge { bytes: bytes as u64, limit: limit as u64 }));
         }
         self.shared.submit(now() + timeout, ask, AnswerListener::Once(respond));
     }
@@ -140,8 +137,14 @@ impl Transport for ClientNetwork {
     }
 
     fn cork(&self, is_on: bool) {
-        if !self.is_inherited() {
-            self.shared.cork(is_on);
+        if self.is_inherited() {
+            return;
+        }
+        let mut inbox = locked(&self.shared.inbox);
+        inbox.is_corked = is_on;
+        if !is_on && !inbox.asks.is_empty() {
+            drop(inbox);
+            self.shared.wakeup.notify_one();
         }
     }
 
@@ -218,8 +221,8 @@ struct NetworkTask {
     dial_timeout: Duration,
     /// The longest recent round-trip time to a member.
     round_trip: Duration,
-    /// The recent response time of the connected member. The client waits at least this long before it asks again or
-    /// tries another member, because each move resends all of the client's watches and leases to a busy leader.
+    /// The recent response time of the connected member. A long response time delays the next leader query and any move
+    /// to another member, because a move would resend all watches and leases to a leader that is already busy.
     lag: Duration,
     /// The addresses to dial, the likeliest first.
     addresses: Vec<String>,
@@ -268,12 +271,12 @@ impl NetworkTask {
             self.search.restart();
             let disconnect = self.serve_connection(&mut line).await;
             locked(&self.shared.trouble).is_connected = false;
-            self.shared.publish(None);
+            self.shared.publish(None, false);
             match disconnect {
                 Disconnect::Closed => break,
                 Disconnect::Lost => {
-                    // The history must be confirmed again, because the cluster may be restored from a backup before the
-                    // next connection. A move to another member leaves no such gap between connections.
+                    // The cluster may be restored from a backup while the client is disconnected, so the next
+                    // connection must check the revision. After `Moved`, the client was never disconnected.
                     self.is_known = false;
                     // The member may have stopped, so its address is dialled last.
                     self.addresses.retain(|other| *other != line.open.address);
@@ -291,7 +294,7 @@ impl NetworkTask {
         // The witness's task ends together with this task.
         locked(&self.shared.sockets).close_all();
         self.shared.notify_observer();
-        // Every request gets a reply, including those that the task has not yet taken from the inbox.
+        // Every request gets a reply, including those that are still in the inbox.
         let late = std::mem::take(&mut locked(&self.shared.inbox).asks);
         std::mem::take(&mut self.waiting).into_values().chain(late).for_each(WaitingRequest::stop);
     }

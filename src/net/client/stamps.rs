@@ -7,7 +7,7 @@ use coterie_core::replica::{SessionId, SessionStamp};
 /// The commands of one session.
 #[derive(Debug)]
 pub(super) struct Stamps {
-    session: SessionId,
+    pub(super) session: SessionId,
     /// All commands with lower numbers are answered.
     answered_below: u64,
     /// Whether each command from `answered_below` on is answered.
@@ -18,10 +18,6 @@ impl Stamps {
     pub(super) const fn new(session: SessionId) -> Self {
         // Numbers start at 1, so that no command has a stamp of zeros.
         Self { session, answered_below: 1, answered: VecDeque::new() }
-    }
-
-    pub(super) const fn session(&self) -> SessionId {
-        self.session
     }
 
     /// Returns the number of commands from the oldest unanswered command to the latest. The members may have to keep

@@ -6,62 +6,51 @@ use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{MemberAnswer, MemberRequest};
 
+use super::calls::CallHandler;
 use super::{Client, ClientFailure, now};
-
-type OnTransferred = Box<dyn FnOnce(Result<MemberAnswer, ClientFailure>) + Send>;
 
 /// The delay before a failed transfer is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl Client {
-    /// Transfers leadership to another voter. The transfer is done when that voter leads, whichever member
-    /// led before. One attempt lasts an election timeout at most, and a disk may be slower than that, so the
-    /// client retries until `timeout` is over.
+    /// Transfers leadership to the voter `to`. The call succeeds once `to` leads, whichever member led before.
+    /// One attempt lasts an election timeout at most, which may be too short for a slow disk, so the client
+    /// retries until `timeout` is over.
     pub fn transfer(
         &self,
         to: NodeId,
         timeout: Duration,
         done: impl FnOnce(Result<MemberAnswer, ClientFailure>) + Send + 'static,
     ) {
-        transfer_unless_leading(self, to, now() + timeout, Box::new(done));
+        self.transfer_unless_leading(to, now() + timeout, Box::new(done));
     }
-}
 
-/// Requests the transfer, unless the member leads already.
-fn transfer_unless_leading(client: &Client, to: NodeId, deadline: Instant, done: OnTransferred) {
-    let again = client.clone();
-    client.ask(MemberRequest::Members, deadline - now(), move |answer| match answer {
-        Ok(MemberAnswer::Members { leader: Some(leader), .. }) if leader == to => {
-            done(Ok(MemberAnswer::Done));
-        }
-        Ok(_) => hand_over(&again, to, deadline, done),
-        Err(failure) => done(Err(failure)),
-    });
-}
+    /// Requests the transfer, unless `to` leads already.
+    fn transfer_unless_leading(&self, to: NodeId, deadline: Instant, done: CallHandler<MemberAnswer>) {
+        let client = self.clone();
+        self.ask(MemberRequest::Members, deadline - now(), move |answer| match answer {
+            Ok(MemberAnswer::Members { leader, .. }) if leader == Some(to) => done(Ok(MemberAnswer::Done)),
+            Ok(_) => client.hand_over(to, deadline, done),
+            Err(failure) => done(Err(failure)),
+        });
+    }
 
-fn hand_over(client: &Client, to: NodeId, deadline: Instant, done: OnTransferred) {
-    let again = client.clone();
-    client.ask(MemberRequest::Transfer(to), deadline - now(), move |answer| {
-        let failure = match answer {
-            Ok(MemberAnswer::Transferred { leader, .. }) if leader == to => {
-                return done(Ok(MemberAnswer::Done));
-            }
+    fn hand_over(&self, to: NodeId, deadline: Instant, done: CallHandler<MemberAnswer>) {
+        let client = self.clone();
+        self.ask(MemberRequest::Transfer(to), deadline - now(), move |answer| match answer {
+            Ok(MemberAnswer::Transferred { leader, .. }) if leader == to => done(Ok(MemberAnswer::Done)),
             // An earlier attempt has succeeded, or the voter won an election without the transfer.
             Err(ClientFailure::NotLeader { leader, .. }) if leader == Some(to) => {
-                return done(Ok(MemberAnswer::Done));
+                done(Ok(MemberAnswer::Done));
             }
-            // Another member was elected, or the old leader was re-elected.
-            Ok(_) => ClientFailure::Unknown,
-            Err(failure) => failure,
-        };
-        let is_transient = matches!(failure, ClientFailure::Unknown | ClientFailure::Unavailable(_));
-        if is_transient && deadline > now() + RETRY_DELAY && !again.is_closed() {
-            let inner = again.inner.clone();
-            inner
-                .leases
-                .run_later(&inner, RETRY_DELAY, move |_| transfer_unless_leading(&again, to, deadline, done));
-        } else {
-            done(Err(failure));
-        }
-    });
+            // Any other `Ok` means that another member was elected, or that the old leader was re-elected.
+            Ok(_) | Err(ClientFailure::Unknown | ClientFailure::Unavailable(_))
+                if deadline > now() + RETRY_DELAY && !client.is_closed() =>
+            {
+                let inner = client.inner.clone();
+                inner.run_later(RETRY_DELAY, move |_| client.transfer_unless_leading(to, deadline, done));
+            }
+            answer => done(answer.and(Err(ClientFailure::Unknown))),
+        });
+    }
 }

@@ -62,15 +62,12 @@ pub trait Transport: Send + Sync {
     /// Watches keys. `hear` receives all replies to this one request until the connection ends. `number` identifies the
     /// watch, and must not have been used for another watch. Returns `false` if this transport supports only requests
     /// with one reply.
-    fn watch(&self, number: u64, watch: &WatchQuery, hear: WatchHandler) -> bool {
-        let _ = (number, watch, hear);
+    fn watch(&self, _number: u64, _watch: &WatchQuery, _hear: WatchHandler) -> bool {
         false
     }
 
     /// Ends a watch, if it still exists.
-    fn unwatch(&self, number: u64) {
-        let _ = number;
-    }
+    fn unwatch(&self, _number: u64) {}
 
     /// Turns corking on or off: see [`Client::cork`](super::Client::cork).
     fn cork(&self, _is_on: bool) {}
@@ -84,7 +81,7 @@ pub trait Transport: Send + Sync {
     /// Returns the current connection, if there is one to which leases can be attached.
     fn connection(&self) -> Option<MemberConnection>;
 
-    /// Returns the member in whose process the client runs.
+    /// Returns the member that runs in the same process as the client, if there is one.
     fn home(&self) -> Option<NodeId> {
         None
     }
@@ -92,8 +89,8 @@ pub trait Transport: Send + Sync {
     /// Notes that the client is about to have a lease, for which the transport may need a witness.
     fn expect_leases(&self) {}
 
-    /// Asks the members to end a lease early when the client closes its current connection, and returns that
-    /// connection. Must be called at most once for each attachment.
+    /// Ties a lease to the current connection, so that the members end the lease early when that connection closes.
+    /// Returns the connection. Must be called at most once for each attachment.
     fn hold(&self, lease: LeaseId, attachment: u64) -> Option<MemberConnection> {
         self.submit(Duration::from_secs(1), MemberRequest::Hold { lease, attachment }, Box::new(|_| {}));
         self.connection()
@@ -105,7 +102,7 @@ pub trait Transport: Send + Sync {
         cut_off_at([(self.connection() != Some(connection)).then(|| (now(), grace))])
     }
 
-    /// Returns why no member can be reached, if that is so.
+    /// Returns why the cluster is unavailable, if the transport knows a reason.
     fn trouble(&self) -> Option<String> {
         None
     }
@@ -114,7 +111,7 @@ pub trait Transport: Send + Sync {
     /// whose connection lasts for the whole life of its client.
     fn listen(&self, _observer: std::sync::Weak<dyn ConnectionObserver>) {}
 
-    /// Polls `call` on this thread until it is ready or `until` has come. Returns whether it is ready. The
+    /// Polls `call` on this thread until it is ready or the time is `until`. Returns whether it is ready. The
     /// thread may do the transport's work meanwhile.
     fn wait(&self, until: Instant, call: &mut WaitingCall<'_>) -> bool {
         turns::park(until, call)

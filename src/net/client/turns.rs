@@ -21,7 +21,7 @@ use crate::system::locked;
 /// The client's thread takes the tasks back when a call, or a pause between calls, lasts longer than this. No thread
 /// serves the connection during a pause, so this limit must be much shorter than the grace period of a lease.
 const PAUSE_MAX: Duration = Duration::from_millis(2);
-/// The number of calls in a row after which callers run the tasks.
+/// After this many back-to-back calls, the calling thread runs the tasks itself.
 const CALLS_MIN: u32 = 8;
 
 /// Decides which thread runs the tasks.
@@ -128,7 +128,7 @@ impl Turns {
         state.changed = time;
     }
 
-    /// Polls `call` on this thread until it is ready or `until` has come. Returns whether it is ready.
+    /// Polls `call` on this thread until it is ready or the time is `until`. Returns whether it is ready.
     pub(super) fn wait(&self, runtime: &Weak<Runtime>, until: Instant, call: &mut WaitingCall<'_>) -> bool {
         let runs = self.enter();
         // A thread that is already running the tasks of another client or of a member cannot run this client's tasks
@@ -146,10 +146,10 @@ impl Turns {
     }
 }
 
-/// A call that a thread waits for. It wakes the thread when there may be a reply.
+/// Polls for the reply to a call. Like a future, it wakes the waiting thread when the reply may have arrived.
 pub type WaitingCall<'a> = dyn FnMut(&mut Context<'_>) -> Poll<()> + Send + 'a;
 
-/// Polls `call` until it is ready or `until` has come, and sleeps in between. Returns whether it is ready.
+/// Polls `call` until it is ready or the time is `until`, and sleeps in between. Returns whether it is ready.
 pub fn park(until: Instant, call: &mut WaitingCall<'_>) -> bool {
     struct ParkedThread(Thread);
 

@@ -2,20 +2,21 @@
 //!
 //! A watch has a position in history, which is a revision, and asks any member for the events after that position. It
 //! keeps asking whether or not a caller is waiting for events, so its position advances even while its keys do not
-//! change. Compaction can overtake the watch only when the events that no caller has taken fill [`READY_BYTES_MAX`].
-//! The watch then fails, because that part of history is gone.
+//! change. The watch pauses only when it has buffered [`READY_BYTES_MAX`] of undelivered events. If the members compact
+//! the history past its position meanwhile, the watch fails.
 
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use coterie_core::base::time::Instant;
 use coterie_core::replica::Consistency;
-use coterie_core::replica::asks::{self, MemberResult};
+use coterie_core::replica::asks::MemberResult;
 use coterie_core::store::{
     CommandOutcome, KeyEvent, KeyRange, Revision, StoreAnswer, StoreQuery, StoreRefusal, WatchQuery,
 };
 
-use super::calls::ClientInner;
+use super::calls::{CallHandler, CallResult, ClientInner};
 use super::{Client, ClientFailure, now};
 use crate::system::locked;
 
@@ -40,9 +41,6 @@ pub struct Watcher {
     progress: Mutex<WatchState>,
 }
 
-type OnBatch = Box<dyn FnOnce(Result<Option<EventBatch>, ClientFailure>) + Send>;
-type OnBegun = Box<dyn FnOnce(Result<(), ClientFailure>) + Send>;
-
 #[derive(Default)]
 struct WatchState {
     /// The revision from which the watch continues. `None` means the current revision, until a member has
@@ -50,26 +48,21 @@ struct WatchState {
     next: Option<Revision>,
     asking: bool,
     /// The callback that waits until the first revision is known.
-    begun: Option<OnBegun>,
-    waiter: Option<BatchWaiter>,
+    begun: Option<CallHandler<()>>,
+    /// The callback that waits for the next batch, and a reference that keeps the watch alive until then.
+    waiter: Option<(CallHandler<Option<EventBatch>>, Arc<Watcher>)>,
     /// The events or the error that came while no caller waited.
     ready: Option<Result<EventBatch, ClientFailure>>,
     is_closed: bool,
 }
 
-/// A caller that waits for the next batch, and keeps the watch alive until then.
-struct BatchWaiter {
-    done: OnBatch,
-    _watcher: Arc<Watcher>,
-}
-
 /// After this time without events, the watch moves its position forward, so that the members may compact the
-/// history before it.
+/// older history.
 const POLL: Duration = Duration::from_secs(10);
 /// The deadlines of watch requests are rounded up to a multiple of this interval.
 const GRID: Duration = Duration::from_secs(1);
 
-/// The watch stops requesting events once it has buffered this many bytes that no caller has taken. A single
+/// The watch stops requesting events once it has buffered this many bytes of undelivered events. A single
 /// answer may exceed this size.
 const READY_BYTES_MAX: usize = 1 << 20;
 
@@ -93,7 +86,7 @@ impl Client {
         places: bool,
     ) -> Arc<Watcher> {
         let inner = Arc::clone(&self.inner);
-        let number = inner.next_watch();
+        let number = inner.watches.fetch_add(1, Ordering::Relaxed);
         let progress = Mutex::new(WatchState { next: from, ..WatchState::default() });
         let watcher = Arc::new(Watcher { inner, keys, previous, number, places, progress });
         watcher.ask_if_idle();
@@ -129,7 +122,7 @@ impl Watcher {
             drop(progress);
             done(Err(ClientFailure::Rejected("another call is already waiting for this watch".to_owned())));
         } else {
-            progress.waiter = Some(BatchWaiter { done: Box::new(done), _watcher: Arc::clone(self) });
+            progress.waiter = Some((Box::new(done), Arc::clone(self)));
             drop(progress);
             self.ask_if_idle();
         }
@@ -169,8 +162,7 @@ impl Watcher {
     pub fn next_revision(&self) -> Option<Revision> {
         let progress = locked(&self.progress);
         match &progress.ready {
-            // The watch's position is already past the events that no caller has taken, but a new watch must deliver
-            // those events.
+            // The watch's position is already past the buffered events, but a new watch must deliver them.
             Some(Ok(batch)) => batch.events.first().map(|event| event.entry.mod_revision),
             _ => progress.next,
         }
@@ -187,8 +179,8 @@ impl Watcher {
         if let Some(begun) = begun {
             begun(Err(self.inner.stopped()));
         }
-        if let Some(waiter) = waiter {
-            (waiter.done)(Ok(None));
+        if let Some((done, _watcher)) = waiter {
+            done(Ok(None));
         }
     }
 
@@ -210,13 +202,13 @@ impl Watcher {
 
     fn ask_or_subscribe(self: &Arc<Self>, wait: bool, subscribe: bool) {
         let from = locked(&self.progress).next;
-        // Members of the first release always report the queues of locks and elections.
+        // Members of Coterie's first release always report the queues of locks and elections.
         let places = self.places || self.inner.is_of_first_release();
         // The callback holds the watch weakly, so that a watch which was dropped ends with the current
         // request.
         let this: Weak<Self> = Arc::downgrade(self);
-        // Any member can serve the events from a given revision on, because each learns them sooner or later. But the
-        // current revision must come from a quorum or from a leader with a lease.
+        // Any member can serve the events from a given revision on, because every member eventually applies them. But
+        // the current revision must come from a quorum or from a leader with a lease.
         let consistency = if from.is_some() { Consistency::Stale } else { Consistency::Lease };
         let watch = WatchQuery {
             keys: self.keys.clone(),
@@ -232,7 +224,7 @@ impl Watcher {
         // costs the same however many it finds.
         let deadline =
             Instant::from_nanos((now() + POLL).as_nanos().next_multiple_of(GRID.as_nanos() as u64));
-        let answered = move |answer: Result<StoreAnswer, ClientFailure>| {
+        self.inner.query(&StoreQuery::Watch(watch), consistency, deadline, move |answer| {
             let Some(this) = this.upgrade() else { return };
             // With `places` set, even the first release supports the request, so a refusal is a real error.
             if is_unknown(&answer) && !places {
@@ -241,8 +233,7 @@ impl Watcher {
             } else if let Some(wait) = this.answered(wait, answer) {
                 this.ask(wait);
             }
-        };
-        self.inner.query(&StoreQuery::Watch(watch), consistency, deadline, Box::new(answered));
+        });
     }
 
     /// Subscribes to events, which the member then sends as they happen. Returns `false` if the transport
@@ -255,6 +246,7 @@ impl Watcher {
         let hear = move |reply: MemberResult| {
             let Some(this) = this.upgrade() else { return false };
             let mut answer = this.inner.queried(reply);
+            // A `next` of 0 marks a piece that is not the last one.
             if let Ok(StoreAnswer { reply: CommandOutcome::Events { events, next }, .. }) = &mut answer
                 && (*next == 0 || !pieces.is_empty())
             {
@@ -269,9 +261,8 @@ impl Watcher {
                 this.ask(true);
                 return false;
             }
-            if matches!(&answer, Err(ClientFailure::Overloaded { limit }) if asks::is_transient(limit)) {
-                // The member may have room in a moment. Plain requests back off and retry; subscriptions do
-                // not.
+            if answer.as_ref().is_err_and(ClientFailure::is_brief_overload) {
+                // Switch to a plain request, because plain requests back off and retry, and subscriptions do not.
                 this.ask_or_subscribe(true, false);
                 return false;
             }
@@ -288,7 +279,7 @@ impl Watcher {
 
     /// Handles an answer. Returns `None` if the watch should stop asking. Otherwise returns whether the next request
     /// waits for events (`true`) or only fetches the current revision (`false`).
-    fn answered(self: &Arc<Self>, waited: bool, answer: Result<StoreAnswer, ClientFailure>) -> Option<bool> {
+    fn answered(self: &Arc<Self>, waited: bool, answer: CallResult) -> Option<bool> {
         let mut progress = locked(&self.progress);
         // A timeout does not end the wait for the first revision, because the watch asks again.
         let begun =
@@ -324,14 +315,14 @@ impl Watcher {
             progress.keep(result);
             None
         };
-        // After an error the watch stops asking. It resumes once a caller has taken the error (or the batch before the
-        // error) and waits again.
+        // After an error the watch stops asking. It resumes when a caller has received the buffered result and waits
+        // again.
         let then = if failed { None } else { progress.continue_if_room(true) };
         progress.asking = then.is_some();
         drop(progress);
         // The callback runs without the lock, because it may call `next` or `put_back`.
-        if let Some((waiter, result)) = handed {
-            (waiter.done)(result.map(Some));
+        if let Some(((done, _watcher), result)) = handed {
+            done(result.map(Some));
         }
         then
     }
@@ -345,12 +336,12 @@ impl Drop for Watcher {
 }
 
 /// Whether the member does not know the request, because it runs the first release.
-const fn is_unknown(answer: &Result<StoreAnswer, ClientFailure>) -> bool {
+const fn is_unknown(answer: &CallResult) -> bool {
     matches!(answer, Err(ClientFailure::Refused(StoreRefusal::Malformed) | ClientFailure::Rejected(_)))
 }
 
 impl WatchState {
-    /// Returns `wait` if the watch should keep asking, and `None` if there is no room for more events.
+    /// Returns `Some(wait)` if the watch should keep asking, and `None` if there is no room for more events.
     fn continue_if_room(&mut self, wait: bool) -> Option<bool> {
         self.asking = self.has_room();
         self.asking.then_some(wait)
@@ -374,7 +365,7 @@ impl WatchState {
                 before.events.extend(batch.events);
                 before.next = batch.next;
             }
-            // This error can be dropped, because it will recur once the earlier result has been taken.
+            // Drop this error. It will recur when the watch asks again, after a caller has received the earlier result.
             (Some(_), Err(_)) => {}
             (ready, result) => *ready = Some(result),
         }

@@ -11,7 +11,7 @@ use coterie_core::replica::asks::{
     ASKS, AnswerEnvelope, MEMBERS_REQUEST_ID, MemberAnswer, MemberRequest, MemberResult, REPLIES,
     RequestEnvelope,
 };
-use coterie_core::store::{RangeQuery, StoreQuery};
+use coterie_core::store::{self, RangeQuery, StoreAnswer, StoreQuery};
 
 use super::dialling::{DialFuture, OpenConnection, dial};
 use super::sockets::TrackedConnection;
@@ -38,7 +38,7 @@ const LOOK_MAX: Duration = Duration::from_secs(5);
 const STOPPING: Duration = Duration::from_millis(10);
 /// An upper bound on the round trips that a client needs to reconnect and attach its leases.
 const RECONNECT_ROUNDS: u32 = 16;
-/// The grace period that members grant by default. The client asks for one only if it needs a longer period.
+/// How long members keep a disconnected client's leases by default. The client asks only for a longer grace period.
 const GRACE_DEFAULT: Duration = Duration::from_millis(30);
 /// The maximum number of bytes that wait to be written to a connection.
 const OUT_BYTES_MAX: usize = 256 << 20;
@@ -70,13 +70,12 @@ impl NetworkTask {
     pub(super) async fn serve_connection(&mut self, line: &mut TrackedConnection) -> Disconnect {
         let TrackedConnection { socket, open } = line;
         self.lag = open.handshake.min(LAG_MAX);
-        let OpenConnection { address: here, hello, version, parts, can_witness, receiving, sending, .. } =
-            open;
-        let (hello, version, out) = (&*hello, *version, Arc::clone(&socket.out));
+        let OpenConnection { address: here, agreement, receiving, sending, .. } = open;
+        let (hello, out) = (&agreement.hello, Arc::clone(&socket.out));
         let shared = Arc::clone(&self.shared);
-        let writing = out.run(sending, *parts, &shared.counters);
+        let writing = out.run(sending, agreement.parts(), &shared.counters);
         tokio::pin!(writing);
-        let mut frames = FrameReader::new(receiving, rpc::REPLY_PAYLOAD_MAX, version);
+        let mut frames = FrameReader::new(receiving, rpc::REPLY_PAYLOAD_MAX, agreement.version);
         // A client that has not seen any revision yet need not check whether the cluster was rolled back.
         self.is_known |= shared.observer().is_none_or(|heard| heard.seen() == 0);
         if self.is_known {
@@ -86,7 +85,7 @@ impl NetworkTask {
         }
         // When the client last checked whether to send a leader query.
         let mut looked = Instant::ZERO;
-        // A member closes connections that have been silent for `rpc::SILENCE_MAX`.
+        // When to send the next ping. A member closes connections that have been silent for `rpc::SILENCE_MAX`.
         let mut ping = now() + rpc::PING_EVERY;
         // Set while a leader query is unanswered. Holds the time when the query was sent, or when bytes last arrived if
         // that is later.
@@ -94,10 +93,10 @@ impl NetworkTask {
         // When the last leader query was sent, and the grace that the client has asked for.
         let (mut sent, mut requested_grace) = (Instant::ZERO, Duration::ZERO);
         let mut moving: Option<DialFuture> = None;
-        // Whether the client leaves because the member is silent.
+        // Whether `moving` was started because the member is silent, rather than to follow the leader.
         let mut is_suspect = false;
-        // Whether the connection is new or the task was woken since the last check. An idle client sends no
-        // leader queries.
+        // Whether the connection is new, or a caller has woken the task, since the last check. If this is false and no
+        // request waits, the client is idle and sends no leader queries.
         let mut fresh = true;
         // Whether the member has answered that it is stopping.
         let mut stopping = false;
@@ -115,26 +114,21 @@ impl NetworkTask {
             if !socket.runs_on_time(time) {
                 return Disconnect::Lost;
             }
-            let search = self.choose_sockets(time, (socket.number, hello.id, here), *can_witness);
+            let search = self.choose_sockets(time, socket.number, here, agreement);
             if looked + self.look_every(fresh || asked.is_some(), time) <= time
                 && (fresh || !self.waiting.is_empty())
             {
                 if moving.is_none() && asked.is_some_and(|asked| time - asked > self.silence_max(asked)) {
                     // The member may only be slow, and leases are safe while the connection lasts. So the
                     // client leaves only once another member has answered.
-                    moving = Some(self.dial_another(here));
+                    moving = Some(self.dial_first(&self.other_addresses(here), |_| true));
                     is_suspect = true;
                 }
                 fresh = false;
                 looked = time;
                 if asked.is_none() {
                     (asked, sent) = (Some(time), time);
-                    let ask = RequestEnvelope {
-                        id: MEMBERS_REQUEST_ID,
-                        timeout: SILENT,
-                        ask: MemberRequest::Members,
-                    };
-                    out.write(Priority::Urgent, &[ask]);
+                    out.ask(MEMBERS_REQUEST_ID, SILENT, MemberRequest::Members);
                 }
             }
             if ping <= time {
@@ -142,7 +136,8 @@ impl NetworkTask {
                 out.ping(None);
             }
             let look = looked + self.look_every(asked.is_some(), time);
-            // Keep the wake-up time unchanged between requests, because moving the timer earlier costs a system call.
+            // Wake up at `look` even if no request waits right now. Otherwise the next request would move the timer
+            // earlier, which costs a system call.
             let wake = if self.waiting.is_empty() && look <= time { ping } else { look.min(ping) };
             let wake = self.next_deadline(wake.min(search).min(corked_until.unwrap_or(Instant::NEVER)));
             tokio::select! {
@@ -229,17 +224,18 @@ impl NetworkTask {
 
     /// Handles the member's reply about the current revision. If the cluster has the history that this client has seen,
     /// sends all waiting requests. If the reply is inconclusive, asks again. Returns `false` if the history differs.
-    async fn handle_revision(&mut self, out: &ConnectionWriter, history: MemberResult) -> bool {
-        match self.shared.judge_history(history) {
-            Some(true) => {
-                self.is_known = true;
-                self.send_all(out);
+    async fn handle_revision(&mut self, out: &ConnectionWriter, reply: MemberResult) -> bool {
+        if let Ok(MemberAnswer::Queried(answer)) = reply
+            && let Ok(answer) = StoreAnswer::from_bytes(answer, store::VERSION)
+        {
+            if self.shared.observer().is_some_and(|observer| !observer.knows(answer.revision)) {
+                return false;
             }
-            Some(false) => return false,
-            None => {
-                tokio::time::sleep(STOPPING).await;
-                out.ask_for_history();
-            }
+            self.is_known = true;
+            self.send_all(out);
+        } else {
+            tokio::time::sleep(STOPPING).await;
+            out.ask_for_history();
         }
         true
     }
@@ -288,8 +284,8 @@ impl NetworkTask {
                     return None;
                 }
                 // Pick a random address, because a fixed choice might always hit a dead member.
-                let others: Vec<_> = self.addresses.iter().filter(|it| **it != here.address).collect();
-                (*others.get(self.random.below(others.len().max(1) as u64) as usize)?).clone()
+                let others = self.other_addresses(&here.address);
+                others.get(self.random.below(others.len().max(1) as u64) as usize)?.clone()
             }
         };
         if address.is_empty() || address == here.address {
@@ -300,21 +296,16 @@ impl NetworkTask {
         Some(Box::pin(async move { dial(&endpoints, &address, timeout).await }))
     }
 
-    /// Asks the member to keep the client's leases for as long as the client needs to connect again: a few
-    /// round trips, which take long if the member is far away or a machine is busy.
-    fn ask_for_grace(
-        &mut self,
-        out: &ConnectionWriter,
-        round_trip: Duration,
-        requested_grace: &mut Duration,
-    ) {
+    /// Asks the member for a grace period that lets the client reconnect before its leases end. Reconnecting takes
+    /// several round trips, and these are slow if the member is far away or a machine is busy.
+    fn ask_for_grace(&mut self, out: &ConnectionWriter, round_trip: Duration, requested: &mut Duration) {
         // The estimate rises at once and falls slowly, because a grace that is too short loses locks.
         self.round_trip = round_trip.max(self.round_trip * 7 / 8);
         let needed = self.round_trip * RECONNECT_ROUNDS;
         let needed = if needed > GRACE_DEFAULT { needed } else { Duration::ZERO };
         // Round trips vary, and small changes are not worth a message.
-        if needed.abs_diff(*requested_grace) > *requested_grace / 4 {
-            *requested_grace = needed;
+        if needed.abs_diff(*requested) > *requested / 4 {
+            *requested = needed;
             out.ping(Some(needed));
         }
     }
@@ -322,8 +313,8 @@ impl NetworkTask {
     /// Returns how long a silence the client tolerates before it looks for another member. `heard` is when it last
     /// heard from the current member.
     fn silence_max(&self, heard: Instant) -> Duration {
-        // A move restarts a large upload, so the client waits as long as the upload has taken so far. The
-        // total time is then at most twice what the best decision in hindsight would have cost.
+        // A move restarts a large upload, so the client waits as long as the upload has taken so far. Whether or not
+        // the member recovers, this rule costs at most twice as much time as the best choice would have.
         self.uploading_since().map_or(SILENT.max(self.lag), |since| (heard - since).max(SILENT_UPLOADING))
     }
 }
@@ -355,16 +346,19 @@ impl ConnectionWriter {
         });
     }
 
+    /// Sends one request ahead of the queued commands. It is not resent if the connection ends.
+    pub(super) fn ask(&self, id: u64, timeout: Duration, ask: MemberRequest) {
+        self.write(Priority::Urgent, &[RequestEnvelope { id, timeout, ask }]);
+    }
+
     /// Asks for the cluster's current revision, confirmed by a quorum or by the leader's lease.
     fn ask_for_history(&self) {
         // Any query will do, because each answer names the revision. This one returns no data.
         let range = RangeQuery { count_only: true, ..RangeQuery::one(Bytes::from_static(b"\0")) };
-        let ask = MemberRequest::Query {
-            query: StoreQuery::Range(range).to_bytes(),
-            consistency: Consistency::Lease,
-        };
+        let query = StoreQuery::Range(range).to_bytes();
+        let ask = MemberRequest::Query { query, consistency: Consistency::Lease };
         // Use a long timeout. Lease renewals wait for this answer, so even a busy leader must have time to give it.
-        self.write(Priority::Urgent, &[RequestEnvelope { id: REVISION_REQUEST_ID, timeout: LOOK_MAX, ask }]);
+        self.ask(REVISION_REQUEST_ID, LOOK_MAX, ask);
     }
 
     pub(super) fn ping(&self, grace: Option<Duration>) {

@@ -18,6 +18,7 @@ use crate::rpc::{
 };
 use crate::system::{locked, now};
 
+/// The upper bound of [`NetworkTask::dial_timeout`].
 const DIAL_MAX: Duration = Duration::from_secs(8);
 /// The delay between dialling one endpoint and dialling the next.
 const STAGGER: Duration = Duration::from_millis(4);
@@ -31,16 +32,8 @@ const LOGGED_AFTER: Duration = Duration::from_secs(3);
 /// An established connection to a member.
 pub(super) struct OpenConnection {
     pub(super) address: String,
-    pub(super) hello: Hello,
+    pub(super) agreement: Agreement,
     pub(super) socket: RawFd,
-    /// The version of frames that both ends speak.
-    pub(super) version: u16,
-    /// The frame version for splitting large requests into parts, or `None` if the member cannot read parts.
-    pub(super) parts: Option<u16>,
-    /// See [`Agreement::can_witness`].
-    pub(super) can_witness: bool,
-    /// See [`Agreement::is_direct`].
-    pub(super) is_direct: bool,
     /// How long it took to connect.
     pub(super) handshake: Duration,
     pub(super) receiving: Receiving,
@@ -60,38 +53,27 @@ impl NetworkTask {
             let (mut refusals, mut full) = (0, 0);
             let mut why = String::new();
             let mut dialling = self.dial_all(&self.addresses);
-            loop {
-                // Requests keep arriving and expiring while no member answers.
-                let until = self.next_deadline(Instant::NEVER);
-                tokio::select! {
-                    dialled = dialling.join_next() => match dialled {
-                        Some(Ok(Ok(line))) => return Some(line),
-                        Some(Ok(Err((address, error)))) => {
-                            self.note_slow_dial(&error);
-                            locked(&self.shared.trouble).unreached.insert(address, error.to_string());
-                            full += usize::from(matches!(error, HandshakeError::ByPeer(HandshakeRefusal::Full)));
-                            if error.is_permanent() {
-                                refusals += 1;
-                                why = error.to_string();
-                            }
+            while let Some(dialled) = self.await_offline(dialling.join_next()).await? {
+                match dialled {
+                    Ok(Ok(line)) => return Some(line),
+                    Ok(Err((address, error))) => {
+                        self.note_slow_dial(&error);
+                        locked(&self.shared.trouble).unreached.insert(address, error.to_string());
+                        full += usize::from(matches!(error, HandshakeError::ByPeer(HandshakeRefusal::Full)));
+                        if error.is_permanent() {
+                            refusals += 1;
+                            why = error.to_string();
                         }
-                        Some(Err(_)) => {}
-                        None => break,
-                    },
-                    () = self.shared.wakeup.notified() => {}
-                    () = sleep_until(until) => {}
+                    }
+                    Err(_) => {}
                 }
-                if !self.take_asks() {
-                    return None;
-                }
-                self.expire();
             }
             // A single member may be misconfigured, so the client gives up only if all members refuse it.
             if refusals == self.addresses.len() {
                 self.give_up_all(&ReplicaError::Unauthorized(why));
             } else if is_first && self.waits && full == self.addresses.len() {
-                // Only a client's first connection fails this way. A client that was connected before waits for a free
-                // slot instead, so that its watches continue.
+                // All members have reached their limit of clients. That is an error only for the first connection. A
+                // client that was connected before waits for a free slot instead, so that its watches continue.
                 self.give_up_all(&ReplicaError::Overloaded { limit: CLIENTS_LIMIT.into() });
             } else if self.waits {
                 let first = self.waiting.first_key_value();
@@ -111,19 +93,24 @@ impl NetworkTask {
             // The jitter keeps the clients of a failed member from all dialling at the same moment.
             let wait = pause / 2 + Duration::from_nanos(self.random.below(pause.as_nanos() as u64));
             pause = (pause * 2).min(PAUSE_MAX);
-            let until = now() + wait;
-            while now() < until {
-                let wake = self.next_deadline(until);
-                tokio::select! {
-                    () = self.shared.wakeup.notified() => {}
-                    () = sleep_until(wake) => {}
-                }
-                if !self.take_asks() {
-                    return None;
-                }
-                self.expire();
+            self.await_offline(tokio::time::sleep(wait)).await?;
+        }
+    }
+
+    /// Awaits `future` while there is no connection. Requests keep arriving and expiring meanwhile. Returns `None` if
+    /// the client is closed.
+    async fn await_offline<T>(&mut self, future: impl Future<Output = T>) -> Option<T> {
+        tokio::pin!(future);
+        while self.take_asks() {
+            self.expire();
+            let until = self.next_deadline(Instant::NEVER);
+            tokio::select! {
+                output = &mut future => return Some(output),
+                () = self.shared.wakeup.notified() => {}
+                () = sleep_until(until) => {}
             }
         }
+        None
     }
 
     pub(super) fn note_slow_dial(&mut self, error: &HandshakeError) {
@@ -148,25 +135,23 @@ impl NetworkTask {
         dialling
     }
 
-    /// Dials all endpoints except `here`, and resolves to the first connection that is established.
-    pub(super) fn dial_another(&self, here: &str) -> DialFuture {
-        let elsewhere: Vec<String> =
-            self.addresses.iter().filter(|address| *address != here).cloned().collect();
-        self.dial_first(&elsewhere, |_| true)
+    /// Returns the known addresses except `here`.
+    pub(super) fn other_addresses(&self, here: &str) -> Vec<String> {
+        self.addresses.iter().filter(|address| *address != here).cloned().collect()
     }
 
     /// Dials these addresses, and resolves to the first established connection that satisfies `is_wanted`.
     pub(super) fn dial_first(
         &self,
         addresses: &[String],
-        is_wanted: impl Fn(&OpenConnection) -> bool + Send + 'static,
+        is_wanted: impl Fn(&Agreement) -> bool + Send + 'static,
     ) -> DialFuture {
         let mut dialling = self.dial_all(addresses);
         Box::pin(async move {
             let mut failure = None;
             while let Some(dialled) = dialling.join_next().await {
                 match dialled {
-                    Ok(Ok(line)) if is_wanted(&line) => return Ok(line),
+                    Ok(Ok(line)) if is_wanted(&line.agreement) => return Ok(line),
                     // Report `TooSlow` before other errors, so that the caller allows more time for the next attempt.
                     Ok(Err((_, error))) if !matches!(failure, Some(HandshakeError::TooSlow)) => {
                         failure = Some(error);
@@ -206,18 +191,12 @@ pub(super) async fn dial(
             members: Vec::new(),
         };
         let agreement = rpc::dial_in(&mut stream, &own, VERSION, secret.as_ref()).await?;
-        let parts = agreement.parts();
-        let Agreement { hello, version, can_witness, is_direct, .. } = agreement;
         let (address, socket) = (address.to_owned(), stream.tcp().as_raw_fd());
         let (receiving, sending) = stream.split();
         Ok(OpenConnection {
             address,
-            hello,
+            agreement,
             socket,
-            version,
-            parts,
-            can_witness,
-            is_direct,
             handshake: now() - begun,
             receiving,
             sending,

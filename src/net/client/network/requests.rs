@@ -43,7 +43,7 @@ const REPORTS: u16 = 4;
 
 impl WaitingRequest {
     pub(super) fn stop(self) {
-        self.hears.last(Err(ReplicaError::Stopped("the client is closed".into())));
+        self.finish(0, Err(ReplicaError::Stopped("the client is closed".into())));
     }
 
     const fn is_watch(&self) -> bool {
@@ -57,33 +57,14 @@ impl WaitingRequest {
         if self.sent > 0 { self.deadline + SLACK } else { self.deadline }
     }
 
-    /// Whether the request may have taken effect, if it was sent on `sent` connections and got no reply.
-    fn may_have_happened(&self, sent: u32) -> bool {
-        sent > 0 && !self.ask.only_reads()
-    }
-
-    /// Fails a request that got no reply. The failure is `error` if the request certainly had no effect, and `Unknown`
-    /// otherwise.
-    fn give_up(self, error: ReplicaError) {
-        let error = if self.may_have_happened(self.sent) { ReplicaError::Unknown } else { error };
-        self.hears.last(Err(error));
-    }
-
-    pub(super) fn take(self, reply: MemberResult) {
-        // An earlier attempt may have taken effect, whatever the reply to the last attempt says.
-        let uncertain = self.may_have_happened(self.sent - 1);
-        self.hears.last(if uncertain { reply.map_err(|_| ReplicaError::Unknown) } else { reply });
-    }
-}
-
-impl AnswerListener {
-    /// Calls the callback with the last reply.
-    fn last(self, reply: MemberResult) {
-        match self {
-            Self::Once(respond) => respond(reply),
-            Self::Each(_, mut hear) => {
-                hear(reply);
-            }
+    /// Calls the callback with the last reply. `unanswered` is the number of times that the request was sent and got
+    /// no reply. Such an attempt may have taken effect, so an error is then reported as `Unknown`.
+    fn finish(self, unanswered: u32, reply: MemberResult) {
+        let uncertain = unanswered > 0 && !self.ask.only_reads();
+        let reply = if uncertain { reply.map_err(|_| ReplicaError::Unknown) } else { reply };
+        match self.hears {
+            AnswerListener::Once(respond) => respond(reply),
+            AnswerListener::Each(_, mut hear) => _ = hear(reply),
         }
     }
 }
@@ -101,13 +82,12 @@ impl NetworkTask {
         self.waiting.values().find(large).map(|pending| pending.asked)
     }
 
-    /// Whether the client may move to another member. It may not while a request that must not be repeated is in
-    /// flight.
+    /// Whether the client may move to another member, which requires that all requests in flight can be repeated.
     pub(super) fn may_move(&self) -> bool {
         self.waiting.values().all(|pending| pending.sent == 0 || pending.ask.is_repeatable())
     }
 
-    /// Takes the submitted requests from the inbox. Returns whether the client is still open.
+    /// Moves the submitted requests from the inbox to `waiting`. Returns whether the client is still open.
     pub(super) fn take_asks(&mut self) -> bool {
         let mut inbox = locked(&self.shared.inbox);
         let (asks, closed) = (std::mem::take(&mut inbox.asks), inbox.closed);
@@ -115,9 +95,8 @@ impl NetworkTask {
         drop(inbox);
         for pending in asks {
             if self.waiting.len() >= WAITING_MAX {
-                pending
-                    .hears
-                    .last(Err(ReplicaError::Overloaded { limit: "the limit of waiting requests".into() }));
+                let limit = "the limit of waiting requests".into();
+                pending.finish(0, Err(ReplicaError::Overloaded { limit }));
                 continue;
             }
             if let AnswerListener::Each(number, _) = pending.hears {
@@ -127,7 +106,7 @@ impl NetworkTask {
             self.waiting.insert(self.next, pending);
             self.next += 1;
         }
-        // End watches only after taking the new requests, because a watch may be opened and closed in the same batch.
+        // End watches only after adding the new requests, because a watch may be opened and closed in the same batch.
         for number in unwatched {
             let Some(id) = self.watches.remove(&number) else { continue };
             // The member knows only those watches whose requests were sent.
@@ -140,8 +119,8 @@ impl NetworkTask {
 
     pub(super) fn send(&mut self, out: &ConnectionWriter, ids: impl IntoIterator<Item = u64>) {
         let time = now();
-        // Commands keep their order, and all other requests overtake them, so that a lease can be renewed
-        // between two large values.
+        // Commands keep their order. All other requests overtake them, so that a lease renewal need not wait behind
+        // commands with large values.
         let mut commands = Vec::new();
         // Send the unwatch requests first, so that they make room for new watches.
         let unwatch =
@@ -155,7 +134,7 @@ impl NetworkTask {
             let is_report = matches!(pending.ask, MemberRequest::Report(_));
             if (pending.is_watch() && out.version < WATCHES) || (is_report && out.version < REPORTS) {
                 if let Some(pending) = self.remove(id) {
-                    pending.hears.last(Err(ReplicaError::Malformed));
+                    pending.finish(0, Err(ReplicaError::Malformed));
                 }
                 continue;
             }
@@ -207,16 +186,24 @@ impl NetworkTask {
             return false;
         }
         if let Some(pending) = self.remove(id) {
-            pending.take(reply);
+            let earlier = pending.sent - 1;
+            pending.finish(earlier, reply);
         }
         true
     }
 
+    /// Fails a request that got no reply: with `error` if it certainly had no effect, and otherwise with `Unknown`.
+    fn give_up(&mut self, id: u64, error: ReplicaError) {
+        if let Some(pending) = self.remove(id) {
+            let sent = pending.sent;
+            pending.finish(sent, Err(error));
+        }
+    }
+
     /// Fails all waiting requests, because no member was reached or none accepts this client.
     pub(super) fn give_up_all(&mut self, error: &ReplicaError) {
-        self.deadlines.clear();
-        for pending in std::mem::take(&mut self.waiting).into_values() {
-            pending.give_up(error.clone());
+        while let Some((&id, _)) = self.waiting.first_key_value() {
+            self.give_up(id, error.clone());
         }
     }
 
@@ -233,24 +220,17 @@ impl NetworkTask {
         // Subscriptions end with their connection, so the next member need not be told to cancel them.
         self.unwanted.clear();
         for id in gone {
-            if let Some(pending) = self.remove(id) {
-                pending.give_up(ReplicaError::TimedOut);
-            }
+            self.give_up(id, ReplicaError::TimedOut);
         }
     }
 
     /// Fails the requests that have timed out.
     pub(super) fn expire(&mut self) {
         let time = now();
-        while let Some(&(deadline, id)) = self.deadlines.first() {
-            let due = self.waiting.get(&id).is_none_or(|pending| pending.due() <= time);
-            if !due {
-                break;
-            }
-            self.deadlines.remove(&(deadline, id));
-            if let Some(pending) = self.remove(id) {
-                pending.give_up(ReplicaError::TimedOut);
-            }
+        while let Some(&(_, id)) = self.deadlines.first()
+            && self.waiting.get(&id).is_some_and(|pending| pending.due() <= time)
+        {
+            self.give_up(id, ReplicaError::TimedOut);
         }
     }
 

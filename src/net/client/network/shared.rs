@@ -6,18 +6,16 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use coterie_core::base::time::Instant;
-use coterie_core::base::wire::Decode;
-use coterie_core::replica::asks::{MemberAnswer, MemberRequest, MemberResult};
-use coterie_core::store;
+use coterie_core::replica::asks::MemberRequest;
 use tokio::sync::Notify;
 
 use super::requests::{AnswerListener, WaitingRequest};
-use super::sockets::{ChosenSockets, Sockets};
-use crate::client::transport::ConnectionObserver;
+use super::sockets::Sockets;
+use crate::client::transport::{ConnectionObserver, MemberConnection};
 use crate::rpc::Counters;
 use crate::system::{locked, now};
 
-/// How long corking may delay a request, so that a caller that is busy or blocked does not hold it up.
+/// How long corking may delay a request. The limit applies if the caller is too busy or blocked to turn corking off.
 const CORK_MAX: Duration = Duration::from_millis(1);
 
 #[derive(Default)]
@@ -36,7 +34,7 @@ pub(super) struct ConnectionTrouble {
     pub(super) is_connected: bool,
     /// For each address, why the last attempt to connect to it failed.
     pub(super) unreached: BTreeMap<String, String>,
-    /// Why the connected member knows of no leader, if that is so.
+    /// A message for the user, set while the connected member knows of no leader.
     pub(super) leaderless: Option<String>,
     /// The addresses about which a warning was logged already.
     logged: BTreeSet<String>,
@@ -48,7 +46,7 @@ pub(super) struct RequestInbox {
     /// The numbers of the watches that the client has closed.
     pub(super) unwatched: Vec<u64>,
     pub(super) closed: bool,
-    is_corked: bool,
+    pub(super) is_corked: bool,
 }
 
 impl SharedConnection {
@@ -58,8 +56,7 @@ impl SharedConnection {
         let mut inbox = locked(&self.inbox);
         if inbox.closed {
             drop(inbox);
-            pending.stop();
-            return;
+            return pending.stop();
         }
         inbox.asks.push(pending);
         let first = inbox.asks.len() == 1;
@@ -70,27 +67,17 @@ impl SharedConnection {
         }
     }
 
-    pub(super) fn cork(&self, is_on: bool) {
-        let mut inbox = locked(&self.inbox);
-        inbox.is_corked = is_on;
-        let wakes = !is_on && !inbox.asks.is_empty();
-        drop(inbox);
-        if wakes {
-            self.wakeup.notify_one();
-        }
-    }
-
-    /// Returns the time until which corking delays the requests in the inbox, if it does.
+    /// Returns when corking releases the requests in the inbox, or `None` if no request is held back.
     pub(super) fn corked_until(&self) -> Option<Instant> {
         let inbox = locked(&self.inbox);
         let oldest = inbox.asks.first().filter(|_| inbox.is_corked && !inbox.closed)?;
         Some(oldest.asked + CORK_MAX).filter(|until| now() < *until)
     }
 
-    /// Sets the sockets to which leases are attached from now on.
-    pub(super) fn publish(&self, chosen: Option<ChosenSockets>) {
+    /// Calls [`Sockets::choose`], and notifies the observer of a change.
+    pub(super) fn publish(&self, chosen: Option<MemberConnection>, awaits_witness: bool) {
         // Call the observer without holding the lock on the sockets, because the observer reads the sockets.
-        let has_changed = locked(&self.sockets).choose(chosen);
+        let has_changed = locked(&self.sockets).choose(chosen, awaits_witness);
         if has_changed {
             self.notify_observer();
         }
@@ -108,13 +95,6 @@ impl SharedConnection {
         for (address, why) in unreached.iter().filter(|(address, _)| logged.insert((*address).clone())) {
             tracing::warn!("no member could be reached at {address} yet: {why}");
         }
-    }
-
-    /// Whether the cluster has the history that this client has seen. Returns `None` if the reply is inconclusive.
-    pub(super) fn judge_history(&self, reply: MemberResult) -> Option<bool> {
-        let Ok(MemberAnswer::Queried(answer)) = reply else { return None };
-        let answer = store::StoreAnswer::from_bytes(answer, store::VERSION).ok()?;
-        Some(self.observer().is_none_or(|observer| observer.knows(answer.revision)))
     }
 
     pub(super) fn observer(&self) -> Option<Arc<dyn ConnectionObserver>> {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::{Decode, frame};
-use coterie_core::replica::asks::{MemberRequest, RequestEnvelope};
+use coterie_core::replica::asks::MemberRequest;
 use coterie_core::replica::cut_off_at;
 use coterie_core::store::LeaseId;
 use tokio::io::AsyncReadExt;
@@ -18,10 +18,10 @@ use super::dialling::OpenConnection;
 use super::requests::UNAWAITED;
 use super::shared::SharedConnection;
 use crate::client::transport::MemberConnection;
-use crate::rpc::{self, Priority};
+use crate::rpc;
 use crate::system::{gone_for, has_received_fin, locked, now};
 
-/// The open sockets of a client, and those that have closed lately.
+/// The open sockets of a client, and those that have closed recently.
 #[derive(Default)]
 pub(super) struct Sockets {
     all: BTreeMap<u64, SocketState>,
@@ -50,19 +50,10 @@ struct SocketState {
     is_closed_by_member: bool,
 }
 
-/// The sockets to which the client's thread would attach leases.
-#[derive(Clone, Copy)]
-pub(super) struct ChosenSockets {
-    pub(super) socket: u64,
-    pub(super) witness: Option<u64>,
-    /// Whether a witness may connect soon, so that leases should wait for it.
-    pub(super) awaits_witness: bool,
-}
-
 /// A connection whose socket is among the client's [`Sockets`].
 pub(super) struct TrackedConnection {
-    /// This field is declared first so that it is dropped first, because the kernel knows when a connection ended only
-    /// while its socket is still open.
+    /// Declared first so that it is dropped before `open`. Its `drop` asks the kernel when the connection ended, which
+    /// works only while the socket is open.
     pub(super) socket: TrackedSocket,
     pub(super) open: OpenConnection,
 }
@@ -76,8 +67,8 @@ pub(super) struct TrackedSocket {
 
 /// How often the client checks whether a replaced socket can be closed.
 pub(super) const LINGER_EVERY: Duration = Duration::from_secs(2);
-/// A task that has not run for this long treats its connection as lost. The value is one ping interval shorter than the
-/// member's timeout, because the last message may have been sent up to one ping interval before the task last ran.
+/// A task that has not run for this long treats its connection as lost. The member's timeout counts from the client's
+/// last message, which may be one ping interval older than the task's last run. So that interval is subtracted.
 const STALL_MAX: Duration = Duration::from_secs(rpc::SILENCE_MAX.as_secs() - rpc::PING_EVERY.as_secs());
 /// The resolution with which the client records when its tasks last ran.
 const RAN_EVERY: Duration = Duration::from_millis(1);
@@ -86,27 +77,21 @@ impl Sockets {
     /// Notes that the client is about to have a lease. Returns whether this is its first lease.
     pub(super) fn expect_leases(&mut self) -> bool {
         let is_first = !std::mem::replace(&mut self.has_leases, true);
-        // The client's thread chooses the sockets again, this time with a witness.
+        // Clear the choice before the first lease, so that the client's thread chooses again, now with a witness.
         self.current.take_if(|_| is_first);
         is_first
     }
 
-    /// Sets the sockets to which leases are attached from now on. Returns whether they have changed.
-    pub(super) fn choose(&mut self, chosen: Option<ChosenSockets>) -> bool {
-        let chosen = chosen.filter(|chosen| !(chosen.awaits_witness && self.has_leases));
-        let sockets = chosen.map(|chosen| (chosen.socket, chosen.witness));
-        if sockets == self.current.map(|current| (current.socket, current.witness)) {
+    /// Sets the sockets to which leases are attached from now on, and gives a changed connection a new number. Returns
+    /// whether the sockets have changed. If a witness may connect soon (`awaits_witness`), leases wait for it.
+    pub(super) fn choose(&mut self, chosen: Option<MemberConnection>, awaits_witness: bool) -> bool {
+        let chosen = chosen.filter(|_| !(awaits_witness && self.has_leases));
+        let sockets = |connection: MemberConnection| (connection.socket, connection.witness);
+        if chosen.map(sockets) == self.current.map(sockets) {
             return false;
         }
         self.number += 1;
-        self.current = sockets.and_then(|(socket, witness)| {
-            Some(MemberConnection {
-                member: self.all.get(&socket)?.member,
-                number: self.number,
-                socket,
-                witness,
-            })
-        });
+        self.current = chosen.map(|chosen| MemberConnection { number: self.number, ..chosen });
         true
     }
 
@@ -115,12 +100,7 @@ impl Sockets {
     /// does not monitor for that lease.
     pub(super) fn hold(&self, lease: LeaseId, attachment: u64) -> Option<MemberConnection> {
         let current = self.current?;
-        let send = |socket: &SocketState, ask| {
-            socket.out.write(
-                Priority::Urgent,
-                &[RequestEnvelope { id: UNAWAITED, timeout: rpc::SILENCE_MAX, ask }],
-            );
-        };
+        let send = |socket: &SocketState, ask| socket.out.ask(UNAWAITED, rpc::SILENCE_MAX, ask);
         let socket = self.all.get(&current.socket)?;
         if let Some(witness) = current.witness {
             let witness = self.all.get(&witness)?;
@@ -182,15 +162,15 @@ impl SocketState {
 
 impl TrackedConnection {
     pub(super) fn new(open: OpenConnection, shared: &Arc<SharedConnection>) -> Self {
-        let (out, ran) = (Arc::new(ConnectionWriter::new(open.version)), now());
+        let (out, ran) = (Arc::new(ConnectionWriter::new(open.agreement.version)), now());
         let state = SocketState {
-            member: open.hello.id,
+            member: open.agreement.hello.id,
             descriptor: open.socket,
             out: Arc::clone(&out),
             ran,
             grace: Duration::ZERO,
             closed: None,
-            is_direct: open.is_direct,
+            is_direct: open.agreement.is_direct,
             is_closed_by_member: false,
         };
         let mut sockets = locked(&shared.sockets);
@@ -267,7 +247,7 @@ impl Drop for TrackedSocket {
     fn drop(&mut self) {
         if let Some(socket) = locked(&self.shared.sockets).all.get_mut(&self.number) {
             socket.close();
-            // The entry outlives the socket, so the unsent bytes are freed here.
+            // Replace the writer to free its unsent bytes, because the entry outlives the socket.
             socket.out = Arc::new(ConnectionWriter::new(self.out.version));
         }
     }

@@ -2,8 +2,8 @@
 //!
 //! The members end the client's leases early only when both connections have closed. So the client can rely on its
 //! leases while one connection is open, however long it takes to replace the other. When the main connection ends, the
-//! witness takes over the client's requests, because all clients of a dead member dial at the same time, and renewals
-//! must not wait for all those handshakes.
+//! witness takes over the client's requests. Dialling anew could delay lease renewals, because all clients of a dead
+//! member would do their handshakes at the same time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -18,8 +18,9 @@ use tokio::task::JoinHandle;
 use super::NetworkTask;
 use super::connection::replies_in;
 use super::dialling::{DialFuture, OpenConnection};
-use super::sockets::{ChosenSockets, LINGER_EVERY, TrackedConnection};
-use crate::rpc::{self, FrameReader, HandshakeError};
+use super::sockets::{LINGER_EVERY, TrackedConnection};
+use crate::client::transport::MemberConnection;
+use crate::rpc::{self, Agreement, FrameReader, HandshakeError};
 use crate::system::{locked, now};
 
 /// The client's witness, or its search for one.
@@ -84,13 +85,15 @@ impl Drop for Witness {
 
 impl NetworkTask {
     /// Publishes the sockets to which leases are attached, and looks for a witness if one is needed. The client's
-    /// requests go over `socket` to `member` at `address`. Returns the time by which this must be called again.
+    /// requests go over `socket` to the member at `address`. Returns the time by which this must be called again.
     pub(super) fn choose_sockets(
         &mut self,
         time: Instant,
-        (socket, member, address): (u64, NodeId, &str),
-        can_witness: bool,
+        socket: u64,
+        address: &str,
+        agreement: &Agreement,
     ) -> Instant {
+        let (member, can_witness) = (agreement.hello.id, agreement.can_witness);
         let search = &mut self.search;
         let others = search.others.as_ref();
         let is_possible =
@@ -105,16 +108,18 @@ impl NetworkTask {
         let is_missing = is_possible && witness.is_none();
         let mut wake = Instant::NEVER;
         if is_missing && locked(&self.shared.sockets).has_leases {
-            // No lease is attached until the cluster's history is confirmed, so the wait starts only then.
+            // Start waiting for a witness only once a rollback of the cluster is ruled out, because no lease is
+            // attached before that.
             if self.is_known {
                 wake = *search.awaited_until.get_or_insert(time + AWAITED_MAX.max(self.lag * 2));
             }
             wake = if time < wake { wake } else { Instant::NEVER }.min(self.dial_witness(time, address));
         }
         let awaits_witness = is_missing && self.search.awaited_until.is_none_or(|until| time < until);
-        // Publish no sockets until the history is confirmed. If the cluster was rolled back, the client's lease ids
+        // Publish no sockets until a rollback of the cluster is ruled out. After a rollback, the client's lease ids
         // might belong to other clients.
-        self.shared.publish(self.is_known.then_some(ChosenSockets { socket, witness, awaits_witness }));
+        let chosen = MemberConnection { member, number: 0, socket, witness };
+        self.shared.publish(self.is_known.then_some(chosen), awaits_witness);
         wake
     }
 
@@ -130,13 +135,12 @@ impl NetworkTask {
         }
         // The user's addresses are dialled too, because the advertised ones may be unreachable from here.
         let given = self.endpoints.addresses.iter().filter(|address| !self.addresses.contains(address));
-        let mut addresses: Vec<String> =
-            self.addresses.iter().filter(|address| *address != here).cloned().collect();
+        let mut addresses = self.other_addresses(here);
         // Start at a random address, to spread the idle connections over the members.
         let first = self.random.below(addresses.len().max(1) as u64);
         addresses.rotate_left(first as usize);
         addresses.extend(given.filter(|address| *address != here).cloned());
-        let is_wanted = move |line: &OpenConnection| line.can_witness && others.contains(&line.hello.id);
+        let is_wanted = move |offer: &Agreement| offer.can_witness && others.contains(&offer.hello.id);
         self.search.dialling = Some(self.dial_first(&addresses, is_wanted));
         Instant::NEVER
     }
@@ -150,7 +154,7 @@ impl NetworkTask {
             Ok(line) => {
                 let line = TrackedConnection::new(line, &self.shared);
                 let is_retired = Arc::<AtomicBool>::default();
-                let (member, socket) = (line.open.hello.id, line.socket.number);
+                let (member, socket) = (line.open.agreement.hello.id, line.socket.number);
                 let (signal, wanted) = oneshot::channel();
                 let keeper = Some((tokio::spawn(keep_open(line, Arc::clone(&is_retired), wanted)), signal));
                 self.search.witness = Some(Witness { member, socket, is_retired, keeper });
@@ -188,7 +192,8 @@ async fn keep_open(
         }
     };
     let reading = async {
-        let mut frames = FrameReader::new(&mut open.receiving, rpc::CLIENT_PAYLOAD_MAX, open.version);
+        let mut frames =
+            FrameReader::new(&mut open.receiving, rpc::CLIENT_PAYLOAD_MAX, open.agreement.version);
         while frames.fill(Duration::from_secs(1 << 30), &shared.counters).await.is_ok() {
             while let Some(frame) = frames.take().ok()? {
                 // A member sends an unsolicited member list only when it shuts down.
@@ -205,7 +210,7 @@ async fn keep_open(
         // Poll in this order, so that pending frames are sent and read before the handover. If a frame is left
         // incomplete, the next checksum fails, and the connection ends like any other.
         biased;
-        () = socket.out.run(&mut open.sending, open.parts, &shared.counters) => false,
+        () = socket.out.run(&mut open.sending, open.agreement.parts(), &shared.counters) => false,
         () = pinging => false,
         _ = reading => false,
         Ok(()) = wanted => true,
