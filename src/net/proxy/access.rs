@@ -1,4 +1,4 @@
-//! The access log: a line for each request, in the format that most tools read.
+//! The access log: a line for each request, in the Common Log Format, followed by backend and duration.
 
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write};
@@ -8,9 +8,11 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Condvar, Mutex, PoisonError};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
+use tokio::time::Instant;
+
 use super::{ROUND, Throttle, locked};
 
-/// The number of pending bytes at which the writer is woken before its next round.
+/// The writer thread normally wakes up once per [`ROUND`]. It is woken earlier when this many bytes are pending.
 const BATCH: usize = 64 * 1024;
 /// How many bytes of lines may wait for the writer. Further lines are dropped.
 const PENDING_MAX: usize = 4 * 1024 * 1024;
@@ -19,9 +21,9 @@ const PENDING_MAX: usize = 4 * 1024 * 1024;
 const CLOSE_FILE: Duration = Duration::from_secs(10);
 const CLOSE_PIPE: Duration = Duration::from_secs(1);
 
-/// A file to which lines are added. It is opened anew when somebody has moved it away, as `logrotate` does.
+/// The log file. It is reopened when another program has moved it away, as `logrotate` does.
 ///
-/// A thread of its own writes the file, so that no request waits for a slow disk or a full pipe.
+/// A dedicated thread writes the file, so that no request waits for a slow disk or a full pipe.
 pub(super) struct AccessLog {
     shared: Arc<SharedLog>,
     close_timeout: Duration,
@@ -43,32 +45,49 @@ struct PendingLines {
     is_closed: bool,
 }
 
-/// The fields of one line in the access log.
+/// The access log's line about a client's current request, filled in as the request progresses. An unwritten record
+/// is written when it is dropped, so that requests cut off by a closing proxy are logged too.
 pub(super) struct AccessRecord<'a> {
-    pub(super) client: &'a str,
+    log: Option<&'a AccessLog>,
+    peer: Arc<str>,
+    /// The address of the original client, if the peer is a trusted proxy.
+    pub(super) origin: Option<String>,
     /// The first line of the request.
-    pub(super) line: &'a [u8],
-    pub(super) status: u16,
-    /// The number of bytes of the body that the client got.
-    pub(super) bytes: u64,
-    /// The backend's address; empty if there was none.
-    pub(super) backend: &'a str,
-    pub(super) duration: Duration,
-}
-
-/// The progress of a request, kept so that it can be logged if the proxy closes before the request ends.
-pub(super) struct Progress {
-    pub(super) status: u16,
+    pub(super) line: Vec<u8>,
+    pub(super) began: Instant,
+    /// The status to log. `None` before the request has begun, and after it was logged.
+    pub(super) status: Option<u16>,
     /// The number of bytes that the client got. `head_bytes` of them are not part of the body.
     pub(super) bytes: u64,
     pub(super) head_bytes: u64,
     pub(super) backend: Option<Arc<str>>,
 }
 
-impl Default for Progress {
-    fn default() -> Self {
-        // In nginx, too, this status means that the connection was closed without a response.
-        Self { status: 444, bytes: 0, head_bytes: 0, backend: None }
+/// The status of a request whose connection was closed without a response, as in nginx.
+pub(super) const NO_RESPONSE: u16 = 444;
+
+impl<'a> AccessRecord<'a> {
+    pub(super) fn new(log: Option<&'a AccessLog>, peer: Arc<str>, began: Instant) -> Self {
+        let line = Vec::new();
+        Self { log, peer, origin: None, line, began, status: None, bytes: 0, head_bytes: 0, backend: None }
+    }
+
+    /// Returns the address of the client of the request.
+    pub(super) fn client(&self) -> &str {
+        self.origin.as_deref().unwrap_or(&self.peer)
+    }
+
+    /// Writes the line, unless it was written already.
+    pub(super) fn write(&mut self) {
+        if let (Some(status), Some(log)) = (self.status.take(), self.log) {
+            log.write(self, status);
+        }
+    }
+}
+
+impl Drop for AccessRecord<'_> {
+    fn drop(&mut self) {
+        self.write();
     }
 }
 
@@ -99,7 +118,7 @@ impl AccessLog {
     }
 
     #[expect(clippy::disallowed_methods, reason = "a log tells the time of the day")]
-    pub(super) fn write(&self, record: &AccessRecord<'_>) {
+    fn write(&self, record: &AccessRecord<'_>, status: u16) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_secs();
         let PendingLines { bytes: line, dropped, .. } = &mut *locked(&self.shared.pending);
         let before = line.len();
@@ -111,17 +130,18 @@ impl AccessLog {
             }
             return;
         }
-        let _ = write!(line, "{} - - [{}] \"", record.client, timestamp(now));
-        for &byte in record.line {
+        let _ = write!(line, "{} - - [{}] \"", record.client(), timestamp(now));
+        for &byte in &record.line {
             match byte {
                 // Escape these bytes, so that whatever a client sends stays within one field of one line.
                 b'"' | b'\\' | 0..=31 | 127.. => drop(write!(line, "\\x{byte:02X}")),
                 _ => line.push(byte),
             }
         }
-        let backend = if record.backend.is_empty() { "-" } else { record.backend };
-        let seconds = record.duration.as_secs_f64();
-        let _ = writeln!(line, "\" {} {} {backend} {seconds:.6}", record.status, record.bytes);
+        let backend = record.backend.as_deref().unwrap_or("-");
+        let bytes = record.bytes.saturating_sub(record.head_bytes);
+        let seconds = record.began.elapsed().as_secs_f64();
+        let _ = writeln!(line, "\" {status} {bytes} {backend} {seconds:.6}");
         if before < BATCH && line.len() >= BATCH {
             self.shared.changed.notify_all();
         }

@@ -5,7 +5,7 @@
 //! the balancer uses keys, and otherwise the least busy address. The slots that this module returns cover both: `2 * n`
 //! is the balancer's slot `n`, and `2 * n + 1` is the resolved address with index `n`.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -22,18 +22,7 @@ use super::{Chooser, locked};
 pub(super) type Choice = (BackendIndex, Arc<str>);
 
 /// The result of the last successful lookup of each host name. All routes share it, so it outlasts a reload.
-#[derive(Default)]
-pub(super) struct Names(Mutex<BTreeMap<Arc<str>, Vec<IpAddr>>>);
-
-impl Names {
-    pub(super) fn store(&self, name: &str, resolved: Vec<IpAddr>) {
-        locked(&self.0).insert(name.into(), resolved);
-    }
-
-    pub(super) fn retain(&self, in_service: &BTreeSet<Arc<str>>) {
-        locked(&self.0).retain(|name, _| in_service.contains(name));
-    }
-}
+pub(super) type Names = Mutex<BTreeMap<Arc<str>, Vec<IpAddr>>>;
 
 pub(super) struct Addresses {
     pub(super) chooser: Arc<dyn Chooser>,
@@ -50,7 +39,7 @@ struct Host {
     /// Whether the name still resolves to this address. If not, the entry is reused once its last request has ended.
     is_listed: bool,
     open: u32,
-    /// The sequence number of the last choice of this address, for round robin.
+    /// A counter that orders the addresses by when they were last chosen, for round robin.
     turn: u64,
 }
 
@@ -126,14 +115,14 @@ impl Addresses {
     pub(super) async fn look_up(&self, name: &Choice, limit: Duration) -> io::Result<()> {
         let resolved =
             within(limit, "the name was not resolved in time", lookup_host(authority(&name.1))).await?;
-        self.names.store(&name.1, resolved.map(|address| address.ip()).collect());
+        locked(&self.names).insert(Arc::clone(&name.1), resolved.map(|address| address.ip()).collect());
         if self.follow(name) { Ok(()) } else { Err(io::Error::other("the name has no address")) }
     }
 
-    /// Gives a host name the addresses from its last successful lookup. Returns false if there was none.
+    /// Gives a host name the addresses from its last successful lookup. Returns false if it has no addresses yet.
     pub(super) fn follow(&self, (slot, name): &Choice) -> bool {
         let pinned = |ip: &IpAddr| format!("{}@{ip}", name.trim_end_matches('/'));
-        let resolved: Vec<_> = locked(&self.names.0).get(name).into_iter().flatten().map(pinned).collect();
+        let resolved: Vec<_> = locked(&self.names).get(name).into_iter().flatten().map(pinned).collect();
         if resolved.is_empty() {
             return false;
         }

@@ -24,9 +24,9 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(200);
 /// How long a backend is avoided after it has left a request unanswered. A fixed pause is needed because such
 /// a backend still accepts connections, so connecting does not show whether it has recovered.
 const SILENT_PAUSE: Duration = Duration::from_secs(10);
-/// The number of consecutive unanswered requests after which a backend is down, and so loses its sessions.
+/// The number of consecutive unanswered requests after which a backend is down, and its sticky sessions move.
 const UNANSWERED_MAX: u32 = 3;
-/// How often a host name is resolved. The system's resolver does not report the TTL.
+/// How often a host name is resolved. The interval is fixed, because the system's resolver does not report the TTL.
 const LOOKUP_INTERVAL: Duration = Duration::from_secs(5);
 /// The retry budget: each request adds `INCOME` and each retry takes `COST`, so one request in five may be
 /// retried.
@@ -34,7 +34,7 @@ const INCOME: i64 = 1;
 const COST: i64 = 5;
 const BUDGET_MAX: i64 = 500;
 
-/// Why a backend is avoided. Several may apply at once, and each ends by itself.
+/// A reason to avoid a backend. Several reasons may apply at once, and each is cleared separately.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Doubt {
     /// The backend has left a request unanswered, though the request itself may be the cause.
@@ -47,13 +47,6 @@ enum Doubt {
 
 /// The avoided backends, with their addresses.
 type Doubts = BTreeMap<(BackendIndex, Doubt), Arc<str>>;
-
-/// Why there is no backend now.
-struct NoChoice {
-    reason: String,
-    /// Whether a backend might become available when a request or a first health check finishes.
-    is_busy: bool,
-}
 
 pub(super) struct Backends {
     addresses: Addresses,
@@ -78,6 +71,7 @@ pub(super) struct Backends {
 }
 
 /// A request's requirements for its connection to a backend.
+#[derive(Default)]
 pub(super) struct BackendDemand<'a> {
     /// The key for balancers that use one.
     pub(super) key: &'a str,
@@ -124,7 +118,7 @@ impl Backends {
         self.addresses.chooser.addresses().into_iter().filter(|(_, address)| is_name(address))
     }
 
-    /// Gives each host name its latest addresses.
+    /// Updates each host name to the addresses from its latest lookup.
     pub(super) fn follow_names(&self) {
         for name in self.names() {
             self.addresses.follow(&name);
@@ -133,13 +127,11 @@ impl Backends {
 
     /// Returns whether the backend that the proxy's cookie names is in service, and not down.
     pub(super) fn keeps_session(&self, id: u64) -> bool {
-        self.addresses
-            .all()
-            .iter()
-            .any(|(slot, address)| session_id(address) == id && !self.has(*slot, Doubt::Down))
+        let all = self.addresses.all();
+        all.iter().any(|(slot, address)| session_id(address) == id && !self.has(*slot, Doubt::Down))
     }
 
-    /// Chooses a backend for a request, and connects to it or takes an idle connection. While the request waits for a
+    /// Chooses a backend for a request, and connects to it or reuses an idle connection. While the request waits for a
     /// backend, `has_left` is polled to detect that the client has disconnected.
     pub(super) async fn connect(
         self: &Arc<Self>,
@@ -157,10 +149,9 @@ impl Backends {
                 demand.failed.clear(); // these are slots of another balancer
             }
             let choice = match this.choose(demand) {
-                Ok(choice) => Ok(choice),
+                Some(choice) => choice,
                 // The rare paths are boxed, so that they do not add to the memory of each connection.
-                Err(NoChoice { is_busy: true, .. }) => Box::pin(this.queue(demand, &mut has_left)).await,
-                Err(NoChoice { reason, .. }) => Err(Failure::new(503, reason)),
+                None => Box::pin(this.queue(demand, &mut has_left)).await,
             };
             if choice.is_err() && this.successor.get().is_some() {
                 continue;
@@ -292,7 +283,7 @@ impl Backends {
         }
         let name = (slot / 2, Arc::clone(&backend.address));
         if self.addresses.follow(&name) {
-            *locked(&self.lookup_due) = Instant::now(); // the addresses may be some seconds old
+            *locked(&self.lookup_due) = Instant::now(); // look up again soon: these addresses may be stale
             return Ok(());
         }
         self.addresses.look_up(&name, self.dialer.settings.connect_timeout).await
@@ -302,7 +293,7 @@ impl Backends {
     /// new backend is on probation, and gets no requests, until it has passed that check.
     fn backend(self: &Arc<Self>, slot: BackendIndex, address: Arc<str>) -> (Arc<Backend>, bool) {
         let backend = match cell(&mut locked(&self.table), slot) {
-            // The slot of a removed backend may have gone to another one.
+            // Compare the address too, because the slot of a removed backend may have been reused.
             Some(backend) if Arc::ptr_eq(&backend.address, &address) => return (Arc::clone(backend), false),
             entry => Arc::clone(entry.insert(Arc::new(Backend::new(address)))),
         };
@@ -313,8 +304,9 @@ impl Backends {
         (backend, is_on_probation)
     }
 
-    /// Chooses a backend that has not failed this request, and has room for it.
-    fn choose(&self, demand: &BackendDemand<'_>) -> Result<Choice, NoChoice> {
+    /// Chooses a backend that has not failed this request, and has room for it. Returns `None` if the request should
+    /// wait, because a backend may become available when another request or a first health check finishes.
+    fn choose(&self, demand: &BackendDemand<'_>) -> Option<Result<Choice, Failure>> {
         let (BackendDemand { key, failed, .. }, limit) = (demand, self.dialer.settings.requests_max);
         let mut avoided = failed.clone();
         if let Some(limit) = limit {
@@ -334,10 +326,9 @@ impl Backends {
         if let (Ok((slot, _)), Some(_)) = (&choice, limit) {
             *cell(&mut locked(&self.busy), *slot) += 1;
         }
-        choice.map_err(|reason| {
-            let awaits_check = self.with(Doubt::New).iter().any(|slot| !self.has(*slot, Doubt::Down));
-            NoChoice { reason, is_busy: awaits_check || !full.is_empty() }
-        })
+        let awaits_check = || self.with(Doubt::New).iter().any(|slot| !self.has(*slot, Doubt::Down));
+        let must_wait = choice.is_err() && (!full.is_empty() || awaits_check());
+        (!must_wait).then(|| choice.map_err(|reason| Failure::new(503, reason)))
     }
 
     /// Chooses the backend that the proxy's cookie names. Returns an error if that backend is busy, so that the request
@@ -395,8 +386,8 @@ impl Backends {
         if choice.is_err() && self.check.is_some() && !down.is_empty() {
             choice = pick(&down, true);
         }
-        // Fall back to backends that are down, except if a backend that passes the health check has already failed this
-        // request. An error is then better than a response from a backend that says that it is not ready.
+        // Fall back to backends that are down, unless this request has already failed on a backend that passes the
+        // health check. In that case an error is better than a response from a backend that fails the check.
         let are_down = |slots: &[BackendIndex]| slots.iter().all(|slot| down.contains(slot));
         if choice.is_err() && are_down(full) && (self.check.is_none() || are_down(failed)) {
             // A backend that is down may have recovered, so trying it is better than a certain failure.
@@ -421,18 +412,16 @@ impl Backends {
         demand: &BackendDemand<'_>,
         has_left: &mut impl FnMut(&mut Context<'_>) -> bool,
     ) -> Result<Choice, Failure> {
-        // Use one deadline for all iterations, because another request may take the capacity that this request was
-        // woken for.
+        // Use one deadline for all iterations. The loop may repeat many times, because another request may use the
+        // freed capacity first.
         let until = Instant::now() + self.dialer.settings.queue_timeout;
         loop {
             let mut freed = pin!(timeout_at(until, self.freed.notified()));
             if self.successor.get().is_some() {
                 return Err(Failure::new(503, "the route was replaced"));
             }
-            match self.choose(demand) {
-                Ok(choice) => return Ok(choice),
-                Err(NoChoice { is_busy: false, reason }) => return Err(Failure::new(503, reason)),
-                Err(_) => {}
+            if let Some(choice) = self.choose(demand) {
+                return choice;
             }
             poll_fn(|context| {
                 if has_left(context) {
@@ -459,7 +448,7 @@ impl Backends {
     /// if it is down.
     fn avoid(self: &Arc<Self>, slot: BackendIndex, backend: &Arc<Backend>, error: &io::Error, doubt: Doubt) {
         let address = Arc::clone(&backend.address);
-        // The failure of a removed backend says nothing about the next one in its slot.
+        // Ignore the failure of a removed backend, because its slot may belong to another backend by now.
         let is_current =
             is_same(cell(&mut locked(&self.table), slot).as_ref().map(|known| &known.address), &address);
         if !(is_current && self.doubt(slot, &address, doubt)) {
@@ -496,7 +485,7 @@ impl Backends {
 
     fn clear(&self, slot: BackendIndex, address: &Arc<str>, doubt: Doubt) {
         self.update_doubts(|doubts| {
-            // The entry may be that of a later backend in the same slot, which has its own task.
+            // Keep an entry that belongs to a later backend in the same slot. That backend's own task clears it.
             if is_same(doubts.get(&(slot, doubt)), address) {
                 doubts.remove(&(slot, doubt));
             }
@@ -599,8 +588,8 @@ impl OpenRequest<'_> {
     /// retries. Other requests also avoid the backend for a while.
     pub(super) fn fail(&mut self, error: &io::Error, demand: &mut BackendDemand<'_>) {
         self.end(RequestOutcome::Failed);
-        // Overlapping requests count once, because one restart fails them all. A retry does not count, because the
-        // request itself is the likely cause.
+        // Concurrent requests (those of one epoch) count as one failure, because a single restart of the backend fails
+        // them all. A failed retry does not count, because the request itself is the likely cause.
         let Backend { epoch, unanswered, .. } = &*self.backend;
         let counts = demand.failed.is_empty() && epoch.load(Ordering::Relaxed) == self.epoch;
         let count = (unanswered.load(Ordering::Relaxed) + u32::from(counts)).clamp(1, UNANSWERED_MAX);
@@ -622,9 +611,8 @@ impl OpenRequest<'_> {
         // `drop` calls this, too, and the balancer must learn of each request only once.
         if std::mem::replace(&mut self.is_open, false) {
             self.backends.free(self.slot);
-            self.backends
-                .addresses
-                .done(self.slot, outcome(self.latency.unwrap_or_else(|| self.began.elapsed())));
+            let latency = self.latency.unwrap_or_else(|| self.began.elapsed());
+            self.backends.addresses.done(self.slot, outcome(latency));
         }
     }
 }

@@ -3,13 +3,14 @@
 use std::ops::Range;
 
 /// The unread part of a body.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub enum Body {
     /// A known number of bytes.
     Known(u64),
     /// Chunks, each with its length.
     Chunked(Chunks),
     /// All bytes until the sender closes the connection.
+    #[default]
     UntilClose,
 }
 
@@ -25,7 +26,7 @@ pub struct Chunks {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum ChunkState {
-    /// The length of a chunk. The flag says whether there was a digit.
+    /// The length of a chunk. The flag says whether a digit has been read yet.
     Length(bool),
     /// White space after a chunk's length.
     Padding,
@@ -57,7 +58,7 @@ impl Body {
         Self::Chunked(Chunks { state: ChunkState::Length(false), left: 0, between: 0 })
     }
 
-    /// Returns whether all bytes of the body have been taken.
+    /// Returns whether all bytes of the body have been consumed.
     pub fn is_over(&self) -> bool {
         match self {
             Self::Known(left) => *left == 0,
@@ -66,12 +67,12 @@ impl Body {
         }
     }
 
-    /// Takes the bytes at the start of `bytes` that belong to the body, and returns their number.
+    /// Consumes the leading part of `bytes` that belongs to the body, and returns its length.
     pub fn take(&mut self, bytes: &[u8]) -> Result<usize, MalformedBody> {
         self.measure(bytes).map(|(taken, _)| taken)
     }
 
-    /// Like [`Body::take`], but also returns how many of the taken bytes are data rather than chunk framing.
+    /// Like [`Body::take`], but also returns how many of the consumed bytes are data rather than chunk framing.
     fn measure(&mut self, bytes: &[u8]) -> Result<(usize, usize), MalformedBody> {
         match self {
             Self::Known(left) => {
@@ -91,7 +92,7 @@ impl Body {
     }
 
     /// Like [`Body::take`], but also moves the data of chunks to the start of `bytes`, without their framing.
-    /// Returns the number of bytes taken and the number of data bytes.
+    /// Returns the number of consumed bytes and the number of data bytes.
     pub fn decode(&mut self, bytes: &mut [u8]) -> Result<(usize, usize), MalformedBody> {
         let Self::Chunked(chunks) = self else { return self.measure(bytes) };
         let (mut at, mut length) = (0, 0);
@@ -105,9 +106,10 @@ impl Body {
 }
 
 /// How the framing of a body changes when it is forwarded.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Recoding {
     /// The bytes pass as they are.
+    #[default]
     Unchanged,
     /// A body that ends with its connection is sent in chunks, so that the receiver can tell whether it is
     /// complete.
@@ -133,7 +135,7 @@ impl Recoding {
         let kept = if self == Self::OutOfChunks { data } else { taken };
         surplus.extend_from_slice(&bytes[start + taken..]);
         bytes.truncate(start + kept);
-        // An empty chunk would end the body.
+        // Write no empty chunk, because it would end the body.
         if self == Self::IntoChunks && kept > 0 {
             bytes.splice(start..start, format!("{kept:x}\r\n").into_bytes());
             bytes.extend_from_slice(b"\r\n");

@@ -15,8 +15,8 @@ use super::stream::Stream;
 use super::tls::{self, Connector};
 use super::{HealthCheck, ProxySettings, head, locked, preface};
 
-/// The maximum idle time of a connection that is reused for a request that cannot be retried. A backend may
-/// close an idle connection at any moment, and then it is unknown whether it has seen the request.
+/// A request that cannot be retried reuses only connections that were idle for less than this. A backend may close an
+/// idle connection at any moment, and the proxy could not tell whether the backend had seen the request.
 pub(super) const FRESH: Duration = Duration::from_millis(500);
 /// How long an idle connection is kept. Most servers close theirs earlier.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(60);
@@ -30,8 +30,8 @@ pub(super) struct Dialer {
     pub(super) names: Arc<Names>,
 }
 
-/// How a connection to a backend begins.
-#[derive(Clone, Copy)]
+/// How a connection to a backend begins. The default is for HTTP.
+#[derive(Clone, Copy, Default)]
 pub(super) struct Greeting<'a> {
     /// The PROXY protocol header, which is sent before the TLS handshake.
     pub(super) preface: &'a [u8],
@@ -39,17 +39,14 @@ pub(super) struct Greeting<'a> {
     pub(super) protocols: Option<&'a [Vec<u8>]>,
 }
 
-impl Greeting<'_> {
-    pub(super) const HTTP: Self = Self { preface: &[], protocols: None };
-}
-
+#[derive(Default)]
 pub(super) struct Backend {
     pub(super) address: Arc<str>,
     /// The number of consecutive health checks that the backend has failed.
     pub(super) failed_checks: AtomicU32,
     /// The number of consecutive requests that the backend has not answered.
     pub(super) unanswered: AtomicU32,
-    /// Advances with each answer, and with each request that is added to `unanswered`.
+    /// Incremented with each answer and each increase of `unanswered`. It lets concurrent failures count only once.
     pub(super) epoch: AtomicU32,
     /// The idle connections, each with the time of its last use. The most recent one is reused first.
     idle: Mutex<Vec<(Stream, Instant)>>,
@@ -94,13 +91,7 @@ pub(super) async fn within<T>(
 
 impl Backend {
     pub(super) fn new(address: Arc<str>) -> Self {
-        Self {
-            address,
-            failed_checks: AtomicU32::new(0),
-            unanswered: AtomicU32::new(0),
-            epoch: AtomicU32::new(0),
-            idle: Mutex::default(),
-        }
+        Self { address, ..Self::default() }
     }
 
     /// Returns a connection that was used at most `age_max` ago, if there is one.
@@ -175,11 +166,9 @@ impl Backend {
         if expected.map_or(status < 400, |expected| status == expected) {
             return Ok(());
         }
-        let hint = if status == 400 {
-            format!(" for the host {host}; check_host sets another one")
-        } else {
-            String::new()
-        };
-        Err(io::Error::other(format!("{path} answers {status}{hint}")))
+        Err(io::Error::other(match status {
+            400 => format!("{path} answers 400 for the host {host}; check_host sets another one"),
+            _ => format!("{path} answers {status}"),
+        }))
     }
 }

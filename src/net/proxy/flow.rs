@@ -1,6 +1,6 @@
 //! Copies bytes from one connection to another, with an inactivity timeout.
 
-use std::future::{Future, poll_fn};
+use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -85,12 +85,12 @@ pub(super) enum FlowError {
     To,
 }
 
-/// A receiver that accepts no bytes for this long counts as stalled. If the sender then gives up, it is not
-/// at fault: its timeout may be shorter than the proxy's.
+/// A receiver that accepts no bytes for this long counts as stalled. A sender that gives up after a stall is not
+/// blamed, because its own timeout may be shorter than the proxy's.
 const STALL: Duration = Duration::from_secs(1);
 
 /// A body that is being forwarded, with the bytes that are waiting to be written.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct Flow {
     waiting: StreamBuffer,
     written: usize,
@@ -99,30 +99,20 @@ pub(super) struct Flow {
     /// The spool from which the body is read instead of the sender.
     spool: Option<Arc<Spool>>,
     outcome: Option<Result<(), FlowError>>,
-    passed: u64,
+    /// The number of bytes that have been written.
+    pub(super) passed: u64,
     /// The number of bytes of the body that were read, without the framing of chunks.
     data: u64,
     /// When the receiver stopped accepting bytes.
     blocked: Option<Instant>,
-    has_stalled: bool,
+    /// Whether the receiver has ever accepted no bytes for as long as [`STALL`].
+    pub(super) has_stalled: bool,
 }
 
 impl Flow {
     /// Returns a flow that first writes `waiting`. `body` is the part that is still to be read.
     pub(super) fn new(waiting: StreamBuffer, body: Body) -> Self {
-        let (recoding, spool) = (Recoding::Unchanged, None);
-        Self {
-            waiting,
-            written: 0,
-            body,
-            recoding,
-            spool,
-            outcome: None,
-            passed: 0,
-            data: 0,
-            blocked: None,
-            has_stalled: false,
-        }
+        Self { waiting, body, ..Self::default() }
     }
 
     /// Sets the recoding. `data` is the number of body bytes that are already in `waiting`.
@@ -131,7 +121,7 @@ impl Flow {
     }
 
     pub(super) fn spooled(self, spool: Arc<Spool>) -> Self {
-        Self { body: Body::Known(spool.length()), spool: Some(spool), ..self }
+        Self { body: Body::Known(spool.length), spool: Some(spool), ..self }
     }
 
     /// Returns whether all bytes have been written and flushed.
@@ -157,16 +147,6 @@ impl Flow {
     /// Returns whether the flow is waiting for the sender, or was waiting for the sender when the receiver failed.
     pub(super) fn is_starved(&self) -> bool {
         !self.has_received_all() && !self.is_blocked()
-    }
-
-    /// Returns whether the receiver has ever accepted no bytes for as long as [`STALL`].
-    pub(super) fn has_stalled(&self) -> bool {
-        self.has_stalled
-    }
-
-    /// Returns how many bytes have been written.
-    pub(super) fn passed(&self) -> u64 {
-        self.passed
     }
 
     /// Returns how many bytes of the body's data have been written. The count may be slightly too low if a chunk was
@@ -277,7 +257,8 @@ pub(super) async fn tunnel(
 ) -> bool {
     let (mut up, mut down) =
         (Flow::new(to_backend, Body::UntilClose), Flow::new(to_client, Body::UntilClose));
-    // Each side gets a TCP reset, unless the other side has shut down its direction cleanly.
+    // Each side gets a TCP reset at the end, unless the other side has shut down its direction cleanly. So `resets`
+    // also shows whether the direction towards that side is still open.
     (client.resets, backend.resets) = (true, true);
     let (mut none, mut backend_ended_first) = (StreamBuffer::default(), false);
     alarm.restart();
@@ -296,7 +277,7 @@ pub(super) async fn tunnel(
         }
         let polled =
             if client.resets { down.poll(backend, client, &mut none, alarm, context) } else { Poll::Pending };
-        *passed = down.passed();
+        *passed = down.passed;
         if let Poll::Ready(outcome) = polled {
             backend_ended_first |= !up.is_over();
             // Check `up` too, because the kernel reports a reset only once. If a write to the backend got the

@@ -12,7 +12,7 @@ use std::mem::MaybeUninit;
 use std::net::Ipv6Addr;
 use std::sync::Arc;
 
-use httparse::Header;
+use httparse::{Header, ParserConfig};
 
 use super::body::{Body, Recoding};
 
@@ -49,8 +49,6 @@ pub struct RequestHead {
     pub body: Body,
     /// Whether the client wants to send more requests on this connection.
     pub keeps: bool,
-    /// Whether the response has no body, whatever its head says.
-    pub is_head: bool,
     /// Whether sending the request twice has the same effect as sending it once.
     pub is_idempotent: bool,
     /// Whether the client asks to speak another protocol, such as WebSocket.
@@ -72,13 +70,13 @@ pub struct RequestHead {
 pub struct ResponseHead {
     /// The number of bytes of empty lines before the head.
     pub start: usize,
-    /// The length of the head in bytes, with those lines.
+    /// The length of the head in bytes, including the empty lines before it.
     pub length: usize,
     /// The status.
     pub status: u16,
     /// How long the body is.
     pub body: Body,
-    /// Whether the backend takes more requests on this connection.
+    /// Whether the backend accepts more requests on this connection.
     pub keeps: bool,
     /// Whether the head may be passed on as it is to a client whose connection stays open.
     pub is_plain: bool,
@@ -122,13 +120,9 @@ impl Framing {
                     if self.options > OPTIONS_MAX {
                         return Err("Connection has more than 100 elements");
                     }
-                    if word.eq_ignore_ascii_case(b"close") {
-                        self.close = true;
-                    } else if word.eq_ignore_ascii_case(b"keep-alive") {
-                        self.keep_alive = true;
-                    } else if word.eq_ignore_ascii_case(b"upgrade") {
-                        self.upgrade = true;
-                    }
+                    self.close |= word.eq_ignore_ascii_case(b"close");
+                    self.keep_alive |= word.eq_ignore_ascii_case(b"keep-alive");
+                    self.upgrade |= word.eq_ignore_ascii_case(b"upgrade");
                 }
                 // `keep-alive` alone is the default of HTTP/1.1, so passing it on changes nothing.
                 self.plain &= value.eq_ignore_ascii_case(b"keep-alive");
@@ -156,12 +150,12 @@ impl Framing {
     }
 }
 
-/// Returns the elements of a list in a field.
+/// Returns the elements of a field's comma-separated value.
 pub(super) fn words(value: &[u8]) -> impl Iterator<Item = &[u8]> {
     value.split(|&byte| byte == b',').map(<[u8]>::trim_ascii)
 }
 
-/// Returns the values of the fields of one name in a head that was accepted.
+/// Returns the values of all fields called `name`. The head must have been parsed successfully.
 pub(super) fn values<'a>(head: &'a [u8], name: &'a str) -> impl Iterator<Item = &'a [u8]> {
     head.split(|&byte| byte == b'\n').skip(1).filter_map(|line| {
         let (start, rest) = line.split_at_checked(name.len())?;
@@ -217,8 +211,8 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
         Err(httparse::Error::TooManyHeaders) => {
             return Err(refuse(431, "the request has more than 1000 header fields"));
         }
-        // The parser takes the third word as the version, even if it is the rest of a path that contains a
-        // space.
+        // The parser also reports a bad version if the path contains a space. Answer 505 only if the third word
+        // really is a version.
         Err(httparse::Error::Version)
             if bytes.split(u8::is_ascii_whitespace).nth(2).is_some_and(|word| word.starts_with(b"HTTP/")) =>
         {
@@ -276,7 +270,6 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
         length,
         body: if framing.chunked { Body::chunked() } else { Body::Known(framing.length.unwrap_or(0)) },
         keeps: !is_old && !framing.close,
-        is_head: method == "HEAD",
         // The methods of RFC 9110, section 9.2.2.
         is_idempotent: matches!(method, "GET" | "HEAD" | "PUT" | "DELETE" | "OPTIONS" | "TRACE"),
         upgrades: framing.upgrade && framing.names_protocol && !framing.http2 && !is_old,
@@ -294,11 +287,8 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
 pub fn response(bytes: &[u8], to_head: bool) -> Result<Option<ResponseHead>, &'static str> {
     let mut fields = [const { MaybeUninit::uninit() }; FIELDS_MAX];
     let mut head = httparse::Response::new(&mut []);
-    let length = match httparse::ParserConfig::default().parse_response_with_uninit_headers(
-        &mut head,
-        bytes,
-        &mut fields,
-    ) {
+    let parser = ParserConfig::default();
+    let length = match parser.parse_response_with_uninit_headers(&mut head, bytes, &mut fields) {
         Ok(httparse::Status::Complete(length)) => length,
         Ok(httparse::Status::Partial) if bytes.len() < HEAD_MAX => return Ok(None),
         Ok(httparse::Status::Partial) => return Err("the head of the response is longer than 64 KiB"),
@@ -343,23 +333,19 @@ fn is_like(name: &str, other: &str) -> bool {
     name.len() == other.len() && begins_like(name, other)
 }
 
-/// Returns whether a field is one by which proxies describe their client.
+/// Returns whether this is a forwarding field, in which a proxy describes its client.
 fn is_from_proxy(name: &str) -> bool {
     begins_like(name, "x-forwarded-") || is_like(name, "forwarded") || is_like(name, "x-real-ip")
 }
 
-/// Returns whether a field is hop-by-hop: meant only for the next server.
-fn is_for_one_hop(name: &str, named: &[&[u8]]) -> bool {
-    const FIELDS: [&str; 5] = ["connection", "keep-alive", "proxy-connection", "te", "upgrade"];
-    FIELDS.iter().any(|field| name.eq_ignore_ascii_case(field))
-        || named.iter().any(|word| word.eq_ignore_ascii_case(name.as_bytes()))
-}
+/// The fields that are always hop-by-hop: meant only for the next server.
+const HOP_BY_HOP: [&str; 5] = ["connection", "keep-alive", "proxy-connection", "te", "upgrade"];
 
 /// The fields that describe the request itself. A client cannot have them removed by naming them in
 /// `Connection`.
 const KEPT: [&str; 4] = ["host", "content-length", "transfer-encoding", "authorization"];
 
-/// Copies the fields that are not meant for one hop alone, and that `keep` accepts.
+/// Copies the fields that `keep` accepts, except for hop-by-hop fields, which include those named in `Connection`.
 fn copy_fields(fields: &[Header<'_>], out: &mut Vec<u8>, mut keep: impl FnMut(&str, &[u8]) -> bool) {
     let named: Vec<&[u8]> = fields
         .iter()
@@ -368,8 +354,9 @@ fn copy_fields(fields: &[Header<'_>], out: &mut Vec<u8>, mut keep: impl FnMut(&s
         .filter(|word| !word.eq_ignore_ascii_case(b"close") && !word.eq_ignore_ascii_case(b"keep-alive"))
         .filter(|word| !KEPT.iter().any(|field| word.eq_ignore_ascii_case(field.as_bytes())))
         .collect();
-    for field in fields.iter().filter(|field| !is_for_one_hop(field.name, &named)) {
-        if keep(field.name, field.value) {
+    for field in fields.iter().filter(|field| !is_any(field.name, &HOP_BY_HOP)) {
+        let is_named = named.iter().any(|word| word.eq_ignore_ascii_case(field.name.as_bytes()));
+        if !is_named && keep(field.name, field.value) {
             append(out, &[field.name.as_bytes(), b": ", field.value, b"\r\n"]);
         }
     }
@@ -394,31 +381,18 @@ fn append(out: &mut Vec<u8>, parts: &[&[u8]]) {
 /// The client's identity, as reported to backends.
 #[derive(Clone, Debug)]
 pub struct Peer {
-    address: Arc<str>,
-    protocol: &'static str,
-    is_trusted: Option<bool>,
+    /// The IP address.
+    pub(super) address: Arc<str>,
+    /// Whether the client has connected to a port for TLS.
+    pub(super) is_encrypted: bool,
+    /// Whether the client is a trusted proxy; `None` if no trusted proxies are configured.
+    pub(super) is_trusted: Option<bool>,
 }
 
 impl Peer {
-    /// Describes a client by its IP address and whether its connection is encrypted. `is_trusted` says
-    /// whether it is a trusted proxy, and is `None` if no trusted proxies are configured.
-    pub fn new(address: &str, encrypted: bool, is_trusted: Option<bool>) -> Self {
-        Self { address: address.into(), protocol: if encrypted { "https" } else { "http" }, is_trusted }
-    }
-
-    /// Returns the IP address.
-    pub fn address(&self) -> &Arc<str> {
-        &self.address
-    }
-
-    /// Returns whether the client has connected to a port for TLS.
-    pub fn is_encrypted(&self) -> bool {
-        self.protocol == "https"
-    }
-
-    /// Returns whether the client is a trusted proxy.
-    pub fn is_trusted(&self) -> bool {
-        self.is_trusted == Some(true)
+    /// Describes a client.
+    pub fn new(address: &str, is_encrypted: bool, is_trusted: Option<bool>) -> Self {
+        Self { address: address.into(), is_encrypted, is_trusted }
     }
 
     /// Returns whether this client's forwarding field (see [`is_from_proxy`]) is passed on to backends.
@@ -435,7 +409,7 @@ impl Peer {
     fn end_head(&self, before: &[u8], has_protocol: bool, out: &mut Vec<u8>) {
         append(out, &[b"X-Forwarded-For: ", before, self.address.as_bytes()]);
         if !has_protocol {
-            append(out, &[b"\r\nX-Forwarded-Proto: ", self.protocol.as_bytes()]);
+            append(out, &[b"\r\nX-Forwarded-Proto: ", if self.is_encrypted { b"https" } else { b"http" }]);
         }
         out.extend_from_slice(b"\r\n\r\n");
     }
@@ -525,7 +499,7 @@ impl ResponseHead {
         }
     }
 
-    /// Inserts a field, with its line end, into the bytes that this head was read from.
+    /// Inserts `field`, which must end in CR LF, after the status line. `bytes` are the bytes that were parsed.
     pub fn insert(&mut self, field: &str, bytes: &mut Vec<u8>) {
         let line = bytes[self.start..].iter().position(|&byte| byte == b'\n').map_or(0, |end| end + 1);
         bytes.splice(self.start + line..self.start + line, field.bytes());
@@ -537,18 +511,14 @@ impl ResponseHead {
     pub fn pass_on(&self, head: &[u8], keeps: bool, recoding: Recoding, out: &mut Vec<u8>) {
         let head = &head[self.start..self.length];
         let line = head.iter().position(|&byte| byte == b'\n').map_or(0, |end| end + 1);
-        // The version is the proxy's, not the backend's. The space after the status is kept even without a
+        // Send the proxy's HTTP version, not the backend's. Keep the space after the status even if there is no
         // reason phrase.
         let (status, reason) = head[b"HTTP/1.1".len()..line].split_at(b" 200".len());
         append(out, &[b"HTTP/1.1", status, b" ", reason.trim_ascii(), b"\r\n"]);
         let mut room = [const { MaybeUninit::uninit() }; FIELDS_MAX];
         let mut parsed = httparse::Response::new(&mut []);
         // The result can be ignored, because these bytes have already been parsed successfully.
-        let _ = httparse::ParserConfig::default().parse_response_with_uninit_headers(
-            &mut parsed,
-            head,
-            &mut room,
-        );
+        let _ = ParserConfig::default().parse_response_with_uninit_headers(&mut parsed, head, &mut room);
         let fields = &*parsed.headers;
         copy_fields(fields, out, |name, _| {
             recoding != Recoding::OutOfChunks || !is_any(name, &["transfer-encoding", "trailer"])

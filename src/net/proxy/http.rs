@@ -5,7 +5,7 @@
 //! request or in reading the response.
 
 use std::future::poll_fn;
-use std::io::{self, Write};
+use std::io;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, ready};
@@ -15,12 +15,12 @@ use coterie_core::balance::RequestOutcome;
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, timeout};
 
-use super::access::{AccessRecord, Progress};
+use super::access::{AccessRecord, NO_RESPONSE};
 use super::addresses::session_id;
 use super::admission::IDLE_MIN;
 use super::backends::{BackendDemand, Backends, OpenRequest};
 use super::body::{Body, Recoding};
-use super::endpoints::{FRESH, Greeting, IDLE_MAX};
+use super::endpoints::{FRESH, IDLE_MAX};
 use super::flow::{Alarm, Flow, FlowError, fill, tunnel};
 use super::head::{self, HEAD_MAX, Peer, RequestHead, ResponseHead};
 use super::routes::cookies;
@@ -32,41 +32,25 @@ use super::{Counted, Failure, ProxyState};
 /// time. Both values are the same as in nginx.
 const LINGER: Duration = Duration::from_secs(30);
 const LINGER_PAUSE: Duration = Duration::from_secs(5);
-/// How many times a request is retried after a backend accepted it but did not answer. The request itself may be the
-/// cause, so it must not be allowed to bring down one backend after another.
+/// How many times a request is retried after a backend accepted it but did not answer. The limit is low because the
+/// request itself may be the cause, and could then bring down one backend after another.
 const RETRIES_MAX: u8 = 2;
 const RETRIES_AFTER_TIMEOUT: u8 = 1;
 /// The maximum number of bytes of a request line in the access log.
 const LOGGED_MAX: usize = 8 * 1024;
 
 struct Conversation<'a> {
+    record: AccessRecord<'a>,
     client: Stream,
     peer: Peer,
     state: &'a ProxyState,
     /// Bytes from the client that have not been forwarded yet.
     input: StreamBuffer,
     alarm: Alarm,
-    /// The address of the original client of the current request, if the peer is a trusted proxy.
-    origin: Option<String>,
+    /// Whether the current request is a `HEAD` request, even if it is malformed.
     is_head: bool,
-    /// The first line of the request, and when it came, if there is an access log.
-    line: Vec<u8>,
-    began: Instant,
-    /// Whether a request has begun that is not in the access log yet.
-    is_unlogged: bool,
-    progress: Progress,
-    /// Counts this client as a newcomer until its first request arrives.
+    /// Counts this client in [`ProxyState::newcomers`] until its first request arrives.
     newcomer: Option<Counted<'a>>,
-}
-
-impl Drop for Conversation<'_> {
-    /// Logs a request that is interrupted because the proxy is closing.
-    fn drop(&mut self) {
-        if self.is_unlogged {
-            let Progress { status, bytes, head_bytes, backend } = std::mem::take(&mut self.progress);
-            self.log(status, bytes.saturating_sub(head_bytes), backend.as_deref().unwrap_or_default());
-        }
-    }
 }
 
 /// The next step for a client's connection after a request.
@@ -113,24 +97,12 @@ enum Cut {
     Backend(&'static str),
 }
 
-/// Serves a client until it closes its connection, or must not send more.
+/// Serves a client's requests until the client closes the connection, or the connection cannot be reused.
 pub(super) async fn serve(client: Stream, peer: Peer, state: &ProxyState, newcomer: Counted<'_>) {
-    let (alarm, began) = (Alarm::new(state.settings().timeout), Instant::now());
-    let (input, line) = (StreamBuffer::default(), Vec::new());
-    let mut conversation = Conversation {
-        client,
-        peer,
-        state,
-        input,
-        alarm,
-        origin: None,
-        is_head: false,
-        line,
-        began,
-        is_unlogged: false,
-        progress: Progress::default(),
-        newcomer: Some(newcomer),
-    };
+    let record = AccessRecord::new(state.log.as_ref(), Arc::clone(&peer.address), Instant::now());
+    let (input, alarm) = (StreamBuffer::default(), Alarm::new(state.settings().timeout));
+    let mut conversation =
+        Conversation { record, client, peer, state, input, alarm, is_head: false, newcomer: Some(newcomer) };
     let mut next = Next::Request;
     while next == Next::Request {
         next = match conversation.exchange().await {
@@ -148,40 +120,32 @@ pub(super) async fn serve(client: Stream, peer: Peer, state: &ProxyState, newcom
 impl Conversation<'_> {
     /// Reads the next request, forwards it, and passes the response back.
     async fn exchange(&mut self) -> Result<Next, Failure> {
-        self.origin = None;
+        (self.record.origin, self.record.backend, self.record.bytes) = (None, None, 0);
         let request = self.next_request().await;
         self.is_head = self.input.starts_with(b"HEAD ");
         if self.state.log.is_some() {
-            self.line = self
-                .input
-                .iter()
-                .take(LOGGED_MAX)
-                .take_while(|byte| !b"\r\n".contains(byte))
-                .copied()
-                .collect();
+            let line = self.input.iter().take(LOGGED_MAX).take_while(|byte| !b"\r\n".contains(byte));
+            self.record.line = line.copied().collect();
         }
         let Some(request) = request? else { return Ok(Next::Close) };
-        if self.peer.is_encrypted() && !self.client.is_secure() {
+        if self.peer.is_encrypted && !self.client.is_secure() {
             return Err(Failure::new(400, "this port expects HTTPS, but the request is plain HTTP"));
         }
         let (state, head) = (self.state, &self.input[..request.length]);
         let _open = state.begin_request();
-        (self.newcomer, self.is_unlogged, self.progress) = (None, true, Progress::default());
+        (self.newcomer, self.record.status) = (None, Some(NO_RESPONSE));
         let route = state.route_for(Some((&request, head)));
-        // Take the last cookie of this name, because browsers send cookies with longer paths first, and the proxy's own
-        // cookie has the shortest path.
-        let pinned = route
-            .cookie
-            .as_deref()
-            .and_then(|name| u64::from_str_radix(&cookies(head, name).last()?, 16).ok());
-        if self.peer.is_trusted() {
-            self.origin = state.settings().trusted_proxies.as_ref().and_then(|proxies| proxies.client(head));
+        // Use the last cookie of this name. The proxy's own cookie has the shortest path, and browsers send cookies
+        // with shorter paths later.
+        let cookie = route.cookie.as_deref().and_then(|name| cookies(head, name).last());
+        let pinned = cookie.and_then(|cookie| u64::from_str_radix(&cookie, 16).ok());
+        if self.peer.is_trusted == Some(true) {
+            let proxies = state.settings().trusted_proxies.as_ref();
+            self.record.origin = proxies.and_then(|proxies| proxies.client(head));
         }
         let key = state.settings().stickiness.as_ref().and_then(|stickiness| stickiness.key(head));
-        let key = key
-            .as_deref()
-            .or(self.origin.as_deref())
-            .map_or_else(|| Arc::clone(self.peer.address()), Arc::from);
+        let key = key.as_deref().or(self.record.origin.as_deref());
+        let key = key.map_or_else(|| Arc::clone(&self.peer.address), Arc::from);
         let upload = if self.collects(&request) {
             Box::pin(self.collect(&request)).await?
         } else {
@@ -192,7 +156,7 @@ impl Conversation<'_> {
             && let id = session_id(attempt.open.address())
             && !pinned.is_some_and(|own| own == id || route.backends.keeps_session(own))
         {
-            let secure = if self.peer.is_encrypted() { "; Secure" } else { "" };
+            let secure = if self.peer.is_encrypted { "; Secure" } else { "" };
             let field = format!("Set-Cookie: {name}={id:016x}; Path=/; HttpOnly; SameSite=Lax{secure}\r\n");
             response.insert(&field, &mut attempt.reply);
         }
@@ -212,7 +176,7 @@ impl Conversation<'_> {
             if !self.input.is_empty() {
                 let is_first = !std::mem::replace(&mut has_begun, true);
                 if is_first && self.state.log.is_some() {
-                    self.began = Instant::now();
+                    self.record.began = Instant::now();
                 }
                 let head = head::request(&self.input)
                     .map_err(|refusal| Failure::new(refusal.status, refusal.reason))?;
@@ -234,7 +198,8 @@ impl Conversation<'_> {
             });
             let read = match read.await {
                 Some(read) => read,
-                // Join the eviction list only after `IDLE_MIN` of silence, so that busy connections avoid its cost.
+                // `idle` registers the connection for eviction. That happens only after `IDLE_MIN` of silence, so
+                // that busy connections do not pay for the registration.
                 None => Box::pin(self.idle()).await,
             };
             match read {
@@ -266,7 +231,7 @@ impl Conversation<'_> {
                 || request.is_idempotent && is_small && !request.expects)
     }
 
-    /// Takes a request from the input, with as much of its body as has arrived.
+    /// Removes a request from the input, with as much of its body as has arrived.
     fn stream(&mut self, request: &RequestHead) -> Result<Upload, Failure> {
         let (mut message, mut body) = (StreamBuffer::new(SMALL), request.body.clone());
         let end = request.length + body.take(&self.input[request.length..]).map_err(|_| malformed_body())?;
@@ -276,7 +241,7 @@ impl Conversation<'_> {
         Ok(Upload { message, body, spool: None })
     }
 
-    /// Takes a request from the input, and reads its whole body. The backend gets the request with a `Content-Length`.
+    /// Removes a request from the input, and reads its whole body. The backend gets it with a `Content-Length`.
     async fn collect(&mut self, request: &RequestHead) -> Result<Upload, Failure> {
         let limit = self.state.settings().buffer_max.unwrap_or(u64::MAX);
         let too_large = || Failure::new(413, format!("the body has more than {limit} bytes"));
@@ -291,12 +256,11 @@ impl Conversation<'_> {
         let (mut body, mut spool) = (request.body.clone(), Spool::default());
         loop {
             let (taken, data) = body.decode(&mut self.input).map_err(|_| malformed_body())?;
-            if spool.length() + data as u64 > limit {
+            if spool.length + data as u64 > limit {
                 return Err(too_large());
             }
-            spool
-                .append(&self.input[..data])
-                .map_err(|error| Failure::new(500, format!("cannot store a body: {error}")))?;
+            let stored = spool.append(&self.input[..data]);
+            stored.map_err(|error| Failure::new(500, format!("cannot store a body: {error}")))?;
             self.input.drain(..taken);
             if body.is_over() {
                 break;
@@ -309,7 +273,7 @@ impl Conversation<'_> {
             }
         }
         let mut message = StreamBuffer::new(SMALL);
-        request.pass_on(&head, &self.peer, Some(spool.length()), &mut message);
+        request.pass_on(&head, &self.peer, Some(spool.length), &mut message);
         let is_in_memory = spool.in_memory().map(|bytes| message.extend_from_slice(bytes)).is_some();
         Ok(Upload { message, body, spool: (!is_in_memory).then(|| Arc::new(spool)) })
     }
@@ -326,14 +290,17 @@ impl Conversation<'_> {
         let is_whole = upload.body.is_over();
         let repeats = is_whole && request.is_idempotent;
         let age_max = if repeats { IDLE_MAX } else { FRESH };
-        let mut demand = BackendDemand { key, pinned, greeting: Greeting::HTTP, age_max, failed: Vec::new() };
+        let mut demand = BackendDemand { key, pinned, age_max, ..BackendDemand::default() };
         let (mut last, mut retries) = (None, RETRIES_MAX);
         loop {
             let connected = backends.connect(&mut demand, |context| is_whole && self.has_left(context)).await;
-            // The last backend's failure is more informative than "no backend is left".
-            let (open, backend) =
-                connected.map_err(|failure| last.take().filter(|_| !failure.is_gone()).unwrap_or(failure))?;
-            self.progress.backend = self.state.log.as_ref().map(|_| Arc::clone(open.address()));
+            let (open, backend) = connected.map_err(|failure| {
+                // If the client has left while waiting for a retry, the log names no backend.
+                self.record.backend.take_if(|_| failure.is_gone());
+                // The last backend's failure is more informative than "no backend is left".
+                last.take().filter(|_| !failure.is_gone()).unwrap_or(failure)
+            })?;
+            self.record.backend = self.state.log.as_ref().map(|_| Arc::clone(open.address()));
             let mut up = Flow::new(StreamBuffer::copy_of(&upload.message), upload.body.clone());
             if let Some(spool) = &upload.spool {
                 up = up.spooled(Arc::clone(spool));
@@ -348,23 +315,22 @@ impl Conversation<'_> {
             let Attempt { open, up, reply, .. } = &mut attempt;
             let error = match silence {
                 Silence::Client(failure) => {
-                    // Excuse the backend only if the request was incomplete. Otherwise the time until the client left
-                    // is recorded as the backend's latency, because its answer would have taken at least that long.
+                    // If the request was incomplete, the wait does not count against the backend. Otherwise the time
+                    // until the client left counts as latency, because the answer would have taken at least that long.
                     if !up.has_received_all() {
                         open.excuse();
                     }
-                    return Err(failure.at(open.address()));
+                    return Err(failure);
                 }
                 Silence::Malformed(reason) => {
                     open.end(RequestOutcome::Failed);
-                    return Err(Failure::new(502, format!("{}: {reason}", open.address())).at(open.address()));
+                    return Err(Failure::new(502, format!("{}: {reason}", open.address())));
                 }
                 Silence::Backend(error) => error,
             };
             let is_late = error.kind() == io::ErrorKind::TimedOut;
             let failure =
                 Failure::new(if is_late { 504 } else { 502 }, format!("{}: {error}", open.address()));
-            let failure = failure.at(open.address());
             // A reused connection may have been closed by the backend while idle. That is not a failure of
             // the backend, and costs no retry budget. The next attempt uses a new connection.
             let is_stale = open.is_reused && !is_late && reply.is_empty();
@@ -426,9 +392,9 @@ impl Conversation<'_> {
     ) -> Poll<Result<ResponseHead, Silence>> {
         let Attempt { open, backend, up, reply } = attempt;
         let was_sending = !up.has_received_all();
-        let passed = up.passed();
+        let passed = up.passed;
         self.poll_upload(up, backend, context).map_err(Silence::Client)?;
-        if was_sending && (up.is_starved() || up.passed() > passed) {
+        if was_sending && (up.is_starved() || up.passed > passed) {
             open.restart_clock();
         }
         loop {
@@ -467,7 +433,8 @@ impl Conversation<'_> {
             Poll::Ready(Err(FlowError::Malformed)) => return Err(malformed_body()),
             _ if up.has_received_all() => self.has_left(context),
             Poll::Pending => false,
-            // The rest of the body is discarded, because many clients read nothing until they have sent it.
+            // The backend has stopped reading. Read and discard the rest of the body, because many clients read no
+            // response until they have sent the whole request.
             Poll::Ready(_) => match self.client.poll_fill(&mut StreamBuffer::default(), LARGE, context) {
                 Poll::Ready(Ok(1..)) => {
                     context.waker().wake_by_ref();
@@ -497,10 +464,10 @@ impl Conversation<'_> {
         reply.drain(..response.start);
         // Bytes that either end has sent after its head already belong to the new protocol.
         let early = (std::mem::take(&mut self.input), reply);
-        (self.progress.status, self.progress.head_bytes) = (101, (response.length - response.start) as u64);
-        tunnel(&mut self.client, &mut backend, early, &mut self.alarm, &mut self.progress.bytes).await;
+        (self.record.status, self.record.head_bytes) = (Some(101), (response.length - response.start) as u64);
+        tunnel(&mut self.client, &mut backend, early, &mut self.alarm, &mut self.record.bytes).await;
         open.end(RequestOutcome::Answered);
-        self.log(101, self.progress.bytes.saturating_sub(self.progress.head_bytes), open.address());
+        self.record.write();
         Next::Drop
     }
 
@@ -522,7 +489,7 @@ impl Conversation<'_> {
         let Ok(data) = recoding.apply(&mut body, &mut reply, response.length, &mut surplus) else {
             open.end(RequestOutcome::Failed);
             let reason = format!("{}: the body of the response is malformed", open.address());
-            return Err(Failure::new(502, reason).at(open.address()));
+            return Err(Failure::new(502, reason));
         };
         // If the response arrives before the whole request was forwarded, the start of the client's next request is
         // unknown, so the connection is not kept.
@@ -536,16 +503,18 @@ impl Conversation<'_> {
             passed.extend_from_slice(&reply[response.length..]);
             reply = passed;
         }
-        // For an HTTP/1.0 client, a body without a length ends at the close, so only a reset can signal truncation.
+        // An HTTP/1.0 client reads a body without a length until the connection closes, so only a TCP reset can tell
+        // it that the body was truncated.
         self.client.resets = request.is_old && !matches!(body, Body::Known(_));
         self.client.is_ending = !keeps && body.is_over();
-        // A backend may answer with an error because it has waited too long for the body.
+        // Do not blame the backend for a 5xx status while the client is still sending, because the backend may have
+        // timed out waiting for the body.
         let is_failure = response.status >= 500 && !up.is_starved();
         let mut down = Flow::new(reply, body).recoded(recoding, data);
-        self.progress.status = response.status;
+        self.record.status = Some(response.status);
         let outcome = poll_fn(|context| {
             let polled = self.poll_body((&mut up, &mut down), &mut backend, &mut surplus, context);
-            self.progress.bytes = down.data_passed();
+            self.record.bytes = down.data_passed();
             polled
         })
         .await;
@@ -553,15 +522,15 @@ impl Conversation<'_> {
             // A status of 5xx is a failure for the balancer, whose layers can then avoid the backend.
             _ if is_failure => open.end(RequestOutcome::Failed),
             Ok(()) if response.status < 500 => open.end(RequestOutcome::Answered),
-            Err(Cut::Backend(_)) if !down.has_stalled() && !up.is_starved() => {
+            Err(Cut::Backend(_)) if !down.has_stalled && !up.is_starved() => {
                 open.end(RequestOutcome::Failed);
             }
             _ => open.excuse(),
         }
-        self.log(response.status, down.data_passed(), open.address());
+        self.record.write();
         if let Err(cut) = outcome {
             if let Cut::Backend(reason) = cut {
-                tracing::warn!(target: "coterie::proxy", "the response to {} is cut: {} {reason}", self.client(), open.address());
+                tracing::warn!(target: "coterie::proxy", "the response to {} is cut: {} {reason}", self.record.client(), open.address());
             }
             return Ok(Next::Drop);
         }
@@ -605,19 +574,6 @@ impl Conversation<'_> {
         }))
     }
 
-    /// Returns the address of the client of the current request.
-    fn client(&self) -> &str {
-        self.origin.as_deref().unwrap_or(self.peer.address())
-    }
-
-    fn log(&mut self, status: u16, bytes: u64, backend: &str) {
-        self.is_unlogged = false;
-        if let Some(log) = &self.state.log {
-            let (client, line, duration) = (self.client(), &self.line[..], self.began.elapsed());
-            log.write(&AccessRecord { client, line, status, bytes, backend, duration });
-        }
-    }
-
     async fn send(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         let limit = self.state.settings().timeout;
         let sending = async {
@@ -630,12 +586,13 @@ impl Conversation<'_> {
     /// Sends the proxy's own error response. The connection cannot be reused, because the start of the next
     /// request may be unknown.
     async fn refuse(&mut self, failure: Failure) -> Next {
-        let (status, backend) = (failure.status, failure.backend.as_deref().unwrap_or_default());
+        let status = failure.status;
+        self.record.status = Some(status);
         if failure.is_gone() {
-            self.log(status, 0, backend);
+            self.record.write();
             return Next::Drop;
         }
-        self.state.refused(&failure, self.client());
+        self.state.refused(&failure, self.record.client());
         // Details of backend failures go to the log, and are not shown to clients.
         let (title, reason) = match (status, failure.reason.as_str()) {
             (400, reason) => ("Bad Request", reason),
@@ -651,15 +608,14 @@ impl Conversation<'_> {
         };
         let text = format!("{status} {title}: {reason}\n");
         let body = if self.is_head { "" } else { &text };
-        self.log(status, body.len() as u64, backend);
-        let mut answer = Vec::new();
-        let _ = write!(
-            answer,
+        self.record.bytes = body.len() as u64;
+        self.record.write();
+        let answer = format!(
             "HTTP/1.1 {status} {title}\r\nContent-Type: text/plain; charset=utf-8\r\nContent-Length: {}\r\n\
              Connection: close\r\n\r\n{body}",
             text.len()
         );
-        match self.send(&answer).await {
+        match self.send(answer.as_bytes()).await {
             // Do not linger, because a client that was too slow must not keep its connection open by continuing to
             // send.
             Ok(()) if status == 408 => Next::Close,

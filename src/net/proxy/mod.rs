@@ -11,6 +11,7 @@
 //! header, whereas a proxy has to refuse such a request. Bytes are forwarded unchanged wherever possible, which costs a
 //! third less CPU time than parsing and rebuilding each message.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -90,7 +91,7 @@ pub struct Upstream {
     pub check: Option<HealthCheck>,
 }
 
-/// Backends, each with the IP addresses that its host name has now.
+/// Backends that are host names, each with the IP addresses that the name currently resolves to.
 pub type Resolved = Vec<(String, Vec<IpAddr>)>;
 
 /// Where clients connect.
@@ -107,7 +108,7 @@ pub struct Listener {
 pub struct ProxySettings {
     /// Whether to forward raw bytes instead of HTTP requests.
     pub is_tcp: bool,
-    /// How long a client or a backend may be silent when the other end waits for it.
+    /// How long the proxy waits for a silent client or backend.
     pub timeout: Duration,
     /// How long a backend may take to accept a connection.
     pub connect_timeout: Duration,
@@ -130,7 +131,7 @@ pub struct ProxySettings {
     pub authorities: Vec<PathBuf>,
     /// The name expected in a backend's certificate, for backends that are configured by IP address.
     pub server_name: Option<String>,
-    /// Whether the authorities are read at the start, and not only when a backend needs them.
+    /// Whether `authorities` are loaded when the proxy starts. Otherwise they are loaded when a backend needs them.
     pub needs_authorities: bool,
     /// The protocols (ALPN) offered to TLS backends if the client offers none. Only for TCP.
     pub backend_protocols: Vec<Vec<u8>>,
@@ -160,11 +161,11 @@ pub struct HealthCheck {
 /// The statistics of a proxy.
 #[derive(Debug, Default)]
 pub struct ProxyCounters {
-    /// The number of connections of clients.
+    /// The total number of client connections so far.
     pub connections: AtomicU64,
     /// The number of open client connections.
     pub connections_open: AtomicU64,
-    /// The number of requests.
+    /// The total number of requests so far.
     pub requests: AtomicU64,
     /// The number of requests in progress.
     pub requests_open: AtomicU64,
@@ -215,8 +216,8 @@ impl Proxy {
             addresses.push(listener.local_addr()?);
             accepting.push((OwnedSocket::new(listener), is_plain));
         }
-        // The accept loops are spawned as tasks, because the runtime can switch between tasks without polling for I/O
-        // events.
+        // Run the accept loops as tasks rather than in `block_on`, because the runtime can switch between tasks
+        // without polling for I/O events.
         let start = |(listener, is_plain)| runtime.spawn(accept(listener, is_plain, Arc::clone(&state)));
         let accepting: Vec<_> = accepting.into_iter().map(start).collect();
         runtime.spawn(maintain(Arc::clone(&state)));
@@ -263,7 +264,7 @@ impl Proxy {
         self.state.newcomers.load(Ordering::Relaxed)
     }
 
-    /// Takes no more connections, and no further requests on the open ones.
+    /// Stops accepting connections, and further requests on the open connections.
     pub fn refuse_more(&self) {
         self.state.is_closing.store(true, Ordering::Relaxed);
         let _ = self.stop.send(Stage::Ending);
@@ -286,6 +287,7 @@ struct ProxyState {
     /// The routes, highest precedence first.
     routes: Mutex<Vec<Arc<Route>>>,
     admission: Admission,
+    /// The number of connected clients whose first request has not arrived yet.
     newcomers: AtomicU64,
     is_closing: AtomicBool,
     alpn_warnings: Throttle,
@@ -329,7 +331,7 @@ impl ProxyState {
 
     fn set_routes(&self, mut wanted: Vec<(ProxyRoute, Upstream)>, resolved: Resolved) {
         for (name, addresses) in resolved {
-            self.dialer.names.store(&name, addresses);
+            locked(&self.dialer.names).insert(name.into(), addresses);
         }
         wanted.sort_by_key(|(route, _)| std::cmp::Reverse(route.precedence()));
         let mut routes = locked(&self.routes);
@@ -368,7 +370,7 @@ impl ProxyState {
     }
 
     /// Counts a request that got no response from a backend, and logs why.
-    fn refused(&self, Failure { status, reason, .. }: &Failure, client: &str) {
+    fn refused(&self, Failure { status, reason }: &Failure, client: &str) {
         self.counters.refused.fetch_add(1, Ordering::Relaxed);
         // Log these statuses only at debug level, because any client can cause them and could flood the log.
         if matches!(status, ..500 | 505) {
@@ -433,8 +435,6 @@ impl Throttle {
 struct Failure {
     status: u16,
     reason: String,
-    /// The backend that had the request.
-    backend: Option<Arc<str>>,
 }
 
 impl Failure {
@@ -442,7 +442,7 @@ impl Failure {
     const GONE: u16 = 499;
 
     fn new(status: u16, reason: impl Into<String>) -> Self {
-        Self { status, reason: reason.into(), backend: None }
+        Self { status, reason: reason.into() }
     }
 
     fn gone() -> Self {
@@ -452,19 +452,15 @@ impl Failure {
     fn is_gone(&self) -> bool {
         self.status == Self::GONE
     }
-
-    fn at(self, backend: &Arc<str>) -> Self {
-        Self { backend: Some(Arc::clone(backend)), ..self }
-    }
 }
 
-/// Binds a listener. `has_twin` says whether another listener takes the IPv4 clients of this port.
+/// Binds a listener. `has_twin` says whether there is an IPv4 listener on the same port.
 fn listen(address: SocketAddr, has_twin: bool) -> io::Result<TcpListener> {
     let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
     if address.is_ipv6() && has_twin {
         socket2::SockRef::from(&socket).set_only_v6(true)?;
     }
-    // A proxy that is started again need not wait until its old connections have left TIME_WAIT.
+    // With this option, a restarted proxy need not wait until its old connections have left TIME_WAIT.
     socket.set_reuseaddr(true)?;
     // Accepted connections inherit this option. Without it, Nagle's algorithm may delay the end of a response until the
     // client has acknowledged its start.
@@ -486,7 +482,8 @@ async fn maintain(state: Arc<ProxyState>) {
         let routes = locked(&state.routes);
         routes.iter().for_each(|route| route.backends.maintain());
         let names = routes.iter().flat_map(|route| route.backends.names());
-        state.dialer.names.retain(&names.map(|(_, name)| name).collect());
+        let in_service: BTreeSet<_> = names.map(|(_, name)| name).collect();
+        locked(&state.dialer.names).retain(|name, _| in_service.contains(name));
     }
 }
 
@@ -522,7 +519,7 @@ async fn accept(listener: OwnedSocket<TcpListener>, is_plain: bool, state: Arc<P
     }
 }
 
-/// Serves a client from its first byte to its last.
+/// Serves a client's connection until it ends.
 async fn serve(
     mut stream: TcpStream,
     peer: SocketAddr,
@@ -531,8 +528,8 @@ async fn serve(
     newcomer: Counted<'_>,
 ) -> io::Result<()> {
     let (settings, identity) = (state.settings(), state.identity.as_ref().filter(|_| !is_plain));
-    // The preface is not encrypted, so it comes before the TLS handshake. The futures of optional features
-    // are boxed, so that they do not add to the memory of each connection.
+    // The PROXY protocol's preface is not encrypted, so it comes before the TLS handshake.
+    // The futures of optional features are boxed, so that they do not add to the memory of each connection.
     let mut ends = None;
     if settings.reads_preface {
         ends = Box::pin(timeout(settings.timeout, read_preface(&mut stream))).await??;
@@ -545,7 +542,7 @@ async fn serve(
         Some(identity) => Box::pin(timeout(settings.timeout, identity.accept(stream))).await??,
         None => Stream::plain(stream),
     };
-    // A listener for IPv6 sees clients of IPv4 as ::ffff:a.b.c.d.
+    // An IPv6 listener reports IPv4 clients as ::ffff:a.b.c.d, so convert such addresses back.
     let address = ends.map_or(peer, |(client, _)| client).ip().to_canonical();
     let is_trusted = settings.trusted_proxies.as_ref().map(|proxies| proxies.contains(address));
     let peer = Peer::new(&address.to_string(), identity.is_some(), is_trusted);

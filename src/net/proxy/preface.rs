@@ -1,6 +1,6 @@
 //! The PROXY protocol, versions 1 and 2, which sends the client's address ahead of all other bytes on a connection.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 
 /// The bytes with which version 2 begins.
 const SIGNATURE: &[u8; 12] = b"\r\n\r\n\0\r\nQUIT\n";
@@ -36,15 +36,10 @@ pub fn read(bytes: &[u8]) -> Result<Option<Preface>, MalformedPreface> {
         ["UNKNOWN", ..] => None,
         [family @ ("TCP4" | "TCP6"), client, server, client_port, server_port] => {
             let end = |address: &str, port: &str| {
-                let address = address
-                    .parse()
-                    .ok()
-                    .filter(|address: &IpAddr| address.is_ipv4() == (family == "TCP4"))?;
+                let ip = address.parse().ok().filter(|ip: &IpAddr| ip.is_ipv4() == (family == "TCP4"))?;
                 // A port has no sign and no leading zeros.
-                Some(SocketAddr::new(
-                    address,
-                    port.parse().ok().filter(|number: &u16| number.to_string() == port)?,
-                ))
+                let port = port.parse().ok().filter(|number: &u16| number.to_string() == port)?;
+                Some(SocketAddr::new(ip, port))
             };
             Some(end(client, client_port).zip(end(server, server_port)).ok_or(MalformedPreface)?)
         }
@@ -63,10 +58,8 @@ fn read_binary(bytes: &[u8]) -> Result<Option<Preface>, MalformedPreface> {
     let Some(data) = bytes.get(16..length) else { return Ok(None) };
     let port = |at: usize| u16::from_be_bytes([data[at], data[at + 1]]);
     // 0x11 is TCP over IPv4, 0x21 TCP over IPv6. Both addresses come first, then both ports.
-    let four =
-        |at: usize| IpAddr::from(Ipv4Addr::from(std::array::from_fn::<u8, 4, _>(|index| data[at + index])));
-    let six =
-        |at: usize| IpAddr::from(Ipv6Addr::from(std::array::from_fn::<u8, 16, _>(|index| data[at + index])));
+    let four = |at: usize| IpAddr::from(std::array::from_fn::<u8, 4, _>(|index| data[at + index]));
+    let six = |at: usize| IpAddr::from(std::array::from_fn::<u8, 16, _>(|index| data[at + index]));
     let ends = match (command & 15, family) {
         (1, 0x11) if data.len() >= 12 => Some(((four(0), port(8)).into(), (four(4), port(10)).into())),
         (1, 0x21) if data.len() >= 36 => Some(((six(0), port(32)).into(), (six(16), port(34)).into())),
@@ -88,7 +81,7 @@ pub fn write(version: u8, ends: Option<Ends>) -> Vec<u8> {
             [&SIGNATURE[..], &[0x20, 0, 0, 0]].concat()
         };
     };
-    // A preface has one family for both addresses.
+    // Both addresses must be of one family, so an IPv4 address is mapped to IPv6 if the other one is IPv6.
     let (from, to) = match (client.ip().to_canonical(), server.ip().to_canonical()) {
         (IpAddr::V6(from), IpAddr::V4(to)) => (from.into(), to.to_ipv6_mapped().into()),
         (IpAddr::V4(from), IpAddr::V6(to)) => (from.to_ipv6_mapped().into(), to.into()),
@@ -98,19 +91,13 @@ pub fn write(version: u8, ends: Option<Ends>) -> Vec<u8> {
         let family = if from.is_ipv4() { 4 } else { 6 };
         return format!("PROXY TCP{family} {from} {to} {} {}\r\n", client.port(), server.port()).into_bytes();
     }
-    let mut out = SIGNATURE.to_vec();
     let (family, length) = if from.is_ipv4() { (0x11, 12) } else { (0x21, 36) };
-    out.extend_from_slice(&[0x21, family, 0, length]);
-    for address in [from, to] {
-        match address {
-            IpAddr::V4(address) => out.extend_from_slice(&address.octets()),
-            IpAddr::V6(address) => out.extend_from_slice(&address.octets()),
-        }
-    }
-    for port in [client.port(), server.port()] {
-        out.extend_from_slice(&port.to_be_bytes());
-    }
-    out
+    let [from, to] = [from, to].map(|address| match address {
+        IpAddr::V4(address) => address.octets().to_vec(),
+        IpAddr::V6(address) => address.octets().to_vec(),
+    });
+    let ports = [client.port(), server.port()].map(u16::to_be_bytes);
+    [&SIGNATURE[..], &[0x21, family, 0, length], &from, &to, ports.as_flattened()].concat()
 }
 
 #[cfg(test)]

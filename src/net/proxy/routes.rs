@@ -5,10 +5,10 @@ use std::net::{IpAddr, SocketAddr};
 use super::addresses::session_id;
 use super::head::{values, words};
 
-/// A host and a path prefix whose requests go to their own backends.
+/// A host and a path prefix. The requests that match both go to this route's backends.
 #[derive(Clone, Debug)]
 pub struct ProxyRoute {
-    /// The host, without a port; `*.example.com` for all below that domain; empty for any host.
+    /// The host, without a port; `*.example.com` for all its subdomains; empty for any host.
     pub host: String,
     /// Whole segments at the start of the path; empty for any path.
     pub prefix: String,

@@ -13,14 +13,10 @@ use crate::descriptors::OwnedSocket;
 pub(super) struct Spool {
     memory: Vec<u8>,
     file: Option<OwnedSocket<File>>,
-    length: u64,
+    pub(super) length: u64,
 }
 
 impl Spool {
-    pub(super) fn length(&self) -> u64 {
-        self.length
-    }
-
     /// Returns all bytes, unless they are in a file.
     pub(super) fn in_memory(&self) -> Option<&[u8]> {
         self.file.is_none().then_some(&self.memory)

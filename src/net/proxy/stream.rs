@@ -1,7 +1,6 @@
 //! Connections to clients and backends, and the buffers into which they are read.
 
 use std::cell::RefCell;
-use std::future::Future;
 use std::io;
 use std::ops::{Deref, DerefMut};
 use std::pin::{Pin, pin};
@@ -98,7 +97,7 @@ impl Stream {
         matches!(self.socket, Socket::Secure { .. })
     }
 
-    /// Returns the protocol that the handshake of TLS has agreed on (ALPN).
+    /// Returns the protocol that was negotiated in the TLS handshake (ALPN).
     pub(super) fn protocol(&self) -> Option<&[u8]> {
         let Socket::Secure { stream, .. } = &self.socket else { return None };
         stream.get_ref().1.alpn_protocol()
@@ -191,7 +190,7 @@ impl StreamBuffer {
 impl Drop for StreamBuffer {
     fn drop(&mut self) {
         let room = self.0.capacity();
-        // A large buffer doubles its capacity if chunk framing is added to it when it is full.
+        // `2 * LARGE` is reused too, because a full buffer doubles its capacity when chunk framing is added.
         if room == SMALL || room == LARGE || room == 2 * LARGE {
             self.0.clear();
             // This fails only while the thread ends.

@@ -3,13 +3,12 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use coterie_core::balance::RequestOutcome;
 use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout};
 
-use super::access::{AccessRecord, Progress};
+use super::access::{AccessRecord, NO_RESPONSE};
 use super::backends::BackendDemand;
 use super::endpoints::Greeting;
 use super::flow::{Alarm, tunnel};
@@ -27,8 +26,8 @@ pub(super) async fn serve(
     newcomer: Counted<'_>,
 ) -> io::Result<()> {
     let (settings, began) = (state.settings(), Instant::now());
-    let client = ends.0.ip().to_canonical().to_string();
-    // The handshake pauses after the client's offer of protocols, so that the backend can choose among them.
+    let client: Arc<str> = ends.0.ip().to_canonical().to_string().into();
+    // The TLS handshake pauses after the client has offered its protocols (ALPN), so that the backend can choose one.
     let opening = match identity {
         Some(identity) => Opening::Secure(timeout(settings.timeout, identity.hello(stream)).await??),
         None => Opening::Plain(Stream::plain(stream)),
@@ -39,25 +38,25 @@ pub(super) async fn serve(
     };
     let _open = state.begin_request();
     drop(newcomer);
-    let mut line = LogLine { state, client: &client, began, progress: Progress::default() };
+    let mut record = AccessRecord::new(state.log.as_ref(), Arc::clone(&client), began);
+    (record.line, record.status) = (b"TCP".to_vec(), Some(NO_RESPONSE));
     let preface =
         settings.writes_preface.map(|version| preface::write(version, Some(ends))).unwrap_or_default();
     let protocols = if offered.is_empty() { &settings.backend_protocols } else { &offered };
     let greeting = Greeting { preface: &preface, protocols: Some(protocols) };
-    let mut demand =
-        BackendDemand { key: &client, pinned: None, greeting, age_max: Duration::ZERO, failed: Vec::new() };
+    let mut demand = BackendDemand { key: &client, greeting, ..BackendDemand::default() };
     let route = state.route_for(None);
     let (mut open, mut backend) = match route.backends.connect(&mut demand, |_| false).await {
         Ok(connected) => connected,
         Err(failure) => {
             state.refused(&failure, &client);
-            line.progress.status = failure.status;
+            record.status = Some(failure.status);
             return Ok(());
         }
     };
     open.answered();
     // This status is logged if the client does not finish its handshake.
-    (line.progress.status, line.progress.backend) = (Failure::GONE, Some(Arc::clone(open.address())));
+    (record.status, record.backend) = (Some(Failure::GONE), Some(Arc::clone(open.address())));
     let mut stream = match opening {
         Opening::Plain(stream) => stream,
         Opening::Secure(hello) => {
@@ -67,10 +66,9 @@ pub(super) async fn serve(
     };
     let nothing = (StreamBuffer::default(), StreamBuffer::default());
     let mut alarm = Alarm::new(settings.timeout);
-    line.progress.status = 200;
-    let backend_ended_first =
-        tunnel(&mut stream, &mut backend, nothing, &mut alarm, &mut line.progress.bytes).await;
-    if line.progress.bytes == 0
+    record.status = Some(200);
+    let backend_ended_first = tunnel(&mut stream, &mut backend, nothing, &mut alarm, &mut record.bytes).await;
+    if record.bytes == 0
         && backend_ended_first
         && backend.is_secure()
         && protocols.is_empty()
@@ -84,29 +82,6 @@ pub(super) async fn serve(
     }
     open.end(RequestOutcome::Answered);
     Ok(())
-}
-
-/// Writes a connection's log line when dropped, so that connections cut off by a closing proxy are logged too.
-struct LogLine<'a> {
-    state: &'a ProxyState,
-    client: &'a str,
-    began: Instant,
-    progress: Progress,
-}
-
-impl Drop for LogLine<'_> {
-    fn drop(&mut self) {
-        if let Some(log) = &self.state.log {
-            log.write(&AccessRecord {
-                client: self.client,
-                line: b"TCP",
-                status: self.progress.status,
-                bytes: self.progress.bytes,
-                backend: self.progress.backend.as_deref().unwrap_or_default(),
-                duration: self.began.elapsed(),
-            });
-        }
-    }
 }
 
 enum Opening {

@@ -65,20 +65,14 @@ impl CertificateFiles {
     fn explain(&self, error: &rustls::Error) -> io::Error {
         let text = error.to_string();
         if text.contains("UnsupportedCertVersion") {
-            wrong(
-                &self.certificate,
-                "it is a certificate of version 1; issue one of version 3, with a subjectAltName",
-            )
+            let problem = "it is a certificate of version 1; issue one of version 3, with a subjectAltName";
+            wrong(&self.certificate, problem)
         } else if text.contains("private key") {
-            wrong(
-                &self.key,
-                "the key must be RSA with 2048 to 4096 bits, ECDSA with P-256 or P-384 (not P-521), or Ed25519",
-            )
+            let kinds = "RSA with 2048 to 4096 bits, ECDSA with P-256 or P-384 (not P-521), or Ed25519";
+            wrong(&self.key, format!("the key must be {kinds}"))
         } else if text.contains("KeyMismatch") {
-            wrong(
-                &self.certificate,
-                format!("its first certificate does not belong to the key {}", self.key.display()),
-            )
+            let problem = format!("its first certificate does not belong to the key {}", self.key.display());
+            wrong(&self.certificate, problem)
         } else {
             wrong(&self.certificate, text)
         }
