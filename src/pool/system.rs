@@ -2,8 +2,8 @@
 //! a clock. All platform-specific code is here.
 //!
 //! - `linux`: anonymous memory files, futexes, process descriptors.
-//! - `posix`: shared memory whose name is removed at once, and a pipe for each sleeper. For systems that lack
-//!   the above, and with the feature `portable-pool` for Linux too, so that it is tested there.
+//! - `posix`: shared memory whose name is removed at once, and a pipe for each sleeper. Used on macOS.
+//!   The feature `portable-pool` selects it on Linux too, so that it can be tested there.
 //! - `descendants`: the programs that a worker has started.
 //! - `darwin`: the macOS calls for features that POSIX lacks: kqueue, and memory that children do not
 //!   inherit.
@@ -49,8 +49,7 @@ pub const IS_PORTABLE: bool = cfg!(any(feature = "portable-pool", target_os = "m
 
 pub use descendants::kill_descendants;
 pub use native::{
-    Process, SleepBell, Sleepers, ended, memory, read_word, release, wait_here, wake_here, wake_nobody_here,
-    wake_one,
+    Sleepers, ended, memory, read_word, release, wait_here, wake_here, wake_nobody_here, wake_one,
 };
 
 /// The size of a huge page in bytes.
@@ -101,8 +100,8 @@ pub struct Mapping {
     owner: Option<i32>,
 }
 
-// SAFETY: the memory lives as long as the value, in whichever thread; the channels define which side writes
-// which words.
+// SAFETY: the memory stays mapped as long as this value lives, whichever thread holds it. The channels define
+// which side writes which words.
 unsafe impl Send for Mapping {}
 // SAFETY: as above.
 unsafe impl Sync for Mapping {}
@@ -115,15 +114,12 @@ impl Mapping {
     pub fn shared(length: usize, buffers: usize) -> io::Result<Self> {
         let file = native::memory_file()?;
         rustix::fs::ftruncate(&file, length as u64)?;
-        Self::of(file, length, buffers)
+        Self::of(Some(file), length, buffers)
     }
 
     /// Returns new, zeroed memory for threads of this process alone.
     pub fn private(length: usize) -> io::Result<Self> {
-        let base = native::map(length, None)?;
-        let mapping = Self { base, length, file: None, owner: Some(process_id()) };
-        native::leave_out_of_children(base, length)?;
-        Ok(mapping)
+        Self::of(None, length, length)
     }
 
     /// Opens the memory behind a descriptor that came from [`Mapping::shared`] in another process.
@@ -133,7 +129,7 @@ impl Mapping {
         if !(length..length + HUGE_PAGE).contains(&size) {
             return Err(io::Error::new(io::ErrorKind::InvalidInput, "this is not the pool's memory"));
         }
-        Self::of(file, length, buffers)
+        Self::of(Some(file), length, buffers)
     }
 
     /// Maps the first `length` bytes of a file, for this process and its forked children.
@@ -141,10 +137,10 @@ impl Mapping {
         Ok(Self { base: map_anywhere(length, Some(file))?, length, file: None, owner: None })
     }
 
-    fn of(file: OwnedFd, length: usize, buffers: usize) -> io::Result<Self> {
-        let base = native::map(length, Some(file.as_fd()))?;
+    fn of(file: Option<OwnedFd>, length: usize, buffers: usize) -> io::Result<Self> {
+        let base = native::map(length, file.as_ref().map(AsFd::as_fd))?;
         // Create the `Mapping` before the next call, so that the memory is unmapped if the call fails.
-        let mapping = Self { base, length, file: Some(file), owner: Some(process_id()) };
+        let mapping = Self { base, length, file, owner: Some(process_id()) };
         native::leave_out_of_children(base, length)?;
         if buffers < length {
             native::expect_buffers(mapping.at(buffers), length - buffers);
@@ -160,6 +156,11 @@ impl Mapping {
             Some(file) => native::keep_for_children(memory, length, file.as_fd(), offset),
             None => Ok(()),
         }
+    }
+
+    /// Returns whether this process has the mapping. A forked child has it only if it is inheritable.
+    pub fn is_ours(&self) -> bool {
+        self.owner.is_none_or(|owner| owner == process_id())
     }
 
     /// Returns the address of the first byte.
@@ -184,11 +185,10 @@ impl Mapping {
 impl Drop for Mapping {
     fn drop(&mut self) {
         // A forked child also drops this value, but may have other memory at this address by now.
-        if self.owner.is_some_and(|owner| owner != process_id()) {
-            return;
+        if self.is_ours() {
+            // SAFETY: the range is the mapping, and no borrower outlives it.
+            let _ = unsafe { mm::munmap(self.base.as_ptr().cast(), self.length) };
         }
-        // SAFETY: the range is the mapping, and no borrower outlives it.
-        let _ = unsafe { mm::munmap(self.base.as_ptr().cast(), self.length) };
     }
 }
 
@@ -223,6 +223,84 @@ pub fn now() -> Instant {
 /// Returns the id of the running process.
 pub fn process_id() -> i32 {
     process::getpid().as_raw_pid()
+}
+
+/// A handle to a process. On Linux this is normally a descriptor (pidfd) that becomes readable when the process ends
+/// in any way. Only the process id is used on macOS, on Linux before 5.3, and if a sandbox or a limit prevents opening
+/// a descriptor.
+#[derive(Debug)]
+pub struct Process {
+    /// The process id; 0 once the process has ended. The process is not reaped until the pool has seen it exit, so the
+    /// id cannot be reused for another process.
+    id: i32,
+    file: Option<OwnedFd>,
+}
+
+impl Process {
+    /// Opens the process `id`; an error means that it has ended.
+    pub fn open(id: i32) -> io::Result<Self> {
+        #[cfg(target_os = "linux")]
+        match process::pidfd_open(pid(id)?, process::PidfdFlags::empty()) {
+            Ok(file) => return Ok(Self { id, file: Some(file) }),
+            Err(Errno::SRCH) => return Err(Errno::SRCH.into()),
+            Err(_) => {}
+        }
+        process::test_kill_process(pid(id)?)?;
+        Ok(Self { id, file: None })
+    }
+
+    /// Sends a signal to the process. Does nothing if the process has ended.
+    pub fn signal(&self, signal: Signal) {
+        #[cfg(target_os = "linux")]
+        if let Some(file) = &self.file {
+            let _ = process::pidfd_send_signal(file, signal);
+            return;
+        }
+        send_signal(self.id, signal);
+    }
+
+    /// Marks the process as ended, so that it may be reaped. No signal will reach a later process with the same id.
+    pub const fn mark_ended(&mut self) {
+        self.id = 0;
+    }
+
+    /// Returns the value to pass to [`ended`]: a descriptor, or the negated id. It is valid while `self` lives.
+    pub fn watched(&self) -> i32 {
+        self.file.as_ref().map_or(-self.id, AsRawFd::as_raw_fd)
+    }
+}
+
+/// A non-blocking eventfd or pipe that wakes a thread which waits for it to become readable, as [`ended`] does.
+#[derive(Debug)]
+pub struct SleepBell {
+    file: OwnedFd,
+    /// The write end, if `file` is the read end of a pipe. Without it, `ring` writes to `file`.
+    writer: Option<OwnedFd>,
+}
+
+impl SleepBell {
+    /// Returns a bell that is not ringing.
+    pub fn new() -> io::Result<Self> {
+        native::bell()
+    }
+
+    /// Rings the bell until [`SleepBell::reset`] is called.
+    pub fn ring(&self) {
+        // The write fails if the counter or the pipe is full, in which case the bell is already ringing.
+        let _ = rustix::io::write(self.writer.as_ref().unwrap_or(&self.file), &1_u64.to_ne_bytes());
+    }
+
+    /// Silences the bell.
+    pub fn reset(&self) {
+        let mut bytes = [0_u8; 64];
+        // The read fails with EAGAIN if the bell is not ringing.
+        while rustix::io::read(&self.file, &mut bytes) == Ok(bytes.len()) {}
+    }
+
+    /// Returns the descriptor that [`ended`] takes as `bell`.
+    pub fn descriptor(&self) -> RawFd {
+        self.file.as_raw_fd()
+    }
 }
 
 /// Converts an id to a `Pid`. Rejects ids below 1, which `kill` would interpret as process groups.

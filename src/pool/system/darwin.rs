@@ -10,9 +10,8 @@ use coterie_core::base::time::Instant;
 use rustix::buffer::spare_capacity;
 use rustix::event::kqueue::{Event, EventFilter, EventFlags, ProcessEvents, kevent, kqueue};
 use rustix::io::Errno;
-use rustix::process::{Signal, test_kill_process};
 
-use super::{checked, now, pid, poll, send_signal};
+use super::{checked, now, pid, poll};
 
 pub(super) fn leave_out_of_children(memory: NonNull<u8>, length: usize) -> io::Result<()> {
     inherit(memory, length, libc::VM_INHERIT_NONE)
@@ -41,39 +40,11 @@ pub fn release(memory: NonNull<u8>, length: usize) {
     unsafe { libc::madvise(memory.as_ptr().cast(), length, libc::MADV_FREE) };
 }
 
-/// A process, identified by its id. It is not reaped until the pool has seen it exit, so the id cannot be reused for
-/// another process.
-#[derive(Debug)]
-pub struct Process(i32);
-
-impl Process {
-    /// Opens the process `id`; an error means that there is none.
-    pub fn open(id: i32) -> io::Result<Self> {
-        test_kill_process(pid(id)?)?;
-        Ok(Self(id))
-    }
-
-    /// Sends a signal to the process. Does nothing if the process has ended.
-    pub fn signal(&self, signal: Signal) {
-        send_signal(self.0, signal);
-    }
-
-    /// Marks the process as ended: it may be reaped, and no further signal is sent.
-    pub fn mark_ended(&mut self) {
-        self.0 = 0;
-    }
-
-    /// Returns the value to pass to [`ended`] for this process.
-    pub fn watched(&self) -> i32 {
-        self.0
-    }
-}
-
 /// How long to sleep before the next attempt when the system refuses to watch a process or the bell.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// Sleeps until `bell` is readable, one of the processes ends, or `deadline` passes. Returns which processes
-/// have ended.
+/// Sleeps until `bell` is readable, one of the processes ends, or `deadline` passes. `processes` holds their
+/// negated ids. Returns which processes have ended.
 pub fn ended(bell: Option<RawFd>, processes: &[i32], deadline: Instant) -> Vec<bool> {
     let mut ended = vec![false; processes.len()];
     let soon = deadline.min(now() + RETRY_INTERVAL);
@@ -86,7 +57,7 @@ pub fn ended(bell: Option<RawFd>, processes: &[i32], deadline: Instant) -> Vec<b
         until = soon;
     }
     for (ended, &process) in ended.iter_mut().zip(processes) {
-        match pid(process).and_then(|pid| add(&queue, EventFilter::Proc { pid, flags: ProcessEvents::EXIT }))
+        match pid(-process).and_then(|pid| add(&queue, EventFilter::Proc { pid, flags: ProcessEvents::EXIT }))
         {
             Ok(()) => {}
             // The process has ended already, whether it was reaped or not.
@@ -99,7 +70,7 @@ pub fn ended(bell: Option<RawFd>, processes: &[i32], deadline: Instant) -> Vec<b
     }
     for event in events(&queue, processes.len() + 1, until) {
         if let EventFilter::Proc { pid, .. } = event.filter()
-            && let Some(index) = processes.iter().position(|&process| process == pid.as_raw_pid())
+            && let Some(index) = processes.iter().position(|&process| -process == pid.as_raw_pid())
         {
             ended[index] = true;
         }

@@ -1,8 +1,8 @@
-//! Linux: anonymous memory files, futexes, process descriptors, control groups.
+//! Linux: anonymous memory files, futexes, watching processes, control groups.
 
 use std::io;
 use std::num::NonZeroU32;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
+use std::os::fd::{BorrowedFd, OwnedFd, RawFd};
 use std::path::Path;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::AtomicU32;
@@ -14,11 +14,11 @@ use rustix::fs::{MemfdFlags, memfd_create};
 use rustix::io::Errno;
 use rustix::mm::{self, Advice, MapFlags, ProtFlags};
 use rustix::param::page_size;
-use rustix::process::{PidfdFlags, Signal, pidfd_open, pidfd_send_signal, test_kill_process};
+use rustix::process::test_kill_process;
 use rustix::thread::futex::{self, Timespec};
 
 use super::{
-    HUGE_PAGE, READ_WRITE, Sleeper, WaitResult, non_null, now, physical_memory, pid, readable, send_signal,
+    HUGE_PAGE, READ_WRITE, SleepBell, Sleeper, WaitResult, non_null, now, physical_memory, pid, readable,
 };
 
 pub(super) fn memory_file() -> io::Result<OwnedFd> {
@@ -56,7 +56,7 @@ pub(super) fn expect_buffers(memory: NonNull<u8>, length: usize) {
 }
 
 pub(super) fn leave_out_of_children(memory: NonNull<u8>, length: usize) -> io::Result<()> {
-    // SAFETY: the range is a mapping.
+    // SAFETY: the range is a whole mapping, and the advice does not change its contents.
     Ok(unsafe { mm::madvise(memory.as_ptr().cast(), length, Advice::LinuxDontFork) }?)
 }
 
@@ -94,13 +94,8 @@ pub fn release(memory: NonNull<u8>, length: usize) {
     }
 }
 
-/// Returns how many bytes of memory this process may use: the machine's, or the limit of its control groups.
+/// Returns how many bytes of memory this process may use: the machine's, or the lowest limit of its control groups.
 pub fn memory() -> u64 {
-    control_groups().into_iter().fold(physical_memory(), u64::min)
-}
-
-/// Returns all readable memory limits of this process's control groups, from its own group up to the root.
-fn control_groups() -> Vec<u64> {
     let own = std::fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let mut limits = Vec::new();
     for line in own.lines() {
@@ -121,7 +116,7 @@ fn control_groups() -> Vec<u64> {
             limits.extend(limit.ok().and_then(|limit| limit.trim().parse::<u64>().ok()));
         }
     }
-    limits
+    limits.into_iter().fold(physical_memory(), u64::min)
 }
 
 /// Wakes threads in other processes. There is no state: the kernel knows which threads sleep on a word.
@@ -204,60 +199,13 @@ fn wake(word: &AtomicU32, set: NonZeroU32, most: u32) -> bool {
     futex::wake_bitset(word, BETWEEN_PROCESSES, most, set).is_ok_and(|woken| woken > 0)
 }
 
-/// A handle to a process. This is normally a descriptor (pidfd) that becomes readable when the process ends in any way.
-/// It is the process id instead if the kernel has no such descriptors (before 5.3), or if a sandbox or a limit prevents
-/// opening one.
-#[derive(Debug)]
-pub enum Process {
-    /// The process descriptor.
-    File(OwnedFd),
-    /// The process id; 0 once the process has ended. The process is not reaped until the pool has seen it exit, so the
-    /// id cannot be reused for another process.
-    Number(i32),
-}
-
-impl Process {
-    /// Opens the process `id`; an error means that it has ended.
-    pub fn open(id: i32) -> io::Result<Self> {
-        match pidfd_open(pid(id)?, PidfdFlags::empty()) {
-            Ok(file) => Ok(Self::File(file)),
-            Err(Errno::SRCH) => Err(Errno::SRCH.into()),
-            Err(_) => Ok(test_kill_process(pid(id)?).map(|()| Self::Number(id))?),
-        }
-    }
-
-    /// Sends a signal to the process. Does nothing if the process has ended.
-    pub fn signal(&self, signal: Signal) {
-        match self {
-            Self::File(file) => _ = pidfd_send_signal(file, signal),
-            Self::Number(id) => send_signal(*id, signal),
-        }
-    }
-
-    /// Marks the process as ended: it may be reaped. A descriptor keeps referring to it, even if its id is
-    /// reused.
-    pub const fn mark_ended(&mut self) {
-        if let Self::Number(id) = self {
-            *id = 0;
-        }
-    }
-
-    /// Returns the value to pass to [`ended`]: a descriptor, or the negated id. It is valid while `self` lives.
-    pub fn watched(&self) -> i32 {
-        match self {
-            Self::File(file) => file.as_raw_fd(),
-            Self::Number(id) => -id,
-        }
-    }
-}
-
 /// How often to check whether a process without a descriptor has ended.
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 /// Sleeps until `bell` is readable, one of the processes ends, or `deadline` passes. Returns which processes
 /// have ended.
 pub fn ended(bell: Option<RawFd>, processes: &[i32], deadline: Instant) -> Vec<bool> {
-    // `poll` ignores negative descriptors.
+    // A process without a descriptor is given as its negated id, which `poll` ignores.
     let files: Vec<RawFd> = processes.iter().copied().chain(bell).collect();
     let has_numbers = processes.iter().any(|&process| process < 0);
     loop {
@@ -284,29 +232,6 @@ fn has_ended(id: i32) -> bool {
     }
 }
 
-/// An eventfd that wakes a thread which sleeps in [`ended`].
-#[derive(Debug)]
-pub struct SleepBell(OwnedFd);
-
-impl SleepBell {
-    /// Returns a bell that is not ringing.
-    pub fn new() -> io::Result<Self> {
-        Ok(Self(eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?))
-    }
-
-    /// Rings the bell until [`SleepBell::reset`] is called.
-    pub fn ring(&self) {
-        // The write fails if the counter is full, in which case the bell is already ringing.
-        let _ = rustix::io::write(&self.0, &1_u64.to_ne_bytes());
-    }
-
-    /// Silences the bell.
-    pub fn reset(&self) {
-        let _ = rustix::io::read(&self.0, &mut [0_u8; 8]); // fails with EAGAIN if the bell is not ringing
-    }
-
-    /// Returns the descriptor that [`ended`] takes as `bell`.
-    pub fn descriptor(&self) -> RawFd {
-        self.0.as_raw_fd()
-    }
+pub(super) fn bell() -> io::Result<SleepBell> {
+    Ok(SleepBell { file: eventfd(0, EventfdFlags::CLOEXEC | EventfdFlags::NONBLOCK)?, writer: None })
 }

@@ -2,11 +2,12 @@
 //! removed at once, and pipes.
 //!
 //! Each sleeper has its own pipe, and a flag in shared memory that says whether it is asleep. A waking thread changes
-//! the word, then reads the flag, then writes a byte to the pipe. The sleeper sets the flag, then reads the word, then
-//! waits for a byte. All of this is sequentially consistent, so at least one side sees what the other wrote. Only the
-//! sleeper clears its flag. So if a waking process is killed between reading the flag and writing the byte, later
-//! wakers still write a byte. A surplus byte causes one spurious wake-up.
+//! the word, then reads the flag, then writes to the pipe. The sleeper sets the flag, then reads the word, then
+//! waits for data. All of this is sequentially consistent, so at least one side sees what the other wrote. Only the
+//! sleeper clears its flag. So if a waking process is killed between reading the flag and writing, later
+//! wakers still write. A surplus write causes one spurious wake-up.
 
+use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::ptr::{self, NonNull};
@@ -14,7 +15,7 @@ use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
 use std::sync::{Condvar, Mutex, PoisonError};
 
 use coterie_core::base::time::Instant;
-pub use own::{Process, ended, release};
+pub use own::{ended, release};
 pub(super) use own::{keep_for_children, leave_out_of_children};
 use rustix::fs::{Mode, OFlags, fcntl_setfl};
 use rustix::io::{Errno, FdFlags, fcntl_setfd};
@@ -25,7 +26,7 @@ use super::darwin as own;
 #[cfg(target_os = "linux")]
 use super::linux as own;
 pub(super) use super::map_anywhere as map;
-use super::{Mapping, Sleeper, WaitResult, duplicate, now, physical_memory, poll, process_id};
+use super::{Mapping, SleepBell, Sleeper, WaitResult, duplicate, now, physical_memory, poll, process_id};
 
 pub(super) fn memory_file() -> io::Result<OwnedFd> {
     let mut number = now().as_nanos();
@@ -61,83 +62,47 @@ pub fn memory() -> u64 {
     physical_memory()
 }
 
-/// The ends of a pipe that this process uses. Neither blocks.
-#[derive(Debug, Default)]
-struct Pipe {
-    read: Option<OwnedFd>,
-    write: Option<OwnedFd>,
-}
-
-impl Pipe {
-    fn new() -> io::Result<Self> {
-        // macOS has no `pipe2`, which would set the flags at once.
-        let (read, write) = rustix::pipe::pipe()?;
-        for end in [&read, &write] {
-            fcntl_setfd(end, FdFlags::CLOEXEC)?;
-            fcntl_setfl(end, OFlags::NONBLOCK)?;
-        }
-        Ok(Self { read: Some(read), write: Some(write) })
+pub(super) fn bell() -> io::Result<SleepBell> {
+    // macOS has no `pipe2`, which would set the flags at once.
+    let (read, write) = rustix::pipe::pipe()?;
+    for end in [&read, &write] {
+        fcntl_setfd(end, FdFlags::CLOEXEC)?;
+        fcntl_setfl(end, OFlags::NONBLOCK)?;
     }
-
-    /// Writes one byte. If the pipe is full, its reader is woken anyway.
-    fn write(&self) {
-        if let Some(write) = &self.write {
-            let _ = rustix::io::write(write, &[1]);
-        }
-    }
-
-    /// Waits for a byte, and reads all bytes that are there.
-    fn read(&self, deadline: Instant) -> WaitResult {
-        let Some(read) = &self.read else { return WaitResult::TimedOut };
-        let mut entry = [libc::pollfd { fd: read.as_raw_fd(), events: libc::POLLIN, revents: 0 }];
-        let waited = poll(&mut entry, deadline);
-        if waited == WaitResult::Woken {
-            self.drain();
-        }
-        waited
-    }
-
-    fn drain(&self) {
-        let Some(read) = &self.read else { return };
-        let mut bytes = [0_u8; 64];
-        // Reading an empty pipe fails with EAGAIN.
-        while rustix::io::read(read, &mut bytes) == Ok(bytes.len()) {}
-    }
+    Ok(SleepBell { file: read, writer: Some(write) })
 }
 
 /// Wakes threads in other processes, through a pipe for each sleeper.
 #[derive(Debug)]
 pub struct Sleepers {
-    helper: Pipe,
-    dispatcher: Pipe,
-    workers: Vec<Pipe>,
+    helper: SleepBell,
+    dispatcher: SleepBell,
+    workers: BTreeMap<usize, SleepBell>,
 }
 
 impl Sleepers {
     /// Returns the sleepers for the pool's process, which has both ends of each pipe.
     pub fn new(workers: usize) -> io::Result<Self> {
-        Ok(Self {
-            helper: Pipe::new()?,
-            dispatcher: Pipe::new()?,
-            workers: (0..workers).map(|_| Pipe::new()).collect::<io::Result<_>>()?,
-        })
+        let workers = (0..workers).map(|worker| Ok((worker, bell()?)));
+        Ok(Self { helper: bell()?, dispatcher: bell()?, workers: workers.collect::<io::Result<_>>()? })
     }
 
     /// Returns the sleepers for a worker, from the descriptors that [`Sleepers::files`] returned. The worker
     /// can then wake the helper and the dispatcher, and sleep on its own pipe.
     pub fn open(files: &[RawFd], worker: usize) -> io::Result<Self> {
         let &[helper, dispatcher, read] = files else { return Err(io::ErrorKind::InvalidInput.into()) };
-        let writing = |file| Ok::<_, io::Error>(Pipe { read: None, write: Some(duplicate(file)?) });
-        // Add empty placeholders for the earlier workers, so that `pipe` finds this worker's pipe at its index.
-        let mut workers: Vec<Pipe> = (0..worker).map(|_| Pipe::default()).collect();
-        workers.push(Pipe { read: Some(duplicate(read)?), write: None });
-        Ok(Self { helper: writing(helper)?, dispatcher: writing(dispatcher)?, workers })
+        let end = |file| duplicate(file).map(|file| SleepBell { file, writer: None });
+        Ok(Self {
+            helper: end(helper)?,
+            dispatcher: end(dispatcher)?,
+            workers: [(worker, end(read)?)].into(),
+        })
     }
 
     /// Returns the descriptors that a worker inherits.
     pub fn files(&self, worker: usize) -> Vec<RawFd> {
-        let ends = [&self.helper.write, &self.dispatcher.write, &self.workers[worker].read];
-        ends.into_iter().flatten().map(AsRawFd::as_raw_fd).collect()
+        let writers = self.helper.writer.iter().chain(&self.dispatcher.writer);
+        writers.chain([&self.workers[&worker].file]).map(AsRawFd::as_raw_fd).collect()
     }
 
     /// Sleeps until `sleeper` is woken or `deadline` passes. Returns at once if `word` is not `expected`.
@@ -151,7 +116,15 @@ impl Sleepers {
     ) -> WaitResult {
         asleep.fetch_or(sleeper.bit().get(), Ordering::SeqCst);
         let waited = if word.load(Ordering::SeqCst) == expected {
-            self.pipe(sleeper).read(deadline)
+            let pipe = self.pipe(sleeper);
+            let waited = poll(
+                &mut [libc::pollfd { fd: pipe.descriptor(), events: libc::POLLIN, revents: 0 }],
+                deadline,
+            );
+            if waited == WaitResult::Woken {
+                pipe.reset();
+            }
+            waited
         } else {
             WaitResult::Woken
         };
@@ -163,16 +136,16 @@ impl Sleepers {
     pub fn wake(&self, sleeper: Sleeper, _word: &AtomicU32, asleep: &AtomicU32) -> bool {
         let sleeps = asleep.load(Ordering::SeqCst) & sleeper.bit().get() != 0;
         if sleeps {
-            self.pipe(sleeper).write();
+            self.pipe(sleeper).ring();
         }
         sleeps
     }
 
-    fn pipe(&self, sleeper: Sleeper) -> &Pipe {
+    fn pipe(&self, sleeper: Sleeper) -> &SleepBell {
         match sleeper {
             Sleeper::Helper => &self.helper,
             Sleeper::Dispatcher => &self.dispatcher,
-            Sleeper::Worker(worker) => &self.workers[worker],
+            Sleeper::Worker(worker) => &self.workers[&worker],
         }
     }
 }
@@ -236,30 +209,4 @@ pub fn wake_one(word: &AtomicU32) {
 pub fn wake_nobody_here() {
     // Leak the old value, because its lock may stay held forever.
     SLEEPING.store(ptr::null_mut(), Ordering::Release);
-}
-
-/// A pipe that wakes a thread which sleeps in [`ended`].
-#[derive(Debug)]
-pub struct SleepBell(Pipe);
-
-impl SleepBell {
-    /// Returns a bell that is not ringing.
-    pub fn new() -> io::Result<Self> {
-        Pipe::new().map(Self)
-    }
-
-    /// Rings the bell until [`SleepBell::reset`] is called.
-    pub fn ring(&self) {
-        self.0.write();
-    }
-
-    /// Silences the bell.
-    pub fn reset(&self) {
-        self.0.drain();
-    }
-
-    /// Returns the descriptor that [`ended`] takes as `bell`.
-    pub fn descriptor(&self) -> RawFd {
-        self.0.read.as_ref().map_or(-1, AsRawFd::as_raw_fd)
-    }
 }

@@ -277,10 +277,8 @@ fn the_end_of_a_process_is_seen_before_it_is_reaped_and_after() {
 #[cfg(target_os = "linux")]
 #[test]
 fn the_end_of_a_process_is_seen_where_the_kernel_has_no_descriptor_of_it() {
-    use super::linux::{Process, ended};
-
     let (bell, mut child) = (SleepBell::new().expect("a bell"), sleeping().0);
-    let mut process = Process::Number(child.id() as i32);
+    let mut process = Process { id: child.id() as i32, file: None };
     let look = |span| ended(Some(bell.descriptor()), &[process.watched()], now() + span);
     assert_eq!(look(SHORT), [false]);
     bell.ring();
