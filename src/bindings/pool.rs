@@ -1,8 +1,8 @@
 //! The pool for Python: its core object, and the loop of a worker.
 //!
 //! Code here may take the driver's lock while attached to the interpreter. The wait is always short, because the lock's
-//! holder never waits for the interpreter and touches no Python object. In a forked child the lock may stay taken
-//! forever, so the child is told that the pool is stopped before any code touches the lock.
+//! holder never waits for the interpreter and touches no Python object. In a forked child the lock may stay held
+//! forever, so a child treats the pool as stopped and never touches the lock.
 
 mod call;
 mod codec;
@@ -19,15 +19,15 @@ mod work;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 
-use codec::{Arrival, Encoded, LentBytes, Objects, PoolBuffer, Receiver, Sender};
+use codec::{Encoded, LentBytes, Objects, PoolBuffer, Receiver, Sender};
 use coterie_core::base::time::Instant;
 use coterie_macros::shielded;
-use coterie_pool::arena::THRESHOLD;
-use coterie_pool::channel::{PoolMemory, pin_arenas};
+use coterie_pool::arena::{ExtentKeeper, THRESHOLD, pin_arenas};
+use coterie_pool::channel::PoolMemory;
 use coterie_pool::driver::{Pool, PoolFailure, PoolHost, PoolNotice, PoolState, WaitEnd};
 use coterie_pool::gate;
 use coterie_pool::message::{BodyKind, Number, handles, split};
-use coterie_pool::parcel::PartMode;
+use coterie_pool::parcel::{MessagePart, Parcel, PartMode};
 use coterie_pool::scheduler::{JobId, PoolSettings};
 use coterie_pool::store::{ResultOrder, ResultRun};
 use coterie_pool::system;
@@ -67,7 +67,8 @@ pub(super) struct PoolCore {
 struct PyHost {
     object: Py<PyAny>,
     problem: Mutex<Option<PyErr>>,
-    /// A weak reference, because the garbage collector sees the objects only while `PoolCore` is their sole owner.
+    /// This reference is weak, because `PoolCore` shows the objects to the garbage collector only while it is their
+    /// sole owner.
     objects: Weak<Objects>,
 }
 
@@ -193,8 +194,8 @@ impl PoolCore {
     /// Starts any of the first `size` workers that are not running.
     fn populate(&self, py: Python<'_>, size: usize) -> PyResult<()> {
         let pool = self.ours()?;
-        // This thread detaches, because the host may be blocked at the gate by a forking thread, which needs the
-        // interpreter.
+        // Detach, because starting a worker may have to wait until another thread has forked, and that thread needs
+        // the interpreter.
         if py.detach(|| pool.populate(size)).is_err() {
             let problem = guard::attached(py, &self.host.problem, Option::take)?;
             return Err(problem.unwrap_or_else(|| StoppedError::new_err("no worker can be started")));
@@ -231,24 +232,25 @@ impl PoolCore {
     ) -> PyResult<PoolFunction> {
         let (py, pool, style) = (function.py(), self.ours()?, CallStyle::named(style)?);
         let header = DefinitionHeader { style, is_parcel: !views.is_empty(), is_fresh, fails_once };
-        let (definition, kept) = if self.threads {
+        let mut kept = Vec::new();
+        let definition = if self.threads {
             // The driver frees definitions under its lock, where no Python object may be dropped, so their
             // objects are dropped here.
             for freed in pool.freed() {
                 self.objects.take(py, codec::word(DefinitionHeader::split(&freed)?.1))?;
             }
-            (header.join(&self.objects.put(function)?.to_le_bytes()), Vec::new())
+            header.join(&self.objects.put(function)?.to_le_bytes())
         } else if views.is_empty() {
-            (header.join(function.cast::<PyBytes>()?.as_bytes()), Vec::new())
+            header.join(function.cast::<PyBytes>()?.as_bytes())
         } else {
             let views = views.into_iter().map(LentBytes::new).collect::<PyResult<Vec<_>>>()?;
-            let body = function.cast::<PyBytes>()?.as_bytes();
-            let (outline, shared) = self.sender(py)?.outline(py, BodyKind::Pickle, body, None, &views);
-            (header.join(&outline), shared)
+            let body = MessagePart::Here(function.cast::<PyBytes>()?.as_bytes());
+            let buffers = self.sender(py)?.place_buffers(&views, &mut kept);
+            header.join(&Parcel { kind: BodyKind::Pickle, body, buffers }.write())
         };
         let number = pool.define(&definition, kept);
         let number = number.ok_or_else(|| StoppedError::new_err("too many functions are in use"))?;
-        Ok(PoolFunction::new(pool, number))
+        Ok(PoolFunction { pool: Arc::downgrade(pool), number })
     }
 
     /// Opens the job that holds single calls. If `is_observed` is true, the host is notified of their results;
@@ -285,8 +287,9 @@ impl PoolCore {
     fn place<'py>(&self, py: Python<'py>, bytes: PyBuffer<u8>) -> PyResult<Option<Bound<'py, PyMemoryView>>> {
         let Some(arena) = self.ours()?.arena() else { return Ok(None) };
         let lent = LentBytes::new(bytes)?;
-        let extent = codec::place(py, arena, lent.bytes());
-        extent.map(|extent| PoolBuffer::shared(py, extent.share(), lent.bytes().len())).transpose()
+        let Some(extent) = codec::place(py, arena, lent.bytes()) else { return Ok(None) };
+        let held = ExtentKeeper::Shared(extent.share());
+        PoolBuffer { held, offset: 0, length: lent.bytes().len() }.into_view(py).map(Some)
     }
 
     /// Returns whether these bytes are in memory that `place` returned.
@@ -484,21 +487,23 @@ impl PoolCore {
         Err(StoppedError::new_err("this pool belongs to the parent process; make a new one here"))
     }
 
-    /// Calls `each` with every result and whether it is a failure, until `each` returns false.
+    /// Calls `each` with the index of every result, its value and whether it is a failure, until `each` returns
+    /// false.
     fn decode<'py>(
         &self,
         py: Python<'py>,
-        mut run: ResultRun,
-        mut each: impl FnMut(Bound<'py, PyAny>, bool) -> PyResult<bool>,
+        run: ResultRun,
+        mut each: impl FnMut(u64, Bound<'py, PyAny>, bool) -> PyResult<bool>,
     ) -> PyResult<()> {
         let _watch = Spent::on(&self.decoding);
         let host = self.host.object.bind(py);
         let mut receiver = Receiver::new(host.getattr("loads")?, Some(&self.objects));
+        receiver.extents = run.extents;
         let mut bytes = &run.bytes[..];
         for index in run.first..run.first + run.count {
             // Most results of short tasks are numbers, which need no general decoding.
             if let Some((number, rest)) = Number::split(bytes) {
-                each(codec::from_number(py, number)?, false)?;
+                each(index, codec::from_number(py, number)?, false)?;
                 bytes = rest;
                 continue;
             }
@@ -510,12 +515,12 @@ impl PoolCore {
                 BodyKind::Died => (host.call_method1("died", (index, number(0), number(1)))?, true),
                 BodyKind::TimedOut => (host.call_method1("timed_out", (index, number(0)))?, true),
                 // A result that cannot be unpickled fails its own item, and not the others of the run.
-                kind => match receiver.decode(kind, body, &mut Arrival::Worker(&mut run.extents)) {
+                kind => match receiver.decode(kind, body) {
                     Ok(value) => (value, false),
                     Err(error) => (host.call_method1("cannot_load", (index, error.value(py)))?, true),
                 },
             };
-            if !each(outcome, is_failure)? {
+            if !each(index, outcome, is_failure)? {
                 return self.objects.discard(py, &handles(rest));
             }
             bytes = rest;

@@ -9,7 +9,9 @@
 //!
 //! An extent is a head granule and the tail granules that follow it. The head's word holds the extent's owner and its
 //! generation, which counts how often that granule has become a head. The generation distinguishes an extent from later
-//! extents at the same position. A party allocates by compare-and-swap, one granule at a time, starting with the head.
+//! extents at the same position.
+//!
+//! A *party* is the pool or a worker. It allocates by compare-and-swap, one granule at a time, starting with the head.
 //! It frees the tails in reverse order, and the head last. So at any moment each tail belongs to the head before it,
 //! and the pool can clean up after an owner that dies half-way. There is no lock, list or count that could be left
 //! inconsistent.
@@ -28,12 +30,14 @@
 //! - *Pinned* extents are those that objects referred to when this process forked. The child can see these extents, so
 //!   they are never reused.
 
-use std::any::Any;
 use std::collections::BTreeMap;
-use std::process;
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering, fence};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
+
+use super::channel::PoolMemory;
+use super::locked;
+use super::system::{self, HUGE_PAGE};
 
 /// Size of a granule, the smallest extent, in bytes. It is a multiple of the page size, so that a single extent can be
 /// kept for forked children. Kernels for aarch64 and powerpc64 may use pages of 64 KiB.
@@ -42,8 +46,6 @@ pub const GRANULE: usize =
 /// Buffers of this many bytes or more travel through the arena. Copying a smaller buffer is faster than allocating an
 /// extent.
 pub const THRESHOLD: usize = 1 << 15;
-/// Extents of this many bytes or more begin at a huge-page boundary.
-const HUGE: usize = 1 << 21;
 
 /// The maximum number of granules to return to the operating system in one call.
 const TRIM_GRANULES_MAX: usize = 1 << 10;
@@ -105,12 +107,9 @@ pub struct Arena {
     view_counts: Mutex<BTreeMap<u32, ExtentViews>>,
     /// In the pool's process: the shared extents, by head.
     shared: Mutex<BTreeMap<u32, Weak<SharedExtent>>>,
-    /// Returns free memory to the operating system.
-    release: fn(NonNull<u8>, usize),
+    /// Whether the pool has ended, so that freed memory is returned to the operating system at once.
     retired: AtomicBool,
-    /// The process that opened the arena. A forked child has no index, only copies of the pinned extents.
-    process: u32,
-    _memory: Arc<dyn Any + Send + Sync>,
+    memory: Arc<PoolMemory>,
 }
 
 /// How many objects refer to an extent, and whether a fork has pinned it.
@@ -120,76 +119,60 @@ struct ExtentViews {
     pinned: bool,
 }
 
-// SAFETY: the pointers lead into memory that `_memory` keeps alive. Words and views are atomic, and only an
+// SAFETY: the pointers lead into memory that `memory` keeps alive. Words and views are atomic, and only an
 // extent's owner accesses its bytes.
 unsafe impl Send for Arena {}
 // SAFETY: as above.
 unsafe impl Sync for Arena {}
 
-/// The layout of an arena's memory: the index, which holds words and views, and the granules.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Layout {
-    /// The number of granules.
-    pub granules: usize,
-    /// The number of workers.
-    pub workers: usize,
+/// Returns the number of words in the index of an arena.
+pub(super) const fn index_words(granules: usize, workers: usize) -> usize {
+    2 + granules + workers * granules.div_ceil(64)
 }
 
-impl Layout {
-    /// Returns a layout with at most `bytes` bytes for buffers.
-    pub const fn of(bytes: usize, workers: usize) -> Self {
-        Self { granules: bytes / GRANULE, workers }
-    }
+/// The arenas of this process. Only threads that are attached to Python take this lock, so it is never held
+/// during a fork.
+static ARENAS: Mutex<Vec<Weak<Arena>>> = Mutex::new(Vec::new());
 
-    const fn view_words(self) -> usize {
-        self.granules.div_ceil(64)
-    }
-
-    /// Returns the size of the index in bytes.
-    pub const fn index_bytes(self) -> usize {
-        8 * (2 + self.granules + self.workers * self.view_words())
-    }
-
-    /// Returns the size of all granules in bytes.
-    pub const fn bytes(self) -> usize {
-        self.granules * GRANULE
+/// Prepares for a fork. The child will see the current contents of every arena buffer that an object in this
+/// process refers to.
+pub fn pin_arenas() {
+    for arena in locked(&ARENAS).iter().filter_map(Weak::upgrade).filter(|arena| arena.is_ours()) {
+        // If this fails, the child will lack these pages. The error is ignored, because the child cannot be told
+        // and may never read them.
+        arena.pin(|bytes, length| drop(arena.memory.mapping.keep_for_children(bytes, length)));
     }
 }
 
 impl Arena {
-    /// Returns an arena whose index and granules are at these addresses, as `party` sees it. `release`
-    /// returns the memory of free granules to the operating system.
-    ///
-    /// # Safety
-    /// `index` and `base` must be valid for the sizes that `layout` gives, for as long as `memory` lives. `index` must
-    /// be aligned to 8 bytes and `base` to a granule. Both regions must be zeroed when the arena is new, and shared
-    /// only among the arena's parties.
-    pub unsafe fn new(
-        index: NonNull<u8>,
-        base: NonNull<u8>,
-        layout: Layout,
-        party: ArenaParty,
-        release: fn(NonNull<u8>, usize),
-        memory: Arc<dyn Any + Send + Sync>,
-    ) -> Self {
-        assert!(index.as_ptr().addr().is_multiple_of(8) && base.as_ptr().addr().is_multiple_of(4096));
-        Self {
-            index: NonNull::slice_from_raw_parts(index.cast(), layout.index_bytes() / 8),
-            base,
-            granules: layout.granules,
-            workers: layout.workers,
+    /// Returns the arena in `memory` as `party` sees it, or `None` if it has no room for any buffer.
+    pub fn open(memory: &Arc<PoolMemory>, party: ArenaParty) -> Option<Arc<Self>> {
+        let PoolMemory { granules, workers, .. } = **memory;
+        if granules == 0 {
+            return None;
+        }
+        let start = PoolMemory::arena_start(workers);
+        let index = memory.mapping.at(start + granules * GRANULE);
+        let arena = Arc::new(Self {
+            index: NonNull::slice_from_raw_parts(index.cast(), index_words(granules, workers)),
+            base: memory.mapping.at(start),
+            granules,
+            workers,
             party,
             view_counts: Mutex::default(),
             shared: Mutex::default(),
-            release,
             retired: AtomicBool::new(false),
-            process: process::id(),
-            _memory: memory,
-        }
+            memory: Arc::clone(memory),
+        });
+        let mut all = locked(&ARENAS);
+        // Drop the entries of pools that have ended, because arenas do not remove themselves from this list.
+        all.retain(|arena| arena.strong_count() > 0);
+        all.push(Arc::downgrade(&arena));
+        Some(arena)
     }
 
     fn index(&self) -> &[AtomicU64] {
-        // SAFETY: `new` requires that the index is valid while `_memory` lives.
+        // SAFETY: the index is aligned and inside the mapping, which `memory` keeps alive.
         unsafe { self.index.as_ref() }
     }
 
@@ -208,6 +191,11 @@ impl Arena {
         &self.index()[2..2 + self.granules][granule]
     }
 
+    fn is_free(&self, granule: usize) -> bool {
+        self.word(granule).load(Ordering::Relaxed) & OWNER == FREE
+    }
+
+    /// Returns the word and the bit that say whether `worker` uses the shared extent that begins at `granule`.
     fn view(&self, worker: usize, granule: u32) -> (&AtomicU64, u64) {
         assert!(worker < self.workers && (granule as usize) < self.granules);
         let offset = worker * self.granules.div_ceil(64) + granule as usize / 64;
@@ -219,9 +207,10 @@ impl Arena {
         self.base.map_addr(|base| base.saturating_add(granule * GRANULE))
     }
 
-    /// Returns whether this process opened the arena.
+    /// Returns whether this process opened the arena. A forked child has no index, only copies of the pinned
+    /// extents.
     pub fn is_ours(&self) -> bool {
-        process::id() == self.process
+        self.memory.mapping.is_ours()
     }
 
     /// Returns the size of the arena in bytes, whether free or not.
@@ -231,8 +220,7 @@ impl Arena {
 
     /// Returns the number of bytes that are allocated.
     pub fn used(&self) -> usize {
-        let taken = |&granule: &usize| self.word(granule).load(Ordering::Relaxed) & OWNER != FREE;
-        (0..self.granules).filter(taken).count() * GRANULE
+        (0..self.granules).filter(|&granule| !self.is_free(granule)).count() * GRANULE
     }
 
     /// Allocates an extent for `length` bytes; returns `None` when there is no room.
@@ -250,34 +238,28 @@ impl Arena {
             let next = head as u64 + 1;
             let _ = self.lowest().compare_exchange(lowest, next, Ordering::Relaxed, Ordering::Relaxed);
         }
-        // Relaxed: this party has just written the word itself.
+        // A relaxed load is enough, because this party has just written the word itself.
         let generation = self.word(head).load(Ordering::Relaxed) / GENERATION;
         self.counter().fetch_add(1, Ordering::Relaxed);
-        Some(OwnedExtent { arena: Arc::clone(self), head: head as u32, generation, is_sent: false })
+        Some(OwnedExtent::new(self, head as u32, generation))
     }
 
-    /// Takes the first run of `count` free granules at or after `start`, and returns its head.
+    /// Allocates the first run of `count` free granules at or after `start`, and returns its head.
     fn find(&self, start: usize, count: usize) -> Option<usize> {
-        let step = if count * GRANULE >= HUGE { HUGE / GRANULE } else { 1 };
+        // An extent that can fill a huge page begins at a huge-page boundary.
+        let step = if count * GRANULE >= HUGE_PAGE { HUGE_PAGE / GRANULE } else { 1 };
         let mut head = start.next_multiple_of(step);
-        'search: while head + count <= self.granules {
-            // Check the range from its end, so that one taken granule lets the search skip all granules before it.
-            for granule in (head..head + count).rev() {
-                if self.word(granule).load(Ordering::Relaxed) & OWNER != FREE {
-                    head = (granule + 1).next_multiple_of(step);
-                    continue 'search;
-                }
-            }
-            // Another party may have taken one of these granules since they were checked.
-            match self.take(head, count) {
-                Ok(()) => return Some(head),
-                Err(taken) => head = (taken + 1).next_multiple_of(step),
-            }
+        while head + count <= self.granules {
+            // Check the range from its end, so that one allocated granule lets the search skip all granules before it.
+            let in_use = (head..head + count).rfind(|&granule| !self.is_free(granule));
+            // `take` fails if another party has allocated one of these granules since they were checked.
+            let Some(in_use) = in_use.or_else(|| self.take(head, count).err()) else { return Some(head) };
+            head = (in_use + 1).next_multiple_of(step);
         }
         None
     }
 
-    /// Takes all of these granules or none; the error is the granule that was not free.
+    /// Allocates `count` granules from `head` on, either all or none. The error is the granule that was not free.
     fn take(&self, head: usize, count: usize) -> Result<(), usize> {
         for granule in head..head + count {
             let word = self.word(granule);
@@ -288,7 +270,7 @@ impl Arena {
             } else {
                 seen & !OWNER | TAIL
             };
-            // Acquire: the last owner's accesses to the bytes are over.
+            // `Acquire` makes the previous owner's accesses to the bytes happen before this party's.
             let taken = seen & OWNER == FREE
                 && word.compare_exchange(seen, new, Ordering::Acquire, Ordering::Relaxed).is_ok();
             if !taken {
@@ -313,7 +295,7 @@ impl Arena {
         // Return the memory to the operating system before freeing the granules, because another party may write to
         // them as soon as they are free.
         if self.retired.load(Ordering::Acquire) {
-            (self.release)(self.at(head), count * GRANULE);
+            system::release(self.at(head), count * GRANULE);
         }
         self.free_taken(head, count);
         self.counter().fetch_add(1, Ordering::Relaxed);
@@ -323,7 +305,7 @@ impl Arena {
         // Free the head last: another party may take it at once, and must not find the old tail behind it.
         for granule in (head..head + count).rev() {
             let word = self.word(granule);
-            // Release: this party's accesses to the bytes are over.
+            // `Release` makes this party's accesses to the bytes happen before the next owner's.
             word.store(word.load(Ordering::Relaxed) & !OWNER, Ordering::Release);
         }
         self.lowest().fetch_min(head as u64, Ordering::Relaxed);
@@ -345,8 +327,7 @@ impl Arena {
         if !self.transfer(location.head, location.generation, from.word(), self.party.word()) {
             return None;
         }
-        let ArenaLocation { head, generation, .. } = *location;
-        let extent = OwnedExtent { arena: Arc::clone(self), head, generation, is_sent: false };
+        let extent = OwnedExtent::new(self, location.head, location.generation);
         self.has(location).then_some(extent)
     }
 
@@ -418,7 +399,7 @@ impl Arena {
     /// ends.
     pub fn retire(&self) {
         self.retired.store(true, Ordering::Release);
-        // Skip an arena that was never used, because a scan takes as long as shutting down a worker.
+        // Do not trim an arena that was never used: scanning it takes as long as shutting down a worker.
         if self.changes() > 0 {
             self.trim();
         }
@@ -427,14 +408,13 @@ impl Arena {
     /// Returns free memory to the operating system. The granules are reserved meanwhile, so no party writes
     /// to them.
     pub fn trim(&self) {
-        let is_free = |&granule: &usize| self.word(granule).load(Ordering::Relaxed) & OWNER == FREE;
         let mut head = 0;
         while head < self.granules {
             // Trim piece by piece, so that a concurrent allocation finds room elsewhere.
             let end = self.granules.min(head + TRIM_GRANULES_MAX);
-            let count = (head..end).take_while(is_free).count();
+            let count = (head..end).take_while(|&granule| self.is_free(granule)).count();
             if count > 0 && self.take(head, count).is_ok() {
-                (self.release)(self.at(head), count * GRANULE);
+                system::release(self.at(head), count * GRANULE);
                 self.free_taken(head, count);
             }
             head += count.max(1);
@@ -446,23 +426,15 @@ impl Arena {
         self.counter().load(Ordering::Relaxed)
     }
 
-    fn lock_view_counts(&self) -> MutexGuard<'_, BTreeMap<u32, ExtentViews>> {
-        self.view_counts.lock().unwrap_or_else(PoisonError::into_inner) // nothing panics under this lock
-    }
-
-    fn lock_shared(&self) -> MutexGuard<'_, BTreeMap<u32, Weak<SharedExtent>>> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Increments the extent's view count in this process. `release_view` decrements it.
     fn add_view(&self, head: u32) {
-        self.lock_view_counts().entry(head).or_default().count += 1;
+        locked(&self.view_counts).entry(head).or_default().count += 1;
     }
 
     /// Decrements the extent's count of views. Returns whether this view was the last, and whether the extent
     /// is pinned.
     fn release_view(&self, head: u32) -> (bool, bool) {
-        let mut counts = self.lock_view_counts();
+        let mut counts = locked(&self.view_counts);
         let Some(views) = counts.get_mut(&head) else { return (true, false) };
         views.count -= 1;
         let (is_last, pinned) = (views.count == 0, views.pinned);
@@ -474,8 +446,8 @@ impl Arena {
 
     /// Prepares for a fork. Pins every extent that an object in this process refers to, so that it is never
     /// reused, and calls `keep` with its address and length.
-    pub fn pin(&self, mut keep: impl FnMut(NonNull<u8>, usize)) {
-        let mut counts = self.lock_view_counts();
+    fn pin(&self, mut keep: impl FnMut(NonNull<u8>, usize)) {
+        let mut counts = locked(&self.view_counts);
         for (&head, views) in counts.iter_mut().filter(|(_, views)| !views.pinned) {
             views.pinned = true;
             // The extent belongs to this party, or to the pool, which may be dropping it at this moment.
@@ -492,7 +464,7 @@ impl Arena {
         if offset.checked_add(length)? > self.capacity() {
             return None;
         }
-        let shared = self.lock_shared();
+        let shared = locked(&self.shared);
         // The bytes may be a slice from the middle of an extent, so the nearest head before them is tried.
         let (&head, extent) = shared.range(..=(offset / GRANULE) as u32).next_back()?;
         let extent = extent.upgrade()?;
@@ -502,8 +474,9 @@ impl Arena {
         self.has(&location).then_some((extent, location))
     }
 
-    /// Returns a worker's view of a shared extent. The item that the worker reads keeps the extent alive.
-    pub fn view_shared(self: &Arc<Self>, location: &ArenaLocation) -> Option<ExtentView> {
+    /// Returns a worker's handle of a shared extent. The pool keeps the extent allocated while the item that refers
+    /// to it is unfinished.
+    pub fn view_shared(self: &Arc<Self>, location: &ArenaLocation) -> Option<SharedExtent> {
         let ArenaParty::Worker(worker) = self.party else { return None };
         if location.head as usize >= self.granules {
             return None;
@@ -513,7 +486,8 @@ impl Arena {
         // The bit is set before the owner is checked: either the pool sees the bit, or this worker sees an
         // orphan.
         view.fetch_or(bit, Ordering::SeqCst);
-        let view = ExtentView { arena: Arc::clone(self), head: location.head };
+        let view =
+            SharedExtent { arena: Arc::clone(self), head: location.head, generation: location.generation };
         // If the item was dropped, its shared extents may be freed already. In that case, drop the view.
         self.is_live(location).then_some(view)
     }
@@ -526,9 +500,15 @@ pub struct OwnedExtent {
     head: u32,
     generation: u64,
     is_sent: bool,
+    /// Whether an object in this process refers to the extent, so that a fork must pin it.
+    is_viewed: bool,
 }
 
 impl OwnedExtent {
+    fn new(arena: &Arc<Arena>, head: u32, generation: u64) -> Self {
+        Self { arena: Arc::clone(arena), head, generation, is_sent: false, is_viewed: false }
+    }
+
     /// Returns a reference to the first `length` bytes, for a message.
     pub fn location(&self, length: usize) -> ArenaLocation {
         ArenaLocation { head: self.head, generation: self.generation, offset: 0, length }
@@ -560,10 +540,12 @@ impl OwnedExtent {
         self.arena.count(self.head as usize) * GRANULE
     }
 
-    /// Converts the extent to a `ViewedExtent`, for an object in this process to hold.
-    pub fn into_viewed(self) -> ViewedExtent {
+    /// Records that an object in this process will refer to the extent. Call this at most once.
+    #[must_use]
+    pub fn into_viewed(mut self) -> Self {
         self.arena.add_view(self.head);
-        ViewedExtent(self)
+        self.is_viewed = true;
+        self
     }
 
     /// Makes the extent shared and read-only. Many objects may then refer to it, in the pool or in workers.
@@ -572,7 +554,7 @@ impl OwnedExtent {
         self.send();
         arena.add_view(head);
         let shared = Arc::new(SharedExtent { arena: Arc::clone(&arena), head, generation });
-        arena.lock_shared().insert(head, Arc::downgrade(&shared));
+        locked(&arena.shared).insert(head, Arc::downgrade(&shared));
         shared
     }
 }
@@ -583,26 +565,38 @@ impl Drop for OwnedExtent {
         if self.is_sent || !self.arena.is_ours() {
             return;
         }
+        if self.is_viewed {
+            self.arena.release_view(self.head);
+        }
         let own = self.arena.party.word();
-        // If a worker has taken the extent over, this party must not free it. Unlike the pool, a worker stays the owner
-        // while it frees an extent, so that the sweep finds the extent if the worker dies half-way.
+        // Unlike the pool, a worker stays the owner while it frees an extent, so that the sweep finds the extent if
+        // the worker dies half-way.
         let leaving = if self.arena.party == ArenaParty::Pool { LEAVING } else { own };
+        // The transfer fails if a worker has taken the extent over, or a fork has pinned it.
         if self.arena.transfer(self.head, self.generation, own, leaving) {
             self.arena.free(self.head as usize);
         }
     }
 }
 
-/// Keeps an argument's extent allocated.
+/// Keeps an extent allocated for a message or a Python object.
 #[derive(Debug)]
 pub enum ExtentKeeper {
-    /// The extent belongs to this argument alone.
+    /// The extent belongs to this message or object alone.
     Own(OwnedExtent),
-    /// Other arguments may use the extent as well.
+    /// Other messages and objects may use the extent as well.
     Shared(Arc<SharedExtent>),
 }
 
 impl ExtentKeeper {
+    /// Returns the address of the extent's first byte.
+    pub fn base(&self) -> NonNull<u8> {
+        match self {
+            Self::Own(extent) => extent.base(),
+            Self::Shared(extent) => extent.base(),
+        }
+    }
+
     /// Gives up the extent unless it is shared, as [`OwnedExtent::send`] does.
     pub fn send(self) {
         if let Self::Own(extent) = self {
@@ -616,27 +610,7 @@ impl ExtentKeeper {
     }
 }
 
-/// An extent owned by this party and referenced by an object in this process.
-#[derive(Debug)]
-pub struct ViewedExtent(OwnedExtent);
-
-impl ViewedExtent {
-    /// Returns the address of the first byte.
-    pub fn base(&self) -> NonNull<u8> {
-        self.0.base()
-    }
-}
-
-impl Drop for ViewedExtent {
-    fn drop(&mut self) {
-        if self.0.arena.is_ours() {
-            // This runs before the inner `OwnedExtent` is dropped. That drop frees the extent unless it was pinned.
-            self.0.arena.release_view(self.0.head);
-        }
-    }
-}
-
-/// The pool's handle of a read-only extent that workers may refer to.
+/// A handle of a read-only extent, which is freed when the pool and all workers have dropped their handles.
 #[derive(Debug)]
 pub struct SharedExtent {
     arena: Arc<Arena>,
@@ -653,44 +627,25 @@ impl SharedExtent {
 
 impl Drop for SharedExtent {
     fn drop(&mut self) {
-        if !self.arena.is_ours() {
+        let (arena, head) = (&self.arena, self.head);
+        if !arena.is_ours() {
             return;
         }
-        // Remove the entry first: once the extent is free, another may be shared at the same head.
-        self.arena.lock_shared().remove(&self.head);
-        let (_, pinned) = self.arena.release_view(self.head);
-        if !pinned && self.arena.transfer(self.head, self.generation, POOL, ORPHAN) {
-            self.arena.free_unused_orphan(self.head);
-        }
-    }
-}
-
-/// A worker's view of a shared extent, which is not freed before the view is dropped.
-#[derive(Debug)]
-pub struct ExtentView {
-    arena: Arc<Arena>,
-    head: u32,
-}
-
-impl ExtentView {
-    /// Returns the address of the extent's first byte.
-    pub fn base(&self) -> NonNull<u8> {
-        self.arena.at(self.head as usize)
-    }
-}
-
-impl Drop for ExtentView {
-    fn drop(&mut self) {
-        let ArenaParty::Worker(worker) = self.arena.party else { return };
-        if !self.arena.is_ours() {
-            return;
-        }
-        let (is_last, pinned) = self.arena.release_view(self.head);
-        // A worker has one bit for an extent, however many of its objects refer to it.
-        if is_last && !pinned {
-            let (view, bit) = self.arena.view(worker, self.head);
-            view.fetch_and(!bit, Ordering::SeqCst);
-            self.arena.free_unused_orphan(self.head);
+        if let ArenaParty::Worker(worker) = arena.party {
+            let (is_last, pinned) = arena.release_view(head);
+            // A worker has one bit for an extent, however many of its objects refer to it.
+            if is_last && !pinned {
+                let (view, bit) = arena.view(worker, head);
+                view.fetch_and(!bit, Ordering::SeqCst);
+                arena.free_unused_orphan(head);
+            }
+        } else {
+            // Remove the entry first: once the extent is free, another may be shared at the same head.
+            locked(&arena.shared).remove(&head);
+            let (_, pinned) = arena.release_view(head);
+            if !pinned && arena.transfer(head, self.generation, POOL, ORPHAN) {
+                arena.free_unused_orphan(head);
+            }
         }
     }
 }

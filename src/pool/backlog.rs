@@ -9,7 +9,7 @@ use super::scheduler::JobId;
 
 /// Offers below this many bytes do not count toward the load, so small calls are always encoded at once.
 const LARGE: usize = 1 << 15;
-/// The bounds of the limit on bytes encoded in advance. The pool's memory size is clamped to this range.
+/// The limit on bytes encoded in advance is the size of the pool's arena, clamped to this range.
 const AHEAD: Range<usize> = 1 << 20..1 << 26;
 
 /// The offers that are encoded but not yet finished, keyed by the index of their first item. An offer is a large item
@@ -19,7 +19,7 @@ pub struct EncodedLoad {
     items: BTreeMap<(JobId, u64), usize>,
     bytes: usize,
     bytes_max: usize,
-    /// This many offers are encoded however large they are, so that all workers stay busy.
+    /// At least this many offers are encoded in advance, however large they are, so that all workers stay busy.
     count_min: usize,
 }
 
@@ -47,8 +47,8 @@ impl EncodedLoad {
         }
     }
 
-    /// Returns whether workers may soon run out of work. The calling thread may be running an event loop, so
-    /// it encodes a single call itself only in that case.
+    /// Returns whether workers may soon run out of work. Only then does a submitting thread encode a single call
+    /// itself, because that thread may be running an event loop.
     pub fn is_short(&self) -> bool {
         self.items.len() < self.count_min
     }
@@ -66,7 +66,7 @@ pub struct Backlog {
     /// The number of single calls being encoded. Each gets the next index when it enters the pool.
     entering: u64,
     waiting: u64,
-    /// Whether the host was told that there is room, and has not responded yet.
+    /// Whether the host (the Python side) was told that there is room, and has not responded yet.
     is_called: bool,
 }
 

@@ -24,17 +24,16 @@
 //! - *Taking back.* Unclaimed items are the last ones in the ring, and a worker never reads past what it has
 //!   claimed. So the pool may set its tail back and overwrite them.
 
-use std::any::Any;
 use std::io;
 use std::mem;
 use std::os::fd::{AsFd, RawFd};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 
 use coterie_core::base::time::Instant;
 use crossbeam_utils::CachePadded;
 
-use super::arena::{Arena, ArenaParty, Layout};
+use super::arena::{GRANULE, index_words};
 use super::message::{BodyKind, Header, Number};
 use super::ring::{ByteRing, FragmentReader, FragmentWriter, ReaderResult, publish};
 use super::system::{self, HUGE_PAGE, Mapping, Sleeper, Sleepers, WaitResult};
@@ -108,57 +107,37 @@ struct WrittenByPool {
 /// The shared memory of a pool.
 #[derive(Debug)]
 pub struct PoolMemory {
-    mapping: Mapping,
+    pub(super) mapping: Mapping,
     sleepers: Sleepers,
-    workers: usize,
-    arena: Layout,
+    pub(super) workers: usize,
+    /// The number of granules in the arena.
+    pub(super) granules: usize,
 }
 
 impl PoolMemory {
     /// Returns memory for workers that are processes, with at most `arena` bytes for large buffers.
     pub fn shared(workers: usize, arena: usize) -> io::Result<Self> {
-        let arena = Layout::of(arena, workers);
-        let mapping = Mapping::shared(Self::bytes(workers, arena), Self::granules(workers))?;
-        let memory = Self { mapping, sleepers: Sleepers::new(workers)?, workers, arena };
+        let granules = arena / GRANULE;
+        let mapping = Mapping::shared(Self::bytes(workers, granules), Self::arena_start(workers))?;
+        let memory = Self { mapping, sleepers: Sleepers::new(workers)?, workers, granules };
         // Workers learn the arena's size from this word: they need it before they can map the memory.
-        memory.pool().arena.store(arena.bytes() as u64, Ordering::Release);
+        memory.pool().arena.store((granules * GRANULE) as u64, Ordering::Release);
         Ok(memory)
     }
 
     /// Returns memory for workers that are threads.
     pub fn private(workers: usize) -> io::Result<Self> {
-        let arena = Layout::of(0, workers);
-        let mapping = Mapping::private(Self::bytes(workers, arena))?;
-        Ok(Self { mapping, sleepers: Sleepers::new(workers)?, workers, arena })
+        let mapping = Mapping::private(Self::bytes(workers, 0))?;
+        Ok(Self { mapping, sleepers: Sleepers::new(workers)?, workers, granules: 0 })
     }
 
     /// Opens the memory in the process of `worker`, which has inherited the descriptors `files`.
     pub fn open(files: &[RawFd], workers: usize, worker: usize) -> io::Result<Self> {
         let (&file, others) = files.split_first().ok_or(io::ErrorKind::InvalidInput)?;
         let file = system::duplicate(file)?;
-        let bytes = system::read_word(file.as_fd(), mem::offset_of!(PoolWords, arena))?;
-        let arena = Layout::of(bytes as usize, workers);
-        let mapping = Mapping::open(file, Self::bytes(workers, arena), Self::granules(workers))?;
-        Ok(Self { mapping, sleepers: Sleepers::open(others, worker)?, workers, arena })
-    }
-
-    /// Returns the arena as `party` sees it, or `None` when it has no room for any buffer.
-    pub fn arena(self: &Arc<Self>, party: ArenaParty) -> Option<Arc<Arena>> {
-        if self.arena.granules == 0 {
-            return None;
-        }
-        let granules = Self::granules(self.workers);
-        let (base, index) = (self.mapping.at(granules), self.mapping.at(granules + self.arena.bytes()));
-        let memory: Arc<dyn Any + Send + Sync> = Arc::clone(self) as _;
-        // SAFETY: the index and the granules are inside the mapping, which the arena keeps alive, and only
-        // the arena's parties access them.
-        let arena = unsafe { Arena::new(index, base, self.arena, party, system::release, memory) };
-        let arena = Arc::new(arena);
-        let mut all = arenas();
-        // Drop the entries of pools that have ended, because arenas do not remove themselves from this list.
-        all.retain(|(_, arena)| arena.strong_count() > 0);
-        all.push((Arc::downgrade(self), Arc::downgrade(&arena)));
-        Some(arena)
+        let granules = system::read_word(file.as_fd(), mem::offset_of!(PoolWords, arena))? as usize / GRANULE;
+        let mapping = Mapping::open(file, Self::bytes(workers, granules), Self::arena_start(workers))?;
+        Ok(Self { mapping, sleepers: Sleepers::open(others, worker)?, workers, granules })
     }
 
     /// The descriptors that a worker inherits; none when workers are threads.
@@ -198,11 +177,6 @@ impl PoolMemory {
         unsafe { self.mapping.base().cast().as_ref() }
     }
 
-    /// Returns whether a SIGINT that has arrived is meant for the item that the worker runs.
-    pub fn is_interrupted(&self, worker: usize) -> bool {
-        self.interrupted_claim(worker).is_some()
-    }
-
     /// Returns the worker's claim count if a SIGINT is meant for the item that it claimed last.
     pub fn interrupted_claim(&self, worker: usize) -> Option<u32> {
         let words = self.words(worker);
@@ -221,7 +195,7 @@ impl PoolMemory {
 
     #[inline]
     fn words(&self, worker: usize) -> &WorkerWords {
-        // SAFETY: as above. `offset` checks that the worker's page is inside the mapping.
+        // SAFETY: the words are atomics for which zero is valid, and `offset` checks that they are inside the mapping.
         unsafe { self.mapping.base().add(self.offset(worker)).cast().as_ref() }
     }
 
@@ -239,37 +213,16 @@ impl PoolMemory {
     }
 
     /// Returns the offset of the arena's granules, which begin at a huge-page boundary.
-    const fn granules(workers: usize) -> usize {
+    pub(super) const fn arena_start(workers: usize) -> usize {
         (PAGE + workers * STRIDE).next_multiple_of(HUGE_PAGE)
     }
 
-    const fn bytes(workers: usize, arena: Layout) -> usize {
-        if arena.granules == 0 {
+    /// Returns the size of the memory. The arena's index follows its granules.
+    const fn bytes(workers: usize, granules: usize) -> usize {
+        if granules == 0 {
             return PAGE + workers * STRIDE;
         }
-        Self::granules(workers) + arena.bytes() + arena.index_bytes()
-    }
-}
-
-/// The arenas of this process. Only threads that are attached to Python take this lock, so a forked child
-/// never finds it taken.
-static ARENAS: Mutex<Vec<(Weak<PoolMemory>, Weak<Arena>)>> = Mutex::new(Vec::new());
-
-fn arenas() -> MutexGuard<'static, Vec<(Weak<PoolMemory>, Weak<Arena>)>> {
-    ARENAS.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
-/// Prepares for a fork. The child will see the current contents of every arena buffer that an object in this
-/// process refers to.
-pub fn pin_arenas() {
-    for (memory, arena) in &*arenas() {
-        if let (Some(memory), Some(arena)) = (memory.upgrade(), arena.upgrade())
-            && arena.is_ours()
-        {
-            // If this fails, the child will lack these pages. The error is ignored, because the child cannot be told
-            // and may never read them.
-            arena.pin(|bytes, length| drop(memory.mapping.keep_for_children(bytes, length)));
-        }
+        Self::arena_start(workers) + granules * GRANULE + 8 * index_words(granules, workers)
     }
 }
 
@@ -281,9 +234,9 @@ pub struct WorkerLane {
     tasks: ByteRing,
     results: ByteRing,
     task_tail: u64,
-    /// The number of items handed over since the channel was opened. The next field is the number of items claimed as
-    /// of the last call to `claimed`.
+    /// The number of items handed over since the channel was opened.
     handed: u64,
+    /// The number of items claimed, as of the last call to [`WorkerLane::claimed`].
     claimed: u64,
     reader: FragmentReader,
 }
@@ -291,7 +244,7 @@ pub struct WorkerLane {
 impl WorkerLane {
     /// Resets and opens the channel of `worker`, which is about to start.
     pub fn new(memory: &Arc<PoolMemory>, worker: usize) -> Self {
-        // Relaxed: the worker does not exist yet, and its start makes all of this visible to it.
+        // Relaxed stores are enough: the worker does not exist yet, and starting it makes them visible to it.
         let WorkerWords { worker: theirs, pool: ours } = memory.words(worker);
         let positions = [&ours.task_tail, &theirs.task_head, &theirs.result_tail, &ours.result_head];
         for word in positions.into_iter().chain([&theirs.claim, &ours.interrupt]).chain(&theirs.spent) {
@@ -397,15 +350,11 @@ impl WorkerLane {
         self.handed
     }
 
-    fn publish_bytes(&self) {
-        publish(&self.words().pool.task_tail, self.task_tail);
-    }
-
     /// Lets the worker claim the next `count` items, which are written already. The worker rings the bell
     /// after claiming half of the items that are available at this point.
     pub fn hand(&mut self, count: u64) {
         // Publish the bytes first: an item that can be claimed must be readable.
-        self.publish_bytes();
+        publish(&self.words().pool.task_tail, self.task_tail);
         self.handed += count;
         let (words, handed) = (self.words(), self.handed as u32);
         let _ = words.worker.claim.fetch_update(Ordering::SeqCst, Ordering::Relaxed, |seen| {
@@ -430,7 +379,7 @@ impl WorkerLane {
         self.handed -= count;
         // The worker reads only what it has claimed, so the tail may move backwards.
         self.task_tail = back_to(count);
-        self.publish_bytes();
+        publish(&self.words().pool.task_tail, self.task_tail);
         count
     }
 
@@ -453,39 +402,34 @@ impl WorkerLane {
         self.reader.next(&self.results, tail)
     }
 
-    /// Appends up to `most` contiguous, unfragmented results to `into`, and returns a summary of them. Stops
-    /// before any other kind of message.
-    pub fn read_run(&mut self, most: u64, into: &mut Vec<u8>) -> ReadRun {
-        let mut run = ReadRun::default();
+    /// Appends up to `most` contiguous, unfragmented results to `into`. Stops before any other kind of message.
+    /// Returns the number of results, and whether any of them is a parcel.
+    pub fn read_run(&mut self, most: u64, into: &mut Vec<u8>) -> (u64, bool) {
         if self.reader.is_inside_message() {
-            return run;
+            return (0, false);
         }
-        let tail = self.memory.words(self.worker).worker.result_tail.load(Ordering::Acquire);
+        let tail = self.words().worker.result_tail.load(Ordering::Acquire);
         let from = self.reader.head;
-        let mut at = from;
+        let (mut at, mut count, mut has_parcels) = (from, 0, false);
         // A run is contiguous in memory, so it stops at the end of the ring.
         let end = tail.min(from + self.results.until_end(from) as u64);
-        while run.count < most && at < end {
+        while count < most && at < end {
             if let Some((_, _, next)) = self.results.number(at) {
                 at = next;
-                run.count += 1;
-                continue;
+            } else if let Some((header, _)) = self.results.message(at)
+                && !header.more
+                && !matches!(header.kind, BodyKind::Pad | BodyKind::Broken)
+            {
+                at += header.span() as u64;
+                has_parcels |= header.kind == BodyKind::Parcel;
+            } else {
+                break; // `read_one` handles other messages: it skips pads and joins fragments
             }
-            // Other messages are for `read_one`, which skips pads and joins fragments.
-            match self.results.message(at) {
-                Some((header, _))
-                    if !header.more && header.kind != BodyKind::Pad && header.kind != BodyKind::Broken =>
-                {
-                    at += header.span() as u64;
-                    run.count += 1;
-                    run.has_parcels |= header.kind == BodyKind::Parcel;
-                }
-                _ => break,
-            }
+            count += 1;
         }
         into.extend_from_slice(self.results.bytes(from, at));
         self.reader.head = at;
-        run
+        (count, has_parcels)
     }
 
     /// Lets the worker overwrite the results that were read.
@@ -521,15 +465,6 @@ impl WorkerLane {
     }
 }
 
-/// A summary of results that were read together.
-#[derive(Clone, Copy, Debug, Default)]
-pub struct ReadRun {
-    /// The number of results.
-    pub count: u64,
-    /// Whether some of them are parcels.
-    pub has_parcels: bool,
-}
-
 /// The worker's end of its channel.
 #[derive(Debug)]
 pub struct WorkerChannel {
@@ -543,10 +478,7 @@ pub struct WorkerChannel {
     seen_head: u64,
     /// The value of `result_tail` when the worker last rang the bell.
     announced_tail: u64,
-    /// Iterations of the next spin before the worker sleeps.
-    spins: u32,
-    /// The number of spins that found no work, modulo `LONG_SPIN_PERIOD`.
-    sleeps: u32,
+    spinner: Spinner,
 }
 
 /// The result of a worker's attempt to claim an item.
@@ -573,8 +505,7 @@ impl WorkerChannel {
             result_tail: 0,
             seen_head: 0,
             announced_tail: 0,
-            spins: SPINS_MAX,
-            sleeps: 0,
+            spinner: Spinner::new(),
         }
     }
 
@@ -585,7 +516,7 @@ impl WorkerChannel {
     /// Adds to the times that [`WorkerLane::spent`] returns.
     pub fn spend(&self, nanoseconds: [u64; 3]) {
         for (word, more) in self.words().worker.spent.iter().zip(nanoseconds) {
-            // The worker is the only writer.
+            // A load and a store are enough, because the worker is the only writer.
             word.store(word.load(Ordering::Relaxed) + more, Ordering::Relaxed);
         }
     }
@@ -662,8 +593,8 @@ impl WorkerChannel {
             self.results.reserve(self.result_tail, self.seen_head, span)
         });
         let Some(at) = at else { return false };
-        // Publish at once, without ringing the bell, so that the result survives if the worker dies in its
-        // next item.
+        // Publish at once, so that the result survives if the worker dies in its next item. Publishing does not
+        // ring the bell.
         self.result_tail = self.results.put_number(at, number);
         publish(&words.worker.result_tail, self.result_tail);
         self.ring_if_half_full();
@@ -726,15 +657,9 @@ impl WorkerChannel {
     /// ended the wait.
     pub fn wait(&mut self, has_arrived: impl Fn(&Self) -> bool) -> WaitResult {
         // The next task often arrives sooner than a sleeping process wakes.
-        for _ in 0..self.spins {
-            if has_arrived(self) {
-                self.spins = (self.spins * 2).min(SPINS_MAX);
-                return WaitResult::Woken;
-            }
-            std::hint::spin_loop();
+        if self.spinner.spin(|| has_arrived(self)) {
+            return WaitResult::Woken;
         }
-        self.sleeps = (self.sleeps + 1) % LONG_SPIN_PERIOD;
-        self.spins = if self.sleeps == 0 { SPINS_MAX } else { (self.spins / 2).max(SPINS_MIN) };
         let words = self.words();
         // The pool publishes work and then reads `asleep`; this thread sets `asleep` and then checks for
         // work. So at least one of them sees the other's write, and no wake-up is lost.
@@ -772,14 +697,45 @@ impl WorkerChannel {
     }
 }
 
-/// The maximum number of iterations that a worker spins before it sleeps, about 10 µs. A spin that finds no work halves
-/// the length of the next spin. Unlike crossbeam's `Backoff`, the loop checks for work after every pause.
-const SPINS_MAX: u32 = 1000;
-const SPINS_MIN: u32 = 32;
-/// After this many unsuccessful spins, the longest spin is tried again. The spin length would never grow by itself,
-/// because the shortest spin ends before the other side can respond.
-pub const LONG_SPIN_PERIOD: u32 = 64;
+/// Spins before a thread sleeps. A spin that succeeds doubles the length of the next spin, and one that fails
+/// halves it. Unlike crossbeam's `Backoff`, the loop checks its condition after every pause.
+#[derive(Debug)]
+pub(super) struct Spinner {
+    /// The number of iterations of the next spin.
+    length: AtomicU32,
+    failures: AtomicU32,
+}
 
+impl Spinner {
+    /// The iterations of the longest spin, which takes about 10 µs.
+    const LONGEST: u32 = 1000;
+    const SHORTEST: u32 = 32;
+    /// After this many failures, the longest spin is tried again. The length would never grow by itself, because
+    /// the shortest spin ends before the other side can respond.
+    const RETRY_PERIOD: u32 = 64;
+
+    pub(super) const fn new() -> Self {
+        Self { length: AtomicU32::new(Self::LONGEST), failures: AtomicU32::new(0) }
+    }
+
+    /// Returns whether `has_arrived` became true during the spin.
+    pub(super) fn spin(&self, has_arrived: impl Fn() -> bool) -> bool {
+        let length = self.length.load(Ordering::Relaxed);
+        for _ in 0..length {
+            if has_arrived() {
+                self.length.store((length * 2).min(Self::LONGEST), Ordering::Relaxed);
+                return true;
+            }
+            std::hint::spin_loop();
+        }
+        let failures = self.failures.fetch_add(1, Ordering::Relaxed).wrapping_add(1);
+        let next = if failures.is_multiple_of(Self::RETRY_PERIOD) { Self::LONGEST } else { length / 2 };
+        self.length.store(next.max(Self::SHORTEST), Ordering::Relaxed);
+        false
+    }
+}
+
+/// Splits a `claim` word into the number of items claimed and the number handed over.
 const fn halves(word: u64) -> (u32, u32) {
     ((word >> 32) as u32, word as u32)
 }

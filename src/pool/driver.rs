@@ -26,7 +26,7 @@ mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::JoinHandle;
 
 use coterie_core::base::time::Instant;
@@ -38,6 +38,7 @@ pub use waiting::SIGNAL_CHECK_INTERVAL;
 use super::arena::{Arena, ArenaParty, ExtentKeeper};
 use super::backlog::EncodedLoad;
 use super::channel::PoolMemory;
+use super::locked;
 use super::outgoing::RingLanes;
 use super::scheduler::{JobId, PoolSettings, Scheduler};
 use super::system::{self, SleepBell};
@@ -147,7 +148,7 @@ pub struct Pool {
     changed: Condvar,
     /// Wakes the supervisor.
     bell: SleepBell,
-    /// Whether some thread is the helper. At most one user thread waits on the workers' bell.
+    /// Whether a user thread is the helper: the one user thread that sleeps on the bell that workers ring.
     has_helper: AtomicBool,
     /// The time at which the dispatcher's sleep times out, in nanoseconds.
     dispatcher_until: AtomicU64,
@@ -155,8 +156,6 @@ pub struct Pool {
     threads: Mutex<Vec<JoinHandle<()>>>,
     /// Held by the thread that joins `threads`.
     joining: Mutex<()>,
-    /// The process that created the pool. A forked child has none of the pool's threads.
-    owner: i32,
 }
 
 /// The state that the core's lock protects.
@@ -164,7 +163,7 @@ struct LockedPool {
     scheduler: Scheduler,
     rings: RingLanes,
     arena: Option<Arc<Arena>>,
-    /// Whether results have arrived in the arena since the supervisor was last notified.
+    /// Whether the pool has taken over arena extents from a worker since the last pump ended.
     has_adopted: bool,
     jobs: BTreeMap<JobId, JobState>,
     load: EncodedLoad,
@@ -197,7 +196,7 @@ impl Pool {
         host: Arc<dyn PoolHost>,
     ) -> std::io::Result<Arc<Self>> {
         let memory = Arc::new(memory);
-        let arena = memory.arena(ArenaParty::Pool);
+        let arena = Arena::open(&memory, ArenaParty::Pool);
         let core = LockedPool {
             scheduler: Scheduler::new(settings),
             rings: RingLanes::new(&memory, settings.workers),
@@ -231,14 +230,13 @@ impl Pool {
             host,
             threads: Mutex::new(Vec::new()),
             joining: Mutex::new(()),
-            owner: system::process_id(),
         }))
     }
 
     /// Returns whether this process created the pool. A forked child must call no other method: the lock may
     /// be held forever.
     pub fn is_ours(&self) -> bool {
-        system::process_id() == self.owner
+        self.memory.mapping.is_ours()
     }
 
     /// The shared memory.
@@ -259,15 +257,8 @@ impl Pool {
         }
     }
 
-    /// Marks the arena as unused: a thread that uses it from now on wakes the supervisor again.
-    fn arena_is_idle(&self) {
-        self.uses_arena.store(false, Ordering::SeqCst);
-    }
-
     fn lock(&self) -> MutexGuard<'_, LockedPool> {
-        // A panic under the lock is a bug in this module. A half-updated state is still better than a pool
-        // that hangs.
-        self.core.lock().unwrap_or_else(PoisonError::into_inner)
+        locked(&self.core)
     }
 
     /// Adds a function's definition with a reference count of one. `kept` holds the arena extents that it
@@ -292,7 +283,8 @@ impl Pool {
         let mut core = self.lock();
         if core.state == PoolState::Running {
             core.state = PoolState::Closing;
-            // The host must learn of all results before the dispatcher ends.
+            // A direct wait withholds a result from the host, which must learn of all results before the dispatcher
+            // ends.
             for job in core.jobs.keys().copied().collect::<Vec<_>>() {
                 core.end_direct_wait(job);
             }
@@ -303,22 +295,20 @@ impl Pool {
 
     /// Ends all workers at once. Unfinished items never finish.
     pub fn terminate(&self) {
-        let mut core = self.lock();
+        let core = &mut *self.lock();
         if core.state != PoolState::Stopped {
             core.state = PoolState::Terminating;
         }
         // Jobs that are over keep their results: callers may still fetch them.
-        let jobs: Vec<JobId> = core.jobs.keys().copied().collect();
-        for job in jobs {
+        for job in core.jobs.keys().copied().collect::<Vec<_>>() {
             if !core.is_over(job) {
                 // Worker threads, and worker processes that survive SIGTERM, must not start the items in their rings.
-                let LockedPool { scheduler, rings, .. } = &mut *core;
-                scheduler.interrupt(job, rings);
+                core.scheduler.interrupt(job, &mut core.rings);
                 core.forget(job);
             }
         }
         core.rings.quit();
-        self.wake_waiters(&core);
+        self.wake_waiters(core);
         // The supervisor sends the signals.
         self.bell.ring();
         self.poke_dispatcher();

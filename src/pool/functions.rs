@@ -36,20 +36,15 @@ impl FunctionTable {
     /// Adds a definition with a reference count of one. `kept` holds the arena extents that it refers to.
     /// Returns the function's number, or `None` if there are too many functions.
     pub fn define(&mut self, definition: &[u8], kept: Vec<ExtentKeeper>) -> Option<u32> {
-        let number = match self.free.pop() {
-            Some(number) => number,
-            None if (self.entries.len() as u32) < FUNCTIONS => {
-                self.entries.push(FunctionEntry::default());
-                self.entries.len() as u32 - 1
-            }
-            None => return None,
-        };
+        if self.free.is_empty() && self.entries.len() < FUNCTIONS as usize {
+            self.free.push(self.entries.len() as u32);
+            self.entries.push(FunctionEntry::default());
+        }
+        let number = self.free.pop()?;
         let entry = &mut self.entries[number as usize];
         // Versions begin at 1: in `KnownFunctions`, 0 means that the worker has no definition.
-        entry.version += 1;
-        entry.users = 1;
-        entry.definition = Some(definition.into());
-        entry.kept = kept;
+        let version = entry.version + 1;
+        *entry = FunctionEntry { version, users: 1, definition: Some(definition.into()), kept };
         Some(number)
     }
 
@@ -87,8 +82,8 @@ impl FunctionTable {
 #[derive(Debug, Default)]
 pub struct KnownFunctions {
     versions: Vec<u32>,
-    /// Definitions that were sent lately, with their positions in the ring. A definition that was taken back
-    /// from the ring never reached the worker.
+    /// The ring position and function number of each recently sent definition. If the pool takes a definition
+    /// back from the ring, it must send the definition again.
     sent: Vec<(u64, u32)>,
 }
 
@@ -153,10 +148,7 @@ mod tests {
     #[test]
     fn a_recalled_definition_must_be_sent_again() {
         let (mut functions, mut known) = (FunctionTable::default(), KnownFunctions::default());
-        let (f, g) = (
-            functions.define(b"f", Vec::new()).expect("room"),
-            functions.define(b"g", Vec::new()).expect("room"),
-        );
+        let [f, g] = [b"f", b"g"].map(|name| functions.define(name, Vec::new()).expect("room"));
         known.record_sent(&functions, f, 100, 0);
         known.record_sent(&functions, g, 200, 0);
         known.forget_sent_after(150);

@@ -34,20 +34,20 @@ pub fn enter() -> ThreadInside {
     // A thread that is already inside need not wait at the gate, because a thread that wants to fork is waiting for it
     // to leave.
     if depth == 0 {
-        enter_first();
+        update_when(|seen| (seen & HELD == 0).then_some(seen + 1), Instant::NEVER);
     }
     ThreadInside(())
 }
 
-fn enter_first() {
-    loop {
-        let seen = WORD.load(Ordering::SeqCst);
-        if seen & HELD != 0 {
-            system::wait_here(&WORD, seen, Instant::NEVER);
-        } else if WORD.compare_exchange(seen, seen + 1, Ordering::SeqCst, Ordering::SeqCst).is_ok() {
-            return;
+/// Waits until `change` accepts the value of `WORD`, and stores the value that it returns. Returns false if
+/// `deadline` passes first.
+fn update_when(change: fn(u32) -> Option<u32>, deadline: Instant) -> bool {
+    while let Err(seen) = WORD.fetch_update(Ordering::SeqCst, Ordering::SeqCst, change) {
+        if system::wait_here(&WORD, seen, deadline) == WaitResult::TimedOut {
+            return false;
         }
     }
+    true
 }
 
 impl Drop for ThreadInside {
@@ -64,7 +64,7 @@ impl Drop for ThreadInside {
 /// Waits until all other threads have left Python, and keeps them outside. Returns false if they have not left by
 /// `deadline`, or if the calling thread is itself inside Python. Calls may be nested.
 pub fn hold(deadline: Instant) -> bool {
-    // A thread that is inside would wait for itself.
+    // A thread that is inside Python must not try, because it would wait for itself to leave.
     let held = HOLDS.get() > 0 || DEPTH.get() == 0 && hold_first(deadline);
     HOLDS.set(HOLDS.get() + u32::from(held));
     held
@@ -72,27 +72,15 @@ pub fn hold(deadline: Instant) -> bool {
 
 fn hold_first(deadline: Instant) -> bool {
     // Close the gate first, so that threads that keep entering cannot starve this thread.
-    loop {
-        let seen = WORD.load(Ordering::SeqCst);
-        if seen & HELD != 0 {
-            if system::wait_here(&WORD, seen, deadline) == WaitResult::TimedOut {
-                return false;
-            }
-        } else if WORD.compare_exchange(seen, seen | HELD, Ordering::SeqCst, Ordering::SeqCst).is_ok() {
-            break;
-        }
+    if !update_when(|seen| (seen & HELD == 0).then_some(seen | HELD), deadline) {
+        return false;
     }
     // Then wait for the threads that are inside to leave.
-    loop {
-        let seen = WORD.load(Ordering::SeqCst);
-        if seen == HELD {
-            return true;
-        }
-        if system::wait_here(&WORD, seen, deadline) == WaitResult::TimedOut {
-            open();
-            return false;
-        }
+    let is_empty = update_when(|seen| (seen == HELD).then_some(HELD), deadline);
+    if !is_empty {
+        open();
     }
+    is_empty
 }
 
 /// Undoes one successful call of [`hold`], in the child of a fork too. Does nothing if there is none.

@@ -92,20 +92,22 @@
 
 pub mod arena;
 pub mod backlog;
+pub mod channel;
+pub mod driver;
 pub mod functions;
+pub mod gate;
 pub mod message;
+mod outgoing;
 pub mod parcel;
 pub mod ring;
 pub mod scheduler;
 pub mod store;
-
-#[cfg(any(target_os = "linux", target_os = "macos"))]
-pub mod channel;
-#[cfg(any(target_os = "linux", target_os = "macos"))]
-pub mod driver;
-#[cfg(any(target_os = "linux", target_os = "macos"))]
-pub mod gate;
-#[cfg(any(target_os = "linux", target_os = "macos"))]
-mod outgoing;
-#[cfg(any(target_os = "linux", target_os = "macos"))]
 pub mod system;
+
+use std::sync::{Mutex, MutexGuard, PoisonError};
+
+/// Takes a lock even if it is poisoned. A panic under a lock is a bug in this crate, but a half-updated state is
+/// still better than a pool that hangs.
+fn locked<T>(lock: &Mutex<T>) -> MutexGuard<'_, T> {
+    lock.lock().unwrap_or_else(PoisonError::into_inner)
+}

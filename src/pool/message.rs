@@ -42,9 +42,9 @@ pub enum BodyKind {
     Error = 8,
     /// A result that is an exception in the same process: a handle.
     ObjectError = 9,
-    /// The worker died while it ran the item. The body is its process id and the signal.
+    /// The worker died while it ran the item. The body is its process id and the signal that killed it.
     Died = 10,
-    /// The item exceeded its time limit. The body is the worker's process id.
+    /// The item exceeded its time limit. The body is as for `Died`.
     TimedOut = 11,
     /// A message whose large parts are in the arena (`parcel.rs`).
     Parcel = 12,
@@ -170,13 +170,12 @@ impl Number {
     /// Appends the number as a whole message.
     #[inline]
     pub fn append(self, bytes: &mut Vec<u8>, function: u32) {
-        let header = self.header(function).encode().to_le_bytes();
+        let header = self.header(function).encode();
         if matches!(self.kind, BodyKind::None) {
-            bytes.extend_from_slice(&header);
+            bytes.extend_from_slice(&header.to_le_bytes());
         } else {
             // Header and bits are appended together, with one check of the capacity.
-            let both = (u128::from(self.bits) << 64 | u128::from(u64::from_le_bytes(header))).to_le_bytes();
-            bytes.extend_from_slice(&both);
+            bytes.extend_from_slice(&(u128::from(self.bits) << 64 | u128::from(header)).to_le_bytes());
         }
     }
 }

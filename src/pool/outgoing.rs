@@ -34,14 +34,13 @@ struct ItemRunMark {
 impl OutgoingItems {
     /// Continues to write the messages that did not fit.
     pub(super) fn resume(&mut self, lane: &mut WorkerLane) {
-        while let Some((stream, body)) = self.sending.front_mut() {
-            if !lane.write_stream(stream, body) {
-                return;
-            }
+        while self.sending.front_mut().is_some_and(|(stream, body)| lane.write_stream(stream, body)) {
             self.sending.pop_front();
         }
     }
 
+    /// Hands over up to `most` items of a batch, from `offset` on, and returns how many. A large item is handed
+    /// over alone, and its fragments are written as soon as there is room.
     fn hand_run(
         &mut self,
         lane: &mut WorkerLane,
@@ -55,7 +54,20 @@ impl OutgoingItems {
         // An item that needs fragments is always alone in its batch: see `PendingItems::push`.
         let is_large = starts.len() == 1 && bytes.len() - starts[0] as usize > HEADER + BODY_MAX;
         if is_large || definition.as_ref().is_some_and(|definition| definition.len() > BODY_MAX) {
-            return u64::from(self.send_large(lane, functions, batch, offset, definition));
+            let Some((header, body, _)) = split(&bytes[starts[0] as usize..]) else { return 0 };
+            // Record the position before the definition, so that taking the item back also removes the definition's
+            // fragments.
+            let position = lane.tail();
+            if let Some(definition) = definition {
+                self.known.record_sent(functions, batch.function, position, lane.head());
+                self.sending.push_back((FragmentWriter::new(BodyKind::Function, batch.function), definition));
+            }
+            self.sending.push_back((FragmentWriter::new(header.kind, header.function), body.into()));
+            // Hand the item over before it is written, so that the worker claims it and reads the fragments as they
+            // arrive. Otherwise the ring could fill up and never be read.
+            self.hand(lane, 1, position);
+            self.resume(lane);
+            return 1;
         }
         // A definition is not claimed: the worker reads it before the item that follows it.
         if let Some(definition) = definition {
@@ -68,32 +80,6 @@ impl OutgoingItems {
             self.hand(lane, count as u64, position);
         }
         count as u64
-    }
-
-    /// Hands over one large item, whose fragments are written as soon as there is room.
-    fn send_large(
-        &mut self,
-        lane: &mut WorkerLane,
-        functions: &FunctionTable,
-        batch: &ItemBatch,
-        offset: usize,
-        definition: Option<Arc<[u8]>>,
-    ) -> bool {
-        let (bytes, starts) = batch.run(offset, 1);
-        let Some((header, body, _)) = split(&bytes[starts[0] as usize..]) else { return false };
-        // Record the position before the definition, so that taking the item back also removes the definition's
-        // fragments.
-        let position = lane.tail();
-        if let Some(definition) = definition {
-            self.known.record_sent(functions, batch.function, position, lane.head());
-            self.sending.push_back((FragmentWriter::new(BodyKind::Function, batch.function), definition));
-        }
-        self.sending.push_back((FragmentWriter::new(header.kind, header.function), body.into()));
-        // Hand the item over before it is written, so that the worker claims it and reads the fragments as they arrive.
-        // Otherwise the ring could fill up and never be read.
-        self.hand(lane, 1, position);
-        self.resume(lane);
-        true
     }
 
     fn hand(&mut self, lane: &mut WorkerLane, count: u64, position: u64) {
@@ -170,10 +156,10 @@ impl Lanes for RingLanes {
         let (lane, outgoing) = (&mut self.lanes[worker], &mut self.outgoing[worker]);
         let mut next = items.start;
         // Nothing may be written between the fragments of a large message.
-        while next < items.end && outgoing.sending.is_empty() {
-            let Some((batch, offset)) = self.items.get(&job).and_then(|pending| pending.find(next)) else {
-                break;
-            };
+        while next < items.end
+            && outgoing.sending.is_empty()
+            && let Some((batch, offset)) = self.items.get(&job).and_then(|pending| pending.find(next))
+        {
             let count = outgoing.hand_run(lane, &self.functions, batch, offset, items.end - next);
             if count == 0 {
                 break;

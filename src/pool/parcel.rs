@@ -13,7 +13,7 @@
 use super::arena::ArenaLocation;
 use super::message::{BodyKind, HEADER};
 
-/// How the reader of a message treats a part.
+/// How the reader of a message treats a part that is in the arena.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum PartMode {
     /// The reader takes over the part's extent.
@@ -22,61 +22,15 @@ pub enum PartMode {
     Kept,
     /// The reader uses the part in place and does not write to it.
     Shared,
-    /// The part is not in the arena: its bytes follow the body.
-    Here,
 }
 
-impl PartMode {
-    const fn from_word(word: u64) -> Option<Self> {
-        Some(match word & 0xff {
-            0 => Self::Owned,
-            1 => Self::Kept,
-            2 => Self::Shared,
-            3 => Self::Here,
-            _ => return None,
-        })
-    }
-}
-
+/// The mode that a message gives to a part that is not in the arena.
+const INLINE: u64 = 3;
+/// The number of words that describe a part.
 const WORDS: usize = 4;
 const IN_ARENA: u64 = 1 << 8;
 
-/// A parcel that is to be sent.
-#[derive(Debug)]
-pub struct MessageOutline<'a> {
-    /// The kind of the body.
-    pub kind: BodyKind,
-    /// The body, unless it is in the arena as the first part.
-    pub body: Option<&'a [u8]>,
-    /// The mode and the location of each part. For a part with [`PartMode::Here`] only the length matters.
-    pub parts: &'a [(PartMode, ArenaLocation)],
-}
-
-impl MessageOutline<'_> {
-    /// Appends the parcel, without the bytes of its [`PartMode::Here`] parts. The caller must then append each of those
-    /// parts with [`append_part`].
-    pub fn append(&self, bytes: &mut Vec<u8>) {
-        let mut word = |word: u64| bytes.extend_from_slice(&word.to_le_bytes());
-        let in_arena = if self.body.is_none() { IN_ARENA } else { 0 };
-        word(self.kind as u64 | in_arena | (self.parts.len() as u64) << 32);
-        word(self.body.map_or(0, <[u8]>::len) as u64);
-        for (mode, location) in self.parts {
-            word(*mode as u64 | u64::from(location.head) << 32);
-            word(location.generation);
-            word(location.offset as u64);
-            word(location.length as u64);
-        }
-        append_part(bytes, self.body.unwrap_or_default());
-    }
-}
-
-/// Appends the bytes of a part that is not in the arena.
-pub fn append_part(bytes: &mut Vec<u8>, part: &[u8]) {
-    bytes.extend_from_slice(part);
-    bytes.resize(bytes.len().next_multiple_of(HEADER), 0);
-}
-
-/// One part of a parcel that was read.
+/// One part of a parcel.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum MessagePart<'a> {
     /// The part is in the arena.
@@ -85,9 +39,9 @@ pub enum MessagePart<'a> {
     Here(&'a [u8]),
 }
 
-/// A parcel that was read.
+/// The contents of a message of the kind [`BodyKind::Parcel`].
 #[derive(Debug, PartialEq, Eq)]
-pub struct ReadMessage<'a> {
+pub struct Parcel<'a> {
     /// The kind of the body.
     pub kind: BodyKind,
     /// The body.
@@ -96,54 +50,79 @@ pub struct ReadMessage<'a> {
     pub buffers: Vec<MessagePart<'a>>,
 }
 
-impl<'a> ReadMessage<'a> {
-    /// Parses the body of a message; returns `None` if it is malformed.
+impl<'a> Parcel<'a> {
+    /// Encodes the parcel as the body of a message.
+    pub fn write(&self) -> Vec<u8> {
+        let (placed_body, flag, inline_length) = match self.body {
+            MessagePart::Placed(..) => (Some(&self.body), IN_ARENA, 0),
+            MessagePart::Here(body) => (None, 0, body.len()),
+        };
+        let count = self.buffers.len() as u64 + u64::from(placed_body.is_some());
+        let mut bytes = Vec::new();
+        bytes.extend((self.kind as u64 | flag | count << 32).to_le_bytes());
+        bytes.extend((inline_length as u64).to_le_bytes());
+        for part in placed_body.into_iter().chain(&self.buffers) {
+            let words = match *part {
+                MessagePart::Placed(mode, ArenaLocation { head, generation, offset, length }) => {
+                    [mode as u64 | u64::from(head) << 32, generation, offset as u64, length as u64]
+                }
+                MessagePart::Here(part) => [INLINE, 0, 0, part.len() as u64],
+            };
+            bytes.extend_from_slice(words.map(u64::to_le_bytes).as_flattened());
+        }
+        for part in self.parts() {
+            if let MessagePart::Here(part) = part {
+                bytes.extend_from_slice(part);
+                bytes.resize(bytes.len().next_multiple_of(HEADER), 0);
+            }
+        }
+        bytes
+    }
+
+    /// Decodes the body of a message; returns `None` if it is malformed.
     pub fn read(bytes: &'a [u8]) -> Option<Self> {
-        let kind = BodyKind::from_bits(word(bytes, 0)? & 0xff)?;
-        let parts = locations(bytes)?;
-        let mut rest = bytes.get(HEADER * (2 + WORDS * parts.len())..)?;
-        let mut here = |length: usize| {
+        let word = |index: usize| bytes.as_chunks().0.get(index).copied().map(u64::from_le_bytes);
+        let size = |index| usize::try_from(word(index)?).ok();
+        // The number of parts comes from another process, so the message may be too short for that many.
+        let end = 2 + WORDS * (word(0)? >> 32) as usize;
+        let mut rest = bytes.get(HEADER * end..)?;
+        let mut inline = |length: usize| {
             let part = rest.get(..length)?;
             rest = rest.get(length.checked_next_multiple_of(HEADER)?..)?;
             Some(MessagePart::Here(part))
         };
-        let in_arena = word(bytes, 0)? & IN_ARENA != 0;
-        let body = if in_arena { None } else { Some(here(usize::try_from(word(bytes, 1)?).ok()?)?) };
-        let mut buffers = Vec::with_capacity(parts.len() + 1);
-        buffers.extend(body);
-        for (mode, location) in parts {
-            buffers.push(if mode == PartMode::Here {
-                here(location.length)?
-            } else {
-                MessagePart::Placed(mode, location)
-            });
-        }
-        // The body is the first part, whether it is in the arena or inline.
-        let body = (!buffers.is_empty()).then(|| buffers.remove(0))?;
-        Some(Self { kind, body, buffers })
+        let inline_body = if word(0)? & IN_ARENA == 0 { Some(inline(size(1)?)?) } else { None };
+        let mut parts = (2..end).step_by(WORDS).map(|at| {
+            let (first, generation, offset, length) =
+                (word(at)?, word(at + 1)?, size(at + 2)?, size(at + 3)?);
+            if first & 0xff == INLINE {
+                return inline(length);
+            }
+            let mode = *[PartMode::Owned, PartMode::Kept, PartMode::Shared].get(usize::from(first as u8))?;
+            Some(MessagePart::Placed(
+                mode,
+                ArenaLocation { head: (first >> 32) as u32, generation, offset, length },
+            ))
+        });
+        let body = inline_body.or_else(|| parts.next()?)?;
+        Some(Self {
+            kind: BodyKind::from_bits(word(0)? & 0xff)?,
+            body,
+            buffers: parts.collect::<Option<_>>()?,
+        })
     }
-}
 
-/// Returns the mode and the location of each part of a parcel, including the body if it is in the arena.
-pub fn locations(bytes: &[u8]) -> Option<Vec<(PartMode, ArenaLocation)>> {
-    let count = word(bytes, 0)? >> 32;
-    // The count comes from another process, so check that the message is long enough for that many parts.
-    if count > (bytes.len() / (HEADER * WORDS)) as u64 {
-        return None;
+    /// Returns the locations of the extents that the reader takes over.
+    pub fn owned(&self) -> impl Iterator<Item = &ArenaLocation> {
+        self.parts().filter_map(|part| match part {
+            MessagePart::Placed(PartMode::Owned, location) => Some(location),
+            _ => None,
+        })
     }
-    let location = |part: usize| {
-        let at = |offset: usize| word(bytes, 2 + WORDS * part + offset);
-        let first = at(0)?;
-        let (offset, length) = (usize::try_from(at(2)?).ok()?, usize::try_from(at(3)?).ok()?);
-        let location = ArenaLocation { head: (first >> 32) as u32, generation: at(1)?, offset, length };
-        Some((PartMode::from_word(first)?, location))
-    };
-    (0..count as usize).map(location).collect()
-}
 
-fn word(bytes: &[u8], index: usize) -> Option<u64> {
-    let eight = bytes.get(HEADER * index..)?.first_chunk::<8>()?;
-    Some(u64::from_le_bytes(*eight))
+    fn parts(&self) -> impl Iterator<Item = &MessagePart<'a>> {
+        std::iter::once(&self.body).chain(&self.buffers)
+    }
 }
 
 #[cfg(test)]
@@ -158,53 +137,36 @@ mod tests {
 
     #[test]
     fn a_parcel_round_trips() {
-        let parts = [
-            (PartMode::Owned, location(1 << 33)),
-            (PartMode::Here, ArenaLocation { head: 0, generation: 0, offset: 0, length: 3 }),
-            (PartMode::Shared, location(5)),
+        let buffers = vec![
+            MessagePart::Placed(PartMode::Owned, location(1 << 33)),
+            MessagePart::Here(b"abc"),
+            MessagePart::Placed(PartMode::Shared, location(5)),
         ];
-        let mut bytes = Vec::new();
-        MessageOutline { kind: BodyKind::Pickle, body: Some(b"pickle"), parts: &parts }.append(&mut bytes);
-        append_part(&mut bytes, b"abc");
-        let parcel = ReadMessage::read(&bytes).expect("a parcel");
-        assert_eq!(parcel.kind, BodyKind::Pickle);
-        assert_eq!(parcel.body, MessagePart::Here(b"pickle"));
-        let shared = MessagePart::Placed(PartMode::Shared, location(5));
-        assert_eq!(
-            parcel.buffers,
-            [MessagePart::Placed(PartMode::Owned, location(1 << 33)), MessagePart::Here(b"abc"), shared]
-        );
-        assert_eq!(locations(&bytes).expect("locations"), parts);
+        let parcel = Parcel { kind: BodyKind::Pickle, body: MessagePart::Here(b"pickle"), buffers };
+        assert_eq!(parcel.owned().collect::<Vec<_>>(), [&location(1 << 33)]);
+        assert_eq!(Parcel::read(&parcel.write()), Some(parcel));
     }
 
     #[test]
     fn a_body_may_be_in_the_arena() {
-        let mut bytes = Vec::new();
-        MessageOutline { kind: BodyKind::Bytes, body: None, parts: &[(PartMode::Kept, location(9))] }
-            .append(&mut bytes);
-        let parcel = ReadMessage::read(&bytes).expect("a parcel");
-        assert_eq!(
-            (parcel.body, parcel.buffers.len()),
-            (MessagePart::Placed(PartMode::Kept, location(9)), 0)
-        );
+        let body = MessagePart::Placed(PartMode::Kept, location(9));
+        let parcel = Parcel { kind: BodyKind::Bytes, body, buffers: Vec::new() };
+        assert_eq!(Parcel::read(&parcel.write()), Some(parcel));
     }
 
     proptest! {
         #[test]
         fn garbage_causes_no_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-            let _ = ReadMessage::read(&bytes);
-            let _ = locations(&bytes);
+            let _ = Parcel::read(&bytes);
         }
 
         #[test]
         fn a_truncated_parcel_is_refused(cut in 0_usize..72) {
-            let mut bytes = Vec::new();
-            let parts = [(PartMode::Here, ArenaLocation { head: 0, generation: 0, offset: 0, length: 11 })];
-            MessageOutline { kind: BodyKind::Pickle, body: Some(b"body"), parts: &parts }.append(&mut bytes);
-            append_part(&mut bytes, b"eleven more");
+            let buffers = vec![MessagePart::Here(b"eleven more")];
+            let bytes = Parcel { kind: BodyKind::Pickle, body: MessagePart::Here(b"body"), buffers }.write();
             prop_assert_eq!(bytes.len(), 72);
-            prop_assert!(ReadMessage::read(&bytes).is_some());
-            prop_assert!(ReadMessage::read(&bytes[..cut]).is_none());
+            prop_assert!(Parcel::read(&bytes).is_some());
+            prop_assert!(Parcel::read(&bytes[..cut]).is_none());
         }
     }
 }

@@ -1,9 +1,9 @@
 //! A ring buffer of bytes with one writer and one reader, in memory that they share.
 //!
 //! Positions only grow; a position modulo the size is the offset in the ring. A message is contiguous, so a
-//! writer that reaches the end of the ring writes a pad there and continues at the beginning. The ring stores
-//! no positions: the two ends publish theirs (see `channel.rs`), and each end passes in the other's last
-//! known position.
+//! writer that reaches the end of the ring fills the rest with a *pad* (a message that readers skip), and continues
+//! at the beginning. The ring stores no positions: the two ends publish theirs (see `channel.rs`), and each end passes
+//! in the other's last known position. The writer's position is the `tail`, and the reader's is the `head`.
 
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -56,7 +56,7 @@ impl ByteRing {
         if until_end + span > free {
             return None;
         }
-        self.put_header(tail, Header::new(BodyKind::Pad, 0, until_end - HEADER));
+        self.store(tail, Header::new(BodyKind::Pad, 0, until_end - HEADER).encode());
         Some(tail + until_end as u64)
     }
 
@@ -71,7 +71,7 @@ impl ByteRing {
     /// message.
     #[inline]
     pub fn put_message(&self, at: u64, header: Header, body: &[u8]) -> u64 {
-        self.put_header(at, header);
+        self.store(at, header.encode());
         self.put(at + HEADER as u64, body);
         at + span(body.len()) as u64
     }
@@ -81,7 +81,7 @@ impl ByteRing {
     pub fn put_number(&self, at: u64, number: Number) -> u64 {
         let header = number.header(0);
         assert!(header.span() <= self.until_end(at));
-        self.put_header(at, header);
+        self.store(at, header.encode());
         if header.length > 0 {
             self.store(at + HEADER as u64, number.bits);
         }
@@ -100,11 +100,6 @@ impl ByteRing {
         // `None` has no second word.
         let bits = if span > HEADER { self.load(at + HEADER as u64) } else { 0 };
         Some((Number { kind, bits }, (word >> 46) as u32, at + span as u64))
-    }
-
-    #[inline]
-    fn put_header(&self, at: u64, header: Header) {
-        self.store(at, header.encode());
     }
 
     /// Returns the header and the body of the message at `at`, or `None` if it is malformed. The writer must
@@ -278,7 +273,7 @@ impl FragmentReader {
 /// Publishes a position: the bytes before it were written, or were read and may be overwritten.
 #[inline]
 pub fn publish(word: &AtomicU64, position: u64) {
-    // Release: a thread that sees the position also sees the bytes before it.
+    // With `Release`, a thread that sees the position also sees the bytes before it.
     word.store(position, Ordering::Release);
 }
 
@@ -348,7 +343,7 @@ mod tests {
     #[test]
     fn a_header_that_reaches_past_the_end_is_corrupt() {
         with_ring(256, |ring| {
-            ring.put_header(248, Header::new(BodyKind::Bytes, 0, 100));
+            ring.store(248, Header::new(BodyKind::Bytes, 0, 100).encode());
             assert!(matches!(
                 FragmentReader { head: 248, ..FragmentReader::default() }.next(&ring, 256),
                 ReaderResult::Corrupt

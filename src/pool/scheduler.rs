@@ -89,23 +89,15 @@ pub trait Lanes {
     fn retire(&mut self, worker: usize);
 }
 
-/// The outcome of an item whose worker did not finish it.
+/// An item that has failed because its worker did not finish it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ItemVerdict {
-    /// The worker died while it had the item.
-    Died {
-        /// The job to which the item belongs.
-        job: JobId,
-        /// The index of the item in its job.
-        index: u64,
-    },
-    /// The item exceeded `task_timeout`.
-    TimedOut {
-        /// The job to which the item belongs.
-        job: JobId,
-        /// The index of the item in its job.
-        index: u64,
-    },
+pub struct ItemVerdict {
+    /// The job to which the item belongs.
+    pub job: JobId,
+    /// The index of the item in its job.
+    pub index: u64,
+    /// Whether the pool killed the worker because the item ran too long. Otherwise the worker died.
+    pub is_timeout: bool,
 }
 
 /// The state of the scheduler.
@@ -113,11 +105,10 @@ pub enum ItemVerdict {
 pub struct Scheduler {
     settings: PoolSettings,
     jobs: BTreeMap<JobId, PoolJob>,
-    /// The jobs that have unassigned items, keyed by the turn (see `last_offer`) of their first waiting item.
-    /// `next_job` removes stale entries.
+    /// The jobs that have unassigned items, keyed by the turn of their first waiting item. A *turn* is a numbered
+    /// series of consecutive offers to one job. `next_job` removes stale entries.
     ready: BTreeMap<u64, JobId>,
-    /// The turn and the job of the last offer. A turn is a numbered series of consecutive offers to one job.
-    /// An offer to another job starts the next turn.
+    /// The turn and the job of the last offer. An offer to another job starts the next turn.
     last_offer: (u64, Option<JobId>),
     workers: Vec<PoolWorker>,
     deaths: VecDeque<Instant>,
@@ -127,13 +118,12 @@ pub struct Scheduler {
 impl Scheduler {
     /// Returns a scheduler whose workers are all absent.
     pub fn new(settings: PoolSettings) -> Self {
-        let workers = (0..settings.workers).map(|_| PoolWorker::default()).collect();
         Self {
             settings,
             jobs: BTreeMap::new(),
             ready: BTreeMap::new(),
             last_offer: (0, None),
-            workers,
+            workers: (0..settings.workers).map(|_| PoolWorker::default()).collect(),
             deaths: VecDeque::new(),
             hopeless: false,
         }
@@ -155,26 +145,18 @@ impl Scheduler {
 
     /// Records whether more items will be added to the job.
     pub fn expect_more(&mut self, job: JobId, expects_more: bool) {
-        if let Some(state) = self.jobs.get_mut(&job) {
-            state.expects_more = expects_more;
-        }
-        self.make_ready(job);
+        self.update(job, |state| state.expects_more = expects_more);
     }
 
     /// From now on, keeps each chunk added to the job together, so that one worker runs all of the chunk's items in
     /// order.
     pub fn keep_together(&mut self, job: JobId) {
-        if let Some(state) = self.jobs.get_mut(&job) {
-            state.keep_together();
-        }
+        self.update(job, PoolJob::keep_together);
     }
 
     /// Adds an already finished item to the job.
     pub fn offer_finished(&mut self, job: JobId) {
-        if let Some(state) = self.jobs.get_mut(&job) {
-            state.offer_finished();
-        }
-        self.make_ready(job);
+        self.update(job, PoolJob::offer_finished);
     }
 
     /// Marks the worker as told to exit, so that its end does not count as a death.
@@ -202,28 +184,13 @@ impl Scheduler {
 
     /// Cancels the job's items that have not started. A chunk that is kept together runs to its end if it has started.
     pub fn cancel(&mut self, job: JobId, lanes: &mut impl Lanes) {
-        if let Some(state) = self.jobs.get_mut(&job) {
-            state.cancel();
-        }
-        for worker in 0..self.workers.len() {
-            // A ring can only be truncated at its end, so items of other jobs are taken back too, and are assigned
-            // again later.
-            if self.workers[worker].pieces.iter().any(|piece| piece.job == job) {
-                self.take_back(worker, lanes);
-            }
-        }
+        self.update(job, PoolJob::cancel);
+        self.take_back_where(|piece| piece.job == job, lanes);
     }
 
     /// Cancels one item of the job, unless it has begun; returns whether it was cancelled.
     pub fn withdraw(&mut self, job: JobId, index: u64, lanes: &mut impl Lanes) -> bool {
-        let has_it = |piece: &HandedItems| {
-            piece.job == job && (piece.first..piece.first + piece.count).contains(&index)
-        };
-        for worker in 0..self.workers.len() {
-            if self.workers[worker].pieces.iter().any(has_it) {
-                self.take_back(worker, lanes);
-            }
-        }
+        self.take_back_where(|piece| piece.job == job && piece.items().contains(&index), lanes);
         // An item that the worker had claimed was not taken back, so it is not among the waiting items.
         self.jobs.get_mut(&job).is_some_and(|state| state.withdraw(index))
     }
@@ -254,7 +221,7 @@ impl Scheduler {
         self.workers[worker].is_ready = true;
     }
 
-    /// Returns the workers that are missing.
+    /// Returns the workers that have not been started, or have ended and were not replaced yet.
     pub fn absent(&self) -> impl Iterator<Item = usize> + '_ {
         (0..self.workers.len()).filter(|&worker| self.workers[worker].stage == WorkerStage::Absent)
     }
@@ -281,7 +248,7 @@ impl Scheduler {
         Some((piece.job, piece.first, worker.finished))
     }
 
-    /// Registers that the worker has finished the first `count` items of its front piece.
+    /// Registers that the worker has finished the first `count` items of the piece that [`Scheduler::front`] returns.
     pub fn finished(&mut self, worker: usize, count: u64) {
         let worker = &mut self.workers[worker];
         let job = worker.finish(count);
@@ -311,26 +278,20 @@ impl Scheduler {
         for piece in gone.rest.into_iter().chain(gone.pieces.drain(..).rev()) {
             self.give_back(piece);
         }
-        // The worker was told to exit, so this is not a crash.
-        if gone.stage == WorkerStage::Retiring {
-            return None;
+        match gone.stage {
+            WorkerStage::Retiring => return None, // the worker was told to exit, so this is not a crash
+            WorkerStage::Overdue => {}
+            WorkerStage::Absent | WorkerStage::Working => self.count_death(now),
         }
-        // The pool has killed the worker because its item ran too long. A retry would take as long.
-        if gone.stage == WorkerStage::Overdue {
-            let piece = running?;
-            self.jobs.get_mut(&piece.job)?.finished += 1;
-            return Some(ItemVerdict::TimedOut { job: piece.job, index: piece.first });
-        }
-        self.count_death(now);
-        let piece = running?;
+        let (piece, is_timeout) = (running?, gone.stage == WorkerStage::Overdue);
         let job = self.jobs.get_mut(&piece.job)?;
-        let tries = job.tries.entry(piece.first).or_insert(0);
-        *tries += 1;
-        if *tries > self.settings.retries {
-            job.tries.remove(&piece.first);
+        let tries = job.tries.remove(&piece.first).unwrap_or(0) + 1;
+        // An item that ran too long is not retried, because a retry would take as long.
+        if is_timeout || tries > self.settings.retries {
             job.finished += 1;
-            return Some(ItemVerdict::Died { job: piece.job, index: piece.first });
+            return Some(ItemVerdict { job: piece.job, index: piece.first, is_timeout });
         }
+        job.tries.insert(piece.first, tries);
         self.give_back(piece);
         None
     }
@@ -338,15 +299,15 @@ impl Scheduler {
     /// Applies the planted bugs that belong to a worker's death.
     #[cfg(feature = "mutants")]
     fn apply_mutant(&mut self, gone: &mut PoolWorker) {
-        let ends = (gone.pieces.back_mut(), gone.finished);
-        match (self.settings.mutant, ends) {
-            (Some(PoolMutant::Lost), (Some(last), _)) if last.count > 1 => {
+        let Some(last) = gone.pieces.back_mut() else { return };
+        match self.settings.mutant {
+            Some(PoolMutant::Lost) if last.count > 1 => {
                 last.count -= 1;
                 if let Some(state) = self.jobs.get_mut(&last.job) {
                     state.finished += 1;
                 }
             }
-            (Some(PoolMutant::Doubled), (Some(last), 1..)) if last.first > 0 => {
+            Some(PoolMutant::Doubled) if gone.finished > 0 && last.first > 0 => {
                 let again = HandedItems { first: last.first - 1, count: 1, ..*last };
                 if let Some(state) = self.jobs.get_mut(&again.job) {
                     state.finished = state.finished.saturating_sub(1);
@@ -387,8 +348,8 @@ impl Scheduler {
         let Some(state) = self.jobs.get(&job) else { return 0 };
         let workers = self.settings.workers as u64;
         let least = (workers * state.together(state.offered)).max(2 * workers + 2);
-        // The lower bound keeps a few items in reserve even if each takes longer than a slice.
-        (2 * workers * state.run(SLICE)).min(RUN_MAX).max(least)
+        // `least` keeps a few items in reserve even if each item takes longer than `SLICE`.
+        (2 * workers * state.run()).min(RUN_MAX).max(least)
     }
 
     /// Returns whether the job keeps its chunks together and has too few items to give each worker a whole chunk.
@@ -458,11 +419,21 @@ impl Scheduler {
         }
         // A worker that claims nothing may be suspended. Taking its items back helps only if another worker
         // is idle.
-        let is_slow =
-            waited >= SLICE && state.has_stealable_items() && (state.is_running() || self.has_idle());
-        let loses_items = if state.is_ready { is_slow } else { self.has_ready() };
+        let has_idle = || self.ready_workers().any(|worker| worker.open() == 0);
+        let is_slow = waited >= SLICE && state.has_stealable_items() && (state.is_running() || has_idle());
+        let loses_items = if state.is_ready { is_slow } else { self.ready_workers().next().is_some() };
         if loses_items {
             self.take_back(worker, lanes);
+        }
+    }
+
+    /// Takes back the queued items of each worker that has a matching piece. A ring can only be truncated at its
+    /// end, so items that do not match are taken back too, and are assigned again later.
+    fn take_back_where(&mut self, matches: impl Fn(&HandedItems) -> bool, lanes: &mut impl Lanes) {
+        for worker in 0..self.workers.len() {
+            if self.workers[worker].pieces.iter().any(&matches) {
+                self.take_back(worker, lanes);
+            }
         }
     }
 
@@ -481,20 +452,14 @@ impl Scheduler {
         }
     }
 
-    fn has_ready(&self) -> bool {
-        self.workers.iter().any(|worker| worker.stage == WorkerStage::Working && worker.is_ready)
-    }
-
-    fn has_idle(&self) -> bool {
-        self.workers
-            .iter()
-            .any(|worker| worker.stage == WorkerStage::Working && worker.is_ready && worker.open() == 0)
+    fn ready_workers(&self) -> impl Iterator<Item = &PoolWorker> {
+        self.workers.iter().filter(|worker| worker.stage == WorkerStage::Working && worker.is_ready)
     }
 
     fn hand_round(&mut self, now: Instant, lanes: &mut impl Lanes) -> bool {
         let mut handed = false;
-        let has_ready = self.has_ready();
-        let may_take = |worker: &PoolWorker| worker.may_take(now, SLICE) && (worker.is_ready || !has_ready);
+        let has_ready = self.ready_workers().next().is_some();
+        let may_take = |worker: &PoolWorker| worker.may_take(now) && (worker.is_ready || !has_ready);
         let mut order: Vec<usize> =
             (0..self.workers.len()).filter(|&worker| may_take(&self.workers[worker])).collect();
         // The workers with the fewest items come first, in case there are too few items for all workers.
@@ -525,16 +490,16 @@ impl Scheduler {
             self.workers[worker].rest = None; // the job is closed
             return;
         };
-        let count = lanes.hand(worker, rest.job, rest.first..rest.first + rest.count).min(rest.count);
+        let count = lanes.hand(worker, rest.job, rest.items()).min(rest.count);
         self.workers[worker].hand(rest, count, job.chunk, now);
     }
 
     fn hand_run(&mut self, worker: usize, id: JobId, now: Instant, lanes: &mut impl Lanes) -> bool {
         let Some(job) = self.jobs.get_mut(&id) else { return false };
         let state = &mut self.workers[worker];
-        let wanted = job.run(SLICE);
+        let wanted = job.run();
         let open = state.open();
-        // A worker with more than half a slice of queued work needs nothing yet; an idle one gets at least
+        // A worker that still has more than half a run queued needs no items yet. An idle worker gets at least
         // one item.
         if open > 0 && open * 2 > wanted {
             return false;
@@ -545,11 +510,11 @@ impl Scheduler {
         let share = if job.expects_more {
             (job.offered - job.finished).div_ceil(workers)
         } else {
-            (job.pending() + open).div_ceil(2 * workers)
+            (job.waiting + open).div_ceil(2 * workers)
         };
         let share = share.saturating_sub(open).max(u64::from(open == 0));
         let mut most = (wanted - open.min(wanted)).clamp(1, RUN_MAX).min(share);
-        if state.counts_tasks() {
+        if state.budget.is_some() {
             most = if open == 0 { job.chunk } else { 0 }; // a chunk is one task, run by one worker
         }
         if most == 0 {
@@ -571,9 +536,15 @@ impl Scheduler {
     }
 
     fn give_back(&mut self, piece: HandedItems) {
-        let Some(job) = self.jobs.get_mut(&piece.job) else { return };
-        job.give_back(piece.first..piece.first + piece.count);
-        self.make_ready(piece.job);
+        self.update(piece.job, |job| job.give_back(piece.items()));
+    }
+
+    /// Changes the job unless it is closed, and queues it if it then has items to hand out.
+    fn update(&mut self, job: JobId, change: impl FnOnce(&mut PoolJob)) {
+        if let Some(state) = self.jobs.get_mut(&job) {
+            change(state);
+            self.make_ready(job);
+        }
     }
 
     fn make_ready(&mut self, job: JobId) {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use super::arena::{ExtentKeeper, OwnedExtent};
 use super::message::{BodyKind, append, split};
-use super::parcel::{self, PartMode};
+use super::parcel::Parcel;
 
 /// The size up to which a batch grows, in bytes.
 const BATCH_BYTES: usize = 1 << 16;
@@ -88,9 +88,7 @@ impl PendingItems {
 
     /// Keeps these arena extents allocated until the item is finished.
     pub fn keep(&mut self, index: u64, extents: Vec<ExtentKeeper>) {
-        if !extents.is_empty() {
-            self.extents.insert(index, extents);
-        }
+        self.extents.insert(index, extents);
     }
 
     /// Returns the function of each batch that is not finished.
@@ -157,7 +155,7 @@ pub enum ResultOrder {
     Sorted,
     /// In the order of arrival.
     Arrival,
-    /// Single calls, each by its index.
+    /// Single calls, each fetched by its index.
     Single,
     /// Single calls, in order of arrival. Each call has its own function, and more calls can be added at any time.
     Calls,
@@ -181,7 +179,8 @@ impl PendingResults {
         Self { order, arrived: VecDeque::new(), sorted: BTreeMap::new(), next: 0, forgotten: BTreeSet::new() }
     }
 
-    /// Adds results that arrived together. Calls `discard` with the message of each one that was forgotten.
+    /// Adds results that arrived together. Calls `discard` with the message of each result that `forget` has marked as
+    /// unwanted.
     pub fn put(&mut self, mut run: ResultRun, mut discard: impl FnMut(&[u8])) {
         match self.order {
             ResultOrder::Arrival | ResultOrder::Calls => self.arrived.push_back(run),
@@ -194,8 +193,9 @@ impl PendingResults {
                 let mut bytes = &run.bytes[..];
                 for index in run.first..run.first + run.count {
                     let Some((header, body, rest)) = split(bytes) else { return };
-                    let extents =
-                        run.extents.drain(..extent_count(header.kind, body).min(run.extents.len())).collect();
+                    let parcel = if header.kind == BodyKind::Parcel { Parcel::read(body) } else { None };
+                    let owned = parcel.map_or(0, |parcel| parcel.owned().count());
+                    let extents = run.extents.drain(..owned.min(run.extents.len())).collect();
                     if self.forgotten.remove(&index) {
                         discard(&bytes[..header.span()]);
                     } else {
@@ -260,30 +260,11 @@ impl PendingResults {
     }
 }
 
-/// Returns the outcome of an item whose worker died, with the worker's process id and the fatal signal.
-pub fn died(index: u64, process: i32, signal: i32) -> ResultRun {
-    single(index, BodyKind::Died, [process.to_le_bytes(), signal.to_le_bytes()].as_flattened())
-}
-
-/// Returns the outcome of an item that ran too long.
-pub fn timed_out(index: u64, process: i32) -> ResultRun {
-    single(index, BodyKind::TimedOut, &process.to_le_bytes())
-}
-
 /// Returns a run of one result.
 pub fn single(index: u64, kind: BodyKind, body: &[u8]) -> ResultRun {
     let mut bytes = Vec::new();
     append(&mut bytes, kind, 0, body);
     ResultRun { first: index, count: 1, bytes, extents: VecDeque::new() }
-}
-
-/// Returns how many arena extents a result owns.
-fn extent_count(kind: BodyKind, body: &[u8]) -> usize {
-    if kind != BodyKind::Parcel {
-        return 0;
-    }
-    let locations = parcel::locations(body).unwrap_or_default();
-    locations.iter().filter(|(mode, _)| *mode == PartMode::Owned).count()
 }
 
 #[cfg(test)]

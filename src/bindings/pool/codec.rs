@@ -10,14 +10,11 @@ use std::mem;
 use std::sync::{Arc, Mutex};
 
 use coterie_macros::shielded;
-use coterie_pool::arena::{
-    Arena, ArenaLocation, ArenaParty, ExtentKeeper, ExtentView, OwnedExtent, SharedExtent, THRESHOLD,
-    ViewedExtent,
-};
+use coterie_pool::arena::{Arena, ArenaParty, ExtentKeeper, OwnedExtent, THRESHOLD};
 use coterie_pool::channel::BODY_MAX;
 use coterie_pool::driver::ItemOffer;
 use coterie_pool::message::{BodyKind, Number, append};
-use coterie_pool::parcel::{self, MessageOutline, MessagePart, PartMode, ReadMessage};
+use coterie_pool::parcel::{MessagePart, Parcel, PartMode};
 use pyo3::PyTraverseError;
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyValueError;
@@ -67,7 +64,7 @@ impl Objects {
         taken.map(|object| object.into_bound(py)).ok_or_else(|| errors::internal("an object was lost"))
     }
 
-    /// Releases the objects that were not taken yet.
+    /// Removes these objects from the table. Ignores the handles of objects that were removed already.
     pub(super) fn discard(&self, py: Python<'_>, handles: &[u64]) -> PyResult<()> {
         // The objects are dropped after the lock is released, because dropping them may run user code.
         let take =
@@ -96,20 +93,6 @@ pub(super) enum PlainObject<'a> {
     Number(Number),
     Str(&'a str),
     Bytes(&'a [u8]),
-}
-
-impl PlainObject<'_> {
-    /// Returns the kind and the body of the object's message. `scratch` holds the body of a number.
-    fn parts<'s>(&'s self, scratch: &'s mut [u8; 8]) -> (BodyKind, &'s [u8]) {
-        match self {
-            Self::Number(number) => {
-                *scratch = number.bits.to_le_bytes();
-                (number.kind, &scratch[..number.header(0).length])
-            }
-            Self::Str(value) => (BodyKind::Str, value.as_bytes()),
-            Self::Bytes(value) => (BodyKind::Bytes, value),
-        }
-    }
 }
 
 /// Returns the object's value if it can be sent by value.
@@ -200,132 +183,113 @@ pub(super) struct Sender<'a, 'py> {
     scratch: Cell<Vec<u8>>,
 }
 
-/// An encoded object.
-pub(super) enum PackedObject<'a> {
-    /// The kind and the body of a message.
-    Small(BodyKind, &'a [u8]),
-    /// The body of a parcel, and the arena extents that it refers to.
-    Parcel(Vec<u8>, Vec<ExtentKeeper>),
-}
-
 impl<'a, 'py> Sender<'a, 'py> {
     pub(super) fn new(dumps: Bound<'py, PyAny>, arena: Option<&'a Arc<Arena>>, mode: PartMode) -> Self {
         let (is_crowded, refuses_pickle) = (Cell::new(false), Cell::new(false));
         Self { dumps, arena, mode, is_crowded, refuses_pickle, scratch: Cell::default() }
     }
 
-    /// Encodes the object, and passes the result to `send`.
+    /// Encodes the object, and passes `send` the kind and the body of its message, and the arena extents that the
+    /// message refers to.
     #[inline]
     pub(super) fn pack<R>(
         &self,
         object: &Bound<'py, PyAny>,
-        send: impl FnOnce(PackedObject<'_>) -> R,
+        send: impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> R,
     ) -> PyResult<R> {
-        let Some(plain) = plain(object) else {
-            // Try the encoding for small containers first. Fall back to pickle if it does not support the object.
-            let mut bytes = self.scratch.take();
-            bytes.clear();
-            let sent = if nested::encode(object, &mut bytes) {
-                Ok(send(PackedObject::Small(BodyKind::Nested, &bytes)))
-            } else {
-                self.pickle(object, send)
-            };
-            self.scratch.set(bytes);
-            return sent;
+        let bits;
+        let (kind, body) = match plain(object) {
+            Some(PlainObject::Number(number)) => {
+                bits = number.bits.to_le_bytes();
+                (number.kind, &bits[..number.header(0).length])
+            }
+            Some(PlainObject::Str(text)) => (BodyKind::Str, text.as_bytes()),
+            Some(PlainObject::Bytes(bytes)) => (BodyKind::Bytes, bytes),
+            None => {
+                // Try the encoding for small containers first. Fall back to pickle if it does not support the object.
+                let mut bytes = self.scratch.take();
+                bytes.clear();
+                let sent = if nested::encode(object, &mut bytes) {
+                    Ok(send(BodyKind::Nested, &bytes, Vec::new()))
+                } else {
+                    self.pickle(object, send)
+                };
+                self.scratch.set(bytes);
+                return sent;
+            }
         };
-        let mut scratch = [0; 8];
-        let (kind, body) = plain.parts(&mut scratch);
         if body.len() < THRESHOLD {
-            return Ok(send(PackedObject::Small(kind, body)));
+            return Ok(send(kind, body, Vec::new()));
         }
-        Ok(send(self.body(object.py(), kind, body, &[])))
+        Ok(self.pack_body(kind, body, &[], send))
     }
 
-    fn pickle<R>(&self, object: &Bound<'py, PyAny>, send: impl FnOnce(PackedObject<'_>) -> R) -> PyResult<R> {
+    fn pickle<R>(
+        &self,
+        object: &Bound<'py, PyAny>,
+        send: impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> R,
+    ) -> PyResult<R> {
         if self.refuses_pickle.get() {
             return Err(PyValueError::new_err("this object cannot be sent by its value"));
         }
-        let py = object.py();
         let made = self.dumps.call1((object,))?;
         // `dumps` returns the pickle as bytes or another buffer, or a pair of the pickle and its out-of-band
         // buffers.
         if let Ok(bytes) = made.cast::<PyBytes>() {
-            return Ok(send(self.body(py, BodyKind::Pickle, bytes.as_bytes(), &[])));
+            return Ok(self.pack_body(BodyKind::Pickle, bytes.as_bytes(), &[], send));
         }
         let Ok(pair) = made.cast::<PyTuple>() else {
-            let body = LentBytes::of(&made)?;
-            return Ok(send(self.body(py, BodyKind::Pickle, body.bytes(), &[])));
+            return Ok(self.pack_body(BodyKind::Pickle, LentBytes::of(&made)?.bytes(), &[], send));
         };
         let body = LentBytes::of(&pair.get_item(0)?)?;
         let buffers = pair.get_item(1)?.try_iter()?.map(|buffer| LentBytes::of(&buffer?));
-        let buffers = buffers.collect::<PyResult<Vec<LentBytes>>>()?;
-        Ok(send(self.body(py, BodyKind::Pickle, body.bytes(), &buffers)))
+        Ok(self.pack_body(BodyKind::Pickle, body.bytes(), &buffers.collect::<PyResult<Vec<_>>>()?, send))
     }
 
-    fn body<'b>(
+    /// Sends a parcel if the body goes into the arena or has buffers, and otherwise an ordinary message.
+    fn pack_body<R>(
         &self,
-        py: Python<'_>,
-        kind: BodyKind,
-        body: &'b [u8],
-        buffers: &[LentBytes],
-    ) -> PackedObject<'b> {
-        let extent = if body.len() >= THRESHOLD { self.place(py, body) } else { None };
-        if extent.is_none() && buffers.is_empty() {
-            return PackedObject::Small(kind, body);
-        }
-        let (bytes, kept) = self.outline(py, kind, body, extent, buffers);
-        PackedObject::Parcel(bytes, kept)
-    }
-
-    /// Returns a parcel and its extents. If `extent` is given, it holds the body. Buffers are placed in the arena if
-    /// there is room.
-    pub(super) fn outline(
-        &self,
-        py: Python<'_>,
         kind: BodyKind,
         body: &[u8],
-        extent: Option<OwnedExtent>,
         buffers: &[LentBytes],
-    ) -> (Vec<u8>, Vec<ExtentKeeper>) {
-        let mut parts = Vec::with_capacity(buffers.len() + 1);
-        let (mut kept, mut here) = (Vec::new(), Vec::new());
-        let is_placed = extent.is_some();
-        if let Some(extent) = extent {
-            parts.push((self.mode, extent.location(body.len())));
-            kept.push(ExtentKeeper::Own(extent));
+        send: impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> R,
+    ) -> R {
+        let mut kept = Vec::new();
+        let part =
+            if body.len() >= THRESHOLD { self.place(body, &mut kept) } else { MessagePart::Here(body) };
+        if kept.is_empty() && buffers.is_empty() {
+            return send(kind, body, kept);
         }
-        for buffer in buffers {
-            let bytes = buffer.bytes();
-            // Send bytes by reference if they are already in a shared extent. Otherwise copy them into the
-            // arena, or into the message if the arena is full.
-            let shared = self.arena.and_then(|arena| arena.find_shared(bytes.as_ptr(), bytes.len()));
-            if let Some((shared, location)) = shared {
-                parts.push((PartMode::Shared, location));
-                kept.push(ExtentKeeper::Shared(shared));
-            } else if let Some(extent) = self.place(py, bytes) {
-                parts.push((self.mode, extent.location(bytes.len())));
-                kept.push(ExtentKeeper::Own(extent));
-            } else {
-                let location = ArenaLocation { head: 0, generation: 0, offset: 0, length: bytes.len() };
-                parts.push((PartMode::Here, location));
-                here.push(bytes);
-            }
-        }
-        let mut bytes = Vec::new();
-        let outline = MessageOutline { kind, body: (!is_placed).then_some(body), parts: &parts };
-        outline.append(&mut bytes);
-        for part in here {
-            parcel::append_part(&mut bytes, part);
-        }
-        (bytes, kept)
+        let buffers = self.place_buffers(buffers, &mut kept);
+        send(BodyKind::Parcel, &Parcel { kind, body: part, buffers }.write(), kept)
     }
 
-    fn place(&self, py: Python<'_>, bytes: &[u8]) -> Option<OwnedExtent> {
-        let extent = place(py, self.arena?, bytes);
-        if extent.is_none() {
+    /// Returns a part for each buffer, and adds their extents to `kept`. A buffer that is already in a shared extent
+    /// is not copied.
+    pub(super) fn place_buffers<'b>(
+        &self,
+        buffers: &'b [LentBytes],
+        kept: &mut Vec<ExtentKeeper>,
+    ) -> Vec<MessagePart<'b>> {
+        let part = |bytes: &'b [u8]| {
+            let shared = self.arena.and_then(|arena| arena.find_shared(bytes.as_ptr(), bytes.len()));
+            let Some((shared, location)) = shared else { return self.place(bytes, kept) };
+            kept.push(ExtentKeeper::Shared(shared));
+            MessagePart::Placed(PartMode::Shared, location)
+        };
+        buffers.iter().map(LentBytes::bytes).map(part).collect()
+    }
+
+    /// Copies bytes into the arena, and adds their extent to `kept`. If there is no room, returns an inline part.
+    fn place<'b>(&self, bytes: &'b [u8], kept: &mut Vec<ExtentKeeper>) -> MessagePart<'b> {
+        let Some(arena) = self.arena else { return MessagePart::Here(bytes) };
+        let Some(extent) = place(self.dumps.py(), arena, bytes) else {
             self.is_crowded.set(true);
-        }
-        extent
+            return MessagePart::Here(bytes);
+        };
+        let location = extent.location(bytes.len());
+        kept.push(ExtentKeeper::Own(extent));
+        MessagePart::Placed(self.mode, location)
     }
 }
 
@@ -343,80 +307,18 @@ pub(super) fn place(py: Python<'_>, arena: &Arc<Arena>, bytes: &[u8]) -> Option<
 /// A copy of at least this many bytes runs detached, so that other threads can use the interpreter.
 const DETACHED_COPY_MIN: usize = 1 << 18;
 
-/// The origin of a parcel's arena extents.
-pub(super) enum Arrival<'a> {
-    /// There are no extents: all objects belong to this process.
-    Nothing,
-    /// From the pool's process: the worker must still take ownership of the extents.
-    Pool(&'a Arc<Arena>),
-    /// From a worker: the pool already owns the extents.
-    Worker(&'a mut VecDeque<OwnedExtent>),
-}
-
-impl Arrival<'_> {
-    /// Returns the part as an object that lends its bytes through the buffer protocol.
-    fn object<'py>(&mut self, py: Python<'py>, part: &MessagePart<'_>) -> PyResult<Bound<'py, PyAny>> {
-        let gone = || errors::internal("the shared memory of an item is missing");
-        let (mode, location) = match *part {
-            MessagePart::Here(bytes) => return Ok(PyByteArray::new(py, bytes).into_any()),
-            MessagePart::Placed(mode, location) => (mode, location),
-        };
-        let held = match (mode, self) {
-            (PartMode::Owned, Self::Worker(extents)) => {
-                BufferOwner::Own(extents.pop_front().ok_or_else(gone)?.into_viewed())
-            }
-            (PartMode::Owned, Self::Pool(arena)) => {
-                BufferOwner::Own(arena.adopt(&location, ArenaParty::Pool).ok_or_else(gone)?.into_viewed())
-            }
-            (PartMode::Shared, Self::Pool(arena)) => {
-                BufferOwner::View(arena.view_shared(&location).ok_or_else(gone)?)
-            }
-            (PartMode::Kept, Self::Pool(arena)) => {
-                let copied = PyByteArray::new_with(py, location.length, |into| {
-                    if arena.copy(&location, into) { Ok(()) } else { Err(gone()) }
-                });
-                return copied.map(Bound::into_any);
-            }
-            _ => return Err(gone()),
-        };
-        let buffer = Bound::new(py, PoolBuffer { held, offset: location.offset, length: location.length })?;
-        // Unpickled classes get a `memoryview`, which supports the operations that they expect of bytes.
-        Ok(PyMemoryView::from(&buffer)?.into_any())
-    }
-}
-
-enum BufferOwner {
-    Own(ViewedExtent),
-    View(ExtentView),
-    Shared(Arc<SharedExtent>),
-}
-
 /// Bytes in a pool's arena, which stay there as long as an object refers to them. Shared bytes are read-only.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(super) struct PoolBuffer {
-    held: BufferOwner,
-    offset: usize,
-    length: usize,
+    pub(super) held: ExtentKeeper,
+    pub(super) offset: usize,
+    pub(super) length: usize,
 }
 
 impl PoolBuffer {
-    /// Returns a read-only view of a shared extent, in the pool's process.
-    pub(super) fn shared(
-        py: Python<'_>,
-        shared: Arc<SharedExtent>,
-        length: usize,
-    ) -> PyResult<Bound<'_, PyMemoryView>> {
-        let buffer = Bound::new(py, Self { held: BufferOwner::Shared(shared), offset: 0, length })?;
-        PyMemoryView::from(&buffer)
-    }
-
-    fn start(&self) -> *mut u8 {
-        let base = match &self.held {
-            BufferOwner::Own(viewed) => viewed.base(),
-            BufferOwner::View(view) => view.base(),
-            BufferOwner::Shared(shared) => shared.base(),
-        };
-        base.as_ptr().wrapping_add(self.offset)
+    /// Wraps the buffer in a `memoryview`, which supports the operations that unpickled classes expect of bytes.
+    pub(super) fn into_view(self, py: Python<'_>) -> PyResult<Bound<'_, PyMemoryView>> {
+        PyMemoryView::from(Bound::new(py, self)?.as_any())
     }
 }
 
@@ -427,8 +329,9 @@ impl PoolBuffer {
     /// Only Python calls this, with a view to fill in.
     unsafe fn __getbuffer__(slf: &Bound<'_, Self>, view: *mut ffi::Py_buffer, flags: c_int) -> PyResult<()> {
         let this = slf.get();
-        let read_only = c_int::from(!matches!(this.held, BufferOwner::Own(_)));
-        let (start, length) = (this.start().cast(), this.length as ffi::Py_ssize_t);
+        let read_only = c_int::from(!matches!(this.held, ExtentKeeper::Own(_)));
+        let start = this.held.base().as_ptr().wrapping_add(this.offset).cast();
+        let length = this.length as ffi::Py_ssize_t;
         // SAFETY: the bytes are inside the extent, which was checked when the extent was taken over. The view keeps
         // this object alive, and this object keeps the bytes in place.
         let result = unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), start, length, read_only, flags) };
@@ -441,22 +344,21 @@ pub(super) struct Receiver<'a, 'py> {
     loads: Bound<'py, PyAny>,
     /// The table of objects that are passed by handle; a worker process has none.
     pub(super) objects: Option<&'a Objects>,
+    /// In a worker process, the arena from which the worker takes over the extents of its arguments.
+    pub(super) arena: Option<&'a Arc<Arena>>,
+    /// In the pool's process, the extents of the results to decode, in their order. The pool already owns them.
+    pub(super) extents: VecDeque<OwnedExtent>,
     nested: nested::Decoder,
 }
 
 impl<'a, 'py> Receiver<'a, 'py> {
     pub(super) fn new(loads: Bound<'py, PyAny>, objects: Option<&'a Objects>) -> Self {
-        Self { loads, objects, nested: nested::Decoder::default() }
+        Self { loads, objects, arena: None, extents: VecDeque::new(), nested: nested::Decoder::default() }
     }
 
     /// Returns the object that a message holds.
     #[inline]
-    pub(super) fn decode(
-        &mut self,
-        kind: BodyKind,
-        body: &[u8],
-        arrival: &mut Arrival<'_>,
-    ) -> PyResult<Bound<'py, PyAny>> {
+    pub(super) fn decode(&mut self, kind: BodyKind, body: &[u8]) -> PyResult<Bound<'py, PyAny>> {
         let py = self.loads.py();
         match (kind, self.objects) {
             (BodyKind::None | BodyKind::Int | BodyKind::Float, _) => {
@@ -466,28 +368,54 @@ impl<'a, 'py> Receiver<'a, 'py> {
             (BodyKind::Bytes, _) => Ok(PyBytes::new(py, body).into_any()),
             (BodyKind::Nested, _) => self.nested.decode(py, body),
             (BodyKind::Pickle, _) => self.loads.call1((PyBytes::new(py, body),)),
-            (BodyKind::Parcel, _) => self.unpack(body, arrival),
+            (BodyKind::Parcel, _) => self.unpack(body),
             (BodyKind::Object, Some(objects)) => objects.take(py, word(body)),
             _ => Err(errors::internal("a message has an unknown kind")),
         }
     }
 
     /// Returns the object that a parcel holds.
-    fn unpack(&mut self, message: &[u8], arrival: &mut Arrival<'_>) -> PyResult<Bound<'py, PyAny>> {
+    fn unpack(&mut self, message: &[u8]) -> PyResult<Bound<'py, PyAny>> {
         let py = self.loads.py();
-        let parcel = ReadMessage::read(message)
-            .ok_or_else(|| errors::internal("a message with buffers cannot be read"))?;
+        let parcel =
+            Parcel::read(message).ok_or_else(|| errors::internal("a message with buffers cannot be read"))?;
         // Consume all parts before returning an error, because later results take their extents from the same queue.
-        let body = arrival.object(py, &parcel.body);
-        let buffers: Vec<_> = parcel.buffers.iter().map(|part| arrival.object(py, part)).collect();
+        let body = self.lend(&parcel.body);
+        let buffers: Vec<_> = parcel.buffers.iter().map(|part| self.lend(part)).collect();
         let (body, buffers) = (body?, buffers.into_iter().collect::<PyResult<Vec<_>>>()?);
         if parcel.kind != BodyKind::Pickle {
-            return self.decode(parcel.kind, LentBytes::of(&body)?.bytes(), &mut Arrival::Nothing);
+            return self.decode(parcel.kind, LentBytes::of(&body)?.bytes());
         }
         if buffers.is_empty() {
             return self.loads.call1((body,));
         }
         self.loads.call((body,), Some(&[("buffers", buffers)].into_py_dict(py)?))
+    }
+
+    /// Returns the part as an object that lends its bytes through the buffer protocol.
+    fn lend(&mut self, part: &MessagePart<'_>) -> PyResult<Bound<'py, PyAny>> {
+        let py = self.loads.py();
+        let gone = || errors::internal("the shared memory of an item is missing");
+        let (mode, location) = match part {
+            MessagePart::Here(bytes) => return Ok(PyByteArray::new(py, bytes).into_any()),
+            MessagePart::Placed(mode, location) => (mode, location),
+        };
+        let own = |extent: OwnedExtent| ExtentKeeper::Own(extent.into_viewed());
+        let held = match (mode, self.arena) {
+            (PartMode::Owned, None) => self.extents.pop_front().map(own),
+            (PartMode::Owned, Some(arena)) => arena.adopt(location, ArenaParty::Pool).map(own),
+            (PartMode::Shared, Some(arena)) => {
+                arena.view_shared(location).map(Arc::new).map(ExtentKeeper::Shared)
+            }
+            (PartMode::Kept, Some(arena)) => {
+                let copy = |into: &mut [u8]| arena.copy(location, into).then_some(()).ok_or_else(gone);
+                return PyByteArray::new_with(py, location.length, copy).map(Bound::into_any);
+            }
+            (_, None) => None,
+        };
+        let buffer =
+            PoolBuffer { held: held.ok_or_else(gone)?, offset: location.offset, length: location.length };
+        buffer.into_view(py).map(Bound::into_any)
     }
 }
 
@@ -506,10 +434,6 @@ pub(super) struct Encoded {
 }
 
 impl Encoded {
-    pub(super) fn is_empty(&self) -> bool {
-        self.items.starts.is_empty()
-    }
-
     /// Appends one item. Returns true if the item is large, in which case the batch should end with it.
     #[inline]
     pub(super) fn push<'py>(
@@ -520,16 +444,12 @@ impl Encoded {
     ) -> PyResult<bool> {
         let ItemOffer { bytes, starts, kept } = &mut self.items;
         let start = bytes.len();
-        let is_parcel = sender.pack(item, |packed| match packed {
-            PackedObject::Small(kind, body) => {
-                append(bytes, kind, function, body);
-                false
-            }
-            PackedObject::Parcel(body, extents) => {
-                append(bytes, BodyKind::Parcel, function, &body);
+        let is_parcel = sender.pack(item, |kind, body, extents| {
+            append(bytes, kind, function, body);
+            if kind == BodyKind::Parcel {
                 kept.push((starts.len() as u32, extents));
-                true
             }
+            kind == BodyKind::Parcel
         })?;
         // The item's offset is recorded last, so that an item that cannot be encoded leaves the batch unchanged.
         starts.push(start as u32);

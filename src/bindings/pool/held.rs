@@ -23,7 +23,7 @@ pub(super) struct HeldOffers(Mutex<BTreeMap<(JobId, u64), HeldOffer>>);
 enum HeldOffer {
     /// A single call.
     Call { function: Py<PoolFunction>, item: Py<PyAny> },
-    /// A single call that was withdrawn. It must still consume its index.
+    /// A single call that was withdrawn. It must still enter the pool, so that later calls keep their indices.
     Withdrawn,
     /// The remaining items of a map.
     Rest { function: Py<PoolFunction>, source: ItemSource, sealed: bool },
@@ -71,14 +71,13 @@ impl HeldOffers {
 
     /// Drops the offers of a job.
     pub(super) fn forget(&self, py: Python<'_>, job: JobId) -> PyResult<()> {
-        let gone = guard::attached(py, &self.0, |offers| {
-            let mut rest = offers.split_off(&(job, 0));
-            let mut later = job.checked_add(1).map_or_else(BTreeMap::new, |next| rest.split_off(&(next, 0)));
-            offers.append(&mut later);
-            rest
-        })?;
-        drop(gone);
-        Ok(())
+        // The offers are dropped after the lock is released, because dropping them may run user code.
+        let remove = |offers: &mut BTreeMap<_, _>| {
+            let mut removed = offers.split_off(&(job, 0));
+            offers.append(&mut removed.split_off(&(job + 1, 0)));
+            removed
+        };
+        guard::attached(py, &self.0, remove).map(drop)
     }
 
     /// Drops all offers.
@@ -103,7 +102,7 @@ impl PoolCore {
         };
         let call = HeldOffer::Call { function: function.clone().unbind(), item: item.clone().unbind() };
         self.held.put(item.py(), job, index, call)?;
-        pool.pump_once(); // there may have been room before the offer was stored
+        pool.pump_once(); // the host may have been notified of free room before the offer was stored
         Ok(index)
     }
 

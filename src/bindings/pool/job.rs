@@ -1,7 +1,7 @@
 //! A job of a pool, and the functions that its items call.
 #![forbid(unsafe_code)]
 
-use std::sync::{Arc, Weak};
+use std::sync::Weak;
 
 use coterie_macros::shielded;
 use coterie_pool::driver::Pool;
@@ -21,14 +21,8 @@ use super::{PoolCore, is_in_time};
 pub(in super::super) struct PoolFunction {
     /// This reference is weak, because the garbage collector sees a pool's objects only when nothing else refers to the
     /// pool.
-    pool: Weak<Pool>,
+    pub(super) pool: Weak<Pool>,
     pub(super) number: u32,
-}
-
-impl PoolFunction {
-    pub(super) fn new(pool: &Arc<Pool>, number: u32) -> Self {
-        Self { pool: Arc::downgrade(pool), number }
-    }
 }
 
 impl Drop for PoolFunction {
@@ -122,7 +116,7 @@ impl PoolJob {
         let (py, deadline) = (accept.py(), super::deadline(Some(timeout)));
         let Some(run) = py.detach(|| wait.result(deadline, super::check_signals))? else { return Ok(false) };
         let mut is_accepted = false;
-        self.core.get().decode(py, run, |value, is_failure| {
+        self.core.get().decode(py, run, |_, value, is_failure| {
             is_accepted = !is_failure && accept.call1((value,))?.is_truthy()?;
             Ok(true)
         })?;
@@ -133,7 +127,7 @@ impl PoolJob {
     fn fetch<'py>(&self, py: Python<'py>) -> PyResult<(Bound<'py, PyList>, Vec<usize>)> {
         let (core, list, mut failures) = (self.core.get(), PyList::empty(py), Vec::new());
         for run in core.ours()?.fetch(self.id, None) {
-            core.decode(py, run, |value, is_failure| {
+            core.decode(py, run, |_, value, is_failure| {
                 if is_failure {
                     failures.push(list.len());
                 }
@@ -153,10 +147,8 @@ impl PoolJob {
     ) -> PyResult<Vec<(u64, bool, Bound<'py, PyAny>)>> {
         let (core, mut outcomes) = (self.core.get(), Vec::new());
         for run in core.ours()?.fetch(self.id, call) {
-            let mut index = run.first;
-            core.decode(py, run, |value, is_failure| {
+            core.decode(py, run, |index, value, is_failure| {
                 outcomes.push((index, is_failure, value));
-                index += 1;
                 Ok(true)
             })?;
         }

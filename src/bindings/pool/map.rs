@@ -21,49 +21,39 @@ use super::{PoolCore, PoolFunction, PoolJob, check_signals, is_in_time};
 
 type MapValues<'py> = (Bound<'py, PyList>, Option<Bound<'py, PyAny>>);
 
-/// The result list, which has a known length and is filled slot by slot, and the first failure.
-struct MapResults {
+/// The progress of a map.
+struct MapState {
+    /// The items that are still to be offered, and the function to call on them.
+    source: Option<(ItemSource, Py<PoolFunction>)>,
+    /// The list of results, which is created with empty slots. `filled` counts the results that have arrived.
     list: Py<PyList>,
-    length: u64,
-    filled: u64,
+    filled: usize,
+    /// The first failure.
     failure: Option<Py<PyAny>>,
+    /// Whether all results have arrived.
+    is_over: bool,
 }
 
-impl MapResults {
-    fn new(py: Python<'_>, length: usize) -> PyResult<Self> {
-        // SAFETY: this thread is attached, and no code reads the list before all its slots are filled.
-        let list = unsafe { Bound::from_owned_ptr_or_err(py, ffi::PyList_New(length as ffi::Py_ssize_t))? };
-        Ok(Self {
-            list: list.cast_into::<PyList>()?.unbind(),
-            length: length as u64,
-            filled: 0,
-            failure: None,
-        })
-    }
-
+impl MapState {
     /// Adds results to the list. After a failure, further results are dropped without being decoded.
     fn take(&mut self, core: &PoolCore, py: Python<'_>, run: ResultRun) -> PyResult<()> {
-        self.filled += run.count;
+        self.filled += run.count as usize;
         if self.failure.is_some() {
             return core.objects.discard(py, &handles(&run.bytes));
         }
-        let mut index = run.first;
-        while self.length < index + run.count {
-            self.list.bind(py).append(py.None())?; // the input had more items than its length said
-            self.length += 1;
+        let list = self.list.bind(py);
+        while list.len() < (run.first + run.count) as usize {
+            list.append(py.None())?; // the input had more items than its length said
         }
-        if self.filled > self.length {
+        if self.filled > list.len() {
             return Err(errors::internal("more results than items"));
         }
-        let (list, failure) = (self.list.bind(py), &mut self.failure);
-        core.decode(py, run, |value, is_failure| {
+        core.decode(py, run, |index, value, is_failure| {
             if is_failure {
-                *failure = Some(value.unbind());
+                self.failure = Some(value.unbind());
                 return Ok(false);
             }
-            list.set_item(index as usize, value)?;
-            index += 1;
-            Ok(true)
+            list.set_item(index as usize, value).map(|()| true)
         })
     }
 
@@ -73,9 +63,7 @@ impl MapResults {
             return Ok((PyList::empty(py), Some(failure.into_bound(py))));
         }
         let list = self.list.into_bound(py);
-        if self.filled < self.length {
-            list.del_slice(self.filled as usize, self.length as usize)?; // fewer items came than expected
-        }
+        list.del_slice(self.filled, list.len())?; // the input may have had fewer items than its length said
         Ok((list, None))
     }
 }
@@ -88,14 +76,6 @@ pub(in super::super) struct PoolMap {
     job: Py<PoolJob>,
     /// A thread takes the state out of the mutex while it uses it.
     state: Mutex<Option<MapState>>,
-}
-
-struct MapState {
-    /// The items that are still to be offered, and the function to call on them.
-    source: Option<(ItemSource, Py<PoolFunction>)>,
-    gathered: MapResults,
-    /// Whether all results have arrived.
-    is_over: bool,
 }
 
 impl PoolMap {
@@ -124,21 +104,21 @@ impl PoolMap {
             }
             // Results are decoded after new items are offered, so that the workers stay busy meanwhile.
             for run in runs {
-                state.gathered.take(core, py, run)?;
+                state.take(core, py, run)?;
             }
             if is_over {
                 state.is_over = true;
                 return Ok(true);
             }
-            // Check for signals even if results arrive so fast that this thread never sleeps. But limit the
-            // rate: each check also runs the garbage collector, and a hundred collections trigger a full one,
-            // which visits all objects.
+            // Check for signals even if results arrive so fast that this thread never sleeps. Do not check in
+            // every round, because each check also runs the garbage collector. A hundred collections trigger a
+            // full collection, which visits all objects.
             if system::now() - checked >= SIGNAL_CHECK_INTERVAL {
                 checked = system::now();
                 py.check_signals()?;
             }
             if is_hungry {
-                continue; // a joined chunk occupies only one worker, so offer more for the other workers
+                continue; // one worker runs a whole chunk, so the other workers need more items
             }
             match py.detach(|| pool.wait_results(job, None, deadline, check_signals))? {
                 WaitEnd::Over => {}
@@ -165,7 +145,11 @@ impl PoolMap {
         let has_numbers = !job.get().core.get().threads;
         let source = items.map(|items| ItemSource::of(items, has_numbers, chunks)).transpose()?;
         let source = source.map(|source| (source, function));
-        let state = MapState { source, gathered: MapResults::new(job.py(), count)?, is_over: false };
+        // SAFETY: this thread is attached, and no code reads the list's items before all its slots are filled.
+        let list =
+            unsafe { Bound::from_owned_ptr_or_err(job.py(), ffi::PyList_New(count as ffi::Py_ssize_t))? };
+        let list = list.cast_into::<PyList>()?.unbind();
+        let state = MapState { source, list, filled: 0, failure: None, is_over: false };
         Ok(Self { job: job.clone().unbind(), state: Mutex::new(Some(state)) })
     }
 
@@ -184,16 +168,16 @@ impl PoolMap {
     /// before the map did.
     fn results<'py>(&self, py: Python<'py>) -> PyResult<Option<MapValues<'py>>> {
         let state = self.take_state(py)?;
-        state.is_over.then(|| state.gathered.end(py)).transpose()
+        state.is_over.then(|| state.end(py)).transpose()
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(&self.job)?;
         guard::collecting(&self.state, |state| {
-            let Some(MapState { source, gathered, .. }) = state else { return Ok(()) };
+            let Some(MapState { source, list, failure, .. }) = state else { return Ok(()) };
             source.iter().try_for_each(|(source, _)| source.traverse(&visit))?;
-            visit.call(&gathered.list)?;
-            visit.call(&gathered.failure)
+            visit.call(list)?;
+            visit.call(failure)
         })
     }
 }

@@ -3,7 +3,7 @@
 
 use coterie_macros::shielded;
 use coterie_pool::channel::RING;
-use coterie_pool::driver::{ItemOffer, Pool};
+use coterie_pool::driver::ItemOffer;
 use coterie_pool::message::{BodyKind, Number};
 use coterie_pool::scheduler::JobId;
 use pyo3::PyTraverseError;
@@ -19,7 +19,7 @@ use super::{PoolCore, PoolFunction};
 /// being encoded. A slice is half a ring, because smaller slices would wake the workers more often.
 const SLICE: usize = RING / 2;
 
-/// Where items come from.
+/// The input of a map, from which items are read one by one.
 pub(super) struct ItemSource {
     items: Items,
     /// Items that were read ahead, and how many of them have been consumed.
@@ -65,13 +65,6 @@ impl ItemChunks {
             is_settled: false,
         })
     }
-
-    fn count(&mut self) {
-        if self.left == 0 {
-            (self.left, self.is_settled) = (self.size, false);
-        }
-        self.left -= 1;
-    }
 }
 
 impl ItemSource {
@@ -89,7 +82,13 @@ impl ItemSource {
     /// Returns how many items are left, or 0 if that is unknown.
     pub(super) fn left(&self, py: Python<'_>) -> u64 {
         let ahead = self.ahead.as_ref().map_or(0, |(list, at)| list.bind(py).len() - at);
-        self.items.left(py) + ahead as u64
+        let unread = match &self.items {
+            Items::Range { left, .. } => *left,
+            Items::List(list, at) => list.bind(py).len().saturating_sub(*at) as u64,
+            Items::Tuple(tuple, at) => (tuple.bind(py).len() - at) as u64,
+            Items::Iterator(_) => 0,
+        };
+        unread + ahead as u64
     }
 
     /// Returns whether reading the source can be deferred, which is the case if reading it runs no user code.
@@ -101,7 +100,12 @@ impl ItemSource {
     pub(super) fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(self.ahead.as_ref().map(|(list, _)| list))?;
         visit.call(self.chunks.as_ref().map(|chunks| &chunks.join))?;
-        self.items.traverse(visit)
+        match &self.items {
+            Items::Range { .. } => Ok(()),
+            Items::List(list, _) => visit.call(list),
+            Items::Tuple(tuple, _) => visit.call(tuple),
+            Items::Iterator(iterator) => visit.call(iterator),
+        }
     }
 
     #[inline(always)]
@@ -117,7 +121,10 @@ impl ItemSource {
         }
         let item = self.items.next(py)?;
         if let Some(chunks) = self.chunks.as_mut().filter(|_| item.is_some()) {
-            chunks.count();
+            if chunks.left == 0 {
+                (chunks.left, chunks.is_settled) = (chunks.size, false); // the item begins a new chunk
+            }
+            chunks.left -= 1;
         }
         Ok(item)
     }
@@ -128,7 +135,7 @@ impl ItemSource {
         self.chunks.as_ref().is_some_and(|chunks| !chunks.is_settled)
     }
 
-    /// Whether the next chunk must be joined.
+    /// Whether the next chunk must be passed to `ItemChunks::join` before any of its items is encoded.
     #[inline]
     fn must_join(&self) -> bool {
         self.chunks.as_ref().is_some_and(|chunks| chunks.is_always && chunks.left == 0)
@@ -184,24 +191,6 @@ impl Items {
         Some(Self::Range { next: start as u64, step: step as u64, left: range.len().ok()? as u64 })
     }
 
-    fn left(&self, py: Python<'_>) -> u64 {
-        match self {
-            Self::Range { left, .. } => *left,
-            Self::List(list, at) => list.bind(py).len().saturating_sub(*at) as u64,
-            Self::Tuple(tuple, at) => (tuple.bind(py).len() - at) as u64,
-            Self::Iterator(_) => 0,
-        }
-    }
-
-    fn traverse(&self, visit: &PyVisit<'_>) -> Result<(), PyTraverseError> {
-        match self {
-            Self::Range { .. } => Ok(()),
-            Self::List(list, _) => visit.call(list),
-            Self::Tuple(tuple, _) => visit.call(tuple),
-            Self::Iterator(iterator) => visit.call(iterator),
-        }
-    }
-
     #[inline(always)]
     #[expect(clippy::inline_always, reason = "a call for each item slows a map of numbers")]
     fn next<'py>(&mut self, py: Python<'py>) -> PyResult<Option<Item<'py>>> {
@@ -214,7 +203,7 @@ impl Items {
                 *left -= 1;
                 return Ok(Some(Item::Number(bits)));
             }
-            // The list may have become shorter meanwhile.
+            // Check the length each time, because user code may have shortened the list.
             Self::List(list, at) if *at >= list.bind(py).len() => None,
             Self::List(list, at) => {
                 *at += 1;
@@ -261,7 +250,6 @@ pub(in super::super) fn pool_snapshot(
 /// Encodes the items of one job and offers them in batches.
 pub(super) struct Offering<'a, 'py> {
     core: &'a PoolCore,
-    pool: &'a Pool,
     py: Python<'py>,
     sender: Sender<'a, 'py>,
     job: JobId,
@@ -282,10 +270,10 @@ impl<'a, 'py> Offering<'a, 'py> {
         function: &Bound<'py, PoolFunction>,
         waits: bool,
     ) -> PyResult<Self> {
-        let (py, pool) = (function.py(), core.ours()?);
+        core.ours()?; // fails in a forked child
+        let py = function.py();
         Ok(Self {
             core,
-            pool,
             py,
             sender: core.sender(py)?,
             job,
@@ -336,7 +324,7 @@ impl<'a, 'py> Offering<'a, 'py> {
         let (count, Some(function)) = source.join(self.py, first)? else { return Ok(None) };
         // Earlier items have lower indices, so they are submitted first. They may run on any worker.
         self.hand_out(false);
-        self.pool.keep_together(self.job);
+        self.core.pool.keep_together(self.job);
         let mut numbers = Encoded::default();
         for index in 0..count as u64 {
             numbers.push_number(function.get().number, Number { kind: BodyKind::Int, bits: index });
@@ -354,7 +342,7 @@ impl<'a, 'py> Offering<'a, 'py> {
             if self.some(source, u64::MAX)? {
                 return Ok(true);
             }
-            if may_wait && !self.pool.has_room(self.job) {
+            if may_wait && !self.core.pool.has_room(self.job) {
                 return Ok(false);
             }
         }
@@ -381,7 +369,8 @@ impl<'a, 'py> Offering<'a, 'py> {
     }
 
     fn push_other(&mut self, item: &Bound<'py, PyAny>) -> PyResult<bool> {
-        // An item with only two references, its list's and this function's, cannot occur twice in the chunk.
+        // An item with more than two references may occur twice in the chunk, and a copy would lose that identity.
+        // Two references are harmless: one from the item's list, and one from this function's caller.
         if self.sender.refuses_pickle.get() && codec::references(item) > 2 && codec::plain(item).is_none() {
             return Ok(false);
         }
@@ -414,7 +403,7 @@ impl<'a, 'py> Offering<'a, 'py> {
     /// Submits the items encoded so far. `sealed` means that no more items will come.
     fn hand_out(&mut self, sealed: bool) {
         // An empty batch is still offered if it has to seal the job.
-        if self.batch.is_empty() && !sealed {
+        if self.batch.items.starts.is_empty() && !sealed {
             return;
         }
         let (large, items) = (self.batch.split_off_large(), self.batch.take());
@@ -426,7 +415,7 @@ impl<'a, 'py> Offering<'a, 'py> {
 
     fn offer(&mut self, function: u32, items: ItemOffer, sealed: bool) {
         // `offer` also pumps messages, and that time counts as transport, not as encoding.
-        self.watch.uncounted(|| self.pool.offer(self.job, function, items, sealed, self.waits));
+        self.watch.uncounted(|| self.core.pool.offer(self.job, function, items, sealed, self.waits));
         self.has_handed_out = true;
     }
 }

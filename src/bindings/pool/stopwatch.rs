@@ -17,11 +17,13 @@ const LONG: u64 = 20_000;
 pub(super) struct Stopwatch {
     /// The time before this instant has already been reported.
     since: Instant,
+    /// One item in this many is measured.
     stride: u32,
     /// How many items are skipped before the next one is measured.
     left: u32,
     /// When the item that is being measured began, when it was read, and when its call returned.
     marks: [Instant; 3],
+    /// How many of the marks are set; zero if the current item is not measured.
     count: usize,
     /// The nanoseconds spent on each phase (reading, calling, writing) of the last measured item.
     parts: [u64; 3],
@@ -82,7 +84,7 @@ impl Stopwatch {
     /// Ends a pause.
     pub(super) fn resume(&mut self) {
         self.since = system::now();
-        self.left = self.left.min(1); // items after a pause may be of another kind
+        self.left = self.left.min(1); // measure soon, because the next items may call another function
     }
 
     fn settle(&mut self, now: Instant, report: impl FnOnce([u64; 3])) {

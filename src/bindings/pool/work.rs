@@ -17,7 +17,7 @@ use pyo3::types::{PyBytes, PyDict, PyTuple};
 
 use super::super::{errors, guard};
 use super::call;
-use super::codec::{self, Arrival, Objects, PackedObject, Receiver, Sender};
+use super::codec::{self, Objects, Receiver, Sender};
 use super::definition::{CallStyle, DefinitionHeader};
 use super::stopwatch::Stopwatch;
 
@@ -39,15 +39,20 @@ pub(in super::super) struct PoolWorkerChannel {
     objects: Option<Arc<Objects>>,
     /// The channel is taken out of the mutex while in use, so that a signal handler never finds the lock held.
     channel: Mutex<Option<WorkerChannel>>,
-    /// The last claim that was interrupted or has already finished.
+    /// The claim count of the last item that was interrupted or has already finished. A SIGINT for it is ignored.
     interrupted: AtomicU32,
 }
 
 impl PoolWorkerChannel {
     pub(super) fn new(memory: Arc<PoolMemory>, worker: usize, objects: Option<Arc<Objects>>) -> Self {
         let channel = Mutex::new(Some(WorkerChannel::new(Arc::clone(&memory), worker)));
-        let arena = memory.arena(ArenaParty::Worker(worker));
+        let arena = Arena::open(&memory, ArenaParty::Worker(worker));
         Self { memory, arena, worker, objects, channel, interrupted: AtomicU32::new(0) }
+    }
+
+    fn take(&self, py: Python<'_>) -> PyResult<WorkerChannel> {
+        guard::attached(py, &self.channel, Option::take)?
+            .ok_or_else(|| PyValueError::new_err("another thread uses this worker"))
     }
 }
 
@@ -73,8 +78,7 @@ impl PoolWorkerChannel {
 
     /// Tells the pool that the worker cannot work, and why (a pickled exception).
     fn give_up(&self, py: Python<'_>, why: &[u8]) -> PyResult<()> {
-        let mut channel = self.take(py)?;
-        send(py, &mut channel, BodyKind::Broken, why)
+        send(py, &mut self.take(py)?, BodyKind::Broken, why)
     }
 
     /// Runs items until the pool tells the worker to leave. `codec` has `loads`, `dumps`, `failure` and
@@ -82,11 +86,13 @@ impl PoolWorkerChannel {
     fn run(&self, py: Python<'_>, codec: &Bound<'_, PyAny>) -> PyResult<()> {
         let mut channel = self.take(py)?;
         channel.ready();
+        let mut receiver = Receiver::new(codec.getattr("loads")?, self.objects.as_deref());
+        receiver.arena = self.arena.as_ref();
         let worker = WorkerLoop {
             py,
             interrupted: &self.interrupted,
             codec: codec.clone(),
-            receiver: Receiver::new(codec.getattr("loads")?, self.objects.as_deref()),
+            receiver,
             sender: Sender::new(codec.getattr("dumps")?, self.arena.as_ref(), PartMode::Owned),
             functions: Vec::new(),
             fails_once: Vec::new(),
@@ -94,13 +100,6 @@ impl PoolWorkerChannel {
             watch: Stopwatch::new(),
         };
         worker.run(&mut channel)
-    }
-}
-
-impl PoolWorkerChannel {
-    fn take(&self, py: Python<'_>) -> PyResult<WorkerChannel> {
-        guard::attached(py, &self.channel, Option::take)?
-            .ok_or_else(|| PyValueError::new_err("another thread uses this worker"))
     }
 }
 
@@ -123,7 +122,7 @@ struct WorkerLoop<'a, 'py> {
     receiver: Receiver<'a, 'py>,
     sender: Sender<'a, 'py>,
     functions: Vec<WorkerFunction>,
-    /// Whether each function belongs to a map.
+    /// [`DefinitionHeader::fails_once`] for each function.
     fails_once: Vec<bool>,
     /// The map function that failed most recently, and its encoded failure.
     failure: Option<(u32, Vec<u8>)>,
@@ -180,7 +179,7 @@ impl<'py> WorkerLoop<'_, 'py> {
                     channel.release();
                 }
                 ReaderResult::Message(header, body) => {
-                    let item = self.decode(header.kind, body);
+                    let item = self.receiver.decode(header.kind, body);
                     // The message is released only after decoding, because `body` may borrow from the ring.
                     channel.release();
                     return Ok((header.function, item));
@@ -195,10 +194,6 @@ impl<'py> WorkerLoop<'_, 'py> {
                 ReaderResult::Corrupt => return Err(errors::internal("a task is not a message")),
             }
         }
-    }
-
-    fn decode(&mut self, kind: BodyKind, body: &[u8]) -> PyResult<Bound<'py, PyAny>> {
-        self.receiver.decode(kind, body, &mut self.sender.arena.map_or(Arrival::Nothing, Arrival::Pool))
     }
 
     fn call(&mut self, number: usize, item: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
@@ -241,8 +236,8 @@ impl<'py> WorkerLoop<'_, 'py> {
     fn load(&mut self, header: DefinitionHeader, body: &[u8]) -> WorkerFunction {
         let loaded = match self.receiver.objects {
             Some(objects) => objects.get(self.py, codec::word(body)),
-            None if header.is_parcel => self.decode(BodyKind::Parcel, body),
-            None => self.decode(BodyKind::Pickle, body),
+            None if header.is_parcel => self.receiver.decode(BodyKind::Parcel, body),
+            None => self.receiver.decode(BodyKind::Pickle, body),
         };
         match loaded {
             Ok(function) => WorkerFunction::Loaded(header.style, function.unbind()),
@@ -267,31 +262,25 @@ impl<'py> WorkerLoop<'_, 'py> {
         if codec::number(&result).is_some_and(|number| channel.write_number(number)) {
             return Ok(());
         }
-        let sent = self.sender.pack(&result, |packed| match packed {
-            PackedObject::Small(kind, body) => send(self.py, channel, kind, body),
-            PackedObject::Parcel(body, kept) => {
-                send(self.py, channel, BodyKind::Parcel, &body)?;
-                // The extents pass to the pool only once the message is written. After an error above, they
-                // are dropped and freed.
-                kept.into_iter().for_each(ExtentKeeper::send);
-                Ok(())
-            }
+        let sent = self.sender.pack(&result, |kind, body, kept| {
+            send(self.py, channel, kind, body)?;
+            // The extents pass to the pool only once the message is written. After an error above, they are
+            // dropped and freed.
+            kept.into_iter().for_each(ExtentKeeper::send);
+            Ok(())
         });
-        match sent {
-            Ok(sent) => sent,
-            Err(error) => {
-                let why = self.codec.call_method1("encoding_failure", (error.value(self.py), result))?;
-                send(self.py, channel, BodyKind::Error, why.cast::<PyBytes>()?.as_bytes())
-            }
-        }
+        sent.unwrap_or_else(|error| {
+            let why = self.codec.call_method1("encoding_failure", (error.value(self.py), result))?;
+            send(self.py, channel, BodyKind::Error, why.cast::<PyBytes>()?.as_bytes())
+        })
     }
 
     fn answer_failure(&mut self, channel: &mut WorkerChannel, function: u32, error: &PyErr) -> PyResult<()> {
         if let Some((_, failure)) = self.failure.as_ref().filter(|(failed, _)| *failed == function) {
             return send(self.py, channel, BodyKind::Error, failure);
         }
-        // This stores the traceback in the exception; otherwise it would be lost when the exception is raised again
-        // elsewhere. Assigning `__traceback__` would fail for a frozen class.
+        // `into_value` stores the traceback in the exception, so that it survives when the exception is raised again
+        // elsewhere. Assigning `__traceback__` instead would fail for a frozen class.
         let value = &error.clone_ref(self.py).into_value(self.py).into_bound(self.py).into_any();
         if let Some(objects) = self.receiver.objects {
             return send(self.py, channel, BodyKind::ObjectError, &objects.put(value)?.to_le_bytes());
@@ -307,23 +296,18 @@ impl<'py> WorkerLoop<'_, 'py> {
 
 /// Sends a result of any size, and waits for room if it must.
 fn send(py: Python<'_>, channel: &mut WorkerChannel, kind: BodyKind, body: &[u8]) -> PyResult<()> {
-    if body.len() <= BODY_MAX {
-        loop {
-            // The head is read before the write attempt, so that the wait below ends at once if the pool makes room in
-            // between.
-            let head = channel.result_head();
-            if channel.write(kind, body) {
-                return Ok(());
-            }
-            channel.ring();
-            wait(py, channel, move |channel| channel.has_room_since(head))?;
-        }
-    }
-    let mut stream = FragmentWriter::new(kind, 0);
+    let (is_small, mut stream) = (body.len() <= BODY_MAX, FragmentWriter::new(kind, 0));
     loop {
+        // The head is read before the write attempt, so that the wait below ends at once if the pool makes room in
+        // between.
         let head = channel.result_head();
-        if channel.write_stream(&mut stream, body) {
+        let is_written =
+            if is_small { channel.write(kind, body) } else { channel.write_stream(&mut stream, body) };
+        if is_written {
             return Ok(());
+        }
+        if is_small {
+            channel.ring(); // `write_stream` rings the bell itself
         }
         wait(py, channel, move |channel| channel.has_room_since(head))?;
     }

@@ -1,4 +1,4 @@
-//! Tests in which all parties share a piece of ordinary memory.
+//! Tests in which all parties are in one process.
 
 use std::thread;
 
@@ -9,32 +9,11 @@ use super::*;
 
 const GRANULES: usize = 96;
 
-struct TestMemory {
-    _index: Box<[u64]>,
-    _bytes: Vec<u8>,
-}
-
-/// A stand-in for `system::release`: released memory reads as zeros.
-fn zero(start: NonNull<u8>, length: usize) {
-    // SAFETY: the arena releases only its own granules.
-    unsafe { start.as_ptr().write_bytes(0, length) };
-}
-
 /// Returns one arena as the pool and each worker see it, the pool first.
 fn parties(granules: usize, workers: usize) -> Vec<Arc<Arena>> {
-    let layout = Layout::of(granules * GRANULE, workers);
-    let mut index = vec![0_u64; layout.index_bytes() / 8].into_boxed_slice();
-    let mut bytes = vec![0_u8; layout.bytes() + 4096];
-    let skipped = bytes.as_ptr().addr().next_multiple_of(4096) - bytes.as_ptr().addr();
-    let (index_start, base) = (NonNull::from(&mut index[0]).cast(), NonNull::from(&mut bytes[skipped]));
-    let memory: Arc<dyn Any + Send + Sync> = Arc::new(TestMemory { _index: index, _bytes: bytes });
+    let memory = Arc::new(PoolMemory::shared(workers, granules * GRANULE).expect("memory"));
     let parties = [ArenaParty::Pool].into_iter().chain((0..workers).map(ArenaParty::Worker));
-    let arena = |party| {
-        // SAFETY: the memory is as large as the layout says, and kept alive; boxes and vectors do not move
-        // what they own.
-        unsafe { Arena::new(index_start, base, layout, party, zero, Arc::clone(&memory)) }
-    };
-    parties.map(|party| Arc::new(arena(party))).collect()
+    parties.map(|party| Arena::open(&memory, party).expect("an arena")).collect()
 }
 
 fn bytes(extent: &OwnedExtent, length: usize) -> &[u8] {
@@ -158,6 +137,7 @@ fn only_free_memory_is_given_back() {
     assert!(bytes(&first, 2 * GRANULE).iter().chain(bytes(&third, 2 * GRANULE)).all(|&byte| byte == 7));
     let again = arenas[1].claim(2 * GRANULE).expect("room");
     assert_eq!(again.base(), bytes_of_second, "what was given back can be taken");
+    #[cfg(target_os = "linux")] // other systems may keep the contents of released memory for a while
     assert!(bytes(&again, 2 * GRANULE).iter().all(|&byte| byte == 0));
     arenas[0].retire();
     drop((first, third, again));

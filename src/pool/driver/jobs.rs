@@ -74,7 +74,7 @@ impl Pool {
         };
         let (first, count) = (items.count(), starts.len() as u64);
         if count > 0 {
-            // Large buffers count too: the messages that refer to them are only a few words long.
+            // Count the arena extents too, because the messages that refer to them are only a few words long.
             let kept_bytes = kept.iter().flat_map(|(_, kept)| kept).map(ExtentKeeper::size).sum::<usize>();
             core.load.add(job, first, bytes.len() + kept_bytes);
             // Each batch holds a reference to its function, so the definition outlives the caller's handle.
@@ -90,11 +90,11 @@ impl Pool {
             core.scheduler.offer(job, count);
             core.entered(job);
         }
-        let is_map = core.jobs.get(&job).is_some_and(|state| !state.results.is_single());
-        core.scheduler.expect_more(job, is_map && !sealed);
-        if sealed {
-            core.seal(job);
+        if let Some(state) = core.jobs.get_mut(&job) {
+            core.scheduler.expect_more(job, !state.results.is_single() && !sealed);
+            state.sealed = sealed;
         }
+        core.conclude(job);
         self.pump(core);
         self.wake_dispatcher_if_due(core, waits);
         first
@@ -107,7 +107,7 @@ impl Pool {
         let Some(items) = core.rings.items.get_mut(&job) else {
             return outcome.map_or(0, |(kind, body)| self.refuse(&mut core, &single(0, kind, body).bytes));
         };
-        // The item takes an index in both the store and the scheduler, so that the indices of later items do not shift.
+        // Reserve the item's index in both the store and the scheduler, so that later items keep their indices.
         let index = items.skip();
         core.scheduler.offer_finished(job);
         core.entered(job);
@@ -180,11 +180,7 @@ impl Pool {
 
     /// Records that a map no longer waits for room, because all of its items have entered the pool.
     pub fn served(&self, job: JobId) {
-        let mut core = self.lock();
-        if let Some(state) = core.jobs.get_mut(&job) {
-            state.backlog.served();
-        }
-        core.update_backlogged(job);
+        self.lock().update_backlog(job, Backlog::served);
     }
 
     /// Marks the results of the job as unwanted. Its items still run.
@@ -291,25 +287,18 @@ impl LockedPool {
 
     /// Updates the backlog after an item was added: a single call no longer waits.
     fn entered(&mut self, job: JobId) {
-        let Some(state) = self.jobs.get_mut(&job) else { return };
-        if state.results.is_single() {
-            state.backlog.entered();
-            self.update_backlogged(job);
+        if self.jobs.get(&job).is_some_and(|state| state.results.is_single()) {
+            self.update_backlog(job, Backlog::entered);
         }
     }
 
-    fn update_backlogged(&mut self, job: JobId) {
+    fn update_backlog(&mut self, job: JobId, change: fn(&mut Backlog)) {
+        let Some(state) = self.jobs.get_mut(&job) else { return };
+        change(&mut state.backlog);
         // `announce_room` iterates over this set in every pump, so it holds only jobs with waiting offers.
-        if self.jobs.get(&job).is_none_or(|state| !state.backlog.is_waiting()) {
+        if !state.backlog.is_waiting() {
             self.backlogged.remove(&job);
         }
-    }
-
-    fn seal(&mut self, job: JobId) {
-        if let Some(state) = self.jobs.get_mut(&job) {
-            state.sealed = true;
-        }
-        self.conclude(job);
     }
 
     pub(super) fn is_over(&self, job: JobId) -> bool {

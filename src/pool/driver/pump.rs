@@ -6,9 +6,8 @@ use coterie_core::base::time::Instant;
 
 use super::{LockedPool, Pool, PoolFailure, PoolState};
 use crate::arena::{ArenaParty, OwnedExtent};
-use crate::channel::ReadRun;
 use crate::message::{BodyKind, append, split};
-use crate::parcel::{self, PartMode};
+use crate::parcel::Parcel;
 use crate::ring::ReaderResult;
 use crate::store::ResultRun;
 use crate::system;
@@ -75,12 +74,11 @@ impl LockedPool {
         // handed.
         let piece = self.scheduler.front(worker);
         let mut bytes = Vec::new();
-        let mut run = piece.map_or_else(ReadRun::default, |piece| {
-            self.rings.lanes[worker].read_run(piece.count, &mut bytes)
-        });
-        // A pad, a fragment or a report of failure ends a run, and is read by itself.
-        if run.count == 0 {
-            match self.rings.lanes[worker].read_one() {
+        let lane = &mut self.rings.lanes[worker];
+        let (mut count, mut has_parcels) = lane.read_run(piece.map_or(0, |piece| piece.count), &mut bytes);
+        // `read_run` stops before a pad, a fragment or a `Broken` message, so read that message by itself.
+        if count == 0 {
+            match lane.read_one() {
                 ReaderResult::Message(header, body) if header.kind == BodyKind::Broken => {
                     let failure = PoolFailure::Initializer(body.into());
                     self.fail(failure);
@@ -88,10 +86,10 @@ impl LockedPool {
                 }
                 ReaderResult::Message(header, body) => {
                     append(&mut bytes, header.kind, 0, body);
-                    run = ReadRun { count: 1, has_parcels: header.kind == BodyKind::Parcel };
+                    (count, has_parcels) = (1, header.kind == BodyKind::Parcel);
                 }
                 ReaderResult::Nothing => {
-                    self.rings.lanes[worker].release(); // fragments were read: their space is free for more
+                    lane.release(); // any fragments were copied, so the worker may reuse their space
                     return false;
                 }
                 ReaderResult::Corrupt => {
@@ -102,16 +100,16 @@ impl LockedPool {
             }
         }
         let Some(piece) = piece else { return false };
-        // Adopt the extents now. Otherwise, if the worker died before its results were fetched, the sweep
-        // would free them.
-        let extents = if run.has_parcels { self.adopt(worker, &bytes) } else { Some(VecDeque::new()) };
+        // Take over the results' extents now. If the worker still owned them and died before the results were
+        // fetched, `Arena::sweep` would free them.
+        let extents = if has_parcels { self.adopt(worker, &bytes) } else { Some(VecDeque::new()) };
         let Some(extents) = extents else {
             self.kill(worker); // it sent extents that it does not own
             return false;
         };
-        self.has_adopted |= run.has_parcels;
-        self.scheduler.finished(worker, run.count);
-        self.deliver(piece.job, ResultRun { first: piece.first, count: run.count, bytes, extents });
+        self.has_adopted |= has_parcels;
+        self.scheduler.finished(worker, count);
+        self.deliver(piece.job, ResultRun { first: piece.first, count, bytes, extents });
         true
     }
 
@@ -122,11 +120,8 @@ impl LockedPool {
         while !bytes.is_empty() {
             let (header, body, rest) = split(bytes)?;
             if header.kind == BodyKind::Parcel {
-                for (mode, location) in parcel::locations(body)? {
-                    if mode == PartMode::Owned {
-                        let arena = self.arena.as_ref()?;
-                        extents.push_back(arena.adopt(&location, ArenaParty::Worker(worker))?);
-                    }
+                for location in Parcel::read(body)?.owned() {
+                    extents.push_back(self.arena.as_ref()?.adopt(location, ArenaParty::Worker(worker))?);
                 }
             }
             bytes = rest;

@@ -4,12 +4,14 @@
 use std::cell::Cell;
 use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coterie_core::base::time::Instant;
 
 use super::{Pool, PoolFailure, PoolState, WorkerProcess};
+use crate::locked;
 use crate::system::{self, Signal};
 
 /// How often an arena in use returns its free memory to the operating system. Until then, freed memory can be
@@ -43,9 +45,8 @@ impl MemoryTrimmer {
             }
         }
         if self.due.is_none() && arena.changes() == self.trimmed && arena.used() == 0 {
-            pool.arena_is_idle();
-            // Check again, because a thread may have used the arena just before the flag was cleared, which would not
-            // have woken the supervisor.
+            pool.uses_arena.store(false, Ordering::SeqCst);
+            // Check again. A thread that used the arena just before the flag was cleared did not wake the supervisor.
             if arena.changes() == self.trimmed {
                 return Instant::NEVER;
             }
@@ -61,13 +62,7 @@ impl Pool {
     /// Starts the missing workers among the first `size`.
     pub fn populate(&self, size: usize) -> Result<(), String> {
         while let Some(worker) = self.claim_absent(size) {
-            match self.host.start(worker) {
-                Ok(id) => self.register_started(worker, id),
-                Err(why) => {
-                    self.start_failed(worker, why.clone());
-                    return Err(why);
-                }
-            }
+            self.register_started(worker, self.start(worker)?);
         }
         Ok(())
     }
@@ -75,7 +70,7 @@ impl Pool {
     /// Starts the supervisor and the dispatcher.
     pub fn watch(self: &Arc<Self>) -> std::io::Result<()> {
         let (supervisor, dispatcher) = (Arc::clone(self), Arc::clone(self));
-        let mut threads = self.threads.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut threads = locked(&self.threads);
         let thread = || std::thread::Builder::new().name("coterie-pool".into());
         threads.push(thread().spawn(move || {
             if !supervisor.guarded(Self::supervise) {
@@ -94,12 +89,11 @@ impl Pool {
         // The first caller takes the join handles. A second caller must also wait for the threads to end,
         // because it may be about to shut down the interpreter. The pool's own threads must not wait, because
         // the first caller may be waiting for them.
-        let _turn =
-            (!IS_POOL_THREAD.get()).then(|| self.joining.lock().unwrap_or_else(PoisonError::into_inner));
-        let threads = std::mem::take(&mut *self.threads.lock().unwrap_or_else(PoisonError::into_inner));
+        let _turn = (!IS_POOL_THREAD.get()).then(|| locked(&self.joining));
+        let threads = std::mem::take(&mut *locked(&self.threads));
         let own = std::thread::current().id();
         for thread in threads.into_iter().filter(|thread| thread.thread().id() != own) {
-            // `guarded` has reported a panic already.
+            // If the thread has panicked, `guarded` has reported that already.
             let _ = thread.join();
         }
     }
@@ -132,7 +126,11 @@ impl Pool {
         system::block_signals();
         // Get the workers' process ids on this thread, so that creating the pool does not block until the
         // workers are forked.
-        self.identify_workers();
+        for worker in self.workers_where(|process| process.is_unidentified) {
+            if let Ok(id) = self.start(worker) {
+                self.register_pid(worker, id);
+            }
+        }
         let mut trimmer = MemoryTrimmer::default();
         let mut is_dismissed = false;
         loop {
@@ -151,7 +149,7 @@ impl Pool {
                 self.report_exit(worker);
             }
             let size = self.lock().size;
-            // An error is recorded as the pool's failure.
+            // The error can be ignored, because `populate` has recorded it as the pool's failure.
             let _ = self.populate(size);
             // Check this in every round, because the last worker may have exited before this thread learnt that the
             // pool is ending.
@@ -161,15 +159,6 @@ impl Pool {
             }
             if self.finish() {
                 return;
-            }
-        }
-    }
-
-    fn identify_workers(&self) {
-        for worker in self.workers_where(|process| process.is_unidentified) {
-            match self.host.start(worker) {
-                Ok(id) => self.register_pid(worker, id),
-                Err(why) => self.start_failed(worker, why),
             }
         }
     }
@@ -190,8 +179,14 @@ impl Pool {
     }
 
     fn report_exit(&self, worker: usize) {
+        let mut core = self.lock();
+        if let Some(handle) = core.processes[worker].as_mut().and_then(|process| process.handle.as_mut()) {
+            // Send the process no more signals: once it is reaped, its id may be given to another process.
+            handle.mark_ended();
+        }
         // When all workers are ending, none is reaped here: the host reaps them all when it stops.
-        let is_ending = self.mark_ended(worker);
+        let is_ending = core.is_ending();
+        drop(core);
         // Reap without the lock, because the host calls Python.
         let status = if is_ending { None } else { self.host.reap(worker) };
         let mut core = self.lock();
@@ -202,16 +197,6 @@ impl Pool {
         self.pump(&mut core);
         drop(core);
         self.wake_all_waiters();
-    }
-
-    /// Makes sure that no signal is sent to a worker that has ended. Returns whether all workers are ending.
-    fn mark_ended(&self, worker: usize) -> bool {
-        let mut core = self.lock();
-        if let Some(handle) = core.processes[worker].as_mut().and_then(|process| process.handle.as_mut()) {
-            // Once the process is reaped, its id may be given to another process.
-            handle.mark_ended();
-        }
-        core.is_ending()
     }
 
     /// Advances the shutdown, if the pool is ending. Returns whether the pool has stopped.

@@ -5,15 +5,18 @@
 //! the dispatcher.
 
 use std::sync::PoisonError;
-use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use coterie_core::base::time::Instant;
 
 use super::{LockedPool, Pool, PoolState, WaitEnd};
-use crate::channel::LONG_SPIN_PERIOD;
+use crate::channel::Spinner;
 use crate::scheduler::JobId;
 use crate::system::{self, Sleeper, WaitResult};
+
+/// How often a waiting thread checks for a signal that did not wake it.
+pub const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 impl Pool {
     /// Waits until the result of a single `call` may be fetched. Without `call`, waits until any result may be
@@ -44,7 +47,7 @@ impl Pool {
     }
 
     /// Runs the dispatcher thread until the pool has stopped.
-    pub fn dispatch(&self) {
+    pub(super) fn dispatch(&self) {
         system::block_signals();
         loop {
             // Read the bell before the rings, as in `wait`: a result that arrives later changes the bell, and
@@ -79,29 +82,28 @@ impl Pool {
         deadline: Instant,
         mut check: impl FnMut() -> Result<(), E>,
     ) -> Result<WaitEnd, E> {
-        let mut role = HelperRole { pool: self, helps: false, bell_read: 0 };
-        let mut checked = system::now();
-        loop {
+        let (mut is_helper, mut checked) = (false, system::now());
+        let (end, core, bell) = loop {
             // Try to become the helper in each round, because the previous helper may have left meanwhile.
-            role.help();
+            if !is_helper && !self.has_helper.swap(true, Ordering::SeqCst) {
+                is_helper = true;
+                self.memory.pool().awake.fetch_add(1, Ordering::SeqCst);
+            }
             // Read the bell before the rings: a result that arrives after the rings were read changes the
             // bell, and the sleep below ends at once.
             let bell = self.memory.pool().bell.load(Ordering::SeqCst);
             let mut core = self.lock();
             self.pump(&mut core);
-            role.bell_read = bell; // all notifications up to this value are handled
             if let Some(end) = outcome(&core) {
-                role.leave(&core);
-                return Ok(end);
+                break (Ok(end), core, bell);
             }
             let now = system::now();
             if now >= deadline {
-                role.leave(&core);
-                return Ok(WaitEnd::TimedOut);
+                break (Ok(WaitEnd::TimedOut), core, bell);
             }
             let until = deadline.min(checked + SIGNAL_CHECK_INTERVAL);
-            let waited = if role.helps {
-                // The dispatcher leaves the scheduler's deadline to the helper.
+            let waited = if is_helper {
+                // While there is a helper, the dispatcher does not watch the scheduler's deadline.
                 let until = until.min(core.deadline);
                 drop(core);
                 self.listen(bell, until)
@@ -117,28 +119,41 @@ impl Pool {
             if waited == WaitResult::Interrupted || system::now() - checked >= SIGNAL_CHECK_INTERVAL {
                 checked = system::now();
                 if let Err(error) = check() {
-                    role.leave(&self.lock());
-                    return Err(error);
+                    break (Err(error), self.lock(), bell);
                 }
             }
+        };
+        if is_helper {
+            self.stop_helping(&core, bell);
+        }
+        end
+    }
+
+    /// Gives up the helper's role, and wakes the dispatcher if a notification or a deadline would otherwise be
+    /// missed. `bell` is the value that the bell had before the helper's last pump.
+    fn stop_helping(&self, core: &LockedPool, bell: u32) {
+        let words = self.memory.pool();
+        words.awake.fetch_sub(1, Ordering::SeqCst);
+        self.has_helper.store(false, Ordering::SeqCst);
+        // Check after decrementing `awake`: a worker that rings the bell from now on wakes the dispatcher
+        // itself.
+        let until = self.dispatcher_until.load(Ordering::SeqCst);
+        if words.bell.load(Ordering::SeqCst) != bell || core.deadline.as_nanos() < until {
+            self.poke_dispatcher();
+        }
+        if core.waiting > 0 {
+            self.changed.notify_all(); // another waiting thread may become the helper
         }
     }
 
     /// Spins briefly, then sleeps on the bell as the helper.
     fn listen(&self, bell: u32, until: Instant) -> WaitResult {
+        static SPINNER: Spinner = Spinner::new();
         let words = self.memory.pool();
-        // A short task is answered sooner than a sleeping thread wakes. The spin doubles when it succeeds,
-        // and halves when it does not. Relaxed: the caller reads the bell again before it reads the rings.
-        for _ in 0..SPIN.load(Ordering::Relaxed) {
-            if words.bell.load(Ordering::Relaxed) != bell {
-                SPIN.store((SPIN.load(Ordering::Relaxed) * 2).min(SPIN_MAX), Ordering::Relaxed);
-                return WaitResult::Woken;
-            }
-            std::hint::spin_loop();
-        }
-        SPIN.store((SPIN.load(Ordering::Relaxed) / 2).max(SPIN_MIN), Ordering::Relaxed);
-        if SLEEPS.fetch_add(1, Ordering::Relaxed).is_multiple_of(LONG_SPIN_PERIOD) {
-            SPIN.store(SPIN_MAX, Ordering::Relaxed);
+        // The result of a short task arrives sooner than a sleeping thread wakes. A relaxed load is enough,
+        // because the caller reads the bell again before it reads the rings.
+        if SPINNER.spin(|| words.bell.load(Ordering::Relaxed) != bell) {
+            return WaitResult::Woken;
         }
         // A worker that rang the bell while this thread counted as awake woke no thread. But it changed the
         // bell, so the sleep ends at once.
@@ -198,48 +213,3 @@ impl LockedPool {
         (self.state == PoolState::Stopped).then_some(WaitEnd::Stopped)
     }
 }
-
-/// The role of the helper, which at most one thread has.
-struct HelperRole<'a> {
-    pool: &'a Pool,
-    helps: bool,
-    bell_read: u32,
-}
-
-impl HelperRole<'_> {
-    fn help(&mut self) {
-        if !self.helps && !self.pool.has_helper.swap(true, Ordering::SeqCst) {
-            self.helps = true;
-            self.pool.memory.pool().awake.fetch_add(1, Ordering::SeqCst);
-        }
-    }
-
-    /// Gives up the role, and wakes the dispatcher if a notification or a deadline would otherwise be missed.
-    fn leave(&mut self, core: &LockedPool) {
-        if !self.helps {
-            return;
-        }
-        self.helps = false;
-        let words = self.pool.memory.pool();
-        words.awake.fetch_sub(1, Ordering::SeqCst);
-        self.pool.has_helper.store(false, Ordering::SeqCst);
-        // Check after decrementing `awake`: a worker that rings the bell from now on wakes the dispatcher
-        // itself.
-        let until = self.pool.dispatcher_until.load(Ordering::SeqCst);
-        if words.bell.load(Ordering::SeqCst) != self.bell_read || core.deadline.as_nanos() < until {
-            self.pool.poke_dispatcher();
-        }
-        if core.waiting > 0 {
-            self.pool.changed.notify_all(); // another waiting thread may become the helper
-        }
-    }
-}
-
-/// How often a waiting thread checks for a signal that did not wake it.
-pub const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// Iterations of the helper's spin before it sleeps: at most about 10 µs.
-static SPIN: AtomicU32 = AtomicU32::new(SPIN_MAX);
-/// The number of spins that timed out.
-static SLEEPS: AtomicU32 = AtomicU32::new(1);
-const SPIN_MAX: u32 = 1000;
-const SPIN_MIN: u32 = 32;

@@ -5,9 +5,10 @@ use coterie_core::base::time::Instant;
 use super::statistics::add;
 use super::{LockedPool, Pool, PoolFailure, WorkerProcess};
 use crate::channel::WorkerLane;
+use crate::message::BodyKind;
 use crate::outgoing::OutgoingItems;
 use crate::scheduler::{ItemVerdict, JobId, WorkerStage};
-use crate::store::{died, timed_out};
+use crate::store::single;
 use crate::system::{self, Signal};
 
 impl Pool {
@@ -22,8 +23,8 @@ impl Pool {
         let mut count = 0;
         for worker in 0..core.processes.len() {
             let Some(claim) = core.runs(worker, job, item) else { continue };
-            // Publish the claim first: the worker's handler ignores a SIGINT that is not meant for its
-            // current item.
+            // Record which item is meant before sending the signal, because the worker ignores a SIGINT that is
+            // not meant for its current item.
             core.rings.lanes[worker].interrupt(claim);
             core.signal(worker, Signal::INT);
             count += usize::from(core.is_process(worker));
@@ -122,7 +123,7 @@ impl Pool {
         // The worker may already be running items. Send any signal that had to wait for its process id.
         if before.is_some_and(|before| before.is_kill_pending) {
             core.kill(worker);
-        } else if self.memory.is_interrupted(worker) {
+        } else if self.memory.interrupted_claim(worker).is_some() {
             core.signal(worker, Signal::INT);
         }
     }
@@ -132,8 +133,8 @@ impl Pool {
     pub(super) fn clear(&self, core: &mut LockedPool, worker: usize) {
         add(&mut core.past.traffic, core.rings.lanes[worker].traffic());
         add(&mut core.past.spent, core.rings.lanes[worker].spent());
-        // `handle_exit` has adopted the extents of the worker's last results, so whatever it still owns is
-        // garbage.
+        // `handle_exit` has taken over the extents of the worker's last results, so any extent that the worker
+        // still owns is garbage.
         if let Some(arena) = &core.arena {
             arena.sweep(worker);
         }
@@ -141,13 +142,15 @@ impl Pool {
         core.rings.outgoing[worker] = OutgoingItems::default();
     }
 
-    /// Registers that the worker could not be started: the pool fails.
-    pub(super) fn start_failed(&self, worker: usize, why: String) {
-        let mut core = self.lock();
-        core.processes[worker] = None;
-        core.fail(PoolFailure::CannotStart(why));
-        self.changed.notify_all();
-        self.poke_dispatcher();
+    /// Asks the host to start the worker, and returns its process id. If the host cannot, the pool fails.
+    pub(super) fn start(&self, worker: usize) -> Result<i32, String> {
+        self.host.start(worker).inspect_err(|why| {
+            let mut core = self.lock();
+            core.processes[worker] = None;
+            core.fail(PoolFailure::CannotStart(why.clone()));
+            self.changed.notify_all();
+            self.poke_dispatcher();
+        })
     }
 
     /// Registers that a worker thread has ended.
@@ -207,8 +210,7 @@ impl LockedPool {
         let Some(process) = self.processes[worker].take() else { return };
         // If a worker exits with an error code, and not by a signal, before it is ready, then its own startup has
         // failed. This happens, for example, when a script lacks its `__main__` guard.
-        let failed_start = status.filter(|&status| status > 0 && !self.rings.lanes[worker].is_ready());
-        if let Some(code) = failed_start.filter(|_| process.id != 0) {
+        if let Some(code @ 1..) = status.filter(|_| process.id != 0 && !self.rings.lanes[worker].is_ready()) {
             // Every replacement would fail in the same way.
             let why = format!("worker {} ended with exit code {code} before it could work", process.id);
             self.fail(PoolFailure::CannotStart(why));
@@ -221,10 +223,9 @@ impl LockedPool {
             }
         }
         let signal = status.filter(|&status| status < 0).map_or(0, |status| -status);
-        match self.scheduler.died(worker, now) {
-            Some(ItemVerdict::Died { job, index }) => self.deliver(job, died(index, process.id, signal)),
-            Some(ItemVerdict::TimedOut { job, index }) => self.deliver(job, timed_out(index, process.id)),
-            None => {}
+        if let Some(ItemVerdict { job, index, is_timeout }) = self.scheduler.died(worker, now) {
+            let kind = if is_timeout { BodyKind::TimedOut } else { BodyKind::Died };
+            self.deliver(job, single(index, kind, [process.id, signal].map(i32::to_le_bytes).as_flattened()));
         }
         if self.scheduler.is_hopeless() {
             self.fail(PoolFailure::Hopeless(process.id, signal));

@@ -4,7 +4,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 use std::time::Duration;
 
-/// How many past turns are remembered, so that items that are taken back regain their place in the order.
+use super::SLICE;
+
+/// How many past turns (series of consecutive offers to one job) are remembered. Items that are taken back from a
+/// worker need their turn to regain their place in the order.
 const PAST_TURNS: usize = 1024;
 
 #[derive(Debug, Default)]
@@ -18,7 +21,8 @@ pub(super) struct PoolJob {
     pub(super) tries: BTreeMap<u64, u32>,
     /// Items to hand out, in order. Items that were taken back return to their old position.
     pending: VecDeque<Range<u64>>,
-    waiting: u64,
+    /// The number of items in `pending`.
+    pub(super) waiting: u64,
     /// The turns in which items were offered, each with the index after its last item.
     turns: VecDeque<(u64, u64)>,
     /// From this item on, a chunk stays together: one worker runs all of its items, in order.
@@ -101,7 +105,7 @@ impl PoolJob {
         true
     }
 
-    pub(super) fn give_back(&mut self, items: Range<u64>) {
+    pub(super) fn give_back(&mut self, mut items: Range<u64>) {
         // Items that return from a worker after the cancellation count as finished, like those that were
         // waiting.
         if self.cancelled {
@@ -110,22 +114,15 @@ impl PoolJob {
         }
         self.waiting += items.end - items.start;
         let position = self.pending.partition_point(|range| range.start < items.start);
-        // Neighbouring ranges are merged, because a run never reaches beyond one range.
-        let joins_next = self.pending.get(position).is_some_and(|next| next.start == items.end);
-        let joins_last = position > 0 && self.pending[position - 1].end == items.start;
-        match (joins_last, joins_next) {
-            (true, true) => {
-                self.pending[position - 1].end = self.pending[position].end;
-                self.pending.remove(position);
-            }
-            (true, false) => self.pending[position - 1].end = items.end,
-            (false, true) => self.pending[position].start = items.start,
-            (false, false) => self.pending.insert(position, items),
+        // Merge adjacent ranges. A run comes from a single range, so split ranges would make runs shorter.
+        if let Some(next) = self.pending.get(position).filter(|next| next.start == items.end) {
+            items.end = next.end;
+            self.pending.remove(position);
         }
-    }
-
-    pub(super) fn pending(&self) -> u64 {
-        self.waiting
+        match self.pending.range_mut(..position).next_back() {
+            Some(previous) if previous.end == items.start => previous.end = items.end,
+            _ => self.pending.insert(position, items),
+        }
     }
 
     /// Returns the turn of the first item that waits, if it may be handed out.
@@ -160,10 +157,10 @@ impl PoolJob {
         }
     }
 
-    /// Returns how many items can run within `slice`, or 1 if the time of an item is unknown.
-    pub(super) fn run(&self, slice: Duration) -> u64 {
+    /// Returns how many items can run within `SLICE`, or 1 if the time of an item is unknown.
+    pub(super) fn run(&self) -> u64 {
         // The mean is at least a nanosecond, because a coarse clock may measure zero.
-        self.mean.map_or(1, |mean| (slice.as_nanos() as f64 / mean.max(1.0)) as u64).max(1)
+        self.mean.map_or(1, |mean| (SLICE.as_nanos() as f64 / mean.max(1.0)) as u64).max(1)
     }
 
     /// Updates the mean time of an item: `count` items took `span` together.

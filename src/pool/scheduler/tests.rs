@@ -1,7 +1,5 @@
 //! Tests of the scheduler with simulated workers, which claim and finish items when the test says so.
 
-use std::collections::BTreeMap;
-
 use coterie_core::base::random::Random;
 use proptest::prelude::*;
 
@@ -14,7 +12,6 @@ const MILLISECOND: Duration = Duration::from_millis(1);
 struct FakeWorker {
     queue: VecDeque<(JobId, u64)>,
     claims: u64,
-    finished: u64,
     room: u64,
     running: Option<(JobId, u64)>,
     retired: bool,
@@ -95,7 +92,11 @@ impl TestPool {
     }
 
     fn submit(&mut self, job: JobId, count: u64) {
-        self.scheduler.open(job, 1);
+        self.submit_chunks(job, count, 1);
+    }
+
+    fn submit_chunks(&mut self, job: JobId, count: u64, chunk: u64) {
+        self.scheduler.open(job, chunk);
         self.scheduler.offer(job, count);
         self.poll();
     }
@@ -120,7 +121,6 @@ impl TestPool {
 
     fn finish(&mut self, worker: usize) -> (JobId, u64) {
         let item = self.rings.0[worker].running.take().expect("it runs something");
-        self.rings.0[worker].finished += 1;
         let front = self.scheduler.front(worker).expect("a piece");
         assert_eq!((front.job, front.first), item, "results belong to what was handed over, in order");
         self.scheduler.finished(worker, 1);
@@ -180,7 +180,11 @@ fn an_overdue_workers_item_times_out_without_a_retry() {
     assert_eq!(pool.scheduler.runs_for(0, pool.now), Some(MILLISECOND));
     pool.scheduler.mark_overdue(0);
     let verdict = pool.scheduler.died(0, pool.now);
-    assert_eq!(verdict, Some(ItemVerdict::TimedOut { job: 1, index: 0 }), "however many tries it had");
+    assert_eq!(
+        verdict,
+        Some(ItemVerdict { job: 1, index: 0, is_timeout: true }),
+        "however many tries it had"
+    );
     assert_eq!(pool.scheduler.runs_for(0, pool.now), None);
 }
 
@@ -213,7 +217,7 @@ fn one_worker_runs_all_items_of_a_chunk_that_stays_together() {
     assert_eq!(pool.claim(2), Some(0), "other jobs go to other workers");
     let run: Vec<_> = std::iter::from_fn(|| pool.run(0, MILLISECOND)).collect();
     assert_eq!(run, [1, 2, 3, 4]);
-    assert_eq!(pool.die(1), Some(ItemVerdict::Died { job: 1, index: 5 }));
+    assert_eq!(pool.die(1), Some(ItemVerdict { job: 1, index: 5, is_timeout: false }));
     pool.poll();
     assert_eq!(pool.rings.waiting(0), [6, 7], "another worker goes on where one has died");
 }
@@ -320,7 +324,7 @@ fn a_workers_death_costs_the_item_that_it_ran_and_no_other() {
     let running = pool.claim(0).expect("an item");
     let waiting = pool.rings.waiting(0);
     assert!(!waiting.is_empty());
-    assert_eq!(pool.die(0), Some(ItemVerdict::Died { job: 1, index: running }));
+    assert_eq!(pool.die(0), Some(ItemVerdict { job: 1, index: running, is_timeout: false }));
     assert_eq!(pool.scheduler.absent().collect::<Vec<_>>(), [0]);
     pool.restart(0);
     assert_eq!(pool.rings.waiting(0)[0], waiting[0]);
@@ -341,7 +345,7 @@ fn items_that_were_not_begun_are_handed_out_again_and_that_counts_as_no_retry() 
 fn an_item_is_retried_as_often_as_it_may_be() {
     let mut pool = TestPool::new(PoolSettings { retries: 2, ..settings(1) });
     pool.submit(1, 1);
-    for verdict in [None, None, Some(ItemVerdict::Died { job: 1, index: 0 })] {
+    for verdict in [None, None, Some(ItemVerdict { job: 1, index: 0, is_timeout: false })] {
         assert_eq!(pool.claim(0), Some(0));
         assert_eq!(pool.die(0), verdict);
         pool.restart(0);
@@ -384,20 +388,15 @@ fn the_timeout_counts_from_the_start_of_an_item_and_kills_its_worker() {
     assert_eq!(pool.scheduler.deadline(pool.now), pool.now + Duration::from_nanos(1));
     pool.pass(Duration::from_nanos(1));
     assert!(pool.rings.0[0].killed);
-    assert_eq!(pool.die(0), Some(ItemVerdict::TimedOut { job: 1, index: 0 }));
+    assert_eq!(pool.die(0), Some(ItemVerdict { job: 1, index: 0, is_timeout: true }));
     assert!(!pool.scheduler.is_hopeless());
 }
 
 #[test]
 fn a_worker_retires_after_tasks_max_tasks() {
     let mut pool = TestPool::new(PoolSettings { tasks_max: Some(2), ..settings(1) });
-    pool.scheduler.open(1, 3);
-    pool.scheduler.offer(1, 20);
-    pool.poll();
-    let mut done = Vec::new();
-    while let Some(index) = pool.run(0, Duration::from_micros(1)) {
-        done.push(index);
-    }
+    pool.submit_chunks(1, 20, 3);
+    let done: Vec<_> = std::iter::from_fn(|| pool.run(0, Duration::from_micros(1))).collect();
     assert_eq!(done, [0, 1, 2, 3, 4, 5], "two chunks of three");
     assert!(pool.rings.0[0].retired);
     assert_eq!(pool.die(0), None);
@@ -408,9 +407,7 @@ fn a_worker_retires_after_tasks_max_tasks() {
 #[test]
 fn a_chunk_that_was_begun_stays_with_its_worker_where_tasks_are_counted() {
     let mut pool = TestPool::new(PoolSettings { tasks_max: Some(1), ..settings(2) });
-    pool.scheduler.open(0, 3);
-    pool.scheduler.offer(0, 6);
-    pool.poll();
+    pool.submit_chunks(0, 6, 3);
     assert_eq!((pool.rings.waiting(0), pool.rings.waiting(1)), (vec![0, 1, 2], vec![3, 4, 5]));
     for index in [0, 1, 2] {
         pool.claim(0);
@@ -424,9 +421,7 @@ fn a_chunk_that_was_begun_stays_with_its_worker_where_tasks_are_counted() {
 #[test]
 fn a_worker_that_begins_nothing_loses_its_chunk_but_keeps_its_budget() {
     let mut pool = TestPool::starting(PoolSettings { tasks_max: Some(1), ..settings(2) });
-    pool.scheduler.open(0, 3);
-    pool.scheduler.offer(0, 3);
-    pool.poll();
+    pool.submit_chunks(0, 3, 3);
     assert_eq!(pool.rings.waiting(0), [0, 1, 2]);
     pool.scheduler.mark_ready(1);
     pool.poll();
@@ -542,7 +537,7 @@ proptest! {
             pool.now = pool.now + Duration::from_micros(random.below(2000));
             match random.below(20) {
                 0 => {
-                    if let Some(ItemVerdict::Died { job, index } | ItemVerdict::TimedOut { job, index }) = pool.die(worker) {
+                    if let Some(ItemVerdict { job, index, .. }) = pool.die(worker) {
                         *ended.entry((job, index)).or_default() += 1;
                     }
                     pool.rings.0[worker].room = 7;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use coterie_core::base::time::Instant;
 
-use super::JobId;
+use super::{JobId, SLICE};
 
 /// Consecutive items of a job that were handed to a worker together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -19,6 +19,12 @@ pub struct HandedItems {
     pub count: u64,
     /// The size of the chunks that stay together; 1 if any worker may run any item.
     pub together: u64,
+}
+
+impl HandedItems {
+    pub(super) fn items(&self) -> Range<u64> {
+        self.first..self.first + self.count
+    }
 }
 
 /// The stages of a worker's life cycle.
@@ -48,11 +54,10 @@ pub(super) struct PoolWorker {
     pub(super) finished: u64,
     /// When the worker began its item, or was handed one while it was idle.
     pub(super) since: Instant,
-    /// Items that were finished since the last call of `measure`, and the job of the last one.
-    measured: u64,
-    job: Option<JobId>,
+    /// The job of the last finished item, and how many items were finished since the last call of `measure`.
+    unmeasured: Option<(JobId, u64)>,
     /// How many tasks the worker may still begin; unlimited if not set.
-    budget: Option<u64>,
+    pub(super) budget: Option<u64>,
     /// The chunk that the worker began last.
     chunk: Option<(JobId, u64)>,
     /// The items of the last chunk that did not fit into the ring, if that chunk stays together.
@@ -64,17 +69,13 @@ impl PoolWorker {
         Self { stage: WorkerStage::Working, budget, since: now, ..Self::default() }
     }
 
+    /// Returns how many items the worker was handed and has not finished.
     pub(super) fn open(&self) -> u64 {
         self.handed - self.finished
     }
 
     pub(super) fn is_running(&self) -> bool {
         self.claims > self.finished
-    }
-
-    /// Returns whether the worker is replaced after a number of tasks.
-    pub(super) fn counts_tasks(&self) -> bool {
-        self.budget.is_some()
     }
 
     /// Returns how many of the `unclaimed` items another worker may run. This excludes the rest of a started chunk that
@@ -100,12 +101,12 @@ impl PoolWorker {
     /// Returns whether the worker has waiting items that another worker could run. With `tasks_max`, a
     /// started chunk counts as one task and stays with its worker.
     pub(super) fn has_stealable_items(&self) -> bool {
-        self.open() > 1 && !self.counts_tasks() && self.spare(self.open() - 1) > 0
+        self.open() > 1 && self.budget.is_none() && self.spare(self.open() - 1) > 0
     }
 
-    pub(super) fn may_take(&self, now: Instant, slice: Duration) -> bool {
+    pub(super) fn may_take(&self, now: Instant) -> bool {
         // Further items would only wait behind the slow item, and then be taken back.
-        let is_slow = self.open() > 0 && now - self.since >= slice;
+        let is_slow = self.open() > 0 && now - self.since >= SLICE;
         self.stage == WorkerStage::Working && !is_slow && self.rest.is_none()
     }
 
@@ -161,18 +162,13 @@ impl PoolWorker {
         self.finished += count;
         // Results are reported before claims, and a result implies its claim.
         self.claims = self.claims.max(self.finished);
-        self.measured += count;
-        self.job = Some(job);
+        self.unmeasured = Some((job, count + self.unmeasured.map_or(0, |(_, earlier)| earlier)));
         Some(job)
     }
 
     pub(super) fn measure(&mut self, now: Instant) -> Option<(JobId, u64, Duration)> {
-        if self.measured == 0 {
-            return None;
-        }
-        let (count, span) = (std::mem::take(&mut self.measured), now - self.since);
-        self.since = now;
-        Some((self.job?, count, span))
+        let (job, count) = self.unmeasured.take()?;
+        Some((job, count, now - std::mem::replace(&mut self.since, now)))
     }
 
     /// Removes the last `count` items, which were taken back, and returns them in reverse order.
