@@ -27,7 +27,7 @@ pub(super) fn bag_words<'py>(texts: &Bound<'py, PyAny>, most: usize) -> PyResult
         let text = text?.cast_into::<PyBytes>()?;
         let Ok(text) = str::from_utf8(text.as_bytes()) else { return Ok(None) };
         words.add(text, iter::repeat(1));
-        if words.len() > most {
+        if words.key_count() > most {
             break;
         }
     }
@@ -108,7 +108,7 @@ pub(super) fn bag_json_sums<'py>(
         let Ok(text) = str::from_utf8(text.as_bytes()) else { return Ok(None) };
         let mut is_added =
             |line: &str| sums.add(line).is_some() || skips_blank && line.trim_ascii().is_empty();
-        if !text.split_inclusive('\n').all(&mut is_added) || sums.len() > most {
+        if !text.split_inclusive('\n').all(&mut is_added) || sums.key_count() > most {
             return Ok(None);
         }
     }
@@ -224,13 +224,13 @@ pub(super) fn bag_sums(
 ) -> PyResult<()> {
     let zero = PyInt::new(totals.py(), 0_i32).into_any();
     let (mut pairs, most) = (pairs.try_iter()?, most.unwrap_or(usize::MAX));
-    // An existing total may be a float, to which the values must be added one by one.
+    // The fast path needs an empty dict: an existing total may be a float, which must get its values one by one.
     let mut next =
         if totals.is_empty() { add_integers(totals, &mut pairs, most)? } else { next_pair(&mut pairs)? };
     while let Some((key, value)) = next {
         let total = totals.get_item(&key)?;
-        // Adding an int to 0 changes nothing, so skip that. Any other value is added to 0, as in Python's
-        // `sum`, because that may fail or change it: 0 + True is 1.
+        // As in Python's `sum`, a key's first value is added to 0, which may fail or change the value: 0 + True
+        // is 1. For an int, this addition can be skipped.
         if total.is_none() && (!from_zero || value.is_exact_instance_of::<PyInt>()) {
             totals.set_item(key, value)?;
         } else {
@@ -283,7 +283,7 @@ fn add_integers<'py>(
             start = end;
         }
         keys.clear();
-        if is_last || sums.len() > most {
+        if is_last || sums.key_count() > most {
             break;
         }
     }

@@ -25,7 +25,7 @@ pub(crate) trait PythonValue: Sized {
     }
 }
 
-/// The dataclass of this name, which is imported only once.
+/// Returns the Python class `$name` from `$module`. Each use of the macro imports the class only once.
 macro_rules! class {
     ($py:expr, $module:expr, $name:expr) => {{
         static CLASS: pyo3::sync::PyOnceLock<pyo3::Py<pyo3::types::PyType>> = pyo3::sync::PyOnceLock::new();
@@ -45,7 +45,7 @@ pub(crate) fn field<T: PythonValue>(value: &Bound<'_, PyAny>, name: &str) -> PyR
     T::read(&value.getattr(name)?).map_err(|error| wrong_field(value, name, error))
 }
 
-// Separate from `field`, so that this is compiled once and not for each type.
+// This is separate from the generic `field`, so that it is compiled once and not for each type.
 fn wrong_field(value: &Bound<'_, PyAny>, name: &str, error: PyErr) -> PyErr {
     let py = value.py();
     let message = format!("{}.{name}: {}", type_name(value), error.value(py));
@@ -130,9 +130,8 @@ pub(super) fn seconds_of(instant: Instant) -> f64 {
 /// Returns the instant nearest to this many seconds.
 pub(super) fn instant(seconds: f64) -> PyResult<Instant> {
     if seconds.is_nan() || seconds < 0.0 {
-        return Err(PyValueError::new_err(format!(
-            "{seconds} is not a time: times are seconds, from 0 to infinity"
-        )));
+        let message = format!("{seconds} is not a time: times are seconds, from 0 to infinity");
+        return Err(PyValueError::new_err(message));
     }
     // The cast saturates, and the highest number is `Instant::NEVER`.
     Ok(Instant::from_nanos((seconds * 1e9).round() as u64))
@@ -196,8 +195,7 @@ impl<T: PythonValue> PythonValue for Vec<T> {
     }
 
     fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
-        // Only tuples and lists are accepted. Accepting any iterable would let a str or bytes pass as a sequence of
-        // items.
+        // Accept only tuples and lists, so that a str or bytes cannot pass as a sequence of items.
         if !(value.is_instance_of::<PyTuple>() || value.is_instance_of::<PyList>()) {
             return Err(unexpected(value, "a tuple"));
         }

@@ -180,7 +180,8 @@ impl<'a> JsonReader<'a> {
         // Scan eight bytes at a time, until the first quote, backslash or control character.
         while let Some(bytes) = self.text.as_bytes().get(self.at..)?.first_chunk() {
             let bytes = u64::from_le_bytes(*bytes);
-            // A borrow in the subtraction can cause a false match, but only after a true one.
+            // Sets the high bit of each byte below `limit`. A borrow may also mark later bytes, but only the first
+            // mark is used.
             let below = |bytes: u64, limit: u64| bytes.wrapping_sub(limit * ONES) & !bytes & (0x80 * ONES);
             let marks =
                 below(bytes ^ (0x22 * ONES), 1) | below(bytes ^ (0x5c * ONES), 1) | below(bytes, 0x20);
@@ -247,13 +248,9 @@ impl<'a> JsonReader<'a> {
     }
 
     fn hexadecimal(&mut self) -> Option<u32> {
-        // `from_str_radix` alone would accept a plus sign.
-        let digits = self
-            .text
-            .get(self.at..self.at + 4)
-            .filter(|digits| digits.bytes().all(|x| x.is_ascii_hexdigit()))?;
+        let digits = self.text.get(self.at..self.at + 4)?;
         self.at += 4;
-        u32::from_str_radix(digits, 16).ok()
+        digits.chars().try_fold(0, |code, digit| Some(code * 16 + digit.to_digit(16)?))
     }
 }
 

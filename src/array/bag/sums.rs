@@ -47,8 +47,8 @@ impl<'a> JsonSums<'a> {
         reader.members(|reader, name| {
             // If several members have the same name, the last one wins, as in Python's dict.
             if name == self.key {
-                key =
-                    Some(reader.token().filter(|key| !matches!(key, JsonToken::Object | JsonToken::Array))?);
+                let is_scalar = |key: &_| !matches!(key, JsonToken::Object | JsonToken::Array);
+                key = Some(reader.token().filter(is_scalar)?);
             } else if Some(&*name) == self.value {
                 value = Some(match reader.token()? {
                     JsonToken::Integer(number) => JsonSum::Integer(number),
@@ -65,13 +65,8 @@ impl<'a> JsonSums<'a> {
     }
 
     /// Returns how many different keys there are.
-    pub const fn len(&self) -> usize {
+    pub const fn key_count(&self) -> usize {
         self.sums.len()
-    }
-
-    /// Returns whether there are no keys.
-    pub const fn is_empty(&self) -> bool {
-        self.sums.is_empty()
     }
 
     /// Returns each key with its sum, in insertion order.

@@ -8,7 +8,7 @@ use xxhash_rust::xxh3::xxh3_64;
 pub struct TextTable<V> {
     entries: HashTable<Entry<V>>,
     /// All keys in insertion order, each followed by a space.
-    text: String,
+    pub(super) text: String,
 }
 
 #[derive(Debug)]
@@ -43,18 +43,8 @@ impl<V: Copy> TextTable<V> {
     }
 
     /// Returns how many keys there are.
-    pub fn len(&self) -> usize {
+    pub fn key_count(&self) -> usize {
         self.entries.len()
-    }
-
-    /// Returns whether there are no keys.
-    pub fn is_empty(&self) -> bool {
-        self.entries.is_empty()
-    }
-
-    /// Returns all keys in insertion order, each followed by a space.
-    pub fn keys(&self) -> &str {
-        &self.text
     }
 
     /// Returns each key with its value, in insertion order.
@@ -71,7 +61,7 @@ impl<V: Copy> TextTable<V> {
 #[inline]
 fn first_bytes(text: &[u8], at: usize, length: usize) -> u64 {
     let length = length.min(8);
-    // Loads and masks avoid a copy of variable length.
+    // Read fixed-size words and mask them, which is faster than a copy of variable length.
     if let Some(bytes) = text[at..].first_chunk().filter(|_| length > 0) {
         return u64::from_le_bytes(*bytes) & u64::MAX >> (64 - 8 * length);
     }

@@ -3,10 +3,7 @@
 use super::{ONES, TextTable};
 
 /// The number of occurrences of each word. Text is split as by Python's `str.split`.
-#[derive(Debug, Default)]
-pub struct WordCounts {
-    words: TextTable<u64>,
-}
+pub type WordCounts = TextTable<u64>;
 
 impl WordCounts {
     /// Adds the words of a text; `counts` yields the count to add for each word.
@@ -15,7 +12,7 @@ impl WordCounts {
         let mut add = |from, to| {
             if from < to {
                 let count = counts.next().unwrap_or(0);
-                self.words.update(text, from, to, count, |total| *total += count);
+                self.update(text, from, to, count, |total| *total += count);
             }
         };
         let (mut start, mut base) = (0, 0);
@@ -35,27 +32,18 @@ impl WordCounts {
         add(start, text.len());
     }
 
-    /// Returns how many different words there are.
-    pub fn len(&self) -> usize {
-        self.words.len()
-    }
-
-    /// Returns whether there are no words.
-    pub fn is_empty(&self) -> bool {
-        self.words.is_empty()
-    }
-
     /// Returns the words in order of first occurrence, separated by spaces, and their counts.
     pub fn into_parts(self) -> (String, Vec<u64>) {
-        (self.words.keys().into(), self.words.iter().map(|(_, count)| count).collect())
+        let counts = self.iter().map(|(_, count)| count).collect();
+        (self.text, counts)
     }
 }
 
 /// How many bytes are searched for spaces at once.
 const BLOCK: usize = 64;
 
-/// Returns a bit mask of the bytes that may begin a space. No branch depends on the text, so the CPU need not predict
-/// how long the words are.
+/// Returns a bit mask of the bytes that may begin a whitespace character. The search does not branch at each space,
+/// so the CPU need not predict how long the words are.
 fn marks(block: &[u8]) -> u64 {
     if let Ok(block) = <&[u8; BLOCK]>::try_from(block)
         && block.is_ascii()
