@@ -97,66 +97,55 @@ impl Fold {
     pub(super) fn loops(self, input: DType) -> Option<ReductionLoops> {
         const SIGNED: [u64; 2] = [i64::MIN as u64, i64::MAX as u64];
         const UNSIGNED: [u64; 2] = [0, u64::MAX];
-        match (self, input) {
-            // Sums of floats need more than one word in a cell, so they do not come from `of_floats`.
-            (Self::Deviations, DType::F32) => Some(deviations(|x: f32| f64::from(x))),
-            (Self::Deviations, F64) => Some(deviations(|x: f64| x)),
-            (Self::SkipDeviations, DType::F32) => Some(skip_deviations(|x: f32| f64::from(x))),
-            (Self::SkipDeviations, F64) => Some(skip_deviations(|x: f64| x)),
-            (Self::Sum, DType::F32) => Some(sum(|x: f32| f64::from(x))),
-            (Self::Sum, F64) => Some(sum(|x: f64| x)),
-            (Self::Deviations | Self::SkipDeviations, _) | (_, DType::Opaque(_)) => None,
-            (_, DType::F32) => self.of_floats(|x: f32| f64::from(x)),
-            (_, F64) => self.of_floats(|x: f64| x),
-            (_, DType::Bool) => self.of_integers(SIGNED, |x: u8| i64::from(x != 0)),
-            (_, DType::I8) => self.of_integers(SIGNED, |x: i8| i64::from(x)),
-            (_, DType::I16) => self.of_integers(SIGNED, |x: i16| i64::from(x)),
-            (_, DType::I32) => self.of_integers(SIGNED, |x: i32| i64::from(x)),
-            (_, I64) => self.of_integers(SIGNED, |x: i64| x),
-            (_, DType::U8) => self.of_integers(UNSIGNED, |x: u8| u64::from(x)),
-            (_, DType::U16) => self.of_integers(UNSIGNED, |x: u16| u64::from(x)),
-            (_, DType::U32) => self.of_integers(UNSIGNED, |x: u32| u64::from(x)),
-            (_, U64) => self.of_integers(UNSIGNED, |x: u64| x),
+        match input {
+            DType::Opaque(_) => None,
+            DType::F32 => Some(self.of_floats(|x: f32| f64::from(x))),
+            F64 => Some(self.of_floats(|x: f64| x)),
+            DType::Bool => self.of_integers(SIGNED, |x: u8| i64::from(x != 0)),
+            DType::I8 => self.of_integers(SIGNED, |x: i8| i64::from(x)),
+            DType::I16 => self.of_integers(SIGNED, |x: i16| i64::from(x)),
+            DType::I32 => self.of_integers(SIGNED, |x: i32| i64::from(x)),
+            I64 => self.of_integers(SIGNED, |x: i64| x),
+            DType::U8 => self.of_integers(UNSIGNED, |x: u8| u64::from(x)),
+            DType::U16 => self.of_integers(UNSIGNED, |x: u16| u64::from(x)),
+            DType::U32 => self.of_integers(UNSIGNED, |x: u32| u64::from(x)),
+            U64 => self.of_integers(UNSIGNED, |x: u64| x),
         }
     }
 
     #[expect(clippy::neg_cmp_op_on_partial_ord, reason = "nan beats all numbers")]
-    fn of_floats<T: Copy>(self, widen: impl Fn(T) -> f64 + Copy) -> Option<ReductionLoops> {
+    fn of_floats<T: Copy>(self, widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
         const LOW: u64 = f64::NEG_INFINITY.to_bits();
         const HIGH: u64 = f64::INFINITY.to_bits();
+        const NAN: u64 = f64::NAN.to_bits();
         // nan propagates, as in NumPy. Rust's `max` and `min` would skip it.
         let greater = |a: f64, b: f64| if a >= b || a.is_nan() { a } else { b };
         let less = |a: f64, b: f64| if a <= b || a.is_nan() { a } else { b };
-        Some(match self {
-            Self::Product => plain(1f64.to_bits(), widen, |a: f64, b: f64| a * b),
+        match self {
+            Self::Sum => sum(widen),
+            Self::Product => plain(1f64.to_bits(), widen, |a, b| a * b),
             Self::Minimum => plain(HIGH, widen, less),
             Self::Maximum => plain(LOW, widen, greater),
             // The initial value is nan, which remains if all elements are nan.
-            Self::SkipMinimum => {
-                plain(f64::NAN.to_bits(), widen, |a: f64, b: f64| if a <= b || b.is_nan() { a } else { b })
-            }
-            Self::SkipMaximum => {
-                plain(f64::NAN.to_bits(), widen, |a: f64, b: f64| if a >= b || b.is_nan() { a } else { b })
-            }
-            Self::WhereMinimum => extreme_index(HIGH, widen, less, |a: f64, b: f64| !(a >= b) & !b.is_nan()),
-            Self::WhereMaximum => {
-                extreme_index(LOW, widen, greater, |a: f64, b: f64| !(a <= b) & !b.is_nan())
-            }
-            Self::Sum | Self::Deviations | Self::SkipDeviations => return None,
-        })
+            Self::SkipMinimum => plain(NAN, widen, |a, b| if a <= b || b.is_nan() { a } else { b }),
+            Self::SkipMaximum => plain(NAN, widen, |a, b| if a >= b || b.is_nan() { a } else { b }),
+            Self::Deviations => deviations(widen, |_| false),
+            Self::SkipDeviations => deviations(widen, f64::is_nan),
+            Self::WhereMinimum => extreme_index(HIGH, widen, less, |a, b| !(a >= b) & !b.is_nan()),
+            Self::WhereMaximum => extreme_index(LOW, widen, greater, |a, b| !(a <= b) & !b.is_nan()),
+        }
     }
 
-    /// Returns the loops for integers. `limits` has the bits of the lowest and the highest `W`.
+    /// Returns the loops for integers. `low` and `high` are the bits of the least and the greatest `W`.
     fn of_integers<T: Copy, W>(
         self,
-        limits: [u64; 2],
+        [low, high]: [u64; 2],
         widen: impl Fn(T) -> W + Copy,
     ) -> Option<ReductionLoops>
     where
         W: Copy + Ord,
         Wrapping<W>: Add<Output = Wrapping<W>> + Mul<Output = Wrapping<W>>,
     {
-        let [low, high] = limits;
         Some(match self {
             Self::Sum => plain(0, widen, |a: W, b: W| (Wrapping(a) + Wrapping(b)).0),
             Self::Product => plain(1, widen, |a: W, b: W| (Wrapping(a) * Wrapping(b)).0),
@@ -212,7 +201,7 @@ fn sum<T: Copy>(widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
         // Start with −0, because adding it changes no value. Starting with 0 would turn a sum of only −0 into 0.
         initial: [(-0f64).to_bits(), 0, 0],
         run: run_sum(widen),
-        // Across rows, sums are compensated only when the cells of tasks are merged.
+        // `rows` does not track rounding errors. They are compensated only when the tasks' cells are merged.
         rows: rows(widen, |a: f64, b: f64| a + b),
         merge: merge_sum(),
         result: |[high, low, _]| {
@@ -224,19 +213,19 @@ fn sum<T: Copy>(widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
     }
 }
 
-fn deviations<T: Copy>(widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
+/// Returns the loops for squared deviations. `skips` accepts either no value or only nan, which is then ignored.
+fn deviations<T: Copy>(
+    widen: impl Fn(T) -> f64 + Copy,
+    skips: impl Fn(f64) -> bool + Copy,
+) -> ReductionLoops {
     ReductionLoops {
         planes: 3,
         initial: [0; 3],
-        run: run_deviations(widen),
-        rows: rows_deviations(widen),
+        run: run_deviations(widen, skips),
+        rows: rows_deviations(widen, skips),
         merge: merge_deviations(),
         result: |cell| cell[2],
     }
-}
-
-fn skip_deviations<T: Copy>(widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
-    ReductionLoops { run: run_skip_deviations(widen), rows: rows_skip_deviations(widen), ..deviations(widen) }
 }
 
 compiled_twice!(run, run_loop, <T, W>, (Widen: Fn(T) -> W, Join: Fn(W, W) -> W));
@@ -246,10 +235,8 @@ compiled_twice!(rows_index, rows_index_loop, <T, W>, (Widen: Fn(T) -> W, Join: F
 compiled_twice!(merge_index, merge_index_loop, <W>, (Join: Fn(W, W) -> W, Same: Fn(W, W) -> bool));
 compiled_twice!(run_sum, run_sum_loop, <T>, (Widen: Fn(T) -> f64));
 compiled_twice!(merge_sum, merge_sum_loop, <>, ());
-compiled_twice!(run_deviations, run_deviations_loop, <T>, (Widen: Fn(T) -> f64));
-compiled_twice!(rows_deviations, rows_deviations_loop, <T>, (Widen: Fn(T) -> f64));
-compiled_twice!(run_skip_deviations, run_skip_deviations_loop, <T>, (Widen: Fn(T) -> f64));
-compiled_twice!(rows_skip_deviations, rows_skip_deviations_loop, <T>, (Widen: Fn(T) -> f64));
+compiled_twice!(run_deviations, run_deviations_loop, <T>, (Widen: Fn(T) -> f64, Skips: Fn(f64) -> bool));
+compiled_twice!(rows_deviations, rows_deviations_loop, <T>, (Widen: Fn(T) -> f64, Skips: Fn(f64) -> bool));
 compiled_twice!(merge_deviations, merge_deviations_loop, <>, ());
 
 /// The number of partial sums that are computed side by side. This is faster because a CPU can start several additions
@@ -259,6 +246,7 @@ const LANES: usize = 32;
 /// errors stay small in long sums.
 const BLOCK: usize = 32 * LANES;
 
+/// Widens the elements and reduces them with `join`. Returns `None` if there are no elements.
 #[inline(always)]
 fn joined<T: Copy, W: Copy>(elements: &[T], widen: impl Fn(T) -> W, join: impl Fn(W, W) -> W) -> Option<W> {
     let mut groups = elements.chunks_exact(LANES);
@@ -320,8 +308,7 @@ unsafe fn run_index_loop<T: Copy, W: Copy>(
     // First find only the minimum or maximum, because that loop vectorizes. Search for its index only if it can replace
     // the cell's current value.
     let Some(extreme) = joined(elements, widen, join) else { return };
-    // Keep the cell's current value if it is better. The check further down also keeps it if it is equal and has the
-    // smaller index.
+    // Stop if the cell already holds a better value. A tie is decided below, in favor of the smaller index.
     if !same(join(*best, extreme), extreme) {
         return;
     }
@@ -391,8 +378,7 @@ unsafe fn run_sum_loop<T: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> f64 + C
     // SAFETY: as the caller promises.
     let (elements, high, low) = unsafe { (call.elements::<T>(0), call.cell::<f64>(0), call.cell::<f64>(1)) };
     for block in elements.chunks(BLOCK) {
-        let Some(sum) = joined(block, widen, |a, b| a + b) else { continue };
-        let (next, error) = two_sum(*high, sum);
+        let (next, error) = two_sum(*high, total(block, widen));
         (*high, *low) = (next, *low + error);
     }
 }
@@ -424,70 +410,50 @@ fn combine_moments(a: [f64; 3], b: [f64; 3]) -> [f64; 3] {
 }
 
 #[inline(always)]
-unsafe fn run_deviations_loop<T: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> f64 + Copy) {
+unsafe fn run_deviations_loop<T: Copy>(
+    call: LoopCall<'_>,
+    widen: impl Fn(T) -> f64,
+    skips: impl Fn(f64) -> bool,
+) {
     // SAFETY: as the caller promises.
     let (elements, planes) =
         unsafe { (call.elements::<T>(0), [0, 1, 2].map(|plane| call.cell::<f64>(plane))) };
+    let term = |x: T, value: f64| if skips(widen(x)) { 0.0 } else { value };
+    let count = if skips(f64::NAN) { total(elements, |x| term(x, 1.0)) } else { call.count as f64 };
+    if count == 0.0 {
+        return;
+    }
     // Read the tile twice (it stays in the cache): first for its mean, and then for the squared deviations from that
     // mean. This avoids the cancellation in a difference of two large sums.
-    let Some(sum) = joined(elements, widen, |a, b| a + b) else { return };
-    let mean = sum / call.count as f64;
-    let square = |x: T| {
-        let difference = widen(x) - mean;
-        difference * difference
-    };
-    let squares = joined(elements, square, |a, b| a + b).unwrap_or(0.0);
-    let cell = combine_moments([*planes[0], *planes[1], *planes[2]], [call.count as f64, mean, squares]);
-    for (plane, word) in planes.into_iter().zip(cell) {
-        *plane = word;
-    }
+    let mean = total(elements, |x| term(x, widen(x))) / count;
+    let squares = total(elements, |x| term(x, (widen(x) - mean) * (widen(x) - mean)));
+    [*planes[0], *planes[1], *planes[2]] =
+        combine_moments([*planes[0], *planes[1], *planes[2]], [count, mean, squares]);
+}
+
+/// Returns the sum of `term` over all elements.
+#[inline(always)]
+fn total<T: Copy>(elements: &[T], term: impl Fn(T) -> f64) -> f64 {
+    joined(elements, term, |a, b| a + b).unwrap_or(0.0)
 }
 
 #[inline(always)]
-unsafe fn rows_deviations_loop<T: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> f64) {
+unsafe fn rows_deviations_loop<T: Copy>(
+    call: LoopCall<'_>,
+    widen: impl Fn(T) -> f64,
+    skips: impl Fn(f64) -> bool,
+) {
     // SAFETY: as the caller promises.
     let (elements, [counts, means, squares]) =
         unsafe { (call.elements::<T>(0), [0, 1, 2].map(|plane| call.output::<f64>(plane))) };
     // Update the count, the mean and the squared deviations with each element (Welford 1962).
     for (((count, mean), squares), element) in counts.iter_mut().zip(means).zip(squares).zip(elements) {
-        let x = widen(*element);
-        *count += 1.0;
+        // A skipped element is replaced by the mean and gets the weight 0, so that the loop needs no branch.
+        let is_skipped = skips(widen(*element));
+        let x = if is_skipped { *mean } else { widen(*element) };
+        *count += if is_skipped { 0.0 } else { 1.0 };
         let difference = x - *mean;
-        *mean += difference / *count;
-        *squares += difference * (x - *mean);
-    }
-}
-
-#[inline(always)]
-unsafe fn run_skip_deviations_loop<T: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> f64 + Copy) {
-    // SAFETY: as the caller promises.
-    let (elements, planes) =
-        unsafe { (call.elements::<T>(0), [0, 1, 2].map(|plane| call.cell::<f64>(plane))) };
-    let known = |x: T, value: f64| if widen(x).is_nan() { 0.0 } else { value };
-    let count = joined(elements, |x| known(x, 1.0), |a, b| a + b).unwrap_or(0.0);
-    if count == 0.0 {
-        return;
-    }
-    let mean = joined(elements, |x| known(x, widen(x)), |a, b| a + b).unwrap_or(0.0) / count;
-    let squares = joined(elements, |x| known(x, (widen(x) - mean).powi(2)), |a, b| a + b).unwrap_or(0.0);
-    let cell = combine_moments([*planes[0], *planes[1], *planes[2]], [count, mean, squares]);
-    for (plane, word) in planes.into_iter().zip(cell) {
-        *plane = word;
-    }
-}
-
-#[inline(always)]
-unsafe fn rows_skip_deviations_loop<T: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> f64) {
-    // SAFETY: as the caller promises.
-    let (elements, [counts, means, squares]) =
-        unsafe { (call.elements::<T>(0), [0, 1, 2].map(|plane| call.output::<f64>(plane))) };
-    for (((count, mean), squares), element) in counts.iter_mut().zip(means).zip(squares).zip(elements) {
-        // A nan is treated as an element that equals the mean and has weight 0, so that the loop needs no branch.
-        let is_nan = widen(*element).is_nan();
-        let x = if is_nan { *mean } else { widen(*element) };
-        *count += if is_nan { 0.0 } else { 1.0 };
-        let difference = x - *mean;
-        *mean += difference / count.max(1.0);
+        *mean += difference / if skips(f64::NAN) { count.max(1.0) } else { *count };
         *squares += difference * (x - *mean);
     }
 }
@@ -497,14 +463,9 @@ unsafe fn merge_deviations_loop(call: LoopCall<'_>) {
     // SAFETY: as the caller promises.
     let from = [0, 1, 2].map(|plane| unsafe { call.elements::<f64>(plane) });
     // SAFETY: as the caller promises.
-    let into = [0, 1, 2].map(|plane| unsafe { call.output::<f64>(plane) });
-    for cell_number in 0..call.count {
-        let cell = combine_moments(
-            [into[0][cell_number], into[1][cell_number], into[2][cell_number]],
-            [from[0][cell_number], from[1][cell_number], from[2][cell_number]],
-        );
-        for plane in 0..3 {
-            into[plane][cell_number] = cell[plane];
-        }
+    let [counts, means, squares] = [0, 1, 2].map(|plane| unsafe { call.output::<f64>(plane) });
+    for at in 0..call.count {
+        [counts[at], means[at], squares[at]] =
+            combine_moments([counts[at], means[at], squares[at]], [from[0][at], from[1][at], from[2][at]]);
     }
 }
