@@ -29,8 +29,8 @@ fn count_by_estimates(elements: &[f64], edges: &[f64]) -> Vec<i64> {
     // The first and the last slot are for the elements outside of the edges.
     let mut slots = vec![0; bins + 2];
     let (factor, last) = (bins as f64 / (high - low), (bins + 1) as f64);
-    // `position` maps the middle of each bin to its slot index, and is monotonic despite rounding. So if an
-    // element maps closer to a slot index than any edge does, it certainly belongs to that slot's bin.
+    // `position` maps the middle of each bin to the index of its slot, and is monotonic despite rounding. No edge
+    // maps within `certain` of an index. So an element that maps this close to an index belongs to that slot.
     let position = |element: f64| (element - low) * factor + 0.5;
     let errors = edges.iter().enumerate().map(|(number, edge)| (position(*edge) - 0.5 - number as f64).abs());
     let certain = 0.499_999 - errors.max_by(f64::total_cmp).unwrap_or(0.0);

@@ -9,6 +9,19 @@ use smallvec::SmallVec;
 /// A box: a range of indices along each axis.
 pub(super) type Region = Vec<Range<usize>>;
 
+/// A division of an array into boxes: for each axis, the start of each piece and the end of the last one.
+pub(super) type Cuts = Vec<Vec<usize>>;
+
+/// Returns the box that covers a whole array.
+pub(super) fn whole(shape: &[usize]) -> Region {
+    shape.iter().map(|length| 0..*length).collect()
+}
+
+/// Returns the shape of a box.
+pub(super) fn lengths(region: &[Range<usize>]) -> Vec<usize> {
+    region.iter().map(Range::len).collect()
+}
+
 /// Returns the number of elements in a box.
 pub(super) fn count(region: &[Range<usize>]) -> usize {
     region.iter().map(Range::len).product()
@@ -19,8 +32,17 @@ pub(super) fn common(one: &[Range<usize>], other: &[Range<usize>]) -> Region {
     one.iter().zip(other).map(|(a, b)| a.start.max(b.start)..a.end.min(b.end)).collect()
 }
 
-/// Returns the number of boxes into which `cuts` divide an array. For each axis, `cuts` holds the start of
-/// each piece, and the end of the last one.
+/// Returns the smallest range that contains both ranges.
+pub(super) fn hull(a: Range<usize>, b: Range<usize>) -> Range<usize> {
+    a.start.min(b.start)..a.end.max(b.end)
+}
+
+/// Returns the smallest box that contains both boxes.
+pub(super) fn bounding(one: &[Range<usize>], other: &[Range<usize>]) -> Region {
+    one.iter().zip(other).map(|(a, b)| hull(a.clone(), b.clone())).collect()
+}
+
+/// Returns the number of boxes into which `cuts` divide an array.
 pub(super) fn box_count(cuts: &[Vec<usize>]) -> usize {
     cuts.iter().map(|cuts| cuts.len() - 1).fold(1, usize::saturating_mul)
 }

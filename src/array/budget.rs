@@ -8,7 +8,7 @@ use std::sync::{Arc, LazyLock};
 use super::run::{ByteCount, ComputeError};
 
 /// The memory that a computation may use.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub(super) struct ComputeBudget {
     limit: usize,
     used: AtomicUsize,
@@ -17,11 +17,7 @@ pub(super) struct ComputeBudget {
 
 impl ComputeBudget {
     pub(super) fn new(limit: Option<usize>) -> Arc<Self> {
-        Arc::new(Self {
-            limit: limit.unwrap_or(usize::MAX),
-            used: AtomicUsize::new(0),
-            peak: AtomicUsize::new(0),
-        })
+        Arc::new(Self { limit: limit.unwrap_or(usize::MAX), ..Self::default() })
     }
 
     pub(super) fn left(&self) -> usize {
@@ -48,12 +44,10 @@ impl ComputeBudget {
         // The check and the addition need not be one atomic step: only the thread that runs the solver
         // reserves memory.
         if bytes > self.left() {
-            return Err(ComputeError::TooLarge {
-                what: what.to_owned(),
-                needed: ByteCount(bytes),
-                left: ByteCount(self.left()),
-                limit: ByteCount(self.limit),
-            });
+            let [needed, left, limit] = [bytes, self.left(), self.limit].map(ByteCount);
+            return Err(ComputeError::OutOfMemory(format!(
+                "{what} needs {needed}, but only {left} of the memory limit of {limit} are left"
+            )));
         }
         let used = self.used.fetch_add(bytes, Ordering::Relaxed) + bytes;
         self.peak.fetch_max(used, Ordering::Relaxed);
@@ -87,7 +81,7 @@ fn cgroup_limit(groups: &str, root: &Path) -> Option<usize> {
     files.filter_map(|file| fs::read_to_string(file).ok()?.trim().parse().ok()).min()
 }
 
-/// Memory that counts against a budget until this is dropped.
+/// A number of bytes that count against a budget until this value is dropped.
 #[derive(Debug)]
 pub(super) struct Reserved(usize, Arc<ComputeBudget>);
 

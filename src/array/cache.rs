@@ -21,7 +21,8 @@ use std::time::{Duration, Instant};
 use super::boxes::Region;
 use super::chunks::{ChunkRead, ChunkedArray};
 use super::expression::Block;
-use super::run::{ByteCount, ComputeError};
+use super::program::ChunkedArrays;
+use super::run::ComputeError;
 use super::spill::{SpillFile, SpilledBlock};
 
 /// The address of an array's expression, and the index of a chunk.
@@ -60,23 +61,24 @@ enum State {
         took: Duration,
         ahead: bool,
     },
-    /// In memory. `counted` says whether it counts towards `held`; it does not while it is being spilled.
+    /// In memory. `counted` says whether `Entries::held` includes the chunk. It is false while the chunk is spilling.
     Held {
         chunk: Chunk,
         counted: bool,
     },
     Spilled(Arc<SpilledBlock>, Region),
-    /// Not kept, because the source is fast or disk space is low: each reader reads its own part.
+    /// Not kept, because the source is fast or disk space is low. Each reader fetches its part from the source.
     Dropped,
 }
 
 /// The approximate throughput of writing to the spill file and reading back, in bytes per second.
 const SPILL_RATE: f64 = 1e9;
 
-/// The memory limit for cached chunks when the data come from files, which may be of any size. Spilling
-/// further chunks costs about as much as allocating new pages for them.
+/// The memory limit for cached chunks if the computation reads sources, which may be of any size. A low limit
+/// costs little, because spilling a chunk takes about as long as allocating new pages for it.
 const HELD_OF_FILES: usize = 128 << 20;
 
+#[derive(Default)]
 struct Entries {
     chunks: BTreeMap<ChunkId, (Demand, State)>,
     /// `held` is the size in bytes of the chunks that are cached in memory, and `room` is its limit.
@@ -84,7 +86,7 @@ struct Entries {
     room: usize,
     /// The chunks that the running passes will make, by rank, and the arrays that they belong to.
     upcoming: VecDeque<ChunkId>,
-    arrays: BTreeMap<usize, Arc<ChunkedArray>>,
+    arrays: ChunkedArrays,
     /// How many more chunks may be made ahead of their first read.
     ahead: usize,
     is_stopped: bool,
@@ -100,17 +102,10 @@ pub(super) struct ChunkCache {
 
 impl ChunkCache {
     pub(super) fn new(demands: BTreeMap<ChunkId, Demand>, has_sources: bool) -> Self {
-        let entries = Entries {
-            chunks: demands.into_iter().map(|(id, demand)| (id, (demand, State::Absent))).collect(),
-            held: 0,
-            room: 0,
-            upcoming: VecDeque::new(),
-            arrays: BTreeMap::new(),
-            ahead: 0,
-            is_stopped: false,
-        };
+        let chunks = demands.into_iter().map(|(id, demand)| (id, (demand, State::Absent))).collect();
+        let entries = Mutex::new(Entries { chunks, ..Entries::default() });
         let preferred = if has_sources { HELD_OF_FILES } else { usize::MAX };
-        Self { entries: Mutex::new(entries), changed: Condvar::new(), spill: SpillFile::default(), preferred }
+        Self { entries, changed: Condvar::new(), spill: SpillFile::default(), preferred }
     }
 
     fn lock(&self) -> MutexGuard<'_, Entries> {
@@ -122,12 +117,7 @@ impl ChunkCache {
     }
 
     /// Announces the chunks that the next passes will make. At most `ahead` of these chunks may be prefetched.
-    pub(super) fn expect(
-        &self,
-        upcoming: VecDeque<ChunkId>,
-        arrays: BTreeMap<usize, Arc<ChunkedArray>>,
-        ahead: usize,
-    ) {
+    pub(super) fn expect(&self, upcoming: VecDeque<ChunkId>, arrays: ChunkedArrays, ahead: usize) {
         let mut entries = self.lock();
         (entries.upcoming, entries.arrays, entries.ahead) = (upcoming, arrays, ahead);
     }
@@ -149,14 +139,13 @@ impl ChunkCache {
     }
 
     fn spilled(&self, chunk: &Chunk) -> Result<State, ComputeError> {
-        let failed =
-            |error| ComputeError::no_file("a chunk for a later step", ByteCount(chunk.bytes()), error);
+        let failed = |error| ComputeError::no_file("a chunk for a later step", chunk.bytes(), &error);
         Ok(State::Spilled(Arc::new(self.spill.write(&chunk.block).map_err(failed)?), chunk.region.clone()))
     }
 
     /// Spills a chunk that will be read again. If the chunk cannot be spilled, it stays in memory if there is room.
     fn set_aside(&self, id: ChunkId, chunk: &Chunk, is_source: bool) -> Result<(), ComputeError> {
-        // A source can be read again, so spill its chunks only while more disk space is free than the file uses.
+        // The chunk of a source can be fetched again, so it is spilled only if the disk has plenty of space.
         let spilled =
             if is_source && !self.spill.has_plenty() { Ok(None) } else { self.spilled(chunk).map(Some) };
         let entries = &mut *self.lock();
@@ -253,7 +242,8 @@ impl<'a> ChunkReader<'a> {
         }
     }
 
-    /// Makes an absent chunk, releasing the lock while it does so. On an error, the pass stops the cache.
+    /// Makes an absent chunk, and releases the lock meanwhile. After an error, the chunk stays `InProgress`, and the
+    /// batch wakes its waiters with [`ChunkCache::stop`].
     fn make(
         self,
         mut entries: MutexGuard<'a, Entries>,
@@ -287,6 +277,7 @@ impl<'a> ChunkReader<'a> {
         let (demand, kept) = entries.chunks.get_mut(&id).ok_or(UNPLANNED)?;
         demand.reads -= 1;
         let (left, state) = (demand.reads, kept.clone());
+        let is_source = array.node.as_call().is_source();
         let mut spills = false;
         match &state {
             State::Fresh { chunk, took, ahead } => {
@@ -295,7 +286,7 @@ impl<'a> ChunkReader<'a> {
                     left > 0 && entries.held + chunk.bytes() <= entries.room.min(self.cache.preferred);
                 entries.held += if counted { chunk.bytes() } else { 0 };
                 let is_fast = took.as_secs_f64() * left as f64 * SPILL_RATE < chunk.bytes() as f64;
-                let drops = !counted && is_fast && array.call().is_source();
+                let drops = !counted && is_fast && is_source;
                 spills = left > 0 && !counted && !drops;
                 *kept = if drops { State::Dropped } else { State::Held { chunk: chunk.clone(), counted } };
             }
@@ -308,7 +299,7 @@ impl<'a> ChunkReader<'a> {
         drop(guard);
         match state {
             State::Fresh { chunk, .. } if spills => {
-                self.cache.set_aside(id, &chunk, array.call().is_source()).map(|()| chunk)
+                self.cache.set_aside(id, &chunk, is_source).map(|()| chunk)
             }
             State::Fresh { chunk, .. } | State::Held { chunk, .. } => Ok(chunk),
             State::Spilled(spilled, region) => Ok(Chunk { block: spilled.map()?, region }),

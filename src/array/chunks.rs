@@ -1,18 +1,19 @@
 //! Arrays that come in chunks: sources, such as files, and the results of functions on blocks. This module
-//! finds which chunks a box needs, and joins them; [`super::cache`] ensures that each is made once.
+//! finds which chunks a box needs; [`super::cache`] ensures that each is made once. Several chunks are either
+//! *joined* (their bounding box is copied) or *gathered* (only the needed elements are copied).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::boxes::{Region, common, coordinates, count, region};
+use super::boxes::{Region, common, coordinates, count, hull, lengths, region};
 use super::cache::{Chunk, ChunkId, ChunkReader};
-use super::expression::{Axis, AxisSpan, Block, Call, Expression, Op};
-use super::frame::each_tile;
+use super::expression::{Axis, Block, Expression};
+use super::frame::each_index;
 use super::memory::{copy_box, new_block, strides};
 use super::program::ProgramPiece;
 use super::run::ComputeError;
-use super::site::{SiteResult, checked_call};
+use super::site::{SiteResult, checked_call, filled};
 
 /// A bounding box of up to this many elements is read in one piece, even if few of them are needed.
 const DENSE: usize = 1 << 14;
@@ -30,7 +31,8 @@ pub(super) struct ChunkRead {
     pub(super) chunk: usize,
     /// The bounding box of the needed elements in the array.
     pub(super) region: Region,
-    /// If the elements are gathered: for each axis of the reading box, the indices that this chunk serves.
+    /// For each axis of the reading box, the indices whose elements come from this chunk. Empty if the chunks are
+    /// joined instead of gathered.
     picks: Vec<Arc<[usize]>>,
 }
 
@@ -45,25 +47,14 @@ pub(super) struct Reading {
 }
 
 impl ChunkedArray {
-    pub(super) fn call(&self) -> &Call {
-        match &self.node.op {
-            Op::Call(call) => call,
-            _ => unreachable!("only a call has chunks"),
-        }
-    }
-
     pub(super) fn id(&self, chunk: usize) -> ChunkId {
         (Arc::as_ptr(&self.node).addr(), chunk)
     }
 
-    /// Returns the box of each input that a block needs.
-    pub(super) fn input_regions(&self, chunk: usize) -> Vec<Region> {
-        let call = self.call();
-        let (coordinates, block) = (coordinates(&call.cuts, chunk), region(&call.cuts, chunk));
-        let inputs = call.inputs.iter();
-        inputs
-            .map(|input| input_region(&input.spans, &input.expression.shape, &coordinates, &block))
-            .collect()
+    /// Returns each compiled input, with the box of it that a block needs.
+    pub(super) fn inputs_of(&self, chunk: usize) -> impl Iterator<Item = (&ProgramPiece, Region)> {
+        let call = self.node.as_call();
+        self.inputs.iter().zip(call.input_regions(&coordinates(&call.cuts, chunk)))
     }
 
     /// Reads `needed` from a source's chunk, or computes the whole block of a function.
@@ -73,21 +64,20 @@ impl ChunkedArray {
         needed: Region,
         reader: ChunkReader<'_>,
     ) -> Result<Chunk, ComputeError> {
-        let call = self.call();
+        let call = self.node.as_call();
         let region = if call.is_source() { needed } else { region(&call.cuts, chunk) };
-        let inputs = call.inputs.iter().zip(&self.inputs).zip(self.input_regions(chunk));
-        let inputs = inputs.map(|((input, piece), region)| {
-            piece.filled(&region, input.expression.dtype, call.borrows, reader)
+        let inputs = self.inputs_of(chunk).zip(&call.inputs).map(|((piece, region), input)| {
+            let results = piece.call_sites(&region, reader)?;
+            filled(&piece.programs, &region, input.expression.dtype, call.borrows, &results)
         });
-        let inputs = inputs.collect::<Result<_, _>>()?;
-        let block = checked_call(&self.node, call, &coordinates(&call.cuts, chunk), &region, inputs)?;
+        let block = checked_call(&self.node, &coordinates(&call.cuts, chunk), &region, inputs)?;
         Ok(Chunk { block, region })
     }
 
     /// Returns the chunk reads for the box `reader`, which reads the array at `axes`. `reader` must have
     /// length 1 along every axis that `axes` does not refer to.
     pub(super) fn reading(&self, axes: &[Axis], reader: &[Range<usize>]) -> Reading {
-        let cuts = &self.call().cuts;
+        let cuts = &self.node.as_call().cuts;
         let around = read_region(axes, reader);
         let numbers = chunk_numbers(cuts, &around);
         if count(&numbers) > 1 && !is_box(axes) {
@@ -99,20 +89,19 @@ impl ChunkedArray {
             }
         }
         let mut reads = Vec::new();
-        let _ = each_tile::<()>(&numbers, &vec![1; numbers.len()], |tile| {
-            let chunk = number_of(cuts, tile.start.iter().copied());
+        each_index(&numbers, |coordinates| {
+            let chunk = number_of(cuts, coordinates.iter().copied());
             let region = common(&region(cuts, chunk), &around);
             if count(&region) > 0 {
                 reads.push(ChunkRead { chunk, region, picks: Vec::new() });
             }
-            Ok(())
         });
         Reading { reads, size: count(&around), joined: Some(around) }
     }
 
     /// Returns reads for only those chunks that contain an element that the box `reader` needs.
     fn scattered(&self, axes: &[Axis], reader: &[Range<usize>]) -> Vec<ChunkRead> {
-        let cuts = &self.call().cuts;
+        let cuts = &self.node.as_call().cuts;
         let coordinate = |cuts: &[usize], index: usize| cuts.partition_point(|cut| *cut <= index) - 1;
         // For each axis of the box `reader`, group the indices by the chunk that they read.
         let grouped = |(dim, range): (usize, &Range<usize>)| {
@@ -128,9 +117,8 @@ impl ChunkedArray {
         let groups: Vec<Vec<Arc<[usize]>>> = reader.iter().enumerate().map(grouped).collect();
         let numbers: Region = groups.iter().map(|groups| 0..groups.len()).collect();
         let mut reads = Vec::new();
-        let _ = each_tile::<()>(&numbers, &vec![1; numbers.len()], |tile| {
-            let picks: Vec<_> =
-                groups.iter().zip(&tile.start).map(|(all, at)| Arc::clone(&all[*at])).collect();
+        each_index(&numbers, |chosen| {
+            let picks: Vec<_> = groups.iter().zip(chosen).map(|(all, at)| Arc::clone(&all[*at])).collect();
             // A fixed axis has the same index for every element, so one element is enough to find its range.
             let indices =
                 |axis: &Axis| span(axis.dim().map_or(&[0][..], |dim| &picks[dim]), |k| axis.index(k));
@@ -138,7 +126,6 @@ impl ChunkedArray {
             let chunk =
                 number_of(cuts, cuts.iter().zip(&region).map(|(cuts, range)| coordinate(cuts, range.start)));
             reads.push(ChunkRead { chunk, region, picks });
-            Ok(())
         });
         reads
     }
@@ -181,17 +168,15 @@ impl ChunkedArray {
 unsafe fn gather(read: &ChunkRead, chunk: &Chunk, axes: &[Axis], reader: &[Range<usize>], target: *mut u8) {
     let Block { memory, dtype, .. } = &chunk.block;
     assert_eq!(common(&read.region, &chunk.region), read.region, "a chunk lacks elements that are read");
-    let mut base = 0;
     let from = || axes.iter().zip(&chunk.region).zip(&memory.strides);
-    for ((axis, range), stride) in from().filter(|((axis, _), _)| axis.dim().is_none()) {
-        base += (axis.index(0) - range.start) as isize * stride;
-    }
-    let outer = strides(&reader.iter().map(Range::len).collect::<Vec<_>>(), dtype.size());
+    // The offset in the chunk for the index `k` along `dim`. With `None`, the offset of the fixed axes.
+    let offset = |dim: Option<usize>, k: usize| -> isize {
+        let along = from().filter(|((axis, _), _)| axis.dim() == dim);
+        along.map(|((axis, range), stride)| (axis.index(k) - range.start) as isize * stride).sum()
+    };
+    let outer = strides(&lengths(reader), dtype.size());
     let offsets = read.picks.iter().enumerate().map(|(dim, picks)| {
-        let along = || from().filter(move |((axis, _), _)| axis.dim() == Some(dim));
-        let read =
-            |k| along().map(|((axis, range), stride)| (axis.index(k) - range.start) as isize * stride).sum();
-        picks.iter().map(|k| [read(*k), (k - reader[dim].start) as isize * outer[dim]]).collect()
+        picks.iter().map(|k| [offset(Some(dim), *k), (k - reader[dim].start) as isize * outer[dim]]).collect()
     });
     let mut offsets: Vec<Vec<[isize; 2]>> = offsets.collect();
     // Trailing axes that are contiguous in both source and target are copied as one long element.
@@ -199,7 +184,7 @@ unsafe fn gather(read: &ChunkRead, chunk: &Chunk, axes: &[Axis], reader: &[Range
     let is_contiguous = |offsets: &[[isize; 2]], size: isize| {
         offsets.iter().zip(0..).all(|(offset, k)| *offset == offsets[0].map(|first| first + k * size))
     };
-    let mut target = target;
+    let (mut base, mut target) = (offset(None, 0), target);
     while let Some(last) = offsets.pop_if(|last| is_contiguous(last, size as isize)) {
         (base, target) = (base + last[0][0], target.wrapping_offset(last[0][1]));
         size *= last.len();
@@ -255,29 +240,9 @@ pub(super) fn area(cuts: &[Vec<usize>], coordinates: &[Range<usize>]) -> Region 
     cuts.iter().zip(coordinates).map(|(cuts, range)| cuts[range.start]..cuts[range.end]).collect()
 }
 
-/// Returns the box of an input that one block needs. The block has these `coordinates`, and covers `part` of the
-/// result.
-pub(super) fn input_region(
-    spans: &[AxisSpan],
-    shape: &[usize],
-    coordinates: &[usize],
-    part: &[Range<usize>],
-) -> Region {
-    let one = |(span, length): (&AxisSpan, &usize)| match span {
-        AxisSpan::All => 0..*length,
-        AxisSpan::Same(dim) => part[*dim].clone(),
-        AxisSpan::Ranges(dim, ranges) => ranges[coordinates[*dim]].clone(),
-    };
-    spans.iter().zip(shape).map(one).collect()
-}
-
 /// Applies `index` to each value, and returns the range from the least to the greatest result.
 fn span(values: &[usize], index: impl Fn(usize) -> usize) -> Range<usize> {
-    let indices = values.iter().map(|value| index(*value));
-    indices
-        .map(|index| index..index + 1)
-        .reduce(|a, b| a.start.min(b.start)..a.end.max(b.end))
-        .unwrap_or(0..0)
+    values.iter().map(|value| index(*value)).map(|index| index..index + 1).reduce(hull).unwrap_or(0..0)
 }
 
 /// Returns the bounding box of the array elements that `region` reads at `axes`. `region` must not be empty.

@@ -1,14 +1,15 @@
 //! Expressions: graphs of operations on arrays. Building an expression computes nothing.
 
 use std::any::Any;
+use std::cmp::Ordering;
 use std::collections::BTreeSet;
-use std::error;
 use std::ops::Range;
-use std::slice;
 use std::sync::Arc;
+use std::{error, mem, slice};
 
 use coterie_core::base::random::Random;
 
+use super::boxes::Region;
 use super::dtype::DType;
 use super::fold::Fold;
 use super::kernel::{self, Kernel};
@@ -16,7 +17,7 @@ use super::memory::{ElementMemory, strides};
 use super::program::Address;
 use super::random::Distribution;
 
-/// The maximum depth of an expression whose operations are reshaped one by one. This limits the recursion.
+/// A reshape is pushed down through elementwise operations of at most this depth, to limit the recursion.
 const DEPTH_MAX: usize = 1_000;
 
 /// A shared, immutable expression.
@@ -38,8 +39,6 @@ pub struct ExpressionNode {
 /// An operation with its inputs.
 #[derive(Clone, Debug)]
 pub enum Op {
-    /// A placeholder that replaces the operation while a node is dropped.
-    Gone,
     /// Elements in memory.
     Memory(ElementMemory),
     /// The integers 0, 1, 2 … in C order.
@@ -136,8 +135,8 @@ impl Axis {
         match self {
             Self::Fixed(at) => *at,
             Self::Along { start, step, .. } => (start + step * k as isize) as usize,
-            // A composed table has an entry for every index, but a box of an assembled array reads only some of the
-            // entries. The other entries may be out of range.
+            // `compose` evaluates every index of a view, even one that lies outside the current part of an
+            // assembled array. Such a `k` may be out of range, but its result is never read.
             Self::Table { at, .. } => at.get(k).copied().unwrap_or(0),
         }
     }
@@ -249,7 +248,7 @@ impl Op {
     /// Returns the inputs of the operation.
     pub(super) fn inputs(&self) -> Box<dyn Iterator<Item = &Expression> + '_> {
         match self {
-            Self::Gone | Self::Memory(_) | Self::Count | Self::Random(..) => Box::new(std::iter::empty()),
+            Self::Memory(_) | Self::Count | Self::Random(..) => Box::new(std::iter::empty()),
             Self::Map { inputs, .. } => Box::new(inputs.iter()),
             Self::View { input, .. }
             | Self::Reshape(input)
@@ -265,15 +264,12 @@ impl Drop for ExpressionNode {
     /// Drops the inputs in a loop. A recursive drop could overflow the stack, as a loop in a user's program
     /// may have built a very deep expression.
     fn drop(&mut self) {
-        let mut left: Vec<Expression> = self.op.inputs().cloned().collect();
-        // `left` holds references to the inputs, so dropping the operation frees none of them.
-        self.op = Op::Gone;
+        // `Count` serves as a placeholder without inputs. The clones keep the inputs alive until they are popped.
+        let mut left: Vec<_> = mem::replace(&mut self.op, Op::Count).inputs().cloned().collect();
         while let Some(next) = left.pop() {
-            // Collect a node's inputs only if this is the last reference to it. Otherwise just decrement its
-            // reference count.
+            // A node is freed only if this was the last reference to it.
             if let Some(mut node) = Arc::into_inner(next) {
-                left.extend(node.op.inputs().cloned());
-                node.op = Op::Gone;
+                left.extend(mem::replace(&mut node.op, Op::Count).inputs().cloned());
             }
         }
     }
@@ -301,6 +297,17 @@ impl Call {
         !self.is_elastic && (self.is_whole() || self.inputs[input].spans.iter().all(is_all))
     }
 
+    /// Returns the box of each input that the block with these coordinates needs.
+    pub(super) fn input_regions(&self, coordinates: &[usize]) -> Vec<Region> {
+        let range = |(span, length): (&AxisSpan, &usize)| match span {
+            AxisSpan::All => 0..*length,
+            AxisSpan::Same(dim) => self.cuts[*dim][coordinates[*dim]]..self.cuts[*dim][coordinates[*dim] + 1],
+            AxisSpan::Ranges(dim, ranges) => ranges[coordinates[*dim]].clone(),
+        };
+        let axes = self.inputs.iter().map(|input| input.spans.iter().zip(&input.expression.shape));
+        axes.map(|axes| axes.map(range).collect()).collect()
+    }
+
     /// Whether a single call computes the whole result.
     pub(super) fn is_whole(&self) -> bool {
         self.cuts.iter().all(|cuts| cuts.len() <= 2) && !self.is_elastic
@@ -318,7 +325,7 @@ impl ExpressionNode {
     pub(super) fn with_inputs(&self, shape: &[usize], others: Vec<Expression>) -> Expression {
         let mut op = self.op.clone();
         let inputs: Vec<&mut Expression> = match &mut op {
-            Op::Gone | Op::Memory(_) | Op::Count | Op::Random(..) => Vec::new(),
+            Op::Memory(_) | Op::Count | Op::Random(..) => Vec::new(),
             Op::Map { inputs, .. } => inputs.iter_mut().collect(),
             Op::View { input, .. } | Op::Reshape(input) | Op::Fold { input, .. } | Op::Scan { input, .. } => {
                 vec![input]
@@ -342,6 +349,17 @@ impl ExpressionNode {
         self.shape.iter().product()
     }
 
+    /// Returns the size of all elements in bytes.
+    pub(super) fn bytes(&self) -> usize {
+        self.size() * self.dtype.size()
+    }
+
+    /// Returns the operation of a node that is known to call a function.
+    pub(super) fn as_call(&self) -> &Call {
+        let Op::Call(call) = &self.op else { unreachable!("the node calls no function") };
+        call
+    }
+
     /// Returns an expression for elements in memory.
     pub fn memory(memory: ElementMemory, shape: Vec<usize>, dtype: DType) -> Expression {
         Self::make(shape, dtype, Op::Memory(memory))
@@ -359,9 +377,9 @@ impl ExpressionNode {
 
     /// Applies the elementwise operation that NumPy calls `name` to inputs of one type. Returns `None` if the
     /// engine has no loop for it.
-    pub fn map(name: &str, inputs: Vec<Expression>, shape: &[usize]) -> Option<Expression> {
-        let chosen = kernel::find(name, inputs.first()?.dtype)?;
-        Some(Self::apply(name, chosen.kernel, chosen.dtype, inputs, shape))
+    pub fn map(name: &str, inputs: &[Expression], shape: &[usize]) -> Option<Expression> {
+        let (kernel, dtype) = kernel::find(name, inputs.first()?.dtype)?;
+        Some(Self::apply(name, kernel, dtype, inputs, shape))
     }
 
     /// Converts elements to another type. Returns `None` if the engine does not support one of the types.
@@ -370,29 +388,21 @@ impl ExpressionNode {
             return Some(Arc::clone(input));
         }
         let kernel = kernel::cast(input.dtype, dtype)?;
-        Some(Self::apply("cast", kernel, dtype, vec![Arc::clone(input)], &input.shape))
+        Some(Self::apply("cast", kernel, dtype, slice::from_ref(input), &input.shape))
     }
 
     /// Returns the elements of `yes` where `mask` is true, and of `no` elsewhere, or `None` if the engine has
     /// no loop for elements of this size.
     pub fn select(mask: Expression, yes: Expression, no: Expression, shape: &[usize]) -> Option<Expression> {
         let dtype = yes.dtype;
-        let kernel = kernel::select(dtype)?;
-        Some(Self::apply("where", kernel, dtype, vec![mask, yes, no], shape))
+        Some(Self::apply("where", kernel::select(dtype)?, dtype, &[mask, yes, no], shape))
     }
 
-    fn apply(
-        name: &str,
-        kernel: Kernel,
-        dtype: DType,
-        inputs: Vec<Expression>,
-        shape: &[usize],
-    ) -> Expression {
-        let inputs: Vec<Expression> =
-            inputs.into_iter().map(|input| Self::broadcast(&input, shape)).collect();
+    fn apply(name: &str, kernel: Kernel, dtype: DType, inputs: &[Expression], shape: &[usize]) -> Expression {
+        let inputs: Vec<_> = inputs.iter().map(|input| Self::broadcast(input, shape)).collect();
         let name = name.into();
-        // Move the reshape after the elementwise operation. A reshape needs a copy, which a later operation may make
-        // unnecessary.
+        // If the inputs are reshaped, apply the operation first and reshape its result. The reshape needs a copy,
+        // but as the last step it may be removed by the next operation, such as a sum over all axes.
         if let Some(inputs) = before_reshape(&inputs) {
             let map = Self::make(inputs[0].shape.clone(), dtype, Op::Map { name, kernel, inputs });
             return Self::make(shape.to_vec(), dtype, Op::Reshape(map));
@@ -417,8 +427,7 @@ impl ExpressionNode {
     /// Returns a view: all or some elements of the input, in any order.
     pub fn view(input: &Expression, shape: Vec<usize>, axes: Vec<Axis>) -> Expression {
         let is_affine = axes.iter().all(|axis| !matches!(axis, Axis::Table { .. }));
-        let is_same = |(dim, axis): (usize, &Axis)| matches!(axis, Axis::Along { dim: at, start: 0, step: 1 } if *at == dim);
-        if shape == input.shape && axes.iter().enumerate().all(is_same) {
+        if shape == input.shape && axes == identity(shape.len()) {
             return Arc::clone(input);
         }
         match &input.op {
@@ -432,7 +441,7 @@ impl ExpressionNode {
             }
             // A view of a view becomes one view, so that slicing in a loop does not deepen the expression.
             Op::View { input: below, axes: inner } => {
-                let axes = inner.iter().map(|axis| compose(axis, &axes, &shape)).collect();
+                let axes = compose(inner, &axes, &shape);
                 Self::view(below, shape, axes)
             }
             _ => Self::make(shape, input.dtype, Op::View { input: Arc::clone(input), axes }),
@@ -441,8 +450,7 @@ impl ExpressionNode {
 
     /// Returns the elements in C order, in another shape of the same size.
     pub fn reshape(input: &Expression, shape: Vec<usize>) -> Expression {
-        let mut known = Vec::new();
-        reshaped(input, &shape, &mut known)
+        reshaped(input, &shape, &mut Vec::new())
             .unwrap_or_else(|| Self::make(shape, input.dtype, Op::Reshape(Arc::clone(input))))
     }
 
@@ -465,9 +473,7 @@ impl ExpressionNode {
     /// Reduces the marked axes. Returns `None` if the engine has no such reduction for this type.
     pub fn fold(fold: Fold, input: &Expression, reduced: Vec<bool>) -> Option<Expression> {
         fold.loops(input.dtype)?;
-        let kept =
-            input.shape.iter().zip(&reduced).filter(|(_, reduced)| !**reduced).map(|(length, _)| *length);
-        let shape = kept.collect();
+        let shape = (0..input.shape.len()).filter(|dim| !reduced[*dim]).map(|dim| input.shape[dim]).collect();
         let op = match &input.op {
             // A reduction over all axes can skip a reshape, unless its result is an index.
             Op::Reshape(below) if !fold.is_index() && !reduced.contains(&false) => {
@@ -496,7 +502,7 @@ impl ExpressionNode {
     pub(super) fn constant(&self) -> Option<&[u8]> {
         let Op::Memory(memory) = &self.op else { return None };
         let is_constant = self.size() > 0 && memory.strides.iter().all(|stride| *stride == 0);
-        // SAFETY: the memory has that element.
+        // SAFETY: the array is not empty, so its memory holds at least one element.
         is_constant.then(|| unsafe { slice::from_raw_parts(memory.start, self.dtype.size()) })
     }
 
@@ -513,11 +519,9 @@ impl ExpressionNode {
         if Arc::ptr_eq(self, other) || !known.insert([Arc::as_ptr(self), Arc::as_ptr(other)]) {
             return true;
         }
-        if self.shape != other.shape || self.dtype != other.dtype {
-            return false;
-        }
-        // The comparison is recursive, so deep expressions count as different to limit the recursion.
-        if self.depth != other.depth || self.depth > 100 {
+        // Deep expressions count as different, to limit the recursion.
+        let is_alike = self.shape == other.shape && self.dtype == other.dtype && self.depth == other.depth;
+        if !is_alike || self.depth > 100 {
             return false;
         }
         match (&self.op, &other.op) {
@@ -537,23 +541,34 @@ impl ExpressionNode {
     }
 }
 
-/// Composes two views, and returns where the outer view reads the original input. `axis` maps the inner view
-/// to that input. `outer` maps the outer view, which has this `shape`, to the inner view.
-pub(super) fn compose(axis: &Axis, outer: &[Axis], shape: &[usize]) -> Axis {
-    let Some(outer) = axis.dim().map(|dim| &outer[dim]) else { return axis.clone() };
-    match (axis, outer) {
-        (_, Axis::Fixed(k)) => Axis::Fixed(axis.index(*k)),
-        (Axis::Along { start, step, .. }, Axis::Along { dim, start: first, step: next }) => {
-            Axis::Along { dim: *dim, start: start + step * first, step: step * next }
-        }
-        (_, Axis::Along { dim, .. } | Axis::Table { dim, .. }) => {
-            Axis::Table { dim: *dim, at: (0..shape[*dim]).map(|k| axis.index(outer.index(k))).collect() }
-        }
-    }
+/// Returns the axes of a view that reads each element at its own index.
+pub(super) fn identity(ndim: usize) -> Vec<Axis> {
+    shifted(std::iter::repeat_n(0, ndim))
 }
 
-/// Returns the inputs of an elementwise operation as they were before a reshape. Returns `None` unless every input is a
-/// constant or was reshaped from the same shape.
+/// Returns the axes of a view that begins at `origin` in its input.
+pub(super) fn shifted(origin: impl Iterator<Item = isize>) -> Vec<Axis> {
+    origin.enumerate().map(|(dim, start)| Axis::Along { dim, start, step: 1 }).collect()
+}
+
+/// Composes two views, and returns where the outer view reads the original input. `inner` maps the inner view
+/// to that input. `outer` maps the outer view, which has this `shape`, to the inner view.
+pub(super) fn compose(inner: &[Axis], outer: &[Axis], shape: &[usize]) -> Vec<Axis> {
+    let composed = |axis: &Axis| match (axis, axis.dim().map(|dim| &outer[dim])) {
+        (_, None) => axis.clone(),
+        (_, Some(Axis::Fixed(k))) => Axis::Fixed(axis.index(*k)),
+        (Axis::Along { start, step, .. }, Some(Axis::Along { dim, start: first, step: next })) => {
+            Axis::Along { dim: *dim, start: start + step * first, step: step * next }
+        }
+        (_, Some(outer @ (Axis::Along { dim, .. } | Axis::Table { dim, .. }))) => {
+            Axis::Table { dim: *dim, at: (0..shape[*dim]).map(|k| axis.index(outer.index(k))).collect() }
+        }
+    };
+    inner.iter().map(composed).collect()
+}
+
+/// Returns the inputs of an elementwise operation as they were before a reshape. Returns `None` unless all inputs,
+/// apart from constants, were reshaped from the same shape.
 fn before_reshape(inputs: &[Expression]) -> Option<Vec<Expression>> {
     let before = inputs.iter().find_map(|input| match &input.op {
         Op::Reshape(below) => Some(&below.shape),
@@ -616,8 +631,8 @@ fn without_ones(input: &Expression, shape: &[usize]) -> Option<Expression> {
     Some(ExpressionNode::view(input, shape.to_vec(), axes))
 }
 
-/// Returns strides that present the same memory in another shape, if possible. The axes of both shapes are
-/// matched in groups with equal element counts, and each group must be contiguous in memory.
+/// Returns strides that present the same memory in another shape, if possible. Each of the
+/// [`axis_groups`] must be contiguous in memory.
 fn merged_strides(old: &[usize], old_strides: &[isize], new: &[usize]) -> Option<Vec<isize>> {
     // No element is ever read, so any strides will do.
     if new.contains(&0) {
@@ -627,31 +642,35 @@ fn merged_strides(old: &[usize], old_strides: &[isize], new: &[usize]) -> Option
     let (old, old_strides): (Vec<usize>, Vec<isize>) =
         old.iter().zip(old_strides).filter(|(length, _)| **length != 1).unzip();
     let mut merged = vec![0; new.len()];
-    let (mut from, mut to) = (0, 0);
-    while from < old.len() {
-        let (mut from_end, mut to_end) = (from + 1, to + 1);
-        let (mut from_size, mut to_size) = (old[from], *new.get(to)?);
-        // Find the smallest groups of axes, one in each shape, that have the same number of elements.
-        while from_size != to_size {
-            if from_size < to_size {
-                from_size *= old.get(from_end)?;
-                from_end += 1;
-            } else {
-                to_size *= new.get(to_end)?;
-                to_end += 1;
-            }
-        }
-        let has_gap = (from..from_end - 1)
-            .any(|axis| old_strides[axis] != old_strides[axis + 1] * old[axis + 1] as isize);
-        if has_gap {
+    for (from, to) in axis_groups(&old, new) {
+        let last = from.end - 1;
+        let has_gap = |axis: usize| old_strides[axis] != old_strides[axis + 1] * old[axis + 1] as isize;
+        if (from.start..last).any(has_gap) {
             return None;
         }
-        let mut stride = old_strides[from_end - 1];
-        for dim in (to..to_end).rev() {
+        let mut stride = old_strides[last];
+        for dim in to.rev() {
             merged[dim] = stride;
             stride *= new[dim] as isize;
         }
-        (from, to) = (from_end, to_end);
     }
     Some(merged)
+}
+
+/// Pairs the axes of two shapes with the same, nonzero size. Each pair holds the shortest runs of axes, one in
+/// each shape, that have the same number of elements.
+pub(super) fn axis_groups(old: &[usize], new: &[usize]) -> Vec<(Range<usize>, Range<usize>)> {
+    let mut groups = Vec::new();
+    let (mut from, mut to) = (0..1, 0..1);
+    while let (Some(old), Some(new)) = (old.get(from.clone()), new.get(to.clone())) {
+        match old.iter().product::<usize>().cmp(&new.iter().product()) {
+            Ordering::Less => from.end += 1,
+            Ordering::Greater => to.end += 1,
+            Ordering::Equal => {
+                groups.push((from.clone(), to.clone()));
+                (from, to) = (from.end..from.end + 1, to.end..to.end + 1);
+            }
+        }
+    }
+    groups
 }

@@ -1,6 +1,7 @@
 //! Running a program tile by tile, in buffers that stay in the CPU's cache.
 
 use std::collections::BTreeMap;
+use std::convert::Infallible;
 use std::ops::Range;
 
 use smallvec::{SmallVec, smallvec};
@@ -11,7 +12,7 @@ use super::program::{Address, BUFFER, Leaf, LeafSource, Program, Step, TILE};
 use super::site::SiteResults;
 
 /// A tile: the box of elements that a program computes at a time.
-#[derive(Clone, Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Tile {
     pub(super) start: Vec<usize>,
     pub(super) lengths: Vec<usize>,
@@ -69,6 +70,14 @@ pub(super) fn each_tile<E>(
     }
 }
 
+/// Calls `body` with each index of a box, in C order.
+pub(super) fn each_index(region: &[Range<usize>], mut body: impl FnMut(&[usize])) {
+    let Ok(()) = each_tile::<Infallible>(region, &vec![1; region.len()], |tile| {
+        body(&tile.start);
+        Ok(())
+    });
+}
+
 /// A program with the buffers of one thread.
 pub(super) struct TileProgram<'a> {
     program: &'a Program,
@@ -76,8 +85,8 @@ pub(super) struct TileProgram<'a> {
     values: Vec<Operand>,
     /// For each leaf, the programs of its parts, created when a tile first touches them.
     parts: Vec<BTreeMap<usize, Self>>,
-    /// For each result that is a scalar, a buffer filled with copies of the scalar, and the scalar's bytes.
-    spread: Vec<Option<(Buffer, [u8; 16])>>,
+    /// For each result that is a scalar, a buffer filled with copies of the scalar.
+    spread: Vec<Option<Buffer>>,
 }
 
 /// The maximum number of parts per leaf for which a thread caches buffers, so that neighbouring tiles can reuse them.
@@ -130,8 +139,8 @@ impl<'a> TileProgram<'a> {
                         self.values[*value] = Operand { start: *target, is_scalar };
                     }
                     let count = if is_scalar { 1 } else { count + more };
-                    // SAFETY: each value's buffer has room for a tile, no result lies where an operand does,
-                    // and values were written by the steps before.
+                    // SAFETY: each buffer has room for a tile, no output overlaps an operand, and earlier steps
+                    // have written the operands.
                     unsafe { kernel(operands, &targets[..outputs.len()], count) }
                 }
             }
@@ -157,31 +166,20 @@ impl<'a> TileProgram<'a> {
             return operand.start;
         }
         let size = self.program.sizes[value];
-        // Most scalars are the same in the next tile, so the buffer of copies is cached together with the scalar's
-        // value.
-        let mut element = [0; 16];
-        // SAFETY: a scalar is one element.
-        let bytes = unsafe { std::slice::from_raw_parts(operand.start, size) };
-        let is_small = size <= element.len();
-        if is_small {
-            element[..size].copy_from_slice(bytes);
-        }
-        if let Some((buffer, known)) = &self.spread[result]
-            && is_small
-            && *known == element
+        // SAFETY: the scalar and the buffer of copies both begin with one element.
+        let element = |start: *const u8| unsafe { std::slice::from_raw_parts(start, size) };
+        // A scalar is usually the same as in the previous tile, so its copies can be reused.
+        if let Some(buffer) = &self.spread[result]
+            && element(buffer.start()) == element(operand.start)
         {
             return buffer.start();
         }
-        let Some(buffer) =
-            self.spread[result].take().map(|(buffer, _)| buffer).or_else(|| Buffer::new(size * TILE))
-        else {
+        let Some(buffer) = self.spread[result].take().or_else(|| Buffer::new(size * TILE)) else {
             // There is no memory for another buffer, so use the value's own buffer, which no later step needs.
             return spread(operand.start, self.own(value), size, count);
         };
         // The whole buffer is filled, because a later tile may be longer than this one.
-        let start = spread(operand.start, buffer.start(), size, TILE);
-        self.spread[result] = Some((buffer, element));
-        start
+        spread(operand.start, self.spread[result].insert(buffer).start(), size, TILE)
     }
 
     fn load(
@@ -201,28 +199,28 @@ impl<'a> TileProgram<'a> {
                 None => own, // this tile reads nothing from the function
             },
             LeafSource::Count => {
-                each_run(address, tile, |at, first, next| {
+                each_run(address, tile, |at, first, run| {
                     // SAFETY: a tile has room for all its elements.
                     let output =
-                        unsafe { std::slice::from_raw_parts_mut(target.cast::<i64>().add(at), next.count) };
+                        unsafe { std::slice::from_raw_parts_mut(target.cast::<i64>().add(at), run.count) };
                     for (k, output) in output.iter_mut().enumerate() {
-                        *output = (first + next.offset(k)) as i64;
+                        *output = (first + run.offset(k)) as i64;
                     }
                 });
                 own
             }
             LeafSource::Random(law, seed) => {
-                each_run(address, tile, |at, first, next| {
+                each_run(address, tile, |at, first, run| {
                     // SAFETY: a tile has room for all its elements.
                     let output =
-                        unsafe { std::slice::from_raw_parts_mut(target.cast::<u64>().add(at), next.count) };
+                        unsafe { std::slice::from_raw_parts_mut(target.cast::<u64>().add(at), run.count) };
                     // Draw consecutive elements in one call, because normally distributed numbers are computed in
                     // blocks of 16, even if only one of them is wanted.
-                    if next.table.is_none() && next.step == 1 {
+                    if run.table.is_none() && run.step == 1 {
                         law.fill(seed, first as u64, output);
                     } else {
                         for (k, output) in output.iter_mut().enumerate() {
-                            law.fill(seed, (first + next.offset(k)) as u64, std::slice::from_mut(output));
+                            law.fill(seed, (first + run.offset(k)) as u64, std::slice::from_mut(output));
                         }
                     }
                 });
@@ -232,15 +230,14 @@ impl<'a> TileProgram<'a> {
                 // The parts are copied in order, so that the last part wins where parts overlap.
                 for number in index.candidates(|axis| tile.start[axis]..tile.start[axis] + tile.lengths[axis])
                 {
-                    let (within, program) = &parts[number];
-                    let Some(inner) = met(within, tile) else { continue };
+                    let program = &parts[number];
+                    let Some(inner) = met(&program.within, tile) else { continue };
                     let frames = &mut self.parts[leaf];
                     if !frames.contains_key(&number) && frames.len() >= PARTS_KEPT {
                         frames.clear();
                     }
                     let frame = frames.entry(number).or_insert_with(|| {
-                        TileProgram::new(program)
-                            .unwrap_or_else(|| panic!("no memory for the buffers of a tile"))
+                        TileProgram::new(program).expect("no memory for the buffers of a tile")
                     });
                     frame.run(&inner, None, functions);
                     let elements = frame.result(0, inner.count());
@@ -268,43 +265,39 @@ fn met(within: &[Range<usize>], tile: &Tile) -> Option<Tile> {
     if axes().any(|((start, length), within)| *start >= within.end || start + length <= within.start) {
         return None;
     }
-    let mut inner = Tile::default();
-
-    for ((start, length), within) in axes() {
+    let inner = axes().map(|((start, length), within)| {
         let (first, end) = ((*start).max(within.start), (start + length).min(within.end));
-        inner.start.push(first);
-        inner.lengths.push(end - first);
-    }
-    Some(inner)
+        (first, end - first)
+    });
+    let (start, lengths) = inner.unzip();
+    Some(Tile { start, lengths })
 }
 
 /// A run of elements along the last axis: how many there are, and the offset of each from the first element.
-pub(super) struct NextElement<'a> {
-    pub(super) count: usize,
-    pub(super) step: isize,
-    pub(super) table: Option<&'a [isize]>,
+struct Run<'a> {
+    count: usize,
+    step: isize,
+    table: Option<&'a [isize]>,
 }
 
-impl NextElement<'_> {
+impl Run<'_> {
     #[inline]
-    pub(super) fn offset(&self, k: usize) -> isize {
+    fn offset(&self, k: usize) -> isize {
         self.table.map_or(0, |table| table[k]) + self.step * k as isize
     }
 }
 
 /// Calls `body` for each run of elements along the last axis of a tile. `body` gets the index of the run's first
 /// element in the tile, the offset at which that element is read, and the offsets of the following elements.
-fn each_run(address: &Address, tile: &Tile, mut body: impl FnMut(usize, isize, &NextElement<'_>)) {
-    let ndim = tile.lengths.len();
+fn each_run(address: &Address, tile: &Tile, mut body: impl FnMut(usize, isize, &Run<'_>)) {
     let offset = |dim: usize, k: usize| {
         address.steps[dim] * k as isize + address.tables[dim].as_ref().map_or(0, |table| table[k])
     };
-    let Some(last) = ndim.checked_sub(1) else {
-        body(0, address.base, &NextElement { count: 1, step: 0, table: None });
-        return;
+    let Some(last) = tile.lengths.len().checked_sub(1) else {
+        return body(0, address.base, &Run { count: 1, step: 0, table: None });
     };
     let range = tile.start[last]..tile.start[last] + tile.lengths[last];
-    let next = NextElement {
+    let run = Run {
         count: tile.lengths[last],
         step: address.steps[last],
         table: address.tables[last].as_deref().map(|table| &table[range.clone()]),
@@ -314,8 +307,8 @@ fn each_run(address: &Address, tile: &Tile, mut body: impl FnMut(usize, isize, &
     let mut done = 0;
     'runs: loop {
         let outer: isize = at.iter().enumerate().map(|(dim, k)| offset(dim, tile.start[dim] + k)).sum();
-        body(done, address.base + outer + address.steps[last] * range.start as isize, &next);
-        done += next.count;
+        body(done, address.base + outer + address.steps[last] * range.start as isize, &run);
+        done += run.count;
         for dim in (0..last).rev() {
             at[dim] += 1;
             if at[dim] < tile.lengths[dim] {
@@ -350,8 +343,8 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
     }
     let start = start.wrapping_offset(first);
     if is_dense || is_scalar {
-        // A tile of one element is both dense and scalar. `rows::join` makes loops read beyond the end of the tile, so
-        // such a tile counts as a scalar only if the rest of its row repeats the same element.
+        // A tile of one element is both dense and scalar. But loops may read past the tile (see `rows::join`), so
+        // the tile counts as a scalar only if the rest of its row repeats the same element.
         return Operand { start, is_scalar: !is_dense || is_scalar && address.steps.last() == Some(&0) };
     }
     // SAFETY: the compiler has checked the bounds of the reads, and the buffer has room for a tile.
@@ -359,8 +352,8 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
     Operand { start: target, is_scalar: false }
 }
 
-/// Copies a tile to a buffer. If it consists of many short runs of elements, as in a transposed matrix, the next tile is
-/// prefetched run by run, because the hardware prefetcher only detects long runs.
+/// Copies a tile to a buffer. A tile of a transposed matrix consists of many short runs, which the hardware
+/// prefetcher does not detect. In that case, each run of the next tile is prefetched explicitly.
 ///
 /// # Safety
 /// As for [`copy`].
@@ -369,7 +362,7 @@ unsafe fn copy_tile(from: *const u8, steps: &[isize], to: *mut u8, lengths: &[us
     let mut axes = (0..lengths.len()).filter(|dim| lengths[*dim] > 1);
     if let (Some(first), Some(last), None) = (axes.next(), axes.next(), axes.next())
         && let (across, along) = if steps[last] == size as isize { (first, last) } else { (last, first) }
-        // Runs that share a page are read in order, which the hardware prefetcher detects.
+        // If the runs are less than a page apart, the hardware prefetcher is enough.
         && steps[along] == size as isize
         && steps[across].unsigned_abs() >= 4096
     {
@@ -388,15 +381,15 @@ unsafe fn copy_tile(from: *const u8, steps: &[isize], to: *mut u8, lengths: &[us
 }
 
 fn gather(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *mut u8) {
-    each_run(address, tile, |at, first, next| {
+    each_run(address, tile, |at, first, run| {
         // SAFETY: the compiler has checked the bounds of the reads, and the buffer has room for a tile.
         unsafe {
             let (from, to) = (start.wrapping_offset(first), target.add(at * size));
-            if next.table.is_none() {
-                copy(from, &[next.step], to, &[size as isize], &[next.count], size);
+            if run.table.is_none() {
+                copy(from, &[run.step], to, &[size as isize], &[run.count], size);
             } else {
-                for k in 0..next.count {
-                    let element = from.wrapping_offset(next.offset(k));
+                for k in 0..run.count {
+                    let element = from.wrapping_offset(run.offset(k));
                     // With a constant size, the copy compiles to a single instruction instead of a call to `memcpy`.
                     match size {
                         8 => to.cast::<u64>().add(k).write(element.cast::<u64>().read_unaligned()),
@@ -441,8 +434,7 @@ pub(super) unsafe fn copy(
     axes.sort_by_key(|(_, from, to)| std::cmp::Reverse(from.unsigned_abs() + to.unsigned_abs()));
     let Some(inner) = axes.pop() else {
         // SAFETY: as the caller promises.
-        unsafe { std::ptr::copy_nonoverlapping(from, to, size) };
-        return;
+        return unsafe { std::ptr::copy_nonoverlapping(from, to, size) };
     };
     let mut at: SmallVec<[usize; 4]> = smallvec![0; axes.len()];
     let (mut source, mut target) = (from, to);
@@ -486,8 +478,7 @@ unsafe fn copy_row(
     // SAFETY: as the caller promises.
     unsafe {
         if from_step == size as isize && to_step == size as isize {
-            std::ptr::copy_nonoverlapping(from, to, size * count);
-            return;
+            return std::ptr::copy_nonoverlapping(from, to, size * count);
         }
         match size {
             1 => one_by_one::<u8>(from, to, count, from_step, to_step),

@@ -6,14 +6,10 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use super::boxes::box_count;
+use super::boxes::{Cuts, box_count};
 use super::expression::{Axis, Expression, ExpressionNode, Op};
 use super::program::FinishedResults;
-use super::run::{ComputeObserver, NoObserver};
 use super::workers::with_deep_stack;
-
-/// For each axis the start of each piece, and the end of the last one.
-pub(super) type Cuts = Vec<Vec<usize>>;
 
 /// The smallest useful piece, in elements. For a smaller piece, the overhead exceeds the gain.
 const SMALL: usize = 1 << 14;
@@ -64,10 +60,8 @@ impl Grids {
 
 /// Returns the grid of an expression, or `None` if it reads no chunks.
 pub fn grid(node: &Expression) -> Option<Cuts> {
-    let find = |_: &dyn ComputeObserver| {
-        Ok(Grids::default().of([node], &FinishedResults::new()).map(Arc::unwrap_or_clone))
-    };
-    with_deep_stack(node.depth, &NoObserver, find).ok().flatten()
+    let find = || Grids::default().of([node], &FinishedResults::new()).map(Arc::unwrap_or_clone);
+    with_deep_stack(node.depth, &|_| Ok(()), |_| Ok(find())).ok().flatten()
 }
 
 /// Returns the cuts of an undivided array: only the start and the end of each axis.
@@ -83,8 +77,8 @@ fn sorted(mut cuts: Cuts) -> Arc<Cuts> {
     Arc::new(cuts)
 }
 
-/// Adds the cuts of another grid, but skips those that would create very thin pieces, as the cuts of a view
-/// shifted by one element would.
+/// Adds the cuts of `other` to `first`, except for cuts that would create very thin pieces. Such cuts come, for
+/// example, from a view that is shifted by one element.
 fn merged(first: Arc<Cuts>, other: &Arc<Cuts>) -> Arc<Cuts> {
     if first == *other {
         return first;
@@ -113,12 +107,7 @@ fn viewed(cuts: &Cuts, axes: &[Axis], shape: &[usize]) -> Arc<Cuts> {
         match axis {
             Axis::Fixed(_) | Axis::Along { step: 0, .. } => {}
             Axis::Along { dim, start, step } => {
-                // Counts the view's elements that lie before a cut, or after the cut if the step is negative.
-                let before = |cut: &usize| {
-                    let far = if *step > 0 { *cut as isize - start } else { start - *cut as isize + 1 };
-                    usize::try_from(far).ok().map(|far| far.div_ceil(step.unsigned_abs()))
-                };
-                all[*dim].extend(cuts.iter().filter_map(before).filter(|cut| *cut < shape[*dim]));
+                all[*dim].extend(cuts.iter().map(|cut| steps_to(*cut, *start, *step).min(shape[*dim])));
             }
             Axis::Table { dim, at } => {
                 let chunk = |k: usize| cuts.partition_point(|cut| *cut <= at[k]);
@@ -134,11 +123,22 @@ fn viewed(cuts: &Cuts, axes: &[Axis], shape: &[usize]) -> Arc<Cuts> {
     sorted(all)
 }
 
+/// Returns how many of the indices `start`, `start + step`, … come before the sequence crosses `cut`, which is the
+/// boundary between `cut - 1` and `cut`. `step` must not be 0.
+pub(super) fn steps_to(cut: usize, start: isize, step: isize) -> usize {
+    let distance = if step > 0 { cut as isize - start } else { start - cut as isize + 1 };
+    (distance.max(0) as usize).div_ceil(step.unsigned_abs())
+}
+
+/// Returns the number of elements in the largest box of a grid.
+pub(super) fn largest(cuts: &[Vec<usize>]) -> usize {
+    cuts.iter().map(|cuts| cuts.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0)).product()
+}
+
 /// Divides any piece with more than about `most` elements, starting with the leading axes.
 pub(super) fn refined(mut cuts: Cuts, most: usize) -> Cuts {
-    let longest = |cuts: &Vec<usize>| cuts.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0);
     for axis in 0..cuts.len() {
-        let row: usize = cuts[axis + 1..].iter().map(longest).product();
+        let row = largest(&cuts[axis + 1..]);
         let length = (most / row.max(1)).max(1);
         let pieces = cuts[axis].windows(2).flat_map(|pair| {
             let (start, all) = (pair[0], pair[1] - pair[0]);

@@ -31,8 +31,8 @@ pub struct Operand {
 /// for as many elements as the count, and must not overlap any operand or any other output.
 pub type Kernel = unsafe fn(&[Operand], &[*mut u8], usize);
 
-/// The arguments of a [`Kernel`]. Its methods are unsafe because they rely on the promises of the kernel's
-/// caller, and because `T` must be the type of the elements.
+/// The arguments of a [`Kernel`]. The methods are unsafe: they rely on the safety contract of [`Kernel`], and
+/// `T` must be the type of the elements.
 #[derive(Clone, Copy)]
 pub(super) struct LoopCall<'a> {
     pub(super) inputs: &'a [Operand],
@@ -70,15 +70,6 @@ impl<'a> LoopCall<'a> {
         // SAFETY: as the caller promises.
         unsafe { &mut *self.outputs[output].cast::<T>() }
     }
-}
-
-/// A loop and the type of its results.
-#[derive(Clone, Copy, Debug)]
-pub struct TypedKernel {
-    /// The loop.
-    pub kernel: Kernel,
-    /// The type of its results.
-    pub dtype: DType,
 }
 
 /// Whether the CPU has 256-bit vectors (AVX2), fused multiply-add (FMA) and BMI2.
@@ -119,8 +110,8 @@ compiled_twice!(unary, unary_loop, <A, B>, (F: Fn(A) -> B));
 compiled_twice!(binary, binary_loop, <A, B, C>, (F: Fn(A, B) -> C));
 compiled_twice!(ternary, ternary_loop, <T>, (F: Fn(T, T, T) -> T));
 compiled_twice!(
-    /// Returns a loop for a function that has a branch-free version. The loop uses that version if the CPU is
-    /// modern and the argument is supported, and the system's function otherwise.
+    /// Returns a loop for a function with two implementations. It uses the branch-free `Fast` if the CPU has FMA
+    /// and `Fits` accepts the argument. Otherwise it uses `Slow`, from the system's math library.
     fitting, fitting_loop, <A>, (Fast: Fn(A) -> A, Slow: Fn(A) -> A, Fits: Fn(A) -> bool)
 );
 
@@ -131,7 +122,7 @@ compiled_twice!(
 
 #[inline(always)]
 unsafe fn unary_loop<A: Copy, B: Copy>(call: LoopCall<'_>, f: impl Fn(A) -> B) {
-    // SAFETY: as the caller promises; the operand has as many elements as are taken here.
+    // SAFETY: as the caller promises; only the first element of a scalar is read.
     unsafe {
         let output = call.output::<B>(0);
         if call.inputs[0].is_scalar {
@@ -146,7 +137,7 @@ unsafe fn unary_loop<A: Copy, B: Copy>(call: LoopCall<'_>, f: impl Fn(A) -> B) {
 
 #[inline(always)]
 unsafe fn binary_loop<A: Copy, B: Copy, C: Copy>(call: LoopCall<'_>, f: impl Fn(A, B) -> C) {
-    // SAFETY: as the caller promises; each operand has as many elements as are taken here.
+    // SAFETY: as the caller promises; only the first element of a scalar is read.
     unsafe {
         let output = call.output::<C>(0);
         match (call.inputs[0].is_scalar, call.inputs[1].is_scalar) {
@@ -177,7 +168,7 @@ unsafe fn binary_loop<A: Copy, B: Copy, C: Copy>(call: LoopCall<'_>, f: impl Fn(
 unsafe fn ternary_loop<T: Copy>(call: LoopCall<'_>, f: impl Fn(T, T, T) -> T) {
     let steps = [0, 1, 2].map(|operand: usize| usize::from(!call.inputs[operand].is_scalar));
     let [a, b, c] = [0, 1, 2].map(|operand: usize| call.inputs[operand].start.cast::<T>());
-    // SAFETY: as the caller promises; each operand has as many elements as are taken here.
+    // SAFETY: as the caller promises; only the first element of a scalar is read.
     unsafe {
         let output = call.output::<T>(0);
         let all = |start: *const T| slice::from_raw_parts(start, call.count);
@@ -282,32 +273,28 @@ pub(super) fn with_sum(first: Fusible, is_sum: bool) -> Option<Kernel> {
     })
 }
 
-/// Returns the loop for the operation that NumPy calls `name`, on operands of this type. Returns `None` if
-/// the engine has none, and NumPy has to do the work.
-pub fn find(name: &str, operand: DType) -> Option<TypedKernel> {
-    let typed = |kernel: Option<Kernel>| Some(TypedKernel { kernel: kernel?, dtype: operand });
-    let truth = |kernel: Option<Kernel>| Some(TypedKernel { kernel: kernel?, dtype: Bool });
-    match name {
-        "equal" | "not_equal" | "less" | "less_equal" | "greater" | "greater_equal" => {
-            truth(compare(name, operand))
-        }
-        "isnan" => truth(floats!(operand, T, unary(|x: T| x.is_nan()))),
-        "isfinite" => truth(floats!(operand, T, unary(|x: T| x.is_finite()))),
-        "isinf" => truth(floats!(operand, T, unary(|x: T| x.is_infinite()))),
-        "signbit" => truth(floats!(operand, T, unary(|x: T| x.is_sign_negative()))),
-        _ => typed(
-            arithmetic(name, operand)
-                .or_else(|| rounding(name, operand))
-                .or_else(|| bits(name, operand))
-                .or_else(|| transcendental(name, operand)),
-        ),
+/// Returns the loop for the operation that NumPy calls `name` on operands of this type, and the type of its
+/// results. Returns `None` if the engine has no such loop, and NumPy has to do the work.
+pub fn find(name: &str, operand: DType) -> Option<(Kernel, DType)> {
+    if let Some(kernel) = predicate(name, operand) {
+        return Some((kernel, Bool));
     }
+    let kernel = match operand {
+        Bool => of_bools(name),
+        F32 | F64 => of_floats(name, operand),
+        DType::I8 | DType::I16 | DType::I32 | DType::I64 => of_signed(name, operand),
+        _ => of_unsigned(name, operand),
+    };
+    Some((kernel?, operand))
 }
 
-fn compare(name: &str, operand: DType) -> Option<Kernel> {
+fn predicate(name: &str, operand: DType) -> Option<Kernel> {
     macro_rules! compare {
         ($sign:tt) => {
-            numbers!(operand, T, binary(|a: T, b: T| a $sign b)).or_else(|| bools!(operand, binary(|a: u8, b: u8| (a != 0) $sign (b != 0))))
+            match operand {
+                Bool => Some(binary(|a: u8, b: u8| (a != 0) $sign (b != 0))),
+                _ => numbers!(operand, T, binary(|a: T, b: T| a $sign b)),
+            }
         };
     }
     match name {
@@ -316,171 +303,141 @@ fn compare(name: &str, operand: DType) -> Option<Kernel> {
         "less" => compare!(<),
         "less_equal" => compare!(<=),
         "greater" => compare!(>),
-        _ => compare!(>=),
-    }
-}
-
-fn arithmetic(name: &str, operand: DType) -> Option<Kernel> {
-    match name {
-        // As in NumPy, integers wrap around, and the sum and the product of booleans are `or` and `and`.
-        "add" => floats!(operand, T, binary(|a: T, b: T| a + b))
-            .or_else(|| integers!(operand, T, binary(|a: T, b: T| a.wrapping_add(b))))
-            .or_else(|| bools!(operand, binary(|a: u8, b: u8| (a != 0) | (b != 0)))),
-        "subtract" => floats!(operand, T, binary(|a: T, b: T| a - b))
-            .or_else(|| integers!(operand, T, binary(|a: T, b: T| a.wrapping_sub(b)))),
-        "multiply" => floats!(operand, T, binary(|a: T, b: T| a * b))
-            .or_else(|| integers!(operand, T, binary(|a: T, b: T| a.wrapping_mul(b))))
-            .or_else(|| bools!(operand, binary(|a: u8, b: u8| (a != 0) & (b != 0)))),
-        "divide" => floats!(operand, T, binary(|a: T, b: T| a / b)),
-        // As in NumPy, an integer divided by zero is 0, and quotients round down. Rust's division would round toward
-        // zero.
-        "floor_divide" => floats!(operand, T, binary(|a: T, b: T| floor_divide(a.into(), b.into()) as T))
-            .or_else(|| unsigned!(operand, T, binary(|a: T, b: T| a.checked_div(b).unwrap_or(0))))
-            .or_else(|| {
-                signed!(
-                    operand,
-                    T,
-                    binary(|a: T, b: T| {
-                        let is_below = b != 0 && a.wrapping_rem(b) != 0 && (a < 0) != (b < 0);
-                        if b == 0 { 0 } else { a.wrapping_div(b) - T::from(is_below) }
-                    })
-                )
-            }),
-        "remainder" => floats!(operand, T, binary(|a: T, b: T| remainder(a.into(), b.into()) as T))
-            .or_else(|| unsigned!(operand, T, binary(|a: T, b: T| a.checked_rem(b).unwrap_or(0))))
-            .or_else(|| {
-                signed!(
-                    operand,
-                    T,
-                    binary(|a: T, b: T| {
-                        let rest = if b == 0 { 0 } else { a.wrapping_rem(b) };
-                        if rest != 0 && (rest < 0) != (b < 0) { rest + b } else { rest }
-                    })
-                )
-            }),
-        "power" => floats!(operand, T, binary(|a: T, b: T| a.powf(b))),
-        // `maximum` and `minimum` pass nan on, and `fmax` and `fmin` skip it. Rust's `max` would always skip
-        // it.
-        "maximum" => floats!(operand, T, binary(|a: T, b: T| if a >= b || a.is_nan() { a } else { b }))
-            .or_else(|| integers!(operand, T, binary(|a: T, b: T| a.max(b))))
-            .or_else(|| bools!(operand, binary(|a: u8, b: u8| (a != 0) | (b != 0)))),
-        "minimum" => floats!(operand, T, binary(|a: T, b: T| if a <= b || a.is_nan() { a } else { b }))
-            .or_else(|| integers!(operand, T, binary(|a: T, b: T| a.min(b))))
-            .or_else(|| bools!(operand, binary(|a: u8, b: u8| (a != 0) & (b != 0)))),
-        "fmax" => floats!(operand, T, binary(|a: T, b: T| if a >= b || b.is_nan() { a } else { b }))
-            .or_else(|| integers!(operand, T, binary(|a: T, b: T| a.max(b)))),
-        "fmin" => floats!(operand, T, binary(|a: T, b: T| if a <= b || b.is_nan() { a } else { b }))
-            .or_else(|| integers!(operand, T, binary(|a: T, b: T| a.min(b)))),
-        "negative" => floats!(operand, T, unary(|a: T| -a))
-            .or_else(|| integers!(operand, T, unary(|a: T| a.wrapping_neg()))),
-        "absolute" => floats!(operand, T, unary(|a: T| a.abs()))
-            .or_else(|| signed!(operand, T, unary(|a: T| a.wrapping_abs())))
-            .or_else(|| unsigned!(operand, T, unary(|a: T| a))),
-        "square" => floats!(operand, T, unary(|a: T| a * a))
-            .or_else(|| integers!(operand, T, unary(|a: T| a.wrapping_mul(a)))),
-        "reciprocal" => floats!(operand, T, unary(|a: T| 1.0 / a)),
-        "sign" => floats!(
-            operand,
-            T,
-            unary(|a: T| if a.is_nan() { a } else { T::from(i8::from(a > 0.0) - i8::from(a < 0.0)) })
-        )
-        .or_else(|| signed!(operand, T, unary(|a: T| a.signum()))),
+        "greater_equal" => compare!(>=),
+        "isnan" => floats!(operand, T, unary(T::is_nan)),
+        "isfinite" => floats!(operand, T, unary(T::is_finite)),
+        "isinf" => floats!(operand, T, unary(T::is_infinite)),
+        "signbit" => floats!(operand, T, unary(T::is_sign_negative)),
         _ => None,
     }
 }
 
-fn rounding(name: &str, operand: DType) -> Option<Kernel> {
-    match name {
-        "floor" => floats!(operand, T, unary(|a: T| a.floor())),
-        "ceil" => floats!(operand, T, unary(|a: T| a.ceil())),
-        "trunc" => floats!(operand, T, unary(|a: T| a.trunc())),
-        "rint" => floats!(operand, T, unary(|a: T| a.round_ties_even())),
-        _ => None,
-    }
+/// Booleans are read as bytes: borrowed memory may hold any value, and every value but 0 is true.
+fn of_bools(name: &str) -> Option<Kernel> {
+    Some(match name {
+        "logical_and" | "bitwise_and" | "multiply" | "minimum" => binary(|a: u8, b: u8| (a != 0) & (b != 0)),
+        "logical_or" | "bitwise_or" | "add" | "maximum" => binary(|a: u8, b: u8| (a != 0) | (b != 0)),
+        "logical_xor" | "bitwise_xor" => binary(|a: u8, b: u8| (a != 0) ^ (b != 0)),
+        "logical_not" | "invert" => unary(|a: u8| a == 0),
+        _ => return None,
+    })
 }
 
-fn bits(name: &str, operand: DType) -> Option<Kernel> {
-    match name {
-        "bitwise_and" | "logical_and" if operand == Bool => Some(binary(|a: u8, b: u8| (a != 0) & (b != 0))),
-        "bitwise_or" | "logical_or" if operand == Bool => Some(binary(|a: u8, b: u8| (a != 0) | (b != 0))),
-        "bitwise_xor" | "logical_xor" if operand == Bool => Some(binary(|a: u8, b: u8| (a != 0) ^ (b != 0))),
-        "invert" | "logical_not" if operand == Bool => Some(unary(|a: u8| a == 0)),
-        "bitwise_and" => integers!(operand, T, binary(|a: T, b: T| a & b)),
-        "bitwise_or" => integers!(operand, T, binary(|a: T, b: T| a | b)),
-        "bitwise_xor" => integers!(operand, T, binary(|a: T, b: T| a ^ b)),
-        "invert" => integers!(operand, T, unary(|a: T| !a)),
-        // As in NumPy, a shift by the width of the type or more moves all bits out. `wrapping_shl` alone would take the
-        // shift amount modulo the width.
-        "left_shift" => integers!(
-            operand,
-            T,
-            binary(|a: T, b: T| if (0..T::BITS as T).contains(&b) { a.wrapping_shl(b as u32) } else { 0 })
-        ),
-        "right_shift" => unsigned!(
-            operand,
-            T,
-            binary(|a: T, b: T| if (0..T::BITS as T).contains(&b) { a.wrapping_shr(b as u32) } else { 0 })
-        )
-        .or_else(|| {
-            signed!(
-                operand,
-                T,
-                binary(|a: T, b: T| a.wrapping_shr(if (0..T::BITS as T).contains(&b) {
-                    b as u32
-                } else {
-                    T::BITS - 1
-                }))
-            )
-        }),
-        _ => None,
-    }
-}
-
-fn transcendental(name: &str, operand: DType) -> Option<Kernel> {
-    macro_rules! by_the_system {
-        ($function:ident) => {
-            floats!(operand, T, unary(|a: T| a.$function()))
-        };
-    }
-    // Single-precision arguments are computed in double precision, because the polynomials exist only for double
-    // precision.
+fn of_floats(name: &str, operand: DType) -> Option<Kernel> {
+    // Single-precision arguments are widened, because the polynomials exist only for double precision.
     macro_rules! fitting {
         ($fast:expr, $slow:ident, $fits:expr) => {
-            match operand {
-                F64 => Some(fitting(|x: f64| $fast(x), |x: f64| x.$slow(), |x: f64| $fits(x))),
-                F32 => Some(fitting(
-                    |x: f32| $fast(f64::from(x)) as f32,
-                    |x: f32| f64::from(x).$slow() as f32,
-                    |x: f32| $fits(f64::from(x)),
-                )),
-                _ => None,
-            }
+            fitting(|x: T| $fast(x.into()) as T, |x: T| f64::from(x).$slow() as T, |x: T| $fits(x.into()))
         };
     }
-    match name {
-        "sqrt" => by_the_system!(sqrt),
-        "sin" => fitting!(|x| math::sin_cos(x).0, sin, math::fits_sin_cos),
-        "cos" => fitting!(|x| math::sin_cos(x).1, cos, math::fits_sin_cos),
-        "exp" => fitting!(math::exp, exp, |_| true),
-        "log" => fitting!(math::ln, ln, math::fits_ln),
-        "tan" => by_the_system!(tan),
-        "exp2" => by_the_system!(exp2),
-        "expm1" => by_the_system!(exp_m1),
-        "log1p" => by_the_system!(ln_1p),
-        "log2" => by_the_system!(log2),
-        "log10" => by_the_system!(log10),
-        "cbrt" => by_the_system!(cbrt),
-        "sinh" => by_the_system!(sinh),
-        "cosh" => by_the_system!(cosh),
-        "tanh" => by_the_system!(tanh),
-        "arcsin" => by_the_system!(asin),
-        "arccos" => by_the_system!(acos),
-        "arctan" => by_the_system!(atan),
-        "arctan2" => floats!(operand, T, binary(|a: T, b: T| a.atan2(b))),
-        "hypot" => floats!(operand, T, binary(|a: T, b: T| a.hypot(b))),
-        "copysign" => floats!(operand, T, binary(|a: T, b: T| a.copysign(b))),
-        _ => None,
-    }
+    floats!(operand, T, {
+        match name {
+            "add" => binary(|a: T, b: T| a + b),
+            "subtract" => binary(|a: T, b: T| a - b),
+            "multiply" => binary(|a: T, b: T| a * b),
+            "divide" => binary(|a: T, b: T| a / b),
+            "floor_divide" => binary(|a: T, b: T| floor_divide(a.into(), b.into()) as T),
+            "remainder" => binary(|a: T, b: T| remainder(a.into(), b.into()) as T),
+            "power" => binary(T::powf),
+            // `maximum` and `minimum` propagate nan, and `fmax` and `fmin` ignore it. Rust's `max` always ignores it.
+            "maximum" => binary(|a: T, b: T| if a >= b || a.is_nan() { a } else { b }),
+            "minimum" => binary(|a: T, b: T| if a <= b || a.is_nan() { a } else { b }),
+            "fmax" => binary(|a: T, b: T| if a >= b || b.is_nan() { a } else { b }),
+            "fmin" => binary(|a: T, b: T| if a <= b || b.is_nan() { a } else { b }),
+            "negative" => unary(|a: T| -a),
+            "absolute" => unary(T::abs),
+            "square" => unary(|a: T| a * a),
+            "reciprocal" => unary(T::recip),
+            "sign" => {
+                unary(|a: T| if a.is_nan() { a } else { T::from(i8::from(a > 0.0) - i8::from(a < 0.0)) })
+            }
+            "floor" => unary(T::floor),
+            "ceil" => unary(T::ceil),
+            "trunc" => unary(T::trunc),
+            "rint" => unary(T::round_ties_even),
+            "sqrt" => unary(T::sqrt),
+            "sin" => fitting!(|x| math::sin_cos(x).0, sin, math::fits_sin_cos),
+            "cos" => fitting!(|x| math::sin_cos(x).1, cos, math::fits_sin_cos),
+            "exp" => fitting!(math::exp, exp, |_: f64| true),
+            "log" => fitting!(math::ln, ln, math::fits_ln),
+            "tan" => unary(T::tan),
+            "exp2" => unary(T::exp2),
+            "expm1" => unary(T::exp_m1),
+            "log1p" => unary(T::ln_1p),
+            "log2" => unary(T::log2),
+            "log10" => unary(T::log10),
+            "cbrt" => unary(T::cbrt),
+            "sinh" => unary(T::sinh),
+            "cosh" => unary(T::cosh),
+            "tanh" => unary(T::tanh),
+            "arcsin" => unary(T::asin),
+            "arccos" => unary(T::acos),
+            "arctan" => unary(T::atan),
+            "arctan2" => binary(T::atan2),
+            "hypot" => binary(T::hypot),
+            "copysign" => binary(T::copysign),
+            _ => return None,
+        }
+    })
+}
+
+/// Returns a loop that is the same for signed and unsigned integers. Both kinds follow NumPy: results wrap
+/// around, a division by zero gives 0, and a shift by the width of the type or more moves all bits out.
+fn of_integers(name: &str, operand: DType) -> Option<Kernel> {
+    integers!(operand, T, {
+        match name {
+            "add" => binary(T::wrapping_add),
+            "subtract" => binary(T::wrapping_sub),
+            "multiply" => binary(T::wrapping_mul),
+            "maximum" | "fmax" => binary(T::max),
+            "minimum" | "fmin" => binary(T::min),
+            "negative" => unary(T::wrapping_neg),
+            "square" => unary(|a: T| a.wrapping_mul(a)),
+            "bitwise_and" => binary(|a: T, b: T| a & b),
+            "bitwise_or" => binary(|a: T, b: T| a | b),
+            "bitwise_xor" => binary(|a: T, b: T| a ^ b),
+            "invert" => unary(|a: T| !a),
+            "left_shift" => binary(|a: T, b: T| {
+                let is_inside = (0..T::BITS as T).contains(&b);
+                if is_inside { a.wrapping_shl(b as u32) } else { 0 }
+            }),
+            _ => return None,
+        }
+    })
+}
+
+fn of_signed(name: &str, operand: DType) -> Option<Kernel> {
+    signed!(operand, T, {
+        match name {
+            // Quotients round down, as in NumPy. Rust's division rounds toward zero.
+            "floor_divide" => binary(|a: T, b: T| {
+                let is_below = b != 0 && a.wrapping_rem(b) != 0 && (a < 0) != (b < 0);
+                if b == 0 { 0 } else { a.wrapping_div(b) - T::from(is_below) }
+            }),
+            "remainder" => binary(|a: T, b: T| {
+                let rest = if b == 0 { 0 } else { a.wrapping_rem(b) };
+                if rest != 0 && (rest < 0) != (b < 0) { rest + b } else { rest }
+            }),
+            "absolute" => unary(T::wrapping_abs),
+            "sign" => unary(T::signum),
+            "right_shift" => {
+                binary(|a: T, b: T| a >> if (0..T::BITS as T).contains(&b) { b as u32 } else { T::BITS - 1 })
+            }
+            _ => return of_integers(name, operand),
+        }
+    })
+}
+
+fn of_unsigned(name: &str, operand: DType) -> Option<Kernel> {
+    unsigned!(operand, T, {
+        match name {
+            "floor_divide" => binary(|a: T, b: T| a.checked_div(b).unwrap_or(0)),
+            "remainder" => binary(|a: T, b: T| a.checked_rem(b).unwrap_or(0)),
+            "absolute" => unary(|a: T| a),
+            "right_shift" => binary(|a: T, b: T| if b < T::BITS as T { a >> b } else { 0 }),
+            _ => return of_integers(name, operand),
+        }
+    })
 }
 
 /// Returns the quotient rounded toward negative infinity, as in Python.
@@ -557,8 +514,8 @@ fn to_i64(x: f64) -> i64 {
     if x.abs() < 9_223_372_036_854_775_808.0 { x as i64 } else { i64::MIN }
 }
 
-/// Like `to_i32`, but unsigned: the upper half of the range is shifted down and back, and negative numbers
-/// wrap.
+/// Like `to_i32`, but unsigned. Values from 2^31 on are reduced by 2^31 before the conversion, and get their
+/// highest bit back afterwards. Negative values wrap around.
 #[inline(always)]
 fn to_u32(x: f64) -> u32 {
     const HALF: u32 = 1 << 31;
@@ -577,18 +534,18 @@ fn to_u64(x: f64) -> u64 {
 pub fn select(dtype: DType) -> Option<Kernel> {
     // Elements are only copied, so their size is all that matters.
     match dtype.size() {
-        1 => Some(choose(|element: u8| element)),
-        2 => Some(choose(|element: u16| element)),
-        4 => Some(choose(|element: u32| element)),
-        8 => Some(choose(|element: u64| element)),
+        1 => Some(choose::<u8>()),
+        2 => Some(choose::<u16>()),
+        4 => Some(choose::<u32>()),
+        8 => Some(choose::<u64>()),
         _ => None,
     }
 }
 
-compiled_twice!(choose, choose_loop, <T>, (Typed: Fn(T) -> T));
+compiled_twice!(choose, choose_loop, <T>, ());
 
 #[inline(always)]
-unsafe fn choose_loop<T: Copy>(call: LoopCall<'_>, _typed: impl Fn(T) -> T) {
+unsafe fn choose_loop<T: Copy>(call: LoopCall<'_>) {
     /// Both elements are loaded before the choice, so the loop has no branch and is vectorized.
     #[inline(always)]
     fn fill<T: Copy>(
@@ -601,28 +558,25 @@ unsafe fn choose_loop<T: Copy>(call: LoopCall<'_>, _typed: impl Fn(T) -> T) {
             *output = std::hint::select_unpredictable(*mask != 0, yes, no);
         }
     }
-    let [is_mask_scalar, is_yes_scalar, is_no_scalar] =
-        [0, 1, 2].map(|operand| call.inputs[operand].is_scalar);
+    let is_scalar = |operand: usize| call.inputs[operand].is_scalar;
     // SAFETY: as the caller promises; for a scalar, only the first element is read.
     unsafe {
         let output = call.output::<T>(0);
         let each = |operand: usize| call.elements::<T>(operand).iter().copied();
         let same = |operand: usize| {
-            (0..call.count).map({
-                let element = call.first::<T>(operand);
-                move |_| element
-            })
+            let element = call.first::<T>(operand);
+            (0..call.count).map(move |_| element)
         };
-        if is_mask_scalar {
+        if is_scalar(0) {
             let chosen = if call.first::<u8>(0) == 0 { 2 } else { 1 };
-            return if call.inputs[chosen].is_scalar {
+            return if is_scalar(chosen) {
                 output.fill(call.first(chosen));
             } else {
                 output.copy_from_slice(call.elements(chosen));
             };
         }
         let mask = call.elements::<u8>(0);
-        match (is_yes_scalar, is_no_scalar) {
+        match (is_scalar(1), is_scalar(2)) {
             (false, false) => fill(output, mask, each(1), each(2)),
             (false, true) => fill(output, mask, each(1), same(2)),
             (true, false) => fill(output, mask, same(1), each(2)),

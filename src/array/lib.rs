@@ -6,24 +6,15 @@
 //! [`compute`] runs it and returns a [`Block`] for each root, and [`explain`] describes the plan.
 //!
 //! ```
-//! use coterie_array::{ComputeObserver, ExpressionNode, Fold, FunctionFailure, SolveSettings};
-//!
-//! struct Quiet;
-//!
-//! impl ComputeObserver for Quiet {
-//!     fn on_progress(&self, _share: f64) -> Result<(), FunctionFailure> {
-//!         Ok(()) // an error would cancel the computation
-//!     }
-//! }
+//! use coterie_array::{ExpressionNode, Fold, SolveSettings};
 //!
 //! // The sum of the squares of 0, 1, ..., 999. The squares are never stored as an array.
 //! let numbers = ExpressionNode::count(vec![1000]);
-//! let squares = ExpressionNode::map("square", vec![numbers], &[1000]).unwrap();
+//! let squares = ExpressionNode::map("square", &[numbers], &[1000]).unwrap();
 //! let roots = [ExpressionNode::fold(Fold::Sum, &squares, vec![true]).unwrap()];
 //! assert!(coterie_array::explain(&roots, None).unwrap().contains("computes the sum"));
 //!
-//! let settings =
-//!     SolveSettings { threads: 2, remote_threads: 0, limit: None, spills_results: false, watch: &Quiet };
+//! let settings = SolveSettings { threads: 2, ..SolveSettings::default() };
 //! let blocks = coterie_array::compute(&roots, settings).unwrap();
 //! let (start, _strides) = blocks[0].memory.layout();
 //! // SAFETY: the block holds one `i64`, and keeps its memory alive.
@@ -122,7 +113,7 @@ pub use fold::Fold;
 pub use grid::grid;
 pub use memory::{ElementMemory, strides};
 pub use random::Distribution;
-pub use run::{ByteCount, ComputeError, ComputeObserver};
+pub use run::{ComputeError, ComputeObserver};
 pub use solve::{SolveSettings, compute, explain};
 pub use sort::sort_lines;
 pub use split::{compute_block, cuts};

@@ -9,11 +9,12 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::slice;
 use std::sync::Arc;
 
-use super::boxes::{box_count, region};
-use super::chunks::{area, input_region};
-use super::expression::{ArrayPart, Axis, AxisSpan, Call, Expression, ExpressionNode, Op, compose};
+use super::boxes::{Region, box_count, lengths, region, whole};
+use super::chunks::area;
+use super::expression::{ArrayPart, Axis, AxisSpan, Call, Expression, ExpressionNode, Op, compose, shifted};
 use super::plan::{REPEATED, weight};
 use super::program::{PARTS, ValueKey, read_part, value_key};
 use super::rewrite;
@@ -21,21 +22,21 @@ use super::rewrite;
 /// The maximum depth of a traced expression. Inlining is recursive, so this bounds its use of the stack.
 const DEPTH: usize = 200;
 
-/// Inlines the calls of traceable functions. Returns `None` if there are none.
-pub(super) fn with_loops(roots: &[Expression]) -> Option<Vec<Expression>> {
+/// Inlines the calls of traceable functions.
+pub(super) fn with_loops(roots: &[Expression]) -> Vec<Expression> {
     let order = rewrite::order(roots);
     let is_known = |node: &Expression| matches!(&node.op, Op::Call(call) if call.function.is_traceable());
     if !order.iter().any(is_known) {
-        return None;
+        return roots.to_vec();
     }
     let mut costs = Costs::default();
-    Some(rewrite::rewritten(roots, &order, |_, node| match &node.op {
+    rewrite::rewritten(roots, &order, |_, node| match &node.op {
         Op::Call(call) if is_known(node) && node.size() > 0 => {
             let costs: Vec<usize> = node.op.inputs().map(|input| costs.of(input)).collect();
             looped(node, call, &costs)
         }
         _ => None,
-    }))
+    })
 }
 
 /// Returns the result of a function as an expression of its inputs.
@@ -47,14 +48,14 @@ fn looped(node: &Expression, call: &Call, costs: &[usize]) -> Option<Expression>
     }
     let groups: Vec<_> = (0..count).map(|group| region(&kinds, group)).collect();
     // In most cases, one expression can compute the whole array.
-    let mut whole: Option<Expression> = None;
+    let mut uniform: Option<Expression> = None;
     let is_uniform = groups.iter().all(|blocks| {
         let repeats = call.cuts.iter().map(|cuts| cuts.len() > 2).collect();
         let result = Blocks::new(call, blocks, repeats).and_then(|mut kind| kind.result(&node.shape, costs));
-        result.is_some_and(|result| whole.get_or_insert_with(|| Arc::clone(&result)).is_same(&result))
+        result.is_some_and(|result| uniform.get_or_insert_with(|| Arc::clone(&result)).is_same(&result))
     });
     if is_uniform {
-        return whole;
+        return uniform;
     }
     if costs.contains(&usize::MAX) {
         return None; // an input calls a function, whose blocks would be computed once per part
@@ -64,8 +65,8 @@ fn looped(node: &Expression, call: &Call, costs: &[usize]) -> Option<Expression>
         let mut add = |blocks: &[Range<usize>]| {
             let mut kind = Blocks::new(call, blocks, blocks.iter().map(|range| range.len() > 1).collect())?;
             let origin = kind.first.iter().map(|range| range.start).collect();
-            kind.first = kind.first.iter().map(|range| 0..range.len()).collect();
-            let shape: Vec<usize> = area(&call.cuts, blocks).iter().map(Range::len).collect();
+            kind.first = whole(&lengths(&kind.first));
+            let shape = lengths(&area(&call.cuts, blocks));
             parts.push(ArrayPart { origin, expression: kind.result(&shape, costs)? });
             (parts.len() <= PARTS).then_some(())
         };
@@ -111,22 +112,14 @@ struct Costs(BTreeMap<*const ExpressionNode, (usize, Expression)>);
 
 impl Costs {
     fn of(&mut self, root: &Expression) -> usize {
-        let mut left = vec![(Arc::clone(root), false)];
-        while let Some((node, is_ready)) = left.pop() {
-            if self.0.contains_key(&Arc::as_ptr(&node)) {
-                continue;
-            }
-            if !is_ready {
-                left.push((Arc::clone(&node), true));
-                left.extend(node.op.inputs().map(|input| (Arc::clone(input), false)));
-                continue;
-            }
+        let is_known = |node: &Expression| self.0.contains_key(&Arc::as_ptr(node));
+        for node in rewrite::order_without(slice::from_ref(root), is_known) {
             let below = node.op.inputs().map(|input| self.0[&Arc::as_ptr(input)].0);
             let cost = match &node.op {
                 Op::Call(_) => usize::MAX,
                 Op::Map { .. } | Op::Random(..) => below.fold(weight(&node.op), usize::saturating_add),
                 Op::View { .. } | Op::Assemble(_) => below.max().unwrap_or(0),
-                _ => 0, // an earlier pass computes its inputs
+                _ => 0, // a leaf, or the result of an earlier pass
             };
             // The entry keeps the node alive, so that no other node gets its address.
             self.0.insert(Arc::as_ptr(&node), (cost, Arc::clone(&node)));
@@ -138,14 +131,14 @@ impl Costs {
 /// Blocks that have the same expression, apart from their position.
 struct Blocks<'a> {
     call: &'a Call,
-    /// The box that the first block covers in the joined expression.
-    first: Vec<Range<usize>>,
+    /// The box that the first block covers in the expression that `result` returns.
+    first: Region,
     /// For each axis, whether there are several blocks along it.
     repeats: Vec<bool>,
     result: Expression,
     /// For each input, its placeholder node in the result, and the box of the input that the first block
     /// needs.
-    inputs: Vec<(Expression, Vec<Range<usize>>)>,
+    inputs: Vec<(Expression, Region)>,
     /// How many times the blocks read each input.
     reads: Vec<usize>,
     operations: usize,
@@ -159,11 +152,7 @@ impl<'a> Blocks<'a> {
     fn new(call: &'a Call, blocks: &[Range<usize>], repeats: Vec<bool>) -> Option<Self> {
         let coordinates: Vec<usize> = blocks.iter().map(|range| range.start).collect();
         let first = area(&call.cuts, &coordinates.iter().map(|at| *at..at + 1).collect::<Vec<_>>());
-        let needed = call
-            .inputs
-            .iter()
-            .map(|input| input_region(&input.spans, &input.expression.shape, &coordinates, &first));
-        let needed: Vec<_> = needed.collect();
+        let needed = call.input_regions(&coordinates);
         let (result, inputs) = call.function.traced(&coordinates, &first, &needed)?;
         let (inputs, reads) = (inputs.into_iter().zip(needed).collect(), vec![0; call.inputs.len()]);
         let kind =
@@ -171,19 +160,18 @@ impl<'a> Blocks<'a> {
         (kind.result.depth <= DEPTH).then_some(kind)
     }
 
-    /// Returns one expression that computes all of these blocks.
+    /// Returns one expression that computes all of these blocks, or `None` if there is none or it would be too slow.
     fn result(&mut self, shape: &[usize], costs: &[usize]) -> Option<Expression> {
         let result = Arc::clone(&self.result);
-        let origin = self.first.iter().map(|range| -(range.start as isize)).enumerate();
-        let axes = origin.map(|(dim, start)| Axis::Along { dim, start, step: 1 }).collect();
+        let axes = shifted(self.first.iter().map(|range| -(range.start as isize)));
         let joined = self.joined(&result, axes, shape)?;
         // If an expensive value is read in several places, it is cheaper not to inline the function.
         let is_expensive =
             |(cost, reads): (&usize, &usize)| *reads > 1 && cost.saturating_mul(*reads) > REPEATED;
         let steps = rewrite::order(&[result]).len();
-        let is_better =
+        let is_wasteful =
             self.operations > steps.max(2 * REPEATED) || costs.iter().zip(&self.reads).any(is_expensive);
-        (!is_better).then_some(joined)
+        (!is_wasteful).then_some(joined)
     }
 
     /// Returns one expression that reads `node` at `axes` for all blocks, or `None` if the expression would
@@ -201,10 +189,7 @@ impl<'a> Blocks<'a> {
                 let inputs = inputs.iter().map(|input| self.joined(input, axes.clone(), shape));
                 node.with_inputs(shape, inputs.collect::<Option<_>>()?)
             }
-            Op::View { input, axes: inner } => {
-                let composed = inner.iter().map(|axis| compose(axis, &axes, shape)).collect();
-                self.joined(input, composed, shape)?
-            }
+            Op::View { input, axes: inner } => self.joined(input, compose(inner, &axes, shape), shape)?,
             Op::Assemble(parts) => self.assembled(node, parts, &axes, shape)?,
             // An array created inside the function is indexed from 0 in every block. So a single view works
             // for all blocks only if the array is constant along every axis that has several blocks.
@@ -227,11 +212,11 @@ impl<'a> Blocks<'a> {
         axis.dim().filter(|dim| self.repeats[*dim])
     }
 
+    /// Returns a view of the function's input for all blocks. The traced function reads its own block at `axes`.
     fn input(&mut self, input: usize, axes: &[Axis], shape: &[usize]) -> Option<Expression> {
         let (_, region) = &self.inputs[input];
         let input_of_call = &self.call.inputs[input];
-        let mut moved = Vec::new();
-        for ((axis, range), span) in axes.iter().zip(region).zip(&input_of_call.spans) {
+        for (axis, span) in axes.iter().zip(&input_of_call.spans) {
             // A block's input region must move by the same offset as the block itself.
             let along = match span {
                 AxisSpan::Ranges(dim, _) | AxisSpan::Same(dim) if self.repeats[*dim] => Some(*dim),
@@ -241,10 +226,9 @@ impl<'a> Blocks<'a> {
             if self.repeated(axis) != along || along.is_some() && !is_step {
                 return None;
             }
-            let in_input = Axis::Along { dim: 0, start: range.start as isize, step: 1 };
-            moved.push(compose(&in_input, std::slice::from_ref(axis), shape));
         }
         self.reads[input] += 1;
+        let moved = compose(&shifted(region.iter().map(|range| range.start as isize)), axes, shape);
         Some(ExpressionNode::view(&input_of_call.expression, shape.to_vec(), moved))
     }
 
@@ -269,13 +253,11 @@ impl<'a> Blocks<'a> {
                 if !self.repeats[dim] {
                     (origin[dim], lengths[dim]) = (range.start, range.len());
                 } else if *range != block[dim] {
-                    // The boundary of this part would recur in every block, which one box cannot express.
+                    // This part would repeat in every block with gaps in between, so it would not be a single box.
                     return None;
                 }
             }
-            let moved = origin.iter().map(|start| *start as isize).enumerate();
-            let moved: Vec<Axis> = moved.map(|(dim, start)| Axis::Along { dim, start, step: 1 }).collect();
-            let inner = inner.iter().map(|axis| compose(axis, &moved, &lengths)).collect();
+            let inner = compose(&inner, &shifted(origin.iter().map(|start| *start as isize)), &lengths);
             if lengths == shape {
                 met.clear(); // this part overwrites all earlier parts
             }

@@ -31,9 +31,9 @@ pub(super) fn sin_cos(x: f64) -> (f64, f64) {
     let a = q.mul_add(-FRAC_PI_2, x);
     let p = q * MIDDLE;
     let r = a - p;
-    // `excess` holds the rounding errors of `r` and `p`, and the third part of π/2. Near a multiple of π, these terms
-    // make up most of the sine. They are negated here and subtracted below, because -0 - 0 keeps the sign of sin(-0),
-    // while -0 + 0 would lose it.
+    // `excess` is the amount by which `r` is too large, due to rounding and to the third part of π/2. Near a multiple
+    // of π, this correction makes up most of the sine. It is subtracted rather than added as a negative number, so
+    // that sin(-0) keeps its sign: -0 - 0 is -0, but -0 + 0 is 0.
     let excess = q.mul_add(LOW, q.mul_add(MIDDLE, -p) - ((a - r) - p));
 
     // The polynomials are evaluated by Estrin's scheme (1960), which lets a CPU compute pairs of terms in parallel.

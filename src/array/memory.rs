@@ -6,19 +6,19 @@ use std::fs::File;
 use std::ops::{Range, RangeInclusive};
 use std::ptr::NonNull;
 use std::sync::Arc;
-use std::{fmt, io, ptr};
+use std::{io, ptr};
 
 use rustix::mm::{self, MapFlags, ProtFlags};
 
-use super::boxes::{common, count};
+use super::boxes::{common, count, lengths, whole};
 use super::dtype::DType;
 use super::expression::Block;
 use super::frame::copy;
-use super::run::{ByteCount, ComputeError};
+use super::run::ComputeError;
 use super::spill::SpilledBlock;
 
 /// The elements of an array in memory.
-#[derive(Clone)]
+#[derive(Clone, Debug)]
 pub struct ElementMemory {
     /// The first element.
     pub(super) start: *const u8,
@@ -88,12 +88,6 @@ impl ElementMemory {
     }
 }
 
-impl fmt::Debug for ElementMemory {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_struct("Memory").field("strides", &self.strides).finish_non_exhaustive()
-    }
-}
-
 /// Returns the addresses from the first byte of an array's elements to the end of the last one.
 fn reach(start: *const u8, strides: &[isize], shape: &[usize], size: usize) -> Range<isize> {
     let start = start.addr() as isize;
@@ -123,10 +117,8 @@ pub fn strides(shape: &[usize], size: usize) -> Vec<isize> {
 pub(super) struct Buffer {
     start: *mut u8,
     bytes: usize,
-    /// The allocation or mapping in which the buffer lies.
-    base: *mut u8,
-    layout: Layout,
-    is_file: bool,
+    /// The allocation in which the buffer lies, or `None` if the buffer is mapped from a file.
+    allocation: Option<(*mut u8, Layout)>,
     /// Keeps a mapped part of the spill file from being freed.
     _spilled: Option<Arc<SpilledBlock>>,
 }
@@ -156,27 +148,26 @@ impl Buffer {
             // SAFETY: the range was just allocated. The call is only advice, so an error can be ignored.
             let _ = unsafe { mm::madvise(start.cast(), bytes / HUGE * HUGE, mm::Advice::LinuxHugepage) };
         }
-        Some(Self { start, bytes, base, layout, is_file: false, _spilled: None })
+        Some(Self { start, bytes, allocation: Some((base, layout)), _spilled: None })
     }
 
-    /// Maps a part of a temporary file. The space of that part must already be reserved or written. If the file holds
-    /// several blocks, `spilled` is the block in that part.
+    /// Maps a part of a temporary file, whose disk space must already be reserved or written. For a part of the
+    /// spill file, `spilled` is the block that owns the part.
     pub(super) fn map(
         file: &File,
         offset: u64,
         bytes: usize,
         spilled: Option<Arc<SpilledBlock>>,
     ) -> io::Result<Self> {
-        let layout = Layout::from_size_align(bytes, 64).map_err(io::Error::other)?;
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: a new mapping, at an address that the system chooses. Nobody else can open the file.
         let start = unsafe { mm::mmap(ptr::null_mut(), bytes, access, MapFlags::SHARED, file, offset) }?;
-        Ok(Self { start: start.cast(), bytes, base: start.cast(), layout, is_file: true, _spilled: spilled })
+        Ok(Self { start: start.cast(), bytes, allocation: None, _spilled: spilled })
     }
 
     /// Returns the first `count` words. The buffer must be mapped from a file, so that all bytes are initialized.
     pub(super) fn words(&mut self, count: usize) -> &mut [u64] {
-        assert!(self.is_file && count * 8 <= self.bytes);
+        assert!(self.allocation.is_none() && count * 8 <= self.bytes);
         // SAFETY: a mapping is aligned, has these words, and is borrowed exclusively.
         unsafe { std::slice::from_raw_parts_mut(self.start.cast(), count) }
     }
@@ -189,12 +180,12 @@ impl Buffer {
 
 impl Drop for Buffer {
     fn drop(&mut self) {
-        // SAFETY: allocated in `new` or mapped in `map`, with this layout.
+        // SAFETY: `new` has allocated this memory, or `map` has mapped it.
         unsafe {
-            if self.is_file {
-                let _ = mm::munmap(self.base.cast(), self.layout.size());
+            if let Some((base, layout)) = self.allocation {
+                alloc::dealloc(base, layout);
             } else {
-                alloc::dealloc(self.base, self.layout);
+                let _ = mm::munmap(self.start.cast(), self.bytes);
             }
         }
     }
@@ -202,11 +193,8 @@ impl Drop for Buffer {
 
 /// Returns a new block for a box, and the buffer in which its elements have to be written.
 pub(super) fn new_block(region: &[Range<usize>], dtype: DType) -> Result<(Block, Arc<Buffer>), ComputeError> {
-    let shape: Vec<usize> = region.iter().map(Range::len).collect();
-    let bytes = count(region) * dtype.size();
-    let buffer =
-        Buffer::new(bytes).ok_or_else(|| ComputeError::NoMemory(ByteCount(bytes), "a block".into()))?;
-    let buffer = Arc::new(buffer);
+    let (shape, bytes) = (lengths(region), count(region) * dtype.size());
+    let buffer = Arc::new(Buffer::new(bytes).ok_or_else(|| ComputeError::no_memory(bytes, "a block"))?);
     Ok((Block { memory: ElementMemory::dense(Arc::clone(&buffer), &shape, dtype), shape, dtype }, buffer))
 }
 
@@ -219,7 +207,6 @@ pub(super) fn copy_box(
     buffer: &Buffer,
     to: &[Range<usize>],
 ) {
-    let lengths = |region: &[Range<usize>]| region.iter().map(Range::len).collect::<Vec<_>>();
     let size = block.dtype.size();
     let is_inside = common(part, from) == part && common(part, to) == part;
     assert!(is_inside && lengths(from) == block.shape && count(to) * size <= buffer.bytes);
@@ -236,7 +223,7 @@ pub(super) fn copy_box(
 
 /// Calls `body` with the bytes of a block's elements, in C order.
 pub(super) fn with_bytes<T>(block: &Block, body: impl FnOnce(&[u8]) -> T) -> io::Result<T> {
-    let region: Vec<_> = block.shape.iter().map(|length| 0..*length).collect();
+    let region = whole(&block.shape);
     let mut dense = block.clone();
     if block.memory.strides != strides(&block.shape, block.dtype.size()) {
         let buffer;

@@ -7,17 +7,13 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::boxes::{Region, count};
+use super::boxes::{Cuts, Region, bounding, count, hull, whole};
 use super::chunks::{area, chunk_numbers, read_region};
-use super::expression::{AxisSpan, Expression, ExpressionNode, Op};
+use super::expression::{AxisSpan, Expression, ExpressionNode, Op, axis_groups};
 use super::rewrite;
 
 /// The needed box of each expression. An expression without an entry is not needed at all.
 pub(super) type Needs = BTreeMap<*const ExpressionNode, Region>;
-
-pub(super) fn whole(shape: &[usize]) -> Region {
-    shape.iter().map(|length| 0..*length).collect()
-}
 
 pub(super) fn needs(roots: &[Expression]) -> Needs {
     let mut needs: Needs = roots.iter().map(|root| (Arc::as_ptr(root), whole(&root.shape))).collect();
@@ -26,16 +22,14 @@ pub(super) fn needs(roots: &[Expression]) -> Needs {
         let Some(region) = needs.get(&Arc::as_ptr(node)).cloned() else { continue };
         for (number, input) in node.op.inputs().enumerate() {
             let Some(read) = read_of_input(node, &region, number, input) else { continue };
-            let all = needs.entry(Arc::as_ptr(input)).or_insert_with(|| read.clone());
-            for (all, range) in all.iter_mut().zip(read) {
-                *all = all.start.min(range.start)..all.end.max(range.end);
-            }
+            needs.entry(Arc::as_ptr(input)).and_modify(|all| *all = bounding(all, &read)).or_insert(read);
         }
     }
     needs
 }
 
 /// Returns the box of `input` that is needed to compute `region` of `node`, or `None` if nothing is needed.
+/// `number` is the position of `input` among the node's inputs.
 pub(super) fn read_of_input(
     node: &Expression,
     region: &[Range<usize>],
@@ -57,11 +51,8 @@ pub(super) fn read_of_input(
         }
         Op::Fold { reduced, .. } => {
             let mut kept = region.iter().cloned();
-            all()
-                .into_iter()
-                .zip(reduced)
-                .map(|(all, reduced)| if *reduced { Some(all) } else { kept.next() })
-                .collect::<Option<_>>()?
+            let range = |(all, reduced): (_, &bool)| if *reduced { Some(all) } else { kept.next() };
+            all().into_iter().zip(reduced).map(range).collect::<Option<_>>()?
         }
         Op::Scan { axis, .. } => {
             let mut read = region.to_vec();
@@ -76,8 +67,8 @@ pub(super) fn read_of_input(
                 AxisSpan::All => Some(all),
                 AxisSpan::Same(dim) => Some(covered[*dim].clone()),
                 AxisSpan::Ranges(dim, ranges) => {
-                    let ranges = ranges[blocks[*dim].clone()].iter().filter(|range| !range.is_empty());
-                    ranges.cloned().reduce(|a, b| a.start.min(b.start)..a.end.max(b.end))
+                    let ranges = ranges[blocks[*dim].clone()].iter();
+                    ranges.filter(|range| !range.is_empty()).cloned().reduce(hull)
                 }
             };
             call.inputs[number].spans.iter().zip(all()).map(span).collect::<Option<_>>()?
@@ -86,36 +77,27 @@ pub(super) fn read_of_input(
     })
 }
 
-/// Maps a box in the shape `new` to its bounding box in the shape `old`. Axes are matched in groups that have the same
-/// number of elements in both shapes.
+/// Maps a box in the shape `new` to its bounding box in the shape `old`.
 fn before_reshape(region: &[Range<usize>], new: &[usize], old: &[usize]) -> Region {
     let mut read = whole(old);
-    let (mut from, mut to) = (0, 0);
-    while from < old.len() && to < new.len() {
-        let (mut from_end, mut to_end) = (from + 1, to + 1);
-        let size = |shape: &[usize]| shape.iter().product::<usize>();
-        while size(&old[from..from_end]) != size(&new[to..to_end]) {
-            if size(&old[from..from_end]) < size(&new[to..to_end]) { from_end += 1 } else { to_end += 1 }
-        }
-        let axes = || region[to..to_end].iter().zip(&new[to..to_end]);
-        let mut first = axes().fold(0, |flat, (range, length)| flat * length + range.start);
-        let mut last = axes().fold(0, |flat, (range, length)| flat * length + range.end - 1);
+    for (from, to) in axis_groups(old, new) {
+        let mut first = to.clone().fold(0, |flat, dim| flat * new[dim] + region[dim].start);
+        let mut last = to.fold(0, |flat, dim| flat * new[dim] + region[dim].end - 1);
         // Once the box's first and last elements differ on an axis, all later axes of the group are needed in full.
-        for axis in from..from_end {
-            let row = size(&old[axis + 1..from_end]);
+        for axis in from.clone() {
+            let row: usize = old[axis + 1..from.end].iter().product();
             read[axis] = first / row..last / row + 1;
             if read[axis].len() > 1 {
                 break;
             }
             (first, last) = (first % row, last % row);
         }
-        (from, to) = (from_end, to_end);
     }
     read
 }
 
 /// Restricts cuts to a box.
-pub(super) fn clipped(cuts: Vec<Vec<usize>>, region: &[Range<usize>]) -> Vec<Vec<usize>> {
+pub(super) fn clipped(cuts: Cuts, region: &[Range<usize>]) -> Cuts {
     let clip = |(cuts, range): (Vec<usize>, &Range<usize>)| {
         let inner = cuts.into_iter().filter(|cut| range.start < *cut && *cut < range.end);
         std::iter::once(range.start).chain(inner).chain([range.end]).collect()

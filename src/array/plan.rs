@@ -17,7 +17,7 @@ use super::split::in_blocks;
 
 /// A shared expression with at most this many operations per element is recomputed rather than kept in memory.
 pub(super) const REPEATED: usize = 32;
-/// An expression with more operations than this is kept even if it takes most of the memory.
+/// A shared expression with more operations per element than this is kept even if it takes most of the memory.
 const ENDLESS: usize = 100_000;
 /// The maximum nesting of assembled arrays and block functions. Each level uses space on the threads' stacks.
 const NESTED: usize = 32;
@@ -77,23 +77,26 @@ pub(super) struct Plan {
 
 impl Plan {
     /// Plans the computation of expressions. An optional intermediate result is kept only if it has at most
-    /// `room` bytes.
-    pub(super) fn new(roots: &[Expression], room: usize) -> Self {
-        Self::planned(roots, room, true)
-    }
-
-    fn planned(roots: &[Expression], room: usize, may_add_blocks: bool) -> Self {
+    /// `room` bytes. With `may_add_blocks`, a result that reads chunks may be cached in blocks instead.
+    pub(super) fn new(roots: &[Expression], room: usize, may_add_blocks: bool) -> Self {
         let order = rewrite::order(roots);
-        let numbers: BTreeMap<_, _> =
-            order.iter().enumerate().map(|(at, node)| (Arc::as_ptr(node), at)).collect();
-        let root_numbers: BTreeSet<usize> = roots.iter().map(|root| numbers[&Arc::as_ptr(root)]).collect();
-        let node = |expression: Expression| {
-            let inputs = expression.op.inputs().map(|input| numbers[&Arc::as_ptr(input)]).collect();
-            let is_kept = ends_a_pass(&expression.op);
-            Node {
-                expression,
+        let numbers: BTreeMap<_, _> = order.iter().map(Arc::as_ptr).zip(0..).collect();
+        let number = |node: &Expression| -> usize { numbers[&Arc::as_ptr(node)] };
+        let root_numbers: BTreeSet<usize> = roots.iter().map(number).collect();
+        let mut nodes: Vec<Node> = Vec::new();
+        for expression in &order {
+            let inputs: Vec<usize> = expression.op.inputs().map(number).collect();
+            let is_reshape = matches!(expression.op, Op::Reshape(_));
+            // A reshape needs its input in memory in C order. A function needs an input in memory if every call
+            // reads all of it.
+            for (operand, input) in inputs.iter().enumerate() {
+                let is_read_whole = matches!(&expression.op, Op::Call(call) if call.reads_whole(operand));
+                nodes[*input].is_kept |= is_reshape || is_read_whole && !nodes[*input].is_memory();
+            }
+            nodes.push(Node {
+                expression: Arc::clone(expression),
                 inputs,
-                is_kept,
+                is_kept: ends_a_pass(&expression.op),
                 level: 0,
                 is_shared: false,
                 cost: 0,
@@ -101,18 +104,7 @@ impl Plan {
                 reads_chunks: false,
                 wants_blocks: false,
                 nesting: 0,
-            }
-        };
-        let mut nodes: Vec<Node> = order.into_iter().map(node).collect();
-        for at in 0..nodes.len() {
-            let expression = Arc::clone(&nodes[at].expression);
-            let is_reshape = matches!(expression.op, Op::Reshape(_));
-            // A reshape needs its input in memory in C order. An input that every call of a function reads
-            // whole must be in memory too.
-            for (operand, input) in nodes[at].inputs.clone().into_iter().enumerate() {
-                let is_read_whole = matches!(&expression.op, Op::Call(call) if call.reads_whole(operand));
-                nodes[input].is_kept |= is_reshape || is_read_whole && !nodes[input].is_memory();
-            }
+            });
         }
         // Whether a node is shared depends on the passes that read it, and keeping a shared node adds a pass. So the
         // levels are set both before and after choosing the nodes to keep.
@@ -120,24 +112,17 @@ impl Plan {
         find_shared(&mut nodes, &root_numbers);
         keep_repeated_nodes(&mut nodes, room, may_add_blocks);
         if nodes.iter().any(|node| node.wants_blocks) {
-            let order: Vec<_> = nodes.iter().map(|node| Arc::clone(&node.expression)).collect();
-            let wants_blocks = |node: &Expression| nodes[numbers[&Arc::as_ptr(node)]].wants_blocks;
-            let roots =
-                rewrite::rewritten(roots, &order, |old, new| wants_blocks(old).then(|| in_blocks(new))?);
-            return Self::planned(&roots, room, false);
+            let change = |old: &_, new: &_| nodes[number(old)].wants_blocks.then(|| in_blocks(new))?;
+            return Self::new(&rewrite::rewritten(roots, &order, change), room, false);
         }
-        let has_calls =
-            nodes.iter().any(|node| matches!(&node.expression.op, Op::Call(call) if !call.is_whole()));
+        let has_calls = order.iter().any(|node| matches!(&node.op, Op::Call(call) if !call.is_whole()));
         set_levels(&mut nodes);
         let last_read = last_reads(&nodes, &root_numbers);
         let mut levels: Vec<Vec<Expression>> = Vec::new();
         for (at, node) in nodes.into_iter().enumerate() {
             if node.is_kept || root_numbers.contains(&at) {
-                let level = node.pass();
-                if levels.len() < level {
-                    levels.resize_with(level, Vec::new);
-                }
-                levels[level - 1].push(node.expression);
+                levels.resize_with(levels.len().max(node.pass()), Vec::new);
+                levels[node.pass() - 1].push(node.expression);
             }
         }
         Self { roots: roots.to_vec(), needs: has_calls.then(|| needs(roots)), levels, last_read }
@@ -145,7 +130,7 @@ impl Plan {
 }
 
 /// Whether the operation always ends a pass.
-fn ends_a_pass(op: &Op) -> bool {
+pub(super) fn ends_a_pass(op: &Op) -> bool {
     match op {
         Op::Fold { .. } | Op::Scan { .. } | Op::Reshape(_) => true,
         Op::Call(call) => call.is_whole(),
@@ -171,22 +156,17 @@ fn find_shared(nodes: &mut [Node], roots: &BTreeSet<usize>) {
     // In reverse topological order, all readers of a node are known before its own inputs are visited.
     for at in (0..nodes.len()).rev() {
         let node = &nodes[at];
-        let own: Reader = if node.is_kept {
-            (usize::MAX, node.level) // results of one level share a pass
-        } else if node.is_shared {
-            (at, usize::MAX)
-        } else {
-            readers[at].unwrap_or((at, usize::MAX))
+        let own: Reader = match readers[at] {
+            _ if node.is_kept => (usize::MAX, node.level), // results of one level share a pass
+            Some(reader) if !node.is_shared => reader,
+            _ => (at, usize::MAX),
         };
         // A reduction reads all of its input in its own pass.
         let is_together = is_elementwise(&node.expression.op)
             || matches!(node.expression.op, Op::Fold { .. } | Op::Scan { .. });
         for (operand, input) in node.inputs.clone().into_iter().enumerate() {
             let reader = if is_together { own } else { (at, operand) };
-            match readers[input] {
-                None => readers[input] = Some(reader),
-                Some(known) => nodes[input].is_shared |= known != reader,
-            }
+            nodes[input].is_shared |= *readers[input].get_or_insert(reader) != reader;
         }
     }
 }
@@ -197,8 +177,8 @@ fn keep_repeated_nodes(nodes: &mut [Node], room: usize, may_add_blocks: bool) {
             continue;
         }
         let expression = Arc::clone(&nodes[at].expression);
-        // An index list cannot be split across the parts of an assembled array, so that input is
-        // materialized.
+        // A list of indices cannot be split across the parts of an assembled array. So an assembled input of such
+        // a view is computed first: in blocks if it reads chunks, and otherwise as a whole.
         if let Op::View { axes, .. } = &expression.op {
             let input = nodes[at].inputs[0];
             let input = &mut nodes[input];
@@ -225,10 +205,7 @@ fn keep_repeated_nodes(nodes: &mut [Node], room: usize, may_add_blocks: bool) {
         let is_repeated =
             node.is_shared && !node.has_chunks() && cost > REPEATED && costs_more_than(nodes, at, REPEATED);
         let wants_blocks = is_repeated && reads_chunks && may_add_blocks && nesting < NESTED;
-        let has_room = || {
-            expression.size() * expression.dtype.size() <= room
-                || cost > ENDLESS && costs_more_than(nodes, at, ENDLESS)
-        };
+        let has_room = || expression.bytes() <= room || cost > ENDLESS && costs_more_than(nodes, at, ENDLESS);
         let is_kept = nesting > NESTED || is_repeated && !wants_blocks && has_room();
         let node = &mut nodes[at];
         (node.is_kept, node.wants_blocks, node.reads_chunks) = (is_kept, wants_blocks, reads_chunks);
@@ -257,7 +234,7 @@ fn joined_axes(node: &Expression, inner: u64) -> u64 {
 /// Returns the approximate cost of an operation, in additions.
 pub(super) fn weight(op: &Op) -> usize {
     match op {
-        Op::Gone | Op::Memory(_) => 0,
+        Op::Memory(_) => 0,
         Op::Random(..) | Op::Call(_) => 8,
         Op::Map { name, .. } => match &**name {
             "sin" | "cos" | "tan" | "exp" | "log" | "power" | "arctan2" | "tanh" => 4,
@@ -292,11 +269,7 @@ fn costs_more_than(nodes: &[Node], root: usize, limit: usize) -> bool {
 
 /// Whether each element of the result reads the operation's inputs at that element's own index.
 fn is_elementwise(op: &Op) -> bool {
-    match op {
-        Op::Map { .. } => true,
-        Op::Call(call) => call.is_elementwise(),
-        _ => false,
-    }
+    matches!(op, Op::Map { .. }) || matches!(op, Op::Call(call) if call.is_elementwise())
 }
 
 /// Returns for each expression the last level that reads it.

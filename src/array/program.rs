@@ -5,20 +5,21 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
-use std::slice;
 use std::sync::Arc;
+use std::{mem, slice};
 
 use coterie_core::base::random::Random;
 
-use super::boxes::{BoxIndex, region};
+use super::boxes::{BoxIndex, Cuts, Region, box_count, lengths, region, whole};
 use super::chunks::{ChunkedArray, read_region};
 use super::dtype::DType;
-use super::expression::{ArrayPart, Axis, Call, Expression, ExpressionNode, Op, compose};
+use super::expression::{ArrayPart, Axis, Expression, ExpressionNode, Op, compose, identity};
+use super::grid::steps_to;
 use super::kernel::{self, Kernel};
 use super::memory::{ElementMemory, strides};
 use super::random::Distribution;
 use super::rows;
-use super::site::{SiteInputs, Sites};
+use super::site::{CallSite, SiteInputs, find_last_readers};
 
 /// Maps an element's index in the box to the address at which the element is read. The address is `base` plus an offset
 /// for each axis. That offset is the axis's step times the index, plus the entry of the axis's table, if it has one.
@@ -43,11 +44,8 @@ impl Address {
                 }
                 Axis::Table { dim, at } => {
                     // Several lists of indices may run along the same axis of the box: their offsets add up.
-                    let before = address.tables[*dim].take();
-                    let sum = at
-                        .iter()
-                        .enumerate()
-                        .map(|(k, at)| *at as isize * stride + before.as_ref().map_or(0, |before| before[k]));
+                    let before = |k: usize| address.tables[*dim].as_ref().map_or(0, |table| table[k]);
+                    let sum = at.iter().enumerate().map(|(k, at)| *at as isize * stride + before(k));
                     address.tables[*dim] = Some(sum.collect());
                 }
             }
@@ -84,11 +82,8 @@ pub(super) enum LeafSource {
     /// The result of a function, identified by the index of its call site.
     Site(usize),
     /// Parts of the box. Where several parts overlap, the last one wins.
-    Parts(Vec<ProgramPart>, BoxIndex),
+    Parts(Vec<Program>, BoxIndex),
 }
-
-/// A part of a box, and the program that computes it.
-pub(super) type ProgramPart = (Vec<Range<usize>>, Program);
 
 #[derive(Debug)]
 pub(super) struct Leaf {
@@ -97,11 +92,15 @@ pub(super) struct Leaf {
 }
 
 impl Leaf {
+    /// Returns the memory that the leaf reads, if it reads memory without any index table.
+    pub(super) fn strided_memory(&self) -> Option<&ElementMemory> {
+        let LeafSource::Memory(memory) = &self.source else { return None };
+        self.address.tables.iter().all(Option::is_none).then_some(memory)
+    }
+
     /// Whether the leaf is a single element in memory, repeated over the whole box.
     pub(super) fn is_constant(&self) -> bool {
-        matches!(self.source, LeafSource::Memory(_))
-            && self.address.steps.iter().all(|step| *step == 0)
-            && self.address.tables.iter().all(Option::is_none)
+        self.strided_memory().is_some() && self.address.steps.iter().all(|step| *step == 0)
     }
 }
 
@@ -166,6 +165,8 @@ pub(super) enum Fusible {
 /// A list of steps that computes a tile of the results.
 #[derive(Debug, Default)]
 pub(super) struct Program {
+    /// The box in which the program is valid.
+    pub(super) within: Region,
     pub(super) leaves: Vec<Leaf>,
     pub(super) steps: Vec<Step>,
     /// For each value, the size of an element in bytes.
@@ -178,9 +179,9 @@ pub(super) struct Program {
 }
 
 impl Program {
-    /// Returns the lengths of a tile in a box: long rows, or squares if memory is read across the rows.
+    /// Returns the shape of the tiles for a box: long rows, or squares if an input is transposed.
     pub(super) fn tile(&self, within: &[Range<usize>]) -> Vec<usize> {
-        let shape: Vec<usize> = within.iter().map(Range::len).collect();
+        let shape = lengths(within);
         let mut tile = vec![1; shape.len()];
         if let Some(row) = tile.last_mut()
             && self.steps.iter().any(|step| matches!(step, Step::Shift { .. }))
@@ -198,7 +199,7 @@ impl Program {
             (!is_last).then_some(next)
         });
         if let Some(dim) = across {
-            // A square of 32 × 32 elements is a whole tile, and uses full cache lines in both directions.
+            // A tile of 32 × 32 elements has `TILE` elements, and uses full cache lines in both directions.
             let side = 32.min(shape[dim]);
             tile[dim] = side;
             left /= side;
@@ -212,15 +213,14 @@ impl Program {
         tile
     }
 
-    /// Calls `body` with the index of each call site whose result the program reads.
-    pub(super) fn each_site(&self, body: &mut dyn FnMut(usize)) {
-        for leaf in &self.leaves {
-            match &leaf.source {
-                LeafSource::Site(number) => body(*number),
-                LeafSource::Parts(parts, _) => parts.iter().for_each(|(_, program)| program.each_site(body)),
-                _ => {}
-            }
-        }
+    /// Returns the indices of the call sites whose results the program reads.
+    pub(super) fn sites(&self) -> Vec<usize> {
+        let sites = |leaf: &Leaf| match &leaf.source {
+            LeafSource::Site(number) => vec![*number],
+            LeafSource::Parts(parts, _) => parts.iter().flat_map(Self::sites).collect(),
+            _ => Vec::new(),
+        };
+        self.leaves.iter().flat_map(sites).collect()
     }
 }
 
@@ -228,10 +228,12 @@ impl Program {
 #[derive(Debug)]
 pub(super) struct ProgramPiece {
     pub(super) shape: Vec<usize>,
-    /// Non-overlapping parts that make up the box, in C order. Usually there is only one part.
-    pub(super) programs: Vec<ProgramPart>,
+    /// Programs for non-overlapping parts of the box, in C order. Usually there is only one part.
+    pub(super) programs: Vec<Program>,
     /// The functions whose results the program reads, in the order in which they are called.
-    pub(super) sites: Sites,
+    pub(super) sites: Vec<CallSite>,
+    /// The index of the sites' boxes.
+    pub(super) site_index: BoxIndex,
 }
 
 /// The compiled sources and functions on blocks, by the address of their expression.
@@ -240,7 +242,7 @@ pub(super) type ChunkedArrays = BTreeMap<usize, Arc<ChunkedArray>>;
 /// The elements of the expressions that are computed already.
 pub(super) type FinishedResults = BTreeMap<*const ExpressionNode, ElementMemory>;
 
-/// A compilation error that means that this expression must be computed separately first.
+/// A compilation error: this expression must first be computed in a pass of its own.
 #[derive(Debug)]
 pub(super) struct PinnedExpression(pub(super) Expression);
 
@@ -248,7 +250,7 @@ pub(super) struct PinnedExpression(pub(super) Expression);
 /// fit in the L1 cache.
 pub(super) const TILE: usize = 1024;
 
-/// The length of the buffers: a tile, and the elements after it that other values need.
+/// The number of elements in a buffer: a tile, plus the extra elements that [`Step::Shift`] may read.
 pub(super) const BUFFER: usize = TILE + rows::MORE;
 
 /// The minimum number of elements that justifies a separate program.
@@ -258,61 +260,52 @@ pub(super) const PARTS: usize = 256;
 
 impl ProgramPiece {
     pub(super) fn new(
-        shape: &[usize],
         expressions: &[&Expression],
         done: &FinishedResults,
         arrays: &mut ChunkedArrays,
     ) -> Result<Self, PinnedExpression> {
-        let mut compiled = |within: Vec<Range<usize>>, sites: &mut Sites| {
-            let mut compiler = Compiler::new(shape, within.clone(), done, sites, arrays);
-            let axes = identity(shape.len());
-            for expression in expressions {
-                let value = compiler.value(expression, &axes)?;
-                compiler.program.results.push(value);
-            }
-            let tile = compiler.program.tile(&compiler.within);
+        let shape = &expressions[0].shape;
+        let (program, known, sites, known_sites) = Default::default();
+        let mut compiler = Compiler { shape, done, arrays, program, known, sites, known_sites };
+        let compile = |compiler: &mut Compiler<'_>, within: Region| {
+            let mut program = compiler.program(within, expressions, &identity(shape.len()))?;
             // `rows::join` must run before `finish`, because `rows::join` cannot handle fused steps.
-            rows::join(&mut compiler.program, &tile);
-            Ok((within, compiler.finish()))
+            rows::join(&mut program);
+            Ok(program.finish())
         };
-        let mut sites = Sites::default();
-        let whole = compiled(shape.iter().map(|length| 0..*length).collect(), &mut sites)?;
-        sites.finish(&whole.1);
+        let program = compile(&mut compiler, whole(shape))?;
+        let mut sites = mem::take(&mut compiler.sites);
+        find_last_readers(&mut sites, &program);
         // Split the box into parts only if no function is called, because a function's blocks already divide the box.
-        let programs = if sites.is_empty() {
-            let parts = parts_of(shape, &whole.1).into_iter();
-            parts.map(|part| compiled(part, &mut Sites::default())).collect::<Result<_, _>>()?
-        } else {
-            Vec::new()
+        let programs = match sites.is_empty().then(|| parts_of(shape, &program)).flatten() {
+            Some(parts) => {
+                parts.into_iter().map(|part| compile(&mut compiler, part)).collect::<Result<_, _>>()?
+            }
+            None => vec![program],
         };
-        let programs = if programs.is_empty() { vec![whole] } else { programs };
-        Ok(Self { shape: shape.to_vec(), programs, sites })
+        let site_index = BoxIndex::new(&sites.iter().map(|site| &site.within[..]).collect::<Vec<_>>());
+        Ok(Self { shape: shape.to_vec(), programs, sites, site_index })
     }
 }
 
-/// Splits a box so that, in each part, the program reads at most one part of each joined array. A padded array is then
-/// read in place, except at its edges. Returns an empty list if splitting is not worthwhile.
-fn parts_of(shape: &[usize], program: &Program) -> Vec<Vec<Range<usize>>> {
-    let mut cuts: Vec<BTreeSet<usize>> = shape.iter().map(|length| [0, *length].into()).collect();
+/// Splits a box so that, in each part, the program reads at most one part of each assembled array. A padded array is
+/// then read in place, except at its edges. Returns `None` if splitting is not worthwhile.
+fn parts_of(shape: &[usize], program: &Program) -> Option<Vec<Region>> {
+    let mut cuts = vec![BTreeSet::new(); shape.len()];
     let mut left = vec![program];
     while let Some(program) = left.pop() {
+        for (cuts, range) in cuts.iter_mut().zip(&program.within) {
+            cuts.extend([range.start, range.end]);
+        }
         for leaf in &program.leaves {
             let LeafSource::Parts(parts, _) = &leaf.source else { continue };
-            for (within, program) in parts {
-                for (cuts, range) in cuts.iter_mut().zip(within) {
-                    cuts.extend([range.start, range.end]);
-                }
-                left.push(program);
-            }
+            left.extend(parts);
         }
     }
+    let cuts: Cuts = cuts.into_iter().map(Vec::from_iter).collect();
     // Each part is compiled separately, which pays off only if there are few parts with many elements each.
-    let count = cuts.iter().map(|cuts| cuts.len().saturating_sub(1)).fold(1, usize::saturating_mul);
-    if !(2..=PARTS.min(shape.iter().product::<usize>() / PART)).contains(&count) {
-        return Vec::new();
-    }
-    let cuts: Vec<Vec<usize>> = cuts.into_iter().map(|cuts| cuts.into_iter().collect()).collect();
-    (0..count).map(|part| region(&cuts, part)).collect()
+    let (count, most) = (box_count(&cuts), PARTS.min(shape.iter().product::<usize>() / PART));
+    (2..=most).contains(&count).then(|| (0..count).map(|part| region(&cuts, part)).collect())
 }
 
 pub(super) fn memory_of(node: &Expression, done: &FinishedResults) -> Option<ElementMemory> {
@@ -320,10 +313,6 @@ pub(super) fn memory_of(node: &Expression, done: &FinishedResults) -> Option<Ele
         Op::Memory(memory) => Some(memory.clone()),
         _ => done.get(&Arc::as_ptr(node)).cloned(),
     }
-}
-
-pub(super) fn identity(ndim: usize) -> Vec<Axis> {
-    (0..ndim).map(|dim| Axis::Along { dim, start: 0, step: 1 }).collect()
 }
 
 /// Identifies a value by its expression and the axes at which it is read. Index tables are identified by
@@ -341,24 +330,32 @@ pub(super) fn value_key(node: &Expression, axes: &[Axis]) -> ValueKey {
 
 struct Compiler<'a> {
     shape: &'a [usize],
-    within: Vec<Range<usize>>,
     done: &'a FinishedResults,
-    sites: &'a mut Sites,
     arrays: &'a mut ChunkedArrays,
+    /// The program that is being compiled.
     program: Program,
-    /// The values compiled so far. The axes are stored to keep their tables alive.
+    /// The values that `program` has so far. The axes are stored to keep their tables alive.
     known: BTreeMap<ValueKey, (usize, Vec<Axis>)>,
+    /// The call sites, which all programs of a piece share.
+    sites: Vec<CallSite>,
+    /// The index of each site, keyed by its value and the bounds of its box.
+    known_sites: BTreeMap<(ValueKey, Vec<[usize; 2]>), usize>,
 }
 
-impl<'a> Compiler<'a> {
-    fn new(
-        shape: &'a [usize],
-        within: Vec<Range<usize>>,
-        done: &'a FinishedResults,
-        sites: &'a mut Sites,
-        arrays: &'a mut ChunkedArrays,
-    ) -> Self {
-        Self { shape, within, done, sites, arrays, program: Program::default(), known: BTreeMap::new() }
+impl Compiler<'_> {
+    /// Compiles expressions that the box `within` reads at `axes` to a separate, unfinished program.
+    fn program(
+        &mut self,
+        within: Region,
+        nodes: &[&Expression],
+        axes: &[Axis],
+    ) -> Result<Program, PinnedExpression> {
+        // Programs nest, so the enclosing program is set aside meanwhile.
+        let enclosing = mem::replace(&mut self.program, Program { within, ..Program::default() });
+        let known = mem::take(&mut self.known);
+        self.program.results = nodes.iter().map(|node| self.value(node, axes)).collect::<Result<_, _>>()?;
+        self.known = known;
+        Ok(mem::replace(&mut self.program, enclosing))
     }
 
     /// Compiles an expression that the box reads at `axes`, and returns the index of its value.
@@ -371,7 +368,8 @@ impl<'a> Compiler<'a> {
         let value = if let Some(memory) = memory_of(node, self.done) {
             let address = Address::new(axes, &memory.strides, self.shape);
             // The loops read through raw pointers, so this is where a wrong index is caught.
-            assert!(address.fits(&self.within, &memory, size), "an expression reads outside of its memory");
+            let fits = address.fits(&self.program.within, &memory, size);
+            assert!(fits, "an expression reads outside of its memory");
             self.leaf(LeafSource::Memory(memory), address, size)
         } else {
             let numbered = || Address::new(axes, &strides(&node.shape, 1), self.shape);
@@ -392,24 +390,17 @@ impl<'a> Compiler<'a> {
                     let inputs =
                         inputs.iter().map(|input| self.value(input, axes)).collect::<Result<_, _>>()?;
                     let value = self.numbered(size);
-                    self.program.steps.push(Step::Apply {
-                        kernel: *kernel,
-                        known,
-                        inputs,
-                        outputs: vec![value],
-                        more: 0,
-                    });
+                    let outputs = vec![value];
+                    self.program.steps.push(Step::Apply { kernel: *kernel, known, inputs, outputs, more: 0 });
                     value
                 }
-                Op::View { input, axes: inner } => {
-                    let composed: Vec<Axis> =
-                        inner.iter().map(|axis| compose(axis, axes, self.shape)).collect();
-                    self.value(input, &composed)?
-                }
+                Op::View { input, axes: inner } => self.value(input, &compose(inner, axes, self.shape))?,
                 Op::Assemble(parts) => self.parts(node, parts, axes)?,
-                Op::Call(call) if !call.is_whole() => self.site(node, call, axes)?,
-                // Reductions, running sums, changes of shape and functions of whole arrays need a pass of
-                // their own.
+                Op::Call(call) if !call.is_whole() => {
+                    let site = self.site(node, axes)?;
+                    self.leaf(LeafSource::Site(site), Address::default(), size)
+                }
+                // Reductions, running sums, reshapes and functions of whole arrays need their own pass.
                 _ => return Err(PinnedExpression(Arc::clone(node))),
             }
         };
@@ -429,20 +420,6 @@ impl<'a> Compiler<'a> {
         value
     }
 
-    /// Compiles an expression for a part of the box as a separate program, which shares its call sites with the current
-    /// program.
-    fn part(
-        &mut self,
-        within: Vec<Range<usize>>,
-        node: &Expression,
-        axes: &[Axis],
-    ) -> Result<ProgramPart, PinnedExpression> {
-        let mut compiler = Compiler::new(self.shape, within.clone(), self.done, self.sites, self.arrays);
-        let value = compiler.value(node, axes)?;
-        compiler.program.results.push(value);
-        Ok((within, compiler.finish()))
-    }
-
     fn parts(
         &mut self,
         node: &Expression,
@@ -450,8 +427,8 @@ impl<'a> Compiler<'a> {
         axes: &[Axis],
     ) -> Result<usize, PinnedExpression> {
         let mut met = Vec::new();
-        let is_empty = self.within.iter().any(Range::is_empty);
-        let around = if is_empty { Vec::new() } else { read_region(axes, &self.within) };
+        let own = &self.program.within;
+        let around = if own.iter().any(Range::is_empty) { Vec::new() } else { read_region(axes, own) };
         for part in parts {
             // Skip parts outside the region early: an array may consist of thousands of files.
             let mut extents = around.iter().zip(part.origin.iter().zip(&part.expression.shape));
@@ -464,108 +441,107 @@ impl<'a> Compiler<'a> {
             if lengths.any(|(axis, (length, all))| matches!(axis, Axis::Table { .. }) && length != all) {
                 return Err(PinnedExpression(Arc::clone(node)));
             }
-            let Some((within, inner)) = read_part(part, axes, &self.within) else { continue };
-            if within == self.within {
+            let Some((within, inner)) = read_part(part, axes, own) else { continue };
+            if within == *own {
                 met.clear(); // this part overwrites all earlier parts
             }
             met.push((within, inner, &part.expression));
         }
         // A single part that covers the box is compiled in line, and needs no copy into the tile.
         if let [(within, inner, expression)] = &met[..]
-            && *within == self.within
+            && within == own
         {
             return self.value(expression, inner);
         }
-        let programs =
-            met.into_iter().map(|(within, inner, expression)| self.part(within, expression, &inner));
-        let programs: Vec<ProgramPart> = programs.collect::<Result<_, _>>()?;
-        let index = BoxIndex::new(&programs.iter().map(|(within, _)| &within[..]).collect::<Vec<_>>());
+        let programs = met.into_iter().map(|(within, inner, part)| self.program(within, &[part], &inner));
+        let programs = programs.map(|program| program.map(Program::finish)).collect::<Result<Vec<_>, _>>()?;
+        let index = BoxIndex::new(&programs.iter().map(|program| &program.within[..]).collect::<Vec<_>>());
         Ok(self.leaf(LeafSource::Parts(programs, index), Address::default(), node.dtype.size()))
     }
 
-    fn site(&mut self, node: &Expression, call: &Call, axes: &[Axis]) -> Result<usize, PinnedExpression> {
-        let number = if let Some(known) = self.sites.find(node, axes, &self.within) {
-            known
+    /// Returns the index of the site that calls the function of `node`, and adds the site if it is new.
+    fn site(&mut self, node: &Expression, axes: &[Axis]) -> Result<usize, PinnedExpression> {
+        let within = self.program.within.clone();
+        let key = (value_key(node, axes), within.iter().map(|range| [range.start, range.end]).collect());
+        if let Some(number) = self.known_sites.get(&key) {
+            return Ok(*number);
+        }
+        // An elementwise function reads its inputs at the same indices as its result. Other functions need
+        // whole blocks of their inputs, regardless of this box.
+        let inputs = if node.as_call().is_elementwise() {
+            let compile = |input| self.program(within.clone(), &[input], axes).map(Program::finish);
+            SiteInputs::Elementwise(node.op.inputs().map(compile).collect::<Result<_, _>>()?)
         } else {
-            let inputs = if call.is_elementwise() {
-                // An elementwise function reads its inputs at the same indices as its result. Other functions need
-                // whole blocks of their inputs, regardless of this box.
-                let programs = node.op.inputs().map(|input| self.part(self.within.clone(), input, axes));
-                SiteInputs::Elementwise(programs.collect::<Result<_, _>>()?)
-            } else {
-                SiteInputs::Chunks(self.chunked(node)?)
-            };
-            self.sites.add(node, axes, self.within.clone(), inputs)
+            SiteInputs::Chunks(self.chunked(node)?)
         };
-        Ok(self.leaf(LeafSource::Site(number), Address::default(), node.dtype.size()))
+        self.known_sites.insert(key, self.sites.len());
+        let (node, axes) = (Arc::clone(node), axes.to_vec());
+        self.sites.push(CallSite { node, axes, within, inputs, finished: Vec::new() });
+        Ok(self.sites.len() - 1)
     }
 
     /// Compiles the inputs of a source or a function on blocks, once for all its readers.
     fn chunked(&mut self, node: &Expression) -> Result<Arc<ChunkedArray>, PinnedExpression> {
         let address = Arc::as_ptr(node).addr();
         if !self.arrays.contains_key(&address) {
-            let inputs = node
-                .op
-                .inputs()
-                .map(|input| ProgramPiece::new(&input.shape, &[input], self.done, self.arrays));
-            let array = ChunkedArray { node: Arc::clone(node), inputs: inputs.collect::<Result<_, _>>()? };
-            self.arrays.insert(address, Arc::new(array));
+            let compile = |input| ProgramPiece::new(&[input], self.done, self.arrays);
+            let inputs = node.op.inputs().map(compile).collect::<Result<_, _>>()?;
+            self.arrays.insert(address, Arc::new(ChunkedArray { node: Arc::clone(node), inputs }));
         }
         Ok(Arc::clone(&self.arrays[&address]))
     }
+}
 
+impl Program {
     /// Fuses steps that can be computed together, and assigns a buffer to each value.
-    fn finish(mut self) -> Program {
+    fn finish(mut self) -> Self {
         self.join_sines();
         self.join_sums();
-        let program = &mut self.program;
         // For each value, the value that owns its buffer.
-        let mut owners: Vec<usize> = (0..program.sizes.len()).collect();
-        let mut last = vec![0; program.sizes.len()];
-        for (at, step) in program.steps.iter().enumerate() {
+        let mut owners: Vec<usize> = (0..self.sizes.len()).collect();
+        let mut last = vec![0; self.sizes.len()];
+        for (at, step) in self.steps.iter().enumerate() {
             match step {
                 Step::Apply { inputs, .. } => inputs.iter().for_each(|value| last[owners[*value]] = at),
                 Step::Shift { of, value, .. } => owners[*value] = owners[*of],
                 Step::Load { .. } => {}
             }
         }
-        for value in &program.results {
+        for value in &self.results {
             // Results are read after the last step, so their buffers are never reused.
             last[owners[*value]] = usize::MAX;
         }
-        program.buffers = vec![usize::MAX; program.sizes.len()];
+        self.buffers = vec![usize::MAX; self.sizes.len()];
         let mut free: Vec<usize> = Vec::new();
-        for (at, step) in program.steps.iter().enumerate() {
+        for (at, step) in self.steps.iter().enumerate() {
             if let Step::Shift { of, value, .. } = step {
-                program.buffers[*value] = program.buffers[*of];
+                self.buffers[*value] = self.buffers[*of];
                 continue;
             }
             for value in step.outputs() {
-                let size = program.sizes[*value];
-                let slot = free.iter().position(|buffer| program.widths[*buffer] == size);
-                program.buffers[*value] = if let Some(slot) = slot {
-                    free.swap_remove(slot)
-                } else {
-                    program.widths.push(size);
-                    program.widths.len() - 1
-                };
+                let size = self.sizes[*value];
+                let slot = free.iter().position(|buffer| self.widths[*buffer] == size);
+                self.buffers[*value] = slot.map_or(self.widths.len(), |slot| free.swap_remove(slot));
+                if slot.is_none() {
+                    self.widths.push(size);
+                }
             }
             // Operands are freed after the outputs have their buffers, because a kernel's outputs and
             // operands must not overlap.
             for value in step.inputs().iter().chain(step.outputs()) {
                 let owner = owners[*value];
-                let buffer = program.buffers[owner];
+                let buffer = self.buffers[owner];
                 if last[owner] <= at && !free.contains(&buffer) {
                     free.push(buffer);
                 }
             }
         }
-        self.program
+        self
     }
 
     /// Fuses the sine and the cosine of the same value, which together cost little more than one of them.
     fn join_sines(&mut self) {
-        let steps = &mut self.program.steps;
+        let steps = &mut self.steps;
         for at in 0..steps.len() {
             // Use `get`, because each fusion shortens the list, so `at` may be out of range.
             let wanted = match steps.get(at).and_then(Step::fusible) {
@@ -591,7 +567,7 @@ impl<'a> Compiler<'a> {
     /// Fuses a product, sum or difference into its only user, if that user is a sum or difference. The
     /// intermediate result then stays in a register.
     fn join_sums(&mut self) {
-        let Program { leaves, steps, sizes, results, .. } = &mut self.program;
+        let Self { leaves, steps, sizes, results, .. } = self;
         let mut uses = vec![0; sizes.len()];
         for value in steps.iter().flat_map(Step::inputs).chain(&*results) {
             uses[*value] += 1;
@@ -617,7 +593,8 @@ impl<'a> Compiler<'a> {
                 let earlier = writer(first).filter(|_| uses[first] == 1)?;
                 let (known, inputs) = steps[earlier].fusible()?;
                 let (joined, mut inputs) = (kernel::with_sum(known, is_sum)?, inputs.to_vec());
-                // Put an array before a constant: the other order has no vectorized loop.
+                // Swap the operands if the first one is a constant, because the fused loop is vectorized only
+                // if the first operand is an array.
                 if is_number(inputs[0]) {
                     if known == Fusible::Difference {
                         return None;
@@ -646,47 +623,25 @@ pub(super) fn read_part(
     part: &ArrayPart,
     axes: &[Axis],
     within: &[Range<usize>],
-) -> Option<(Vec<Range<usize>>, Vec<Axis>)> {
+) -> Option<(Region, Vec<Axis>)> {
     let mut within = within.to_vec();
     let mut inner = Vec::new();
-    let mut is_met = true;
     for (axis, (origin, length)) in axes.iter().zip(part.origin.iter().zip(&part.expression.shape)) {
-        let wanted = *origin as isize..(origin + length) as isize;
-        inner.push(match axis {
-            Axis::Fixed(at) => {
-                is_met &= wanted.contains(&(*at as isize));
-                // If the index lies before the part, `is_met` is false and this axis is discarded.
-                Axis::Fixed(at.saturating_sub(*origin))
-            }
+        inner.push(match *axis {
+            Axis::Fixed(at) => Axis::Fixed(at.checked_sub(*origin).filter(|at| at < length)?),
             Axis::Along { dim, start, step } => {
-                let range = &mut within[*dim];
-                let inside = |k: usize| wanted.contains(&(start + step * k as isize));
-                // The indices along this axis are monotonic, so those inside the part form one range.
-                let first = first_where(range.clone(), |k| {
-                    let at = start + step * k as isize;
-                    if *step >= 0 { at >= wanted.start } else { at < wanted.end }
-                });
-                let end = first_where(first..range.end, |k| !inside(k));
-                *range = first..end;
-                Axis::Along { dim: *dim, start: start - *origin as isize, step: *step }
+                let start = start - *origin as isize;
+                if step != 0 {
+                    // The indices along this axis are monotonic, so those inside the part form one range.
+                    let [a, b] = [0, *length].map(|edge| steps_to(edge, start, step));
+                    within[dim] = within[dim].start.max(a.min(b))..within[dim].end.min(a.max(b));
+                } else if !(0..*length as isize).contains(&start) {
+                    return None;
+                }
+                Axis::Along { dim, start, step }
             }
             Axis::Table { .. } => axis.clone(),
         });
     }
-    (is_met && !within.iter().any(Range::is_empty)).then_some((within, inner))
-}
-
-/// Returns the first index in a range for which `holds` is true, by binary search. `holds` must stay true for all later
-/// indices.
-fn first_where(range: Range<usize>, holds: impl Fn(usize) -> bool) -> usize {
-    let (mut low, mut high) = (range.start, range.end.max(range.start));
-    while low < high {
-        let middle = low + (high - low) / 2;
-        if holds(middle) {
-            high = middle;
-        } else {
-            low = middle + 1;
-        }
-    }
-    low
+    (!within.iter().any(Range::is_empty)).then_some((within, inner))
 }

@@ -9,13 +9,21 @@ use super::expression::{Axis, Expression, ExpressionNode, Op};
 
 /// Returns all nodes of expressions in topological order: each once, after its inputs.
 pub fn order(roots: &[Expression]) -> Vec<Expression> {
+    order_without(roots, |_| false)
+}
+
+/// Like [`order`], but does not visit the nodes that `is_skipped` accepts.
+pub(super) fn order_without(
+    roots: &[Expression],
+    is_skipped: impl Fn(&Expression) -> bool,
+) -> Vec<Expression> {
     let mut sorted = Vec::new();
     let mut known = BTreeSet::new();
     let mut stack: Vec<(Expression, bool)> = roots.iter().map(|root| (Arc::clone(root), false)).collect();
     while let Some((node, is_ready)) = stack.pop() {
         if is_ready {
             sorted.push(node);
-        } else if known.insert(Arc::as_ptr(&node)) {
+        } else if !is_skipped(&node) && known.insert(Arc::as_ptr(&node)) {
             // Push the node below its inputs, so that it is popped again after all of them.
             stack.push((Arc::clone(&node), true));
             stack.extend(node.op.inputs().map(|input| (Arc::clone(input), false)));
@@ -41,7 +49,7 @@ pub(super) fn rewritten(
     let mut known: BTreeMap<*const ExpressionNode, Expression> = BTreeMap::new();
     for node in order {
         let inputs: Vec<_> = node.op.inputs().map(|input| Arc::clone(&known[&Arc::as_ptr(input)])).collect();
-        // Reuse an unchanged node, because other expressions that share it identify it by its address.
+        // Nodes are identified by their address, so a node with unchanged inputs must be reused, not copied.
         let is_same = node.op.inputs().zip(&inputs).all(|(old, new)| Arc::ptr_eq(old, new));
         let new = if is_same { Arc::clone(node) } else { node.with_inputs(&node.shape, inputs) };
         known.insert(Arc::as_ptr(node), change(node, &new).unwrap_or(new));

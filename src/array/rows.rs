@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use super::memory::ElementMemory;
-use super::program::{Leaf, LeafSource, Program, Step, TILE};
+use super::program::{Leaf, Program, Step, TILE};
 
 /// The maximum offset between values that are computed together, in elements and in either direction.
 const NEAR: isize = 16;
@@ -23,7 +23,7 @@ struct Shared {
     inputs: Vec<Position>,
     /// Whether all elements of a row are equal.
     is_constant: bool,
-    /// The offsets of the first and the last value, or `None` if no value is used.
+    /// The least and the greatest offset at which the computation is used, or `None` if it is unused.
     reach: Option<(isize, isize)>,
 }
 
@@ -37,11 +37,11 @@ impl Shared {
     }
 }
 
-/// Merges values that differ only by a row offset. `tile` has the tile's lengths. The program must not have
-/// fused steps yet.
-pub(super) fn join(program: &mut Program, tile: &[usize]) {
+/// Merges values that differ only by a row offset. The program must not have fused steps yet.
+pub(super) fn join(program: &mut Program) {
+    let tile = program.tile(&program.within);
     let count = program.steps.iter().filter(|step| matches!(step, Step::Apply { .. })).count();
-    // Skip tiles with short rows. They occur if memory is read across the rows, or if the array's own rows are short.
+    // Skip tiles with short rows. They occur if an input is transposed, or if the array's own rows are short.
     let has_rows = tile.last().is_some_and(|length| *length >= TILE / 4);
     if !has_rows || count > OPERATIONS {
         return;
@@ -59,9 +59,8 @@ pub(super) fn join(program: &mut Program, tile: &[usize]) {
     for number in (0..shared.len()).rev() {
         let Some((start, end)) = shared[number].reach else { continue };
         for (input, at) in shared[number].inputs.clone() {
-            let is_constant = shared[input].is_constant;
-            shared[input]
-                .extend(if is_constant { 0 } else { start + at }, if is_constant { 0 } else { end + at });
+            let (first, last) = if shared[input].is_constant { (0, 0) } else { (start + at, end + at) };
+            shared[input].extend(first, last);
         }
     }
     rebuild(program, &shared, &positions);
@@ -76,9 +75,7 @@ fn find_shared(program: &Program, row: usize) -> (Vec<Shared>, Vec<Position>) {
         let (value, start, known, new) = match one {
             Step::Load { leaf, value } => {
                 let (loaded, size) = (&program.leaves[*leaf], program.sizes[*value]);
-                let is_constant = matches!(loaded.source, LeafSource::Memory(_))
-                    && loaded.address.steps[row] == 0
-                    && loaded.address.tables.iter().all(Option::is_none);
+                let is_constant = loaded.strided_memory().is_some() && loaded.address.steps[row] == 0;
                 let distance = |known: &Shared| match &program.steps[known.step] {
                     Step::Load { leaf, value: other } if program.sizes[*other] == size => {
                         distance(&program.leaves[*leaf], loaded, size)
@@ -120,13 +117,9 @@ fn find_shared(program: &Program, row: usize) -> (Vec<Shared>, Vec<Position>) {
 /// Returns the offset in elements from leaf `one` to leaf `other` within a row, if both leaves read rows of the same
 /// memory in the same way.
 fn distance(one: &Leaf, other: &Leaf, size: usize) -> Option<isize> {
-    let (LeafSource::Memory(memory), LeafSource::Memory(others)) = (&one.source, &other.source) else {
-        return None;
-    };
-    let is_alike = one.address.steps == other.address.steps
-        && one.address.tables.iter().chain(&other.address.tables).all(Option::is_none)
-        // The elements between two leaves are read too, so both have to lie in the same memory.
-        && memory.has_owner_of(others);
+    let (memory, others) = (one.strided_memory()?, other.strided_memory()?);
+    // The elements between two leaves are read too, so both leaves have to lie in the same memory.
+    let is_alike = one.address.steps == other.address.steps && memory.has_owner_of(others);
     let start = |memory: &ElementMemory, leaf: &Leaf| memory.start.addr() as isize + leaf.address.base;
     let bytes = start(others, other) - start(memory, one);
     let distance = bytes / size.max(1) as isize;
@@ -166,9 +159,8 @@ fn rebuild(program: &mut Program, shared: &[Shared], positions: &[Position]) {
             Step::Apply { kernel, known: operation, outputs, .. } => {
                 let inputs =
                     known.inputs.iter().map(|(input, at)| value_at(program, (*input, start + at))).collect();
-                let (kernel, known, outputs, more) =
-                    (*kernel, *operation, outputs.clone(), (end - start) as usize);
-                program.steps.push(Step::Apply { kernel, known, inputs, outputs, more });
+                let (outputs, more) = (outputs.clone(), (end - start) as usize);
+                program.steps.push(Step::Apply { kernel: *kernel, known: *operation, inputs, outputs, more });
             }
             Step::Shift { .. } => {}
         }

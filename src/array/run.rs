@@ -11,67 +11,31 @@ use std::ops::Range;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
-use std::{io, thread};
+use std::{io, iter, thread};
 
-use super::boxes::{box_count, common, region};
+use super::boxes::{Cuts, box_count, common, region};
 use super::budget::{ComputeBudget, Reserved};
 use super::cache::ChunkCache;
-use super::chunks::ChunkedArray;
 use super::expression::FunctionFailure;
 use super::frame::{TileProgram, each_tile};
-use super::grid::{Cuts, ends, refined};
-use super::program::{Program, ProgramPiece};
+use super::grid::{ends, largest, refined};
+use super::program::{ChunkedArrays, Program, ProgramPiece, TILE};
 use super::schedule::BatchOrder;
 use super::sink::{Sink, SinkState, dense_address};
-use super::site::{CallSite, SiteResults};
+use super::site::SiteResults;
+use super::solve::SolveSettings;
 use super::spill::spill_directory;
 use super::workers::{PROGRESS_INTERVAL, watched};
-
-/// An observer that never cancels.
-pub(super) struct NoObserver;
-
-impl ComputeObserver for NoObserver {
-    fn on_progress(&self, _share: f64) -> Result<(), FunctionFailure> {
-        Ok(())
-    }
-}
 
 /// The reason why a computation failed.
 #[derive(Debug, thiserror::Error)]
 pub enum ComputeError {
-    /// The computation needs more memory than its limit allows.
-    #[error("{what} needs {needed}, but only {left} of the memory limit of {limit} are left")]
-    TooLarge {
-        /// The array or buffer for which the memory was wanted.
-        what: String,
-        /// The size of the array or buffer.
-        needed: ByteCount,
-        /// The part of the limit that is still free.
-        left: ByteCount,
-        /// The memory limit of the computation.
-        limit: ByteCount,
-    },
-    /// The system could not allocate the memory.
-    #[error("the machine does not have {0} of free memory for {1}")]
-    NoMemory(ByteCount, String),
-    /// An array did not fit into memory, and could not be written to a file either.
-    #[error(
-        "{what} needs {needed}, which do not fit into memory, and a file in {directory} cannot have them: {error}; \
-         TMPDIR names another directory"
-    )]
-    NoFile {
-        /// The array for which the space was wanted.
-        what: String,
-        /// The size of the array.
-        needed: ByteCount,
-        /// The directory for temporary files.
-        directory: String,
-        /// The system's reason.
-        error: io::Error,
-    },
+    /// An array or a buffer does not fit into the memory limit, the machine's memory or a temporary file.
+    #[error("{0}")]
+    OutOfMemory(String),
     /// A function failed, or the observer cancelled the computation.
     #[error(transparent)]
-    Failed(FunctionFailure),
+    Failed(#[from] FunctionFailure),
     /// An internal consistency check failed.
     #[error("{0}")]
     Internal(&'static str),
@@ -81,14 +45,23 @@ pub enum ComputeError {
 }
 
 impl ComputeError {
-    pub(super) fn no_file(what: &str, needed: ByteCount, error: io::Error) -> Self {
-        Self::NoFile { what: what.into(), needed, directory: spill_directory().display().to_string(), error }
+    /// Returns the error for a failed allocation.
+    pub(super) fn no_memory(bytes: usize, what: &str) -> Self {
+        Self::OutOfMemory(format!("the machine does not have {} of free memory for {what}", ByteCount(bytes)))
+    }
+
+    /// Returns the error for an array that did not fit into memory, and could not be stored in a file either.
+    pub(super) fn no_file(what: &str, bytes: usize, error: &io::Error) -> Self {
+        let (needed, directory) = (ByteCount(bytes), spill_directory().display().to_string());
+        Self::OutOfMemory(format!(
+            "{what} needs {needed}, which do not fit into memory, and a file in {directory} cannot have them: \
+             {error}; TMPDIR names another directory"
+        ))
     }
 }
 
 /// A number of bytes, which is displayed with a unit.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ByteCount(pub usize);
+pub(super) struct ByteCount(pub(super) usize);
 
 impl std::fmt::Display for ByteCount {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
@@ -103,16 +76,13 @@ impl std::fmt::Display for ByteCount {
     }
 }
 
-/// An observer of a computation, which may show its progress and may cancel it.
-pub trait ComputeObserver: Sync {
-    /// Called regularly on the thread that waits for the results. `share` is the finished fraction of the
-    /// current pass. An error cancels the computation.
-    fn on_progress(&self, share: f64) -> Result<(), FunctionFailure>;
-}
+/// An observer, which is called regularly on the thread that waits for the results. It receives the finished
+/// fraction of the current pass. An error cancels the computation.
+pub type ComputeObserver<'a> = dyn Fn(f64) -> Result<(), FunctionFailure> + Sync + 'a;
 
 /// One pass: a program over a box, the boundaries of its tasks, and the destinations of its results.
 pub(super) struct Pass {
-    pub(super) piece: Arc<ProgramPiece>,
+    pub(super) piece: ProgramPiece,
     pub(super) cuts: Cuts,
     pub(super) sinks: Vec<Sink>,
 }
@@ -127,15 +97,14 @@ const CALL: usize = 1 << 17;
 /// because the CPU reads ahead only within a row.
 pub(super) const ROW: usize = 4096;
 
-/// The maximum number of elements in a task that follows a grid, unless a chunk has more. The limit is needed because a
-/// broadcast or a shuffle may leave long pieces in the grid.
+/// The maximum number of elements in a task that is aligned to chunks, unless the chunks themselves are larger.
+/// The limit is needed because a broadcast or a shuffle may leave long pieces in the grid.
 const GRID_TASK: usize = 1 << 21;
 
 /// Returns the tasks of a piece that reads chunks on this grid.
 pub(super) fn cuts_on_grid(piece: &ProgramPiece, grid: &Cuts) -> Cuts {
-    let longest = |cuts: &Vec<usize>| cuts.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0);
-    let calls = piece.sites.list.iter().map(CallSite::call).filter(|call| call.has_chunks());
-    let chunk = calls.map(|call| call.cuts.iter().map(longest).product::<usize>()).max().unwrap_or(0);
+    let calls = piece.sites.iter().map(|site| site.node.as_call()).filter(|call| call.has_chunks());
+    let chunk = calls.map(|call| largest(&call.cuts)).max().unwrap_or(0);
     // A single chunk is divided into smaller tasks, so that all threads have work.
     refined(grid.clone(), if box_count(grid) == 1 { GRID_TASK / 4 } else { GRID_TASK.max(2 * chunk) })
 }
@@ -172,24 +141,86 @@ pub(super) fn cuts(
     cuts
 }
 
-/// Returns how many separate sums along `axis` a task computes.
-pub(super) fn lanes(cuts: &[Vec<usize>], task: usize, axis: usize) -> usize {
-    let region = region(cuts, task);
-    region.iter().enumerate().filter(|(dim, _)| *dim != axis).map(|(_, range)| range.len()).product()
+/// Runs the passes of one computation.
+pub(super) struct Runner<'a> {
+    pub(super) settings: SolveSettings<'a>,
+    pub(super) budget: Arc<ComputeBudget>,
+    pub(super) cache: Arc<ChunkCache>,
 }
 
-/// The resources and the observer of a computation.
-#[derive(Clone, Copy)]
-pub(super) struct ComputeSettings<'a> {
-    pub(super) threads: usize,
-    /// The number of threads for passes that read remote sources.
-    pub(super) remote_threads: usize,
-    pub(super) budget: &'a Arc<ComputeBudget>,
-    pub(super) watch: &'a dyn ComputeObserver,
+impl Runner<'_> {
+    /// Spills the cached chunks for which the budget has no room any more.
+    pub(super) fn trim_cache(&self) -> Result<(), ComputeError> {
+        self.cache.limit(self.budget.room_for_chunks())
+    }
+
+    /// Runs a pass that calls no function, and returns the pass. The engine's own loops can be cancelled after each
+    /// tile, so the calling thread runs tasks too.
+    pub(super) fn run_loops(&self, pass: Pass) -> Result<Pass, ComputeError> {
+        self.trim_cache()?;
+        let tasks = box_count(&pass.cuts);
+        // Starting a thread costs as much as a few hundred thousand additions, so estimate the work first.
+        // Constants do not count as steps, because they are not loaded per element. A pass of only constants
+        // runs just the sink's loop, which stays in cache and is about four times as fast as a step.
+        let steps = |program: &Program| {
+            let constants = program.leaves.iter().filter(|leaf| leaf.is_constant()).count();
+            program.steps.len().saturating_sub(constants)
+        };
+        let steps = pass.piece.programs.iter().map(steps).max().unwrap_or(0);
+        let size: usize = pass.piece.shape.iter().product();
+        let work = size.saturating_mul(steps).max(size / 4);
+        let threads = if work < 1 << 19 { 1 } else { self.settings.threads.min(tasks) };
+        let mut batch = Batch::new(vec![pass], (0..tasks).map(|task| (0, task)).collect(), &self.cache);
+        thread::scope(|scope| {
+            for _ in 1..threads {
+                scope.spawn(|| batch.work(None));
+            }
+            batch.work(Some(self.settings.watch));
+        });
+        batch.outcome().map(|()| batch.passes.remove(0))
+    }
+
+    /// Runs passes that call functions. A function cannot be interrupted, so the calling thread runs no tasks and only
+    /// waits.
+    pub(super) fn run_calls(
+        &self,
+        passes: Vec<Pass>,
+        order: BatchOrder,
+        arrays: ChunkedArrays,
+    ) -> Result<(), ComputeError> {
+        let (threads, _working) = self.reserve_threads(&order)?;
+        self.trim_cache()?;
+        let ahead = (self.budget.left() / 2 / order.task_bytes.max(1)).min(threads);
+        self.cache.expect(order.chunks, arrays, ahead);
+        let batch = Arc::new(Batch::new(passes, order.tasks, &self.cache));
+        if self.settings.threads == 0 {
+            batch.work(Some(self.settings.watch));
+        } else {
+            let jobs = iter::repeat_n(Arc::clone(&batch), threads).map(|batch| move || batch.work(None));
+            let share = || batch.begun() as f64 / batch.tasks.len() as f64;
+            // After an error, the caller does not wait for the threads. Each one stops before its next tile or call.
+            watched(jobs, self.settings.watch, share).inspect_err(|_| batch.stop())?;
+        }
+        // Clear the cache's schedule, because its compiled inputs keep the memory of earlier results alive.
+        self.cache.expect(VecDeque::new(), BTreeMap::new(), 0);
+        batch.outcome()
+    }
+
+    /// Returns the number of threads for a batch, and reserves the memory of their tasks.
+    pub(super) fn reserve_threads(&self, order: &BatchOrder) -> Result<(usize, Reserved), ComputeError> {
+        let SolveSettings { threads, remote_threads, .. } = self.settings;
+        // Fail if there is not even memory for one task.
+        drop(self.budget.reserve(order.task_bytes, "a block with its inputs")?);
+        // Threads that only wait for the network must not fill the memory with their chunks.
+        let waiting = remote_threads.min(self.budget.room_for_chunks() / order.task_bytes.max(1));
+        let wanted = if order.is_remote { threads.max(waiting) } else { threads };
+        let threads = wanted.min(order.tasks.len()).min(self.budget.left() / order.task_bytes.max(1)).max(1);
+        Ok((threads, self.budget.reserve(order.task_bytes * threads, "blocks")?))
+    }
 }
 
 /// Passes that run together, and the state that their threads share.
-pub(super) struct Batch {
+struct Batch {
     passes: Vec<Pass>,
     tasks: Vec<(usize, usize)>,
     cache: Arc<ChunkCache>,
@@ -214,63 +245,9 @@ impl Batch {
         Self { passes, tasks, cache: Arc::clone(cache), next, stopped, failed }
     }
 
-    /// Runs a pass that calls no function, and returns the pass. The engine's own loops can be cancelled after each
-    /// tile, so the calling thread runs tasks too.
-    pub(super) fn run_loops(
-        pass: Pass,
-        cache: &Arc<ChunkCache>,
-        settings: ComputeSettings<'_>,
-    ) -> Result<Pass, ComputeError> {
-        let tasks = box_count(&pass.cuts);
-        // Starting a thread costs as much as a few hundred thousand additions, so estimate the work first.
-        // Constants do not count as steps, because they are not loaded per element. A pass of only constants
-        // runs just the sink's loop, which stays in cache and is about four times as fast as a step.
-        let steps = |program: &Program| {
-            program
-                .steps
-                .len()
-                .saturating_sub(program.leaves.iter().filter(|leaf| leaf.is_constant()).count())
-        };
-        let steps = pass.piece.programs.iter().map(|(_, program)| steps(program)).max().unwrap_or(0);
-        let size: usize = pass.piece.shape.iter().product();
-        let work = size.saturating_mul(steps).max(size / 4);
-        let threads = if work < 1 << 19 { 1 } else { settings.threads.min(tasks) };
-        let mut batch = Self::new(vec![pass], (0..tasks).map(|task| (0, task)).collect(), cache);
-        thread::scope(|scope| {
-            for _ in 1..threads {
-                scope.spawn(|| batch.work(None));
-            }
-            batch.work(Some(settings.watch));
-        });
-        batch.outcome().map(|()| batch.passes.remove(0))
-    }
-
-    /// Runs passes that call functions. A function cannot be interrupted, so the calling thread runs no tasks and only
-    /// waits.
-    pub(super) fn run_calls(
-        passes: Vec<Pass>,
-        order: BatchOrder,
-        arrays: BTreeMap<usize, Arc<ChunkedArray>>,
-        cache: &Arc<ChunkCache>,
-        settings: ComputeSettings<'_>,
-    ) -> Result<(), ComputeError> {
-        let (threads, _working) = settings.reserve_threads(&order)?;
-        cache.limit(settings.budget.room_for_chunks())?;
-        let ahead = (settings.budget.left() / 2 / order.task_bytes.max(1)).min(threads);
-        cache.expect(order.chunks, arrays, ahead);
-        let batch = Arc::new(Self::new(passes, order.tasks, cache));
-        if settings.threads == 0 {
-            batch.work(Some(settings.watch));
-        } else {
-            let (shared, tasks) = (Arc::clone(&batch), batch.tasks.len());
-            let share = || batch.next.load(Ordering::Relaxed).min(tasks) as f64 / tasks as f64;
-            // After an error the threads are abandoned. Each ends before its next tile or call.
-            watched(threads, settings.watch, share, move || shared.work(None))
-                .inspect_err(|_| batch.stop())?;
-        }
-        // Clear the cache's schedule, because its compiled inputs keep the memory of earlier results alive.
-        cache.expect(VecDeque::new(), BTreeMap::new(), 0);
-        batch.outcome()
+    /// Returns the number of tasks that threads have taken.
+    fn begun(&self) -> usize {
+        self.next.load(Ordering::Relaxed).min(self.tasks.len())
     }
 
     fn stop(&self) {
@@ -283,15 +260,15 @@ impl Batch {
     }
 
     /// Runs tasks until none is left. An error stops all threads.
-    fn work(&self, watch: Option<&dyn ComputeObserver>) {
+    fn work(&self, watch: Option<&ComputeObserver<'_>>) {
         if let Err(error) = self.run_tasks(watch) {
-            // The first error is recorded before any thread can fail with `Stopped`.
+            // Record the error before stopping the other threads, so that their `Stopped` cannot come first.
             self.failed.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(error);
             self.stop();
         }
     }
 
-    fn run_tasks(&self, watch: Option<&dyn ComputeObserver>) -> Result<(), ComputeError> {
+    fn run_tasks(&self, watch: Option<&ComputeObserver<'_>>) -> Result<(), ComputeError> {
         let mut buffers = ThreadBuffers::default();
         let mut looked = Instant::now();
         let mut tiles = 0_u32;
@@ -306,10 +283,7 @@ impl Batch {
                 && looked.elapsed() > PROGRESS_INTERVAL
             {
                 looked = Instant::now();
-                let begun = self.next.load(Ordering::Relaxed).min(self.tasks.len());
-                watch
-                    .on_progress((begun - 1) as f64 / self.tasks.len() as f64)
-                    .map_err(ComputeError::Failed)?;
+                watch((self.begun() - 1) as f64 / self.tasks.len() as f64)?;
             }
             Ok(())
         };
@@ -332,21 +306,20 @@ impl Batch {
             pause()?;
             // Free the previous task's results only after this call. Otherwise the allocator would return their
             // pages to the system, and faulting them in again takes as long as calling a simple function.
-            buffers.results = piece.sites.call(&piece.shape, &region, self.cache.reader())?;
+            buffers.results = piece.call_sites(&region, self.cache.reader())?;
         }
-        // Cells belong to the task and not to the thread, so the result does not depend on which thread takes
-        // which task.
+        // Each task has its own accumulators, so the result does not depend on which thread runs the task.
         let mut states: Vec<_> =
             sinks.iter().map(|sink| SinkState::new(sink, task, &region, &piece.shape)).collect();
-        for (number, (within, program)) in piece.programs.iter().enumerate() {
-            let region = common(&region, within);
+        for (number, program) in piece.programs.iter().enumerate() {
+            let region = common(&region, &program.within);
             if region.iter().any(Range::is_empty) {
                 continue;
             }
             if buffers.frame.as_ref().is_none_or(|(last, _)| *last != [pass, number]) {
-                let bytes = ByteCount(program.widths.iter().sum::<usize>() * super::program::TILE);
+                let bytes = program.widths.iter().sum::<usize>() * TILE;
                 let frame =
-                    TileProgram::new(program).ok_or_else(|| ComputeError::NoMemory(bytes, "tiles".into()))?;
+                    TileProgram::new(program).ok_or_else(|| ComputeError::no_memory(bytes, "tiles"))?;
                 buffers.frame = Some(([pass, number], frame));
             }
             let Some((_, frame)) = &mut buffers.frame else { continue };
@@ -372,18 +345,5 @@ impl Batch {
             }
         }
         Ok(())
-    }
-}
-
-impl ComputeSettings<'_> {
-    /// Returns the number of threads for a batch, and reserves the memory of their tasks.
-    pub(super) fn reserve_threads(&self, order: &BatchOrder) -> Result<(usize, Reserved), ComputeError> {
-        // Fail if there is not even memory for one task.
-        drop(self.budget.reserve(order.task_bytes, "a block with its inputs")?);
-        // Threads that only wait for the network must not fill the memory with their chunks.
-        let waiting = self.remote_threads.min(self.budget.room_for_chunks() / order.task_bytes.max(1));
-        let wanted = if order.is_remote { self.threads.max(waiting) } else { self.threads };
-        let threads = wanted.min(order.tasks.len()).min(self.budget.left() / order.task_bytes.max(1)).max(1);
-        Ok((threads, self.budget.reserve(order.task_bytes * threads, "blocks")?))
     }
 }

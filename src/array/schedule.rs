@@ -6,12 +6,10 @@
 
 #![forbid(unsafe_code)]
 
-use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::fmt::Write as _;
 use std::ops::Range;
 
-use super::boxes::{box_count, count, region};
+use super::boxes::{bounding, box_count, count, region};
 use super::cache::{ChunkId, Demand};
 use super::chunks::{ChunkRead, ChunkedArray};
 use super::program::ProgramPiece;
@@ -22,7 +20,7 @@ use super::run::{ByteCount, Pass};
 pub(super) struct BatchOrder {
     /// Each task, as the index of its pass and its index within that pass. The tasks of each pass keep their order.
     pub(super) tasks: Vec<(usize, usize)>,
-    /// The chunks that the batch makes, by rank.
+    /// The chunks that the batch makes, each after its inputs.
     pub(super) chunks: VecDeque<ChunkId>,
     /// The peak memory, in bytes, that the functions of any one task need.
     pub(super) task_bytes: usize,
@@ -44,7 +42,7 @@ pub(super) struct Schedule {
     pub(super) demands: BTreeMap<ChunkId, Demand>,
     pub(super) batches: VecDeque<BatchOrder>,
     pub(super) has_sources: bool,
-    /// The rank of the current batch's first chunk.
+    /// The [`Demand::rank`] of the current batch's first chunk.
     first_rank: usize,
     /// The statistics for `explain`, keyed by whether the array is a source and by its name.
     tallies: Option<BTreeMap<(bool, String), Tally>>,
@@ -88,12 +86,12 @@ impl Schedule {
 
     /// Collects the chunks that a box needs. For chunks that have not been made yet, also collects their inputs.
     fn footprint(&self, piece: &ProgramPiece, region: &[Range<usize>], needed: &mut BTreeSet<ChunkId>) {
-        for (_, site, region) in piece.sites.meeting(region) {
+        for (_, site, region) in piece.sites_in(region) {
             let Some((array, reading)) = site.reading(&region) else { continue };
             for read in reading.reads {
                 let id = array.id(read.chunk);
                 if needed.insert(id) && !self.demands.contains_key(&id) {
-                    for (input, region) in array.inputs.iter().zip(array.input_regions(read.chunk)) {
+                    for (input, region) in array.inputs_of(read.chunk) {
                         self.footprint(input, &region, needed);
                     }
                 }
@@ -101,12 +99,12 @@ impl Schedule {
         }
     }
 
-    /// Counts the reads that [`super::site::Sites::call`] will make for a box, and returns the peak memory use. A
+    /// Counts the reads that [`ProgramPiece::call_sites`] will make for a box, and returns the peak memory use. A
     /// result stays in memory until its last reader has returned; inputs stay only during their call.
     fn visit(&mut self, piece: &ProgramPiece, region: &[Range<usize>], order: &mut BatchOrder) -> usize {
         let mut results = BTreeMap::new();
         let (mut held, mut most) = (0, 0);
-        for (number, site, region) in piece.sites.meeting(region) {
+        for (number, site, region) in piece.sites_in(region) {
             let [result, inputs] = match site.reading(&region) {
                 None => site.elementwise_bytes(&region),
                 Some((array, reading)) => {
@@ -126,21 +124,18 @@ impl Schedule {
 
     /// Counts a read. Returns the bytes needed for the chunk, and for its inputs if this read has to compute it.
     fn count_read(&mut self, array: &ChunkedArray, read: &ChunkRead, order: &mut BatchOrder) -> [usize; 2] {
-        let (id, call) = (array.id(read.chunk), array.call());
+        let (id, call) = (array.id(read.chunk), array.node.as_call());
         let elements =
             if call.is_source() { count(&read.region) } else { count(&region(&call.cuts, read.chunk)) };
-        let bytes = elements * array.node.dtype.size();
-        let tally =
-            self.tallies.as_mut().map(|all| all.entry((call.is_source(), call.function.name().into())));
-        let tally = tally.map(Entry::or_default);
+        let size = array.node.dtype.size();
+        let bytes = elements * size;
+        let key = || (call.is_source(), call.function.name().into());
+        let tally = self.tallies.as_mut().map(|all| all.entry(key()).or_default());
         if let Some(demand) = self.demands.get_mut(&id) {
             demand.reads += 1;
             let before = count(&demand.region);
-            for (all, range) in demand.region.iter_mut().zip(&read.region) {
-                *all = all.start.min(range.start)..all.end.max(range.end);
-            }
+            demand.region = bounding(&demand.region, &read.region);
             if let Some(tally) = tally {
-                let size = array.node.dtype.size();
                 tally.bytes += if call.is_source() { (count(&demand.region) - before) * size } else { 0 };
                 if demand.rank < self.first_rank {
                     tally.waiting.insert(id, bytes.max(count(&demand.region) * size));
@@ -153,9 +148,7 @@ impl Schedule {
         }
         // The inputs are computed one after the other, and the block is allocated after the last input.
         let (mut inputs, mut most) = (0, 0);
-        for ((piece, input), region) in
-            array.inputs.iter().zip(&call.inputs).zip(array.input_regions(read.chunk))
-        {
+        for ((piece, region), input) in array.inputs_of(read.chunk).zip(&call.inputs) {
             inputs += count(&region) * input.expression.dtype.size();
             most = most.max(inputs + self.visit(piece, &region, order));
         }
@@ -167,26 +160,28 @@ impl Schedule {
         [bytes, inputs]
     }
 
-    /// Describes how many chunks of each source are fetched, and how many blocks of each function are
+    /// Returns lines that say how many chunks of each source are fetched, and how many blocks of each function are
     /// computed.
-    pub(super) fn describe(&self, text: &mut String) {
-        for ((is_source, name), Tally { chunks, bytes, waiting }) in self.tallies.iter().flatten().rev() {
+    pub(super) fn describe(&self) -> impl Iterator<Item = String> {
+        self.tallies.iter().flatten().rev().map(|((is_source, name), Tally { chunks, bytes, waiting })| {
             let (verb, noun) = if *is_source { ("fetches", "chunk") } else { ("computes", "block") };
-            let plural = if *chunks == 1 { "" } else { "s" };
-            let _ = write!(text, "{name}: {verb} {chunks} {noun}{plural} ({}), each once", ByteCount(*bytes));
-            if !waiting.is_empty() {
-                let bytes = ByteCount(waiting.values().sum());
-                let _ = write!(text, "; keeps {} for a later pass ({bytes})", waiting.len());
-            }
-            text.push('\n');
-        }
+            let (chunks, bytes) = (counted(*chunks, noun), ByteCount(*bytes));
+            let line = format!("{name}: {verb} {chunks} ({bytes}), each once");
+            let (kept, size) = (waiting.len(), ByteCount(waiting.values().sum()));
+            if kept == 0 { line } else { format!("{line}; keeps {kept} for a later pass ({size})") }
+        })
     }
+}
+
+/// Returns a number with its noun, such as "1 task" or "2 tasks".
+pub(super) fn counted(number: usize, noun: &str) -> String {
+    format!("{number} {noun}{}", if number == 1 { "" } else { "s" })
 }
 
 /// The priority of a pass's next task; the lowest runs first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Fit {
-    /// The number of chunks that the task still has to make, or `usize::MAX` if it needs only new chunks.
+    /// The number of chunks that the task still has to make, or `usize::MAX` if none of its chunks exists yet.
     missing: usize,
     /// When the task was queued, so that passes of equal priority take turns.
     since: usize,

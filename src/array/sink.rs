@@ -6,12 +6,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use smallvec::{SmallVec, smallvec};
 
-use super::boxes::{box_count, count, region};
+use super::boxes::{Region, box_count, coordinates, count, lengths, region, whole};
 use super::budget::Reserved;
 use super::dtype::DType;
 use super::expression::Block;
 use super::fold::{Fold, ReductionLoops};
-use super::frame::{Tile, each_tile};
+use super::frame::{Tile, each_index};
 use super::kernel::Operand;
 use super::memory::{Buffer, ElementMemory, copy_box, strides};
 use super::run::ComputeError;
@@ -22,14 +22,15 @@ pub(super) enum Sink {
     Write(Arc<Buffer>),
     /// The result is reduced along some axes.
     Fold(Folding),
-    /// Cumulative sums or products along an axis. `carries` has the values with which each task begins.
-    Scan { fold: Fold, dtype: DType, axis: usize, output: Arc<Buffer>, carries: Vec<Vec<u64>> },
+    /// Cumulative sums or products along an axis. Each task begins with its entry in `carries`, or with the
+    /// neutral element `start` if it has no entry.
+    Scan { fold: Fold, dtype: DType, axis: usize, output: Arc<Buffer>, start: u64, carries: Vec<Vec<u64>> },
 }
 
 pub(super) struct Folding {
-    pub(super) fold: Fold,
+    fold: Fold,
     pub(super) loops: ReductionLoops,
-    pub(super) reduced: Vec<bool>,
+    reduced: Vec<bool>,
     /// The memory of the result. If it is `None`, the cells of each task are kept, because running sums need them.
     output: Option<Arc<Buffer>>,
     pub(super) cells: Mutex<TaskCells>,
@@ -39,11 +40,12 @@ pub(super) struct Folding {
 #[derive(Default)]
 pub(super) struct TaskCells {
     /// The cells of each finished task, until they are merged.
-    pub(super) of_tasks: Vec<Option<Vec<u64>>>,
+    of_tasks: Vec<Option<Vec<u64>>>,
     /// The cells of the whole result. The cells of the first `next` tasks have been merged into them.
     merged: Vec<u64>,
-    /// Replaces `merged` if the cells are in a file. Otherwise the next field may hold their memory reservation.
+    /// Replaces `merged` if the cells are in a file.
     pub(super) in_file: Option<Buffer>,
+    /// The memory reservation for `merged`.
     pub(super) reserved: Option<Reserved>,
     next: usize,
 }
@@ -67,11 +69,11 @@ pub(super) fn dense_address(output: &Buffer, tile: &Tile, shape: &[usize], size:
 #[derive(Default)]
 pub(super) struct SinkState {
     cells: Vec<u64>,
-    /// The number of cells in a plane.
+    /// The number of cells, and so the number of words in each plane (see [`ReductionLoops`]).
     plane: usize,
     /// For each axis, the distance between the cells of neighbouring elements; 0 for a reduced axis.
     steps: Vec<isize>,
-    /// For each axis, the stride of an element's flat index among all elements that are reduced into its cell.
+    /// For each reduced axis, its stride in the flat index that `argmin` and `argmax` return; 0 for other axes.
     index_steps: Vec<isize>,
     start: Vec<usize>,
 }
@@ -87,7 +89,9 @@ impl SinkState {
         let cells = match sink {
             Sink::Write(_) => return Self::default(),
             Sink::Fold(folding) => folding.empty_cells(plane),
-            Sink::Scan { carries, .. } => carries[task].clone(),
+            Sink::Scan { start, carries, .. } => {
+                carries.get(task).cloned().unwrap_or_else(|| vec![*start; plane])
+            }
         };
         let (mut steps, mut index_steps) = (vec![0; shape.len()], vec![0; shape.len()]);
         let (mut step, mut index_step) = (1, 1);
@@ -171,13 +175,19 @@ impl Folding {
         cells
     }
 
+    /// Returns the address of a cell's word in each plane, where a plane has `length` words. A kernel ignores the
+    /// planes that it does not have. Their pointers repeat the last real plane, to stay in bounds.
+    #[inline(always)]
+    fn planes(&self, cells: &mut [u64], length: usize, cell: usize) -> [*mut u8; 3] {
+        let start = cells.as_mut_ptr();
+        [0, 1, 2].map(|plane| start.wrapping_add(plane.min(self.loops.planes - 1) * length + cell).cast())
+    }
+
     fn take(&self, elements: *const u8, tile: &Tile, size: usize, state: &mut SinkState) {
-        // Fast path: with a single cell, the whole tile is one run. The general code below would add about
-        // 50% to the time of the sum just to detect this.
+        // Fast path: with a single cell, one call of the kernel reduces the whole tile. The general code below
+        // gives the same result, but makes a sum about 50% slower.
         if state.plane == 1 && !self.fold.is_index() {
-            let start = state.cells.as_mut_ptr();
-            let planes =
-                [0, 1, 2].map(|plane| start.wrapping_add(plane.min(self.loops.planes - 1)).cast::<u8>());
+            let planes = self.planes(&mut state.cells, 1, 0);
             let inputs = [Operand { start: elements, is_scalar: false }];
             // SAFETY: the tile has `tile.count()` elements, and the cell has a word in each plane.
             return unsafe { (self.loops.run)(&inputs, &planes, tile.count()) };
@@ -222,13 +232,7 @@ impl Folding {
                 Operand { start: element, is_scalar: false },
                 Operand { start: index_words.as_ptr().cast(), is_scalar: false },
             ];
-            let start = state.cells.as_mut_ptr();
-            let planes = [0, 1, 2].map(|plane| {
-                // A kernel ignores the planes that it does not have. Their pointers repeat the last real plane, to stay
-                // in bounds.
-                let plane = plane.min(self.loops.planes - 1);
-                start.wrapping_add(plane * state.plane).wrapping_offset(cell).cast::<u8>()
-            });
+            let planes = self.planes(&mut state.cells, state.plane, cell as usize);
             // SAFETY: the tile has `inner.length` elements from here on, and the task has a cell for each element that
             // is not reduced.
             unsafe { kernel(&inputs, &planes, inner.length) }
@@ -249,7 +253,7 @@ impl Folding {
     }
 
     /// Returns the result of each cell as one word.
-    pub(super) fn words(&self, cells: &[u64]) -> Vec<u64> {
+    fn words(&self, cells: &[u64]) -> Vec<u64> {
         let plane = cells.len() / self.loops.planes;
         let word = |cell: usize, at: usize| if at < self.loops.planes { cells[at * plane + cell] } else { 0 };
         (0..plane).map(|cell| (self.loops.result)([word(cell, 0), word(cell, 1), word(cell, 2)])).collect()
@@ -268,50 +272,35 @@ impl Folding {
             lock().of_tasks[task] = Some(state.cells);
             return;
         };
-        let kept = |region: Vec<Range<usize>>| -> Vec<_> {
-            region
-                .into_iter()
-                .zip(&self.reduced)
-                .filter(|(_, reduced)| !**reduced)
-                .map(|(range, _)| range)
-                .collect()
-        };
-        let whole = kept(shape.iter().map(|length| 0..*length).collect());
+        let all = self.cell_box(whole(shape));
         let write = |cells: &[u64], part: &[Range<usize>]| {
-            let shape: Vec<usize> = part.iter().map(Range::len).collect();
-            let block = Block {
-                memory: ElementMemory::of_words(self.words(cells), &shape),
-                shape,
-                dtype: DType::U64,
-            };
-            copy_box(part, &block, part, output, &whole);
+            let shape = lengths(part);
+            let memory = ElementMemory::of_words(self.words(cells), &shape);
+            copy_box(part, &Block { memory, shape, dtype: DType::U64 }, part, output, &all);
         };
         if !self.merges(cuts) {
-            return write(&state.cells, &kept(region(cuts, task)));
+            return write(&state.cells, &self.cell_box(region(cuts, task)));
         }
         let mut cells = lock();
         cells.of_tasks[task] = Some(state.cells);
-        self.merge(shape, cuts, &mut cells);
+        self.merge(&lengths(&all), cuts, &mut cells);
         if cells.next == box_count(cuts) {
-            let mut cells = std::mem::take(&mut *cells);
-            write(
-                cells
-                    .in_file
-                    .as_mut()
-                    .map_or(&cells.merged[..], |file| file.words(count(&whole) * self.loops.planes)),
-                &whole,
-            );
+            let TaskCells { merged, in_file, .. } = &mut std::mem::take(&mut *cells);
+            write(in_file.as_mut().map_or(merged, |file| file.words(count(&all) * self.loops.planes)), &all);
         }
     }
 
-    /// Merges the cells of finished tasks in task order, and stops at the first unfinished task.
-    fn merge(&self, shape: &[usize], cuts: &[Vec<usize>], all: &mut TaskCells) {
-        let length = |dim: usize, length: usize| if self.reduced[dim] { 1 } else { length };
-        let lengths: Vec<usize> = shape.iter().enumerate().map(|(dim, all)| length(dim, *all)).collect();
-        let size: usize = lengths.iter().product();
-        let outer = strides(&lengths, 1);
-        let planes = self.loops.planes;
+    /// Returns the box of cells into which a box of elements is reduced. Its reduced axes have length 1.
+    fn cell_box(&self, elements: Region) -> Region {
+        let axes = elements.into_iter().zip(&self.reduced);
+        axes.map(|(range, is_reduced)| if *is_reduced { 0..1 } else { range }).collect()
+    }
 
+    /// Merges the cells of finished tasks in task order, and stops at the first unfinished task. `shape` is the
+    /// shape of all cells.
+    fn merge(&self, shape: &[usize], cuts: &[Vec<usize>], all: &mut TaskCells) {
+        let (size, planes) = (shape.iter().product::<usize>(), self.loops.planes);
+        let outer = strides(shape, 1);
         if all.in_file.is_none() {
             all.merged.resize(size * planes, 0);
         }
@@ -320,45 +309,53 @@ impl Folding {
             merged.chunks_mut(size.max(1)).zip(self.loops.initial).for_each(|(plane, word)| plane.fill(word));
         }
         // Floating-point addition is not associative, so any other order could change the last bits.
-        while let Some(cells) = all.of_tasks.get_mut(all.next).and_then(Option::take) {
-            let region = region(cuts, all.next);
+        while let Some(mut cells) = all.of_tasks.get_mut(all.next).and_then(Option::take) {
+            let mut rows = self.cell_box(region(cuts, all.next));
             all.next += 1;
-            let plane = cells.len() / planes;
-            let inner: Vec<usize> =
-                region.iter().enumerate().map(|(dim, range)| length(dim, range.len())).collect();
             // A task's cells are a box of the result, which is contiguous only along its last axis.
-            let row = inner.last().copied().unwrap_or(1);
-            let rows: Vec<Range<usize>> = inner.iter().map(|length| 0..*length).collect();
-            let mut steps = vec![1; inner.len()];
-            if let Some(last) = steps.last_mut() {
-                *last = row;
-            }
-            let mut done = 0;
-            let _ = each_tile::<()>(&rows, &steps, |tile| {
-                let offsets = tile.start.iter().enumerate().map(|(dim, at)| {
-                    let start = if self.reduced[dim] { 0 } else { region[dim].start };
-                    (start + at) as isize * outer[dim]
-                });
-                let offset = offsets.sum::<isize>() as usize;
-                let from = [0, 1, 2].map(|at| {
-                    let start = cells[at.min(planes - 1) * plane + done..].as_ptr();
-                    Operand { start: start.cast(), is_scalar: false }
-                });
-                let start = merged.as_mut_ptr();
-                let into =
-                    [0, 1, 2].map(|at| start.wrapping_add(at.min(planes - 1) * size + offset).cast::<u8>());
-                // SAFETY: `from` and `into` both point to a row of `row` cells.
-                unsafe { (self.loops.merge)(&from, &into, row) }
-                done += row;
-                Ok(())
+            let Some(row) = rows.pop() else { unreachable!("tasks share cells only along an axis") };
+            let operand = |start: *mut u8| Operand { start, is_scalar: false };
+            let (plane, mut done) = (cells.len() / planes, 0);
+            each_index(&rows, |index| {
+                let offset: usize = index.iter().zip(&outer).map(|(at, stride)| at * *stride as usize).sum();
+                let from = self.planes(&mut cells, plane, done);
+                let into = self.planes(merged, size, offset + row.start);
+                // SAFETY: `from` and `into` both point to a row of `row.len()` cells.
+                unsafe { (self.loops.merge)(&from.map(operand), &into, row.len()) }
+                done += row.len();
             });
         }
+    }
+
+    /// Returns the sink for running sums or products along `axis`. If this reduction has run with the same `cuts`,
+    /// each task continues from the totals of the tasks before it along the axis.
+    pub(super) fn to_scan(
+        &self,
+        cuts: &[Vec<usize>],
+        axis: usize,
+        dtype: DType,
+        output: Arc<Buffer>,
+    ) -> Sink {
+        let (fold, start) = (self.fold, self.loops.initial[0]);
+        let cells = self.cells.lock().unwrap_or_else(PoisonError::into_inner);
+        let totals: Vec<Vec<u64>> = cells.of_tasks.iter().flatten().map(|cells| self.words(cells)).collect();
+        let mut carries: Vec<Vec<u64>> = Vec::new();
+        for task in 0..totals.len() {
+            carries.push(if coordinates(cuts, task)[axis] == 0 {
+                vec![start; totals[task].len()]
+            } else {
+                let before = task - box_count(&cuts[axis + 1..]);
+                let pairs = carries[before].iter().zip(&totals[before]);
+                pairs.map(|(a, b)| joined(fold, dtype, *a, *b)).collect()
+            });
+        }
+        Sink::Scan { fold, dtype, axis, output, start, carries }
     }
 }
 
 /// Returns the sum or the product of two words of type `dtype`.
 #[inline(always)]
-pub(super) fn joined(fold: Fold, dtype: DType, a: u64, b: u64) -> u64 {
+fn joined(fold: Fold, dtype: DType, a: u64, b: u64) -> u64 {
     match (dtype, fold) {
         (DType::F64, Fold::Product) => (f64::from_bits(a) * f64::from_bits(b)).to_bits(),
         (DType::F64, _) => (f64::from_bits(a) + f64::from_bits(b)).to_bits(),
@@ -385,18 +382,17 @@ unsafe fn scan<const IS_FLOAT: bool, const IS_PRODUCT: bool>(
     let fold = if IS_PRODUCT { Fold::Product } else { Fold::Sum };
     let outer = strides(shape, 1);
     let inner = strides(&tile.lengths, 1);
-    // The inner loop normally runs along `axis`. It runs along the rows instead if they are longer or fill a
-    // cache line. Adjacent sums are then independent, so the loop is vectorized.
+    // The inner loop runs along the last axis instead of `axis` if the rows are at least as long or fill a cache
+    // line. The sums in a row are independent of each other, so that loop is vectorized.
     let last = shape.len() - 1;
     let is_across = axis != last && tile.lengths[last] >= tile.lengths[axis].min(8);
     let along = if is_across { last } else { axis };
     let count = tile.lengths[along];
-    let mut lines: Vec<Range<usize>> = tile.lengths.iter().map(|length| 0..*length).collect();
+    let mut lines = whole(&tile.lengths);
     lines[along] = 0..1;
-    let ones = vec![1; lines.len()];
-    let _ = each_tile::<()>(&lines, &ones, |line| {
+    each_index(&lines, |line| {
         let (mut from, mut to, mut cell) = (0, 0, 0);
-        for (dim, at) in line.start.iter().enumerate() {
+        for (dim, at) in line.iter().enumerate() {
             from += *at as isize * inner[dim];
             to += (tile.start[dim] + at) as isize * outer[dim];
             cell += (tile.start[dim] - state.start[dim] + at) as isize * state.steps[dim];
@@ -412,12 +408,11 @@ unsafe fn scan<const IS_FLOAT: bool, const IS_PRODUCT: bool>(
                 *cell = joined(fold, dtype, *cell, unsafe { from.add(k).read_unaligned() });
             }
             // SAFETY: as the caller promises.
-            unsafe { to.copy_from_nonoverlapping(cells.as_ptr(), count) };
-            return Ok(());
+            return unsafe { to.copy_from_nonoverlapping(cells.as_ptr(), count) };
         }
         let (from_step, to_step) = (inner[axis], outer[axis]);
-        // The total stays in an integer or a floating-point register, according to its type, because each addition
-        // waits for the previous one.
+        // Keep the total in its own type. Each addition waits for the previous one, so moving the total between
+        // integer and floating-point registers would slow the loop down.
         let (mut integer, mut float) = (cells[0], f64::from_bits(cells[0]));
         for k in 0..count as isize {
             // SAFETY: as the caller promises.
@@ -434,6 +429,5 @@ unsafe fn scan<const IS_FLOAT: bool, const IS_PRODUCT: bool>(
             }
         }
         cells[0] = if IS_FLOAT { float.to_bits() } else { integer };
-        Ok(())
     });
 }

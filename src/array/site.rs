@@ -8,19 +8,18 @@
 
 use std::collections::BTreeMap;
 use std::ops::Range;
+use std::slice;
 use std::sync::Arc;
 
-use super::boxes::{BoxIndex, Region, common, count};
+use super::boxes::{Region, common, count, lengths};
 use super::cache::ChunkReader;
 use super::chunks::{ChunkedArray, Reading};
 use super::dtype::DType;
-use super::expression::{Axis, Block, Call, Expression, Op};
+use super::expression::{Axis, Block, Expression, identity};
 use super::frame::{TileProgram, each_tile};
 use super::memory::{ElementMemory, new_block, strides};
-use super::program::{
-    Address, LeafSource, Program, ProgramPart, ProgramPiece, Step, ValueKey, identity, value_key,
-};
-use super::run::{ByteCount, ComputeError};
+use super::program::{Address, LeafSource, Program, ProgramPiece, Step};
+use super::run::ComputeError;
 
 /// A function's result for one box.
 #[derive(Debug)]
@@ -37,13 +36,12 @@ impl SiteResult {
         let mut address = Address::new(axes, &block.memory.strides, shape);
         let origin =
             region.iter().zip(&block.memory.strides).map(|(range, step)| range.start as isize * step);
-        // The box's indices are relative to the whole result, while the block's indices are relative to its own first
-        // element.
+        // The pass indexes the whole array, but the block begins at `region`, so subtract the offset of `region`.
         address.base -= origin.sum::<isize>();
         Self { memory: block.memory, address }
     }
 
-    /// Like `new`, but `block` has the shape of the reading box after [`CallSite::narrowed`].
+    /// Like `new`, for a block whose axes are those of the pass. `region` is the box from [`CallSite::narrowed`].
     pub(super) fn of_box(block: Block, axes: &[Axis], region: &[Range<usize>], shape: &[usize]) -> Self {
         let mut in_box = identity(region.len());
         for dim in (0..region.len()).filter(|dim| !varies(axes, *dim)) {
@@ -60,7 +58,7 @@ pub(super) type SiteResults = BTreeMap<usize, SiteResult>;
 #[derive(Debug)]
 pub(super) enum SiteInputs {
     /// Programs over the same box, which may read the results of earlier functions.
-    Elementwise(Vec<ProgramPart>),
+    Elementwise(Vec<Program>),
     /// The inputs of a source or a block function, shared by all its sites.
     Chunks(Arc<ChunkedArray>),
 }
@@ -72,102 +70,53 @@ pub(super) struct CallSite {
     /// Where the box reads the result.
     pub(super) axes: Vec<Axis>,
     /// The part of the box that reads the result.
-    within: Region,
-    inputs: SiteInputs,
+    pub(super) within: Region,
+    pub(super) inputs: SiteInputs,
     /// The earlier sites whose results are no longer needed once this function has been called.
     pub(super) finished: Vec<usize>,
 }
 
-/// The functions of a piece, in the order in which they are called.
-#[derive(Debug, Default)]
-pub(super) struct Sites {
-    pub(super) list: Vec<CallSite>,
-    known: BTreeMap<(ValueKey, Vec<[usize; 2]>), usize>,
-    index: BoxIndex,
+/// Fills in [`CallSite::finished`] for the sites of a piece that runs `program`.
+pub(super) fn find_last_readers(sites: &mut [CallSite], program: &Program) {
+    let mut last_readers = BTreeMap::new();
+    for (reader, site) in sites.iter().enumerate() {
+        let SiteInputs::Elementwise(inputs) = &site.inputs else { continue };
+        last_readers.extend(inputs.iter().flat_map(Program::sites).map(|site| (site, reader)));
+    }
+    // Results that the program itself reads must stay until the end of the task.
+    for site in program.sites() {
+        last_readers.remove(&site);
+    }
+    for (site, reader) in last_readers {
+        sites[reader].finished.push(site);
+    }
 }
 
-impl Sites {
-    fn key(node: &Expression, axes: &[Axis], within: &[Range<usize>]) -> (ValueKey, Vec<[usize; 2]>) {
-        (value_key(node, axes), within.iter().map(|range| [range.start, range.end]).collect())
-    }
-
-    pub(super) fn is_empty(&self) -> bool {
-        self.list.is_empty()
-    }
-
-    /// Returns the index of the site that reads `node` at `axes` for the box `within`, if there is one.
-    pub(super) fn find(&self, node: &Expression, axes: &[Axis], within: &[Range<usize>]) -> Option<usize> {
-        self.known.get(&Self::key(node, axes, within)).copied()
-    }
-
-    /// Adds a site, and returns its index.
-    pub(super) fn add(
-        &mut self,
-        node: &Expression,
-        axes: &[Axis],
-        within: Region,
-        inputs: SiteInputs,
-    ) -> usize {
-        self.known.insert(Self::key(node, axes, &within), self.list.len());
-        self.list.push(CallSite {
-            node: Arc::clone(node),
-            axes: axes.to_vec(),
-            within,
-            inputs,
-            finished: Vec::new(),
-        });
-        self.list.len() - 1
-    }
-
-    /// Finalizes the sites of the piece that runs `program`: finds the last reader of each result, and indexes the
-    /// sites by box.
-    pub(super) fn finish(&mut self, program: &Program) {
-        let mut last_reader = vec![None; self.list.len()];
-        for (reader, site) in self.list.iter().enumerate() {
-            if let SiteInputs::Elementwise(programs) = &site.inputs {
-                for (_, input) in programs {
-                    input.each_site(&mut |site| last_reader[site] = Some(reader));
-                }
-            }
-        }
-        // Results that the program itself reads must stay until the end of the task.
-        program.each_site(&mut |site| last_reader[site] = None);
-        for (site, reader) in last_reader.into_iter().enumerate() {
-            if let Some(reader) = reader {
-                self.list[reader].finished.push(site);
-            }
-        }
-        self.known.clear();
-        self.index = BoxIndex::new(&self.list.iter().map(|site| &site.within[..]).collect::<Vec<_>>());
-    }
-
+impl ProgramPiece {
     /// Returns the sites that a box reads, each with its index and the part of the box that reads it.
-    pub(super) fn meeting(
+    pub(super) fn sites_in(
         &self,
         region: &[Range<usize>],
     ) -> impl Iterator<Item = (usize, &CallSite, Region)> {
-        let numbers = self.index.candidates(|axis| region[axis].clone()).into_iter();
-        let parts =
-            numbers.map(|number| (number, &self.list[number], common(region, &self.list[number].within)));
+        let numbers = self.site_index.candidates(|axis| region[axis].clone()).into_iter();
+        let parts = numbers.map(|at| (at, &self.sites[at], common(region, &self.sites[at].within)));
         parts.filter(|(_, _, part)| count(part) > 0)
     }
 
-    /// Calls the functions for a box of a pass with this shape.
-    pub(super) fn call(
+    /// Calls the functions whose results a box reads.
+    pub(super) fn call_sites(
         &self,
-        shape: &[usize],
         region: &[Range<usize>],
         reader: ChunkReader<'_>,
     ) -> Result<SiteResults, ComputeError> {
         let mut results = SiteResults::new();
-        for (number, site, part) in self.meeting(region) {
-            let result = site.result(shape, &part, &results, reader)?;
+        for (number, site, part) in self.sites_in(region) {
+            let result = site.result(&self.shape, &part, &results, reader)?;
             if !result.address.fits(&part, &result.memory, site.node.dtype.size()) {
                 return Err(ComputeError::Internal("a function's block does not have all elements"));
             }
             results.insert(number, result);
-            // Finished results are freed here, so that a long chain of functions does not hold all of its blocks at
-            // once.
+            // Free results early, so that a long chain of functions does not hold all of its blocks at once.
             for finished in &site.finished {
                 results.remove(finished);
             }
@@ -182,13 +131,6 @@ fn varies(axes: &[Axis], dim: usize) -> bool {
 }
 
 impl CallSite {
-    pub(super) fn call(&self) -> &Call {
-        match &self.node.op {
-            Op::Call(call) => call,
-            _ => unreachable!("a site is where a function is called"),
-        }
-    }
-
     /// Returns `region`, narrowed to one element along each axis on which the result does not depend.
     fn narrowed(&self, region: &[Range<usize>]) -> Region {
         let end = |dim: usize| if varies(&self.axes, dim) { region[dim].end } else { region[dim].start + 1 };
@@ -201,13 +143,12 @@ impl CallSite {
         Some((array, array.reading(&self.axes, &self.narrowed(region))))
     }
 
-    /// Returns the memory for an elementwise function's result, and for its inputs while it runs.
+    /// Returns the bytes of an elementwise function's result, and the bytes of the inputs that are computed for it.
     pub(super) fn elementwise_bytes(&self, region: &[Range<usize>]) -> [usize; 2] {
         let SiteInputs::Elementwise(programs) = &self.inputs else { return [0, 0] };
         let count = count(&self.narrowed(region));
-        let copied =
-            programs.iter().zip(&self.call().inputs).filter(|((_, program), _)| program.source().is_none());
-        let inputs: usize = copied.map(|(_, input)| input.expression.dtype.size()).sum();
+        let copied = programs.iter().filter(|program| program.source().is_none());
+        let inputs: usize = copied.map(|program| program.sizes[program.results[0]]).sum();
         [count * self.node.dtype.size(), count * inputs]
     }
 
@@ -223,18 +164,11 @@ impl CallSite {
         match &self.inputs {
             SiteInputs::Chunks(array) => array.read(&self.axes, &region, shape, reader),
             SiteInputs::Elementwise(programs) => {
-                let call = self.call();
+                let call = self.node.as_call();
                 let inputs = programs.iter().zip(&call.inputs).map(|(program, input)| {
-                    filled(
-                        std::slice::from_ref(program),
-                        &region,
-                        input.expression.dtype,
-                        call.borrows,
-                        earlier,
-                    )
+                    filled(slice::from_ref(program), &region, input.expression.dtype, call.borrows, earlier)
                 });
-                let inputs = inputs.collect::<Result<_, _>>()?;
-                let block = checked_call(&self.node, call, &vec![0; region.len()], &region, inputs)?;
+                let block = checked_call(&self.node, &vec![0; region.len()], &region, inputs)?;
                 Ok(SiteResult::of_box(block, &self.axes, &region, shape))
             }
         }
@@ -245,40 +179,25 @@ impl CallSite {
 /// will be read through raw pointers.
 pub(super) fn checked_call(
     node: &Expression,
-    call: &Call,
     coordinates: &[usize],
     region: &[Range<usize>],
-    inputs: Vec<Block>,
+    inputs: impl Iterator<Item = Result<Block, ComputeError>>,
 ) -> Result<Block, ComputeError> {
-    let block = call.function.call(coordinates, region, inputs).map_err(ComputeError::Failed)?;
-    let is_right = block.dtype.size() == node.dtype.size()
-        && block.shape.iter().copied().eq(region.iter().map(Range::len));
+    let block = node.as_call().function.call(coordinates, region, inputs.collect::<Result<_, _>>()?)?;
+    let is_right = block.dtype.size() == node.dtype.size() && block.shape == lengths(region);
     if is_right { Ok(block) } else { Err(ComputeError::Internal("a function's block has another shape")) }
 }
 
-impl ProgramPiece {
-    /// Computes a box of a piece that has one result. With `may_borrow`, elements that are already in memory
-    /// are not copied.
-    pub(super) fn filled(
-        &self,
-        region: &[Range<usize>],
-        dtype: DType,
-        may_borrow: bool,
-        reader: ChunkReader<'_>,
-    ) -> Result<Block, ComputeError> {
-        filled(&self.programs, region, dtype, may_borrow, &self.sites.call(&self.shape, region, reader)?)
-    }
-}
-
-/// Computes a box of programs that have one result.
-fn filled(
-    programs: &[ProgramPart],
+/// Computes a box of programs that have one result. With `may_borrow`, elements that are already in memory are
+/// not copied.
+pub(super) fn filled(
+    programs: &[Program],
     region: &[Range<usize>],
     dtype: DType,
     may_borrow: bool,
     results: &SiteResults,
 ) -> Result<Block, ComputeError> {
-    let parts = programs.iter().map(|(within, program)| (common(region, within), program));
+    let parts = programs.iter().map(|program| (common(region, &program.within), program));
     let parts: Vec<_> = parts.filter(|(part, _)| count(part) > 0).collect();
     if may_borrow
         && let [(_, program)] = parts[..]
@@ -290,7 +209,7 @@ fn filled(
     let size = dtype.size();
     let outer = strides(&block.shape, size);
     for (part, program) in parts {
-        let no_memory = || ComputeError::NoMemory(ByteCount(count(region) * size), "a block".into());
+        let no_memory = || ComputeError::no_memory(count(region) * size, "a block");
         let mut frame = TileProgram::new(program).ok_or_else(no_memory)?;
         each_tile(&part, &program.tile(&part), |tile| {
             frame.run(tile, None, results);
@@ -320,10 +239,10 @@ impl Program {
             LeafSource::Memory(memory) => (memory, &self.leaves[0].address),
             LeafSource::Site(site) => results.get(site).map(|result| (&result.memory, &result.address))?,
             LeafSource::Parts(parts, index) => {
-                let near =
-                    index.candidates(|axis| region[axis].clone()).into_iter().map(|number| &parts[number]);
-                let (within, last) = near.rev().find(|(within, _)| count(&common(within, region)) > 0)?;
-                return last.borrowed(region, dtype, results).filter(|_| common(within, region) == region);
+                let near = index.candidates(|axis| region[axis].clone()).into_iter().map(|at| &parts[at]);
+                let last = near.rev().find(|part| count(&common(&part.within, region)) > 0)?;
+                let covers = common(&last.within, region) == region;
+                return if covers { last.borrowed(region, dtype, results) } else { None };
             }
             _ => return None,
         };
@@ -333,7 +252,6 @@ impl Program {
         }
         let first = region.iter().zip(&address.steps).map(|(range, step)| range.start as isize * step);
         let start = memory.start.wrapping_offset(address.base + first.sum::<isize>());
-        let shape = region.iter().map(Range::len).collect();
-        Some(Block { memory: memory.with(start, address.steps.clone()), shape, dtype })
+        Some(Block { memory: memory.with(start, address.steps.clone()), shape: lengths(region), dtype })
     }
 }

@@ -7,32 +7,27 @@
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
-use std::ops::Range;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, PoisonError};
+use std::{mem, slice};
 
-use super::boxes::{Region, box_count};
+use super::boxes::{Cuts, Region, box_count, whole};
 use super::budget::{ComputeBudget, Reserved, machine_memory};
 use super::cache::ChunkCache;
-use super::dtype::DType;
 use super::expression::{Axis, Block, Call, Expression, ExpressionNode, Op};
 use super::fold::Fold;
 use super::grid::Grids;
 use super::loops::with_loops;
 use super::memory::{Buffer, ElementMemory, new_block, strides};
-use super::need::{clipped, read_of_input, whole};
-use super::plan::Plan;
+use super::need::{clipped, read_of_input};
+use super::plan::{Plan, ends_a_pass};
 use super::program::{
     ChunkedArrays, FinishedResults, LeafSource, PinnedExpression, ProgramPiece, Step, memory_of,
 };
 use super::rewrite::deduplicated;
-use super::run::{
-    Batch, ByteCount, ComputeError, ComputeObserver, ComputeSettings, NoObserver, Pass, ROW, cuts,
-    cuts_on_grid, lanes,
-};
-use super::schedule::Schedule;
-use super::sink::{Folding, Sink, joined};
+use super::run::{ByteCount, ComputeError, ComputeObserver, Pass, ROW, Runner, cuts, cuts_on_grid};
+use super::schedule::{Schedule, counted};
+use super::sink::{Folding, Sink};
 use super::spill::buffer_in_file;
 use super::split::split;
 use super::workers::{watched, with_deep_stack};
@@ -49,7 +44,13 @@ pub struct SolveSettings<'a> {
     /// Whether final results that do not fit into memory may be stored in files, as intermediate results are.
     pub spills_results: bool,
     /// Receives the progress, and may cancel the computation.
-    pub watch: &'a dyn ComputeObserver,
+    pub watch: &'a ComputeObserver<'a>,
+}
+
+impl Default for SolveSettings<'_> {
+    fn default() -> Self {
+        Self { threads: 0, remote_threads: 0, limit: None, spills_results: false, watch: &|_| Ok(()) }
+    }
 }
 
 /// Computes expressions together, so that inputs which they share are read only once.
@@ -57,34 +58,25 @@ pub fn compute(roots: &[Expression], settings: SolveSettings<'_>) -> Result<Vec<
     with_plan(roots, settings, |plan, settings| {
         let mut schedule = Schedule::default();
         if plan.needs.is_some() {
-            let unlimited = ComputeBudget::new(None);
-            let mut rehearsal = Solver::new(plan, settings, &unlimited, schedule, true);
-            rehearsal.solve(true)?;
-            schedule = rehearsal.schedule;
+            let unlimited = SolveSettings { limit: None, spills_results: true, ..settings };
+            schedule = Solver::new(plan, unlimited, schedule, true).solve()?.schedule;
         }
-        let budget = ComputeBudget::new(settings.limit);
-        let mut solver = Solver::new(plan, settings, &budget, schedule, false);
-        solver.solve(settings.spills_results)?;
-        Ok(plan.roots.iter().map(|root| root.block(solver.done[&Arc::as_ptr(root)].clone())).collect())
+        let done = Solver::new(plan, settings, schedule, false).solve()?.done;
+        Ok(plan.roots.iter().map(|root| root.block(done[&Arc::as_ptr(root)].clone())).collect())
     })
 }
 
 /// Describes the passes that [`compute`] would run, the chunks that it would fetch, and its peak memory use.
 /// Computes nothing.
 pub fn explain(roots: &[Expression], limit: Option<usize>) -> Result<String, ComputeError> {
-    let settings =
-        SolveSettings { threads: 1, remote_threads: 0, limit, spills_results: false, watch: &NoObserver };
-    with_plan(roots, settings, |plan, settings| {
-        let budget = ComputeBudget::new(limit);
-        let mut solver = Solver::new(plan, settings, &budget, Schedule::for_explaining(), true);
-        solver.notes = Some(String::new());
-        solver.solve(false)?;
-        let mut text = solver.notes.take().unwrap_or_default();
-        solver.schedule.describe(&mut text);
-        Ok(format!(
-            "{text}memory: at most {}, with the results",
-            ByteCount(budget.peak.load(Ordering::Relaxed))
-        ))
+    with_plan(roots, SolveSettings { threads: 1, limit, ..SolveSettings::default() }, |plan, settings| {
+        let mut solver = Solver::new(plan, settings, Schedule::for_explaining(), true);
+        solver.notes = Some(Vec::new());
+        let Solver { notes, schedule, runner, .. } = solver.solve()?;
+        let passes = notes.iter().flatten().zip(1..).map(|(note, number)| format!("{number}. {note}"));
+        let peak = ByteCount(runner.budget.peak.load(Ordering::Relaxed));
+        let memory = format!("memory: at most {peak}, with the results");
+        Ok(passes.chain(schedule.describe()).chain([memory]).collect::<Vec<_>>().join("\n"))
     })
 }
 
@@ -94,7 +86,7 @@ fn with_plan<T: Send>(
     settings: SolveSettings<'_>,
     body: impl FnOnce(&Plan, SolveSettings<'_>) -> Result<T, ComputeError> + Send,
 ) -> Result<T, ComputeError> {
-    let roots = with_loops(roots).unwrap_or_else(|| roots.to_vec());
+    let roots = with_loops(roots);
     let depth = roots.iter().map(|root| root.depth).max().unwrap_or(0);
     with_deep_stack(depth, settings.watch, |watch| {
         // `room` bounds the optional intermediate results, so that most memory stays free for the required
@@ -102,83 +94,70 @@ fn with_plan<T: Send>(
         let room = (settings.limit.unwrap_or(usize::MAX) / 2).min(machine_memory() / 8);
         let roots = deduplicated(&roots);
         let roots = split(&roots, room).unwrap_or(roots);
-        body(&Plan::new(&roots, room), SolveSettings { watch, ..settings })
+        body(&Plan::new(&roots, room, true), SolveSettings { watch, ..settings })
     })
 }
 
 struct Solver<'a> {
     plan: &'a Plan,
-    settings: ComputeSettings<'a>,
+    runner: Runner<'a>,
     done: FinishedResults,
     reserved: BTreeMap<*const ExpressionNode, Reserved>,
     /// Whether this is a dry run, which only writes the schedule for a second solver to follow.
     is_rehearsal: bool,
     schedule: Schedule,
-    cache: Arc<ChunkCache>,
     grids: Grids,
     /// The passes that call functions and will run as one batch, their results, and the functions.
     batch: Vec<Pass>,
     batch_results: Vec<(*const ExpressionNode, ElementMemory)>,
     arrays: ChunkedArrays,
-    /// The text of [`explain`].
-    notes: Option<String>,
-    passes: usize,
-    /// The final results that are still to be computed, with the bytes of memory that each will need.
+    /// For [`explain`], a description of each pass.
+    notes: Option<Vec<String>>,
+    /// The final results that are still to be computed in memory, with the bytes that each will need.
     results: BTreeMap<*const ExpressionNode, usize>,
     /// The expressions whose results are stored in files.
     in_files: BTreeSet<*const ExpressionNode>,
 }
 
 impl<'a> Solver<'a> {
-    fn new(
-        plan: &'a Plan,
-        settings: SolveSettings<'a>,
-        budget: &'a Arc<ComputeBudget>,
-        mut schedule: Schedule,
-        is_rehearsal: bool,
-    ) -> Self {
-        let SolveSettings { threads, remote_threads, watch, .. } = settings;
+    fn new(plan: &'a Plan, settings: SolveSettings<'a>, mut schedule: Schedule, is_rehearsal: bool) -> Self {
+        let cache = Arc::new(ChunkCache::new(mem::take(&mut schedule.demands), schedule.has_sources));
+        let result = |root: &Expression| {
+            // A reshape reuses the memory of its input.
+            let node = if let Op::Reshape(input) = &root.op { input } else { root };
+            (Arc::as_ptr(node), root.bytes())
+        };
         Self {
             plan,
-            settings: ComputeSettings { threads, remote_threads, budget, watch },
+            runner: Runner { settings, budget: ComputeBudget::new(settings.limit), cache },
             done: FinishedResults::new(),
             reserved: BTreeMap::new(),
             is_rehearsal,
-            cache: Arc::new(ChunkCache::new(std::mem::take(&mut schedule.demands), schedule.has_sources)),
             schedule,
             grids: Grids::default(),
             batch: Vec::new(),
             batch_results: Vec::new(),
             arrays: ChunkedArrays::new(),
             notes: None,
-            passes: 0,
-            results: BTreeMap::new(),
+            results: plan.roots.iter().filter(|_| !settings.spills_results).map(result).collect(),
             in_files: BTreeSet::new(),
         }
     }
 
-    /// Computes the roots of a plan, whose results are then in `done`.
-    fn solve(&mut self, spills_results: bool) -> Result<(), ComputeError> {
+    /// Computes the roots of the plan, and returns the solver with their results in `done`.
+    fn solve(mut self) -> Result<Self, ComputeError> {
         let plan = self.plan;
-        if !spills_results {
-            let result = |root: &Expression| {
-                // A reshape reuses the memory of its input.
-                let node = if let Op::Reshape(input) = &root.op { input } else { root };
-                (Arc::as_ptr(node), root.size() * root.dtype.size())
-            };
-            self.results = plan.roots.iter().map(result).collect();
-        }
         for (level, results) in plan.levels.iter().enumerate() {
             // Short passes do not report progress, so report it at each level.
             let share = if self.is_rehearsal { 0.0 } else { level as f64 / plan.levels.len() as f64 };
-            self.settings.watch.on_progress(share).map_err(ComputeError::Failed)?;
+            (self.runner.settings.watch)(share)?;
             self.level(results)?;
             // Free the results that no later level reads.
             let is_read = |node: &*const ExpressionNode| plan.last_read.get(node) > Some(&(level + 1));
             self.done.retain(|node, _| is_read(node));
             self.reserved.retain(|node, _| is_read(node));
         }
-        Ok(())
+        Ok(self)
     }
 
     /// Computes expressions whose inputs are all ready.
@@ -187,7 +166,8 @@ impl<'a> Solver<'a> {
         let mut passes: Vec<Vec<Expression>> = Vec::new();
         let mut numbers = BTreeMap::new();
         for node in results {
-            if !is_pass(&node.op) || self.is_unneeded(node) {
+            let has_own_pass = ends_a_pass(&node.op) && !matches!(node.op, Op::Fold { .. });
+            if has_own_pass || self.is_unneeded(node) {
                 self.one(node)?;
                 continue;
             }
@@ -196,9 +176,9 @@ impl<'a> Solver<'a> {
                 self.region_of_pass(node).iter().map(|range| [range.start, range.end]).collect();
             let mut reads: BTreeSet<(*const ExpressionNode, Vec<Axis>)> = BTreeSet::new();
             if self.plan.needs.is_some() {
-                let sites =
-                    self.piece(&[input])?.sites.list.into_iter().filter(|site| site.call().has_chunks());
-                reads.extend(sites.map(|site| (Arc::as_ptr(&site.node), site.axes)));
+                let sites = self.piece(&[input])?.sites.into_iter();
+                let chunked = sites.filter(|site| site.node.as_call().has_chunks());
+                reads.extend(chunked.map(|site| (Arc::as_ptr(&site.node), site.axes)));
             }
             let number = *numbers.entry((&input.shape, region, reads)).or_insert(passes.len());
             passes.resize_with(passes.len().max(number + 1), Vec::new);
@@ -214,7 +194,7 @@ impl<'a> Solver<'a> {
     }
 
     fn is_unneeded(&self, node: &Expression) -> bool {
-        // A copy that the solver has added is not in the plan, but is still needed.
+        // `copied` creates `Memory` nodes that are not in the plan, but are needed all the same.
         self.plan.needs.as_ref().is_some_and(|needs| !needs.contains_key(&Arc::as_ptr(node)))
             && !matches!(node.op, Op::Memory(_))
     }
@@ -223,12 +203,10 @@ impl<'a> Solver<'a> {
     fn region_of_pass(&self, node: &Expression) -> Region {
         let input = input_of_pass(node);
         let needed = self.plan.needs.as_ref().and_then(|needs| needs.get(&Arc::as_ptr(node)));
-        let region = match &node.op {
-            Op::Fold { .. } | Op::Scan { .. } => {
-                needed.and_then(|region| read_of_input(node, region, 0, input))
-            }
-            _ => needed.cloned(),
-        };
+        let region = needed.and_then(|region| match &node.op {
+            Op::Fold { .. } | Op::Scan { .. } => read_of_input(node, region, 0, input),
+            _ => Some(region.clone()),
+        });
         region.unwrap_or_else(|| whole(&input.shape))
     }
 
@@ -248,7 +226,7 @@ impl<'a> Solver<'a> {
             Op::Scan { fold, input, axis } => self.scan(node, *fold, input, *axis),
             Op::Call(call) if call.is_whole() => self.whole(node, call),
             Op::Reshape(input) => self.rename(node, input),
-            _ => self.pass(std::slice::from_ref(node)).and_then(|()| self.run_batch()),
+            _ => self.pass(slice::from_ref(node)).and_then(|()| self.run_batch()),
         }
     }
 
@@ -256,7 +234,7 @@ impl<'a> Solver<'a> {
     fn piece(&mut self, nodes: &[&Expression]) -> Result<ProgramPiece, ComputeError> {
         // Each failed attempt computes one more input, so the loop ends.
         loop {
-            match ProgramPiece::new(&nodes[0].shape, nodes, &self.done, &mut self.arrays) {
+            match ProgramPiece::new(nodes, &self.done, &mut self.arrays) {
                 Ok(piece) => return Ok(piece),
                 Err(PinnedExpression(first)) => self.one(&first)?,
             }
@@ -266,7 +244,7 @@ impl<'a> Solver<'a> {
     /// Runs a pass, or adds it to the batch if it calls functions.
     fn pass(&mut self, jobs: &[Expression]) -> Result<(), ComputeError> {
         let inputs: Vec<&Expression> = jobs.iter().map(input_of_pass).collect();
-        let piece = Arc::new(self.piece(&inputs)?);
+        let piece = self.piece(&inputs)?;
         let is_reduced =
             |dim: usize| jobs.iter().any(|job| matches!(&job.op, Op::Fold { reduced, .. } if reduced[dim]));
         let cuts = clipped(self.cuts(&piece, &inputs, &is_reduced), &self.region_of_pass(&jobs[0]));
@@ -274,8 +252,7 @@ impl<'a> Solver<'a> {
         let mut results = Vec::new();
         for job in jobs {
             let output = self.output(job)?;
-            results
-                .push((Arc::as_ptr(job), ElementMemory::dense(Arc::clone(&output), &job.shape, job.dtype)));
+            results.push((Arc::as_ptr(job), dense(&output, job)));
             sinks.push(match &job.op {
                 Op::Fold { fold, input, reduced } => {
                     let mut folding =
@@ -305,43 +282,39 @@ impl<'a> Solver<'a> {
         &mut self,
         piece: &ProgramPiece,
         inputs: &[&Expression],
-        is_reduced: &dyn Fn(usize) -> bool,
-    ) -> Vec<Vec<usize>> {
+        reduced: &dyn Fn(usize) -> bool,
+    ) -> Cuts {
         let grid =
-            (!piece.sites.is_empty()).then(|| self.grids.of(inputs.iter().copied(), &self.done)).flatten();
-        grid.map_or_else(|| cuts(piece, is_reduced, None, ROW), |grid| cuts_on_grid(piece, &grid))
+            if piece.sites.is_empty() { None } else { self.grids.of(inputs.iter().copied(), &self.done) };
+        grid.map_or_else(|| cuts(piece, reduced, None, ROW), |grid| cuts_on_grid(piece, &grid))
     }
 
     fn run_loops(&self, pass: Pass) -> Result<Pass, ComputeError> {
-        if self.is_rehearsal {
-            return Ok(pass);
-        }
-        self.cache.limit(self.settings.budget.room_for_chunks())?;
-        Batch::run_loops(pass, &self.cache, self.settings)
+        if self.is_rehearsal { Ok(pass) } else { self.runner.run_loops(pass) }
     }
 
     /// Runs the passes that call functions.
     fn run_batch(&mut self) -> Result<(), ComputeError> {
-        let (passes, arrays) = (std::mem::take(&mut self.batch), std::mem::take(&mut self.arrays));
+        let (passes, arrays) = (mem::take(&mut self.batch), mem::take(&mut self.arrays));
         if passes.is_empty() {
             return Ok(());
         }
         if self.is_rehearsal {
-            self.settings.reserve_threads(self.schedule.rehearse(&passes))?;
+            self.runner.reserve_threads(self.schedule.rehearse(&passes))?;
         } else {
             let tasks: usize = passes.iter().map(|pass| box_count(&pass.cuts)).sum();
             let order = self.schedule.batches.pop_front().filter(|order| order.tasks.len() == tasks);
             let order = order.ok_or(ComputeError::Internal("the passes differ from their rehearsal"))?;
-            Batch::run_calls(passes, order, arrays, &self.cache, self.settings)?;
+            self.runner.run_calls(passes, order, arrays)?;
         }
         self.done.extend(self.batch_results.drain(..));
         Ok(())
     }
 
-    /// Whether an intermediate buffer belongs in a file. It does if it would use more than half of the free
-    /// memory, or cut into the last quarter of the budget, which is left for tasks.
+    /// Whether an intermediate buffer belongs in a file. A buffer must not take more than half of the free memory.
+    /// Unless it is tiny, it must also leave a quarter of the budget free for the tasks.
     fn belongs_in_file(&self, bytes: usize) -> bool {
-        let budget = self.settings.budget;
+        let budget = &self.runner.budget;
         let wanted: usize = self.results.values().sum();
         let left = budget.left_in_machine().saturating_sub(wanted);
         bytes > left / 2 || bytes >= 1 << 16 && left - bytes < budget.total() / 4
@@ -352,7 +325,7 @@ impl<'a> Solver<'a> {
         let bytes = node.size() * folding.loops.planes * 8;
         let cells = folding.cells.get_mut().unwrap_or_else(PoisonError::into_inner);
         if !self.belongs_in_file(bytes) {
-            cells.reserved = Some(self.settings.budget.reserve(bytes, "a reduction")?);
+            cells.reserved = Some(self.runner.budget.reserve(bytes, "a reduction")?);
         } else if !self.is_rehearsal && bytes >= 1 << 16 {
             // If no file can be created, keep the cells in memory, even though that exceeds the limit.
             cells.in_file = buffer_in_file(bytes).ok();
@@ -363,21 +336,26 @@ impl<'a> Solver<'a> {
     /// Allocates the memory of a result, and counts it against the budget. An intermediate result is stored
     /// in a file if it would take most of the memory.
     fn output(&mut self, node: &Expression) -> Result<Arc<Buffer>, ComputeError> {
-        let bytes = node.size() * node.dtype.size();
-        let what = format!("an array of shape {:?}", node.shape);
+        let (bytes, what) = (node.bytes(), format!("an array of shape {:?}", node.shape));
         let is_result = self.results.remove(&Arc::as_ptr(node)).is_some();
         if !is_result && self.belongs_in_file(bytes) {
             self.in_files.insert(Arc::as_ptr(node));
             if !self.is_rehearsal {
-                let failed = |error| ComputeError::no_file(&what, ByteCount(bytes), error);
+                let failed = |error| ComputeError::no_file(&what, bytes, &error);
                 return buffer_in_file(bytes).map(Arc::new).map_err(failed);
             }
         } else {
-            self.reserved.insert(Arc::as_ptr(node), self.settings.budget.reserve(bytes, &what)?);
+            self.reserve(node, &what)?;
         }
         // A rehearsal counts the memory against its budget, but does not allocate it.
         let buffer = Buffer::new(if self.is_rehearsal { 0 } else { bytes });
-        buffer.map(Arc::new).ok_or(ComputeError::NoMemory(ByteCount(bytes), what))
+        buffer.map(Arc::new).ok_or_else(|| ComputeError::no_memory(bytes, &what))
+    }
+
+    /// Counts the result of `node` against the budget, until the result is freed.
+    fn reserve(&mut self, node: &Expression, what: &str) -> Result<(), ComputeError> {
+        self.reserved.insert(Arc::as_ptr(node), self.runner.budget.reserve(node.bytes(), what)?);
+        Ok(())
     }
 
     /// Gives a result another shape. This needs no copy, unless a function returned its result in an order
@@ -390,7 +368,7 @@ impl<'a> Solver<'a> {
         if axes.any(|(length, (stride, dense))| *length > 1 && stride != dense) {
             (memory, reserved) = self.copied(memory, input)?;
         }
-        let renamed = memory.with(memory.layout().0, strides(&node.shape, node.dtype.size()));
+        let renamed = memory.with(memory.start, strides(&node.shape, node.dtype.size()));
         self.done.insert(Arc::as_ptr(node), renamed);
         // The reshaped result keeps the memory after the input is freed, so it takes over the reservation.
         if let Some(reserved) = reserved.or_else(|| self.reserved.remove(&Arc::as_ptr(input))) {
@@ -407,14 +385,15 @@ impl<'a> Solver<'a> {
     ) -> Result<(ElementMemory, Option<Reserved>), ComputeError> {
         let copied = ExpressionNode::memory(memory, node.shape.clone(), node.dtype);
         self.one(&copied)?;
-        // The expression is dropped here, and its address may be reused.
+        // Remove the entries of `copied`, because it is dropped on return, and another node may get its address.
         let address = Arc::as_ptr(&copied);
         let memory = self.done.remove(&address).ok_or(ComputeError::Internal("a copy was not made"))?;
         Ok((memory, self.reserved.remove(&address)))
     }
 
+    /// Calls a function once, with whole arrays.
     fn whole(&mut self, node: &Expression, call: &Call) -> Result<(), ComputeError> {
-        let bytes = node.size() * node.dtype.size();
+        let name = call.function.name();
         let is_result = self.results.remove(&Arc::as_ptr(node)).is_some();
         // A function may overwrite the copy of its last input and return it as the result. If that copy is in a file,
         // the result uses no memory.
@@ -422,21 +401,17 @@ impl<'a> Solver<'a> {
             && !call.borrows
             && call.inputs.last().is_some_and(|input| input.expression.shape == node.shape);
         if !may_overwrite {
-            self.reserved
-                .insert(Arc::as_ptr(node), self.settings.budget.reserve(bytes, call.function.name())?);
+            self.reserve(node, name)?;
         }
         if self.is_rehearsal {
-            let name = call.function.name();
             if let Some(notes) = &mut self.notes {
-                self.passes += 1;
-                let _ = writeln!(notes, "{}. calls {name} with whole arrays", self.passes);
+                notes.push(format!("calls {name} with whole arrays"));
             }
-            let nothing = Buffer::new(0).ok_or(ComputeError::NoMemory(ByteCount(0), name.into()))?;
-            let memory = ElementMemory::dense(Arc::new(nothing), &node.shape, node.dtype);
-            self.done.insert(Arc::as_ptr(node), memory);
+            let nothing = Buffer::new(0).ok_or_else(|| ComputeError::no_memory(0, name))?;
+            self.done.insert(Arc::as_ptr(node), dense(&Arc::new(nothing), node));
             return Ok(());
         }
-        self.cache.limit(self.settings.budget.room_for_chunks())?;
+        self.runner.trim_cache()?;
         let mut inputs = Vec::new();
         let mut copies = Vec::new();
         for input in node.op.inputs() {
@@ -455,34 +430,26 @@ impl<'a> Solver<'a> {
         }
         // A copy without a reservation is in a file.
         let in_file = copies.last().is_some_and(Option::is_none);
-        let copy = inputs.last().filter(|_| in_file).map(|input| input.memory.layout().0);
-        let region: Vec<Range<usize>> = node.shape.iter().map(|length| 0..*length).collect();
-        let coordinates = vec![0; region.len()];
-        let block = if self.settings.threads == 0 {
-            self.settings.watch.on_progress(0.0).map_err(ComputeError::Failed)?;
-            call.function.call(&coordinates, &region, inputs)
+        let copy = inputs.last().filter(|_| in_file).map(|input| input.memory.start);
+        let (function, region) = (Arc::clone(&call.function), whole(&node.shape));
+        let work = move || function.call(&vec![0; region.len()], &region, inputs);
+        let SolveSettings { threads, watch, .. } = self.runner.settings;
+        let block = if threads == 0 {
+            watch(0.0)?;
+            work()?
         } else {
-            // `watched` takes a closure that may be called many times, so moving the inputs out of it needs a
-            // mutex. Cloning them instead would keep the originals alive during the call.
-            let (function, inputs) = (Arc::clone(&call.function), Mutex::new(Some(inputs)));
             let (sender, receiver) = crossbeam_channel::bounded(1);
-            let work = move || {
-                let inputs = inputs.lock().unwrap_or_else(PoisonError::into_inner).take().unwrap_or_default();
-                let _ = sender.send(function.call(&coordinates, &region, inputs));
-            };
-            watched(1, self.settings.watch, || 0.0, work)?;
-            receiver.try_recv().map_err(|_| ComputeError::Internal("a function ended without a result"))?
+            watched([move || drop(sender.send(work()))], watch, || 0.0)?;
+            receiver.try_recv().map_err(|_| ComputeError::Internal("a function ended without a result"))??
         };
-        let block = block.map_err(ComputeError::Failed)?;
         // Check the block, because later passes read it through raw pointers and assume the node's shape.
         if block.shape != node.shape || block.dtype.size() != node.dtype.size() {
             return Err(ComputeError::Internal("a function's result has another shape"));
         }
         // The copies are released first, so that the result can use their share of the budget.
         drop(copies);
-        if may_overwrite && copy != Some(block.memory.layout().0) {
-            self.reserved
-                .insert(Arc::as_ptr(node), self.settings.budget.reserve(bytes, call.function.name())?);
+        if may_overwrite && copy != Some(block.memory.start) {
+            self.reserve(node, name)?;
         }
         self.done.insert(Arc::as_ptr(node), block.memory);
         Ok(())
@@ -497,18 +464,17 @@ impl<'a> Solver<'a> {
     ) -> Result<(), ComputeError> {
         let output = self.output(node)?;
         let region = self.region_of_pass(node);
-        let mut piece = Arc::new(self.piece(&[input])?);
+        let mut piece = self.piece(&[input])?;
         if !piece.sites.is_empty() {
             // Functions return their results block by block, but the sums run through all blocks. So the
             // elements are written first, and then replaced by their sums.
             let cuts = clipped(self.cuts(&piece, &[input], &|_| false), &region);
             let pass = Pass { piece, cuts, sinks: vec![Sink::Write(Arc::clone(&output))] };
-            self.note(&pass, std::slice::from_ref(input));
+            self.note(&pass, slice::from_ref(input));
             self.batch.push(pass);
             self.run_batch()?;
-            let memory = ElementMemory::dense(Arc::clone(&output), &node.shape, node.dtype);
-            piece =
-                Arc::new(self.piece(&[&ExpressionNode::memory(memory, node.shape.clone(), node.dtype)])?);
+            let written = ExpressionNode::memory(dense(&output, node), node.shape.clone(), node.dtype);
+            piece = self.piece(&[&written])?;
         }
 
         // Many independent sums keep all threads busy. If there are only a few, divide the axis itself: a
@@ -517,62 +483,52 @@ impl<'a> Solver<'a> {
         let cuts = if is_cut {
             cuts(&piece, &|dim| dim != axis, None, ROW)
         } else {
-            // A task that covers whole lines computes the same sums however the work is divided, so rows may
-            // be split until there are two pieces per thread.
-            let row = node.shape[node.shape.len() - 1].div_ceil(2 * self.settings.threads.max(1));
+            // Each task covers the full length of `axis`, so the sums do not depend on the number of tasks. The
+            // last axis may therefore be divided according to the threads: into two pieces for each.
+            let row = node.shape[node.shape.len() - 1].div_ceil(2 * self.runner.settings.threads.max(1));
             cuts(&piece, &|_| false, Some(axis), row.clamp(ROW / 8, ROW))
         };
         let cuts = clipped(cuts, &region);
         let tasks = box_count(&cuts);
         let reduced = (0..node.shape.len()).map(|dim| dim == axis).collect();
         let folding = Folding::new(fold, input.dtype, reduced, tasks, None)?;
-        let start = folding.loops.initial[0];
         let mut pass = Pass { piece, cuts, sinks: vec![Sink::Fold(folding)] };
-        self.note(&pass, std::slice::from_ref(node));
-        if !self.is_rehearsal {
-            // The first pass is needed only if the axis is divided among tasks.
-            let carries = if is_cut && tasks > 1 {
-                pass = self.run_loops(pass)?;
-                carries(&pass, axis, fold, node.dtype, start)
-            } else {
-                (0..tasks).map(|task| vec![start; lanes(&pass.cuts, task, axis)]).collect()
-            };
-            pass.sinks =
-                vec![Sink::Scan { fold, dtype: node.dtype, axis, output: Arc::clone(&output), carries }];
-            self.run_loops(pass)?;
+        self.note(&pass, slice::from_ref(node));
+        // The first pass is needed only if the axis is divided among tasks.
+        if is_cut && tasks > 1 {
+            pass = self.run_loops(pass)?;
         }
-        self.done.insert(Arc::as_ptr(node), ElementMemory::dense(output, &node.shape, node.dtype));
+        if let Sink::Fold(totals) = &pass.sinks[0] {
+            pass.sinks[0] = totals.to_scan(&pass.cuts, axis, node.dtype, Arc::clone(&output));
+        }
+        self.run_loops(pass)?;
+        self.done.insert(Arc::as_ptr(node), dense(&output, node));
         Ok(())
     }
 
+    /// Describes a pass for [`explain`].
     fn note(&mut self, pass: &Pass, jobs: &[Expression]) {
         let Some(notes) = &mut self.notes else { return };
-        self.passes += 1;
+        let ProgramPiece { shape, programs, sites, .. } = &pass.piece;
         let mut sources = Vec::new();
-        let programs = || pass.piece.programs.iter().map(|(_, program)| program);
-        for leaf in programs().flat_map(|program| &program.leaves) {
+        for leaf in programs.iter().flat_map(|program| &program.leaves).filter(|leaf| !leaf.is_constant()) {
             let source = match &leaf.source {
-                LeafSource::Memory(_) if leaf.is_constant() => continue,
                 LeafSource::Memory(_) => "memory".to_owned(),
                 LeafSource::Count => "a range".to_owned(),
                 LeafSource::Random(..) => "random numbers".to_owned(),
                 LeafSource::Parts(parts, _) => format!("{} joined parts", parts.len()),
-                LeafSource::Site(site) => {
-                    let call = pass.piece.sites.list[*site].call();
-                    let how = match call {
-                        _ if call.is_elementwise() => " (by NumPy)",
-                        _ if call.is_source() => "",
-                        _ => " on blocks",
-                    };
-                    format!("{}{how}", call.function.name())
-                }
+                LeafSource::Site(site) => match sites[*site].node.as_call() {
+                    call if call.is_elementwise() => format!("{} (by NumPy)", call.function.name()),
+                    call if call.is_source() => call.function.name().to_owned(),
+                    call => format!("{} on blocks", call.function.name()),
+                },
             };
             if !sources.contains(&source) {
                 sources.push(source);
             }
         }
         let is_loop = |step: &&Step| matches!(step, Step::Apply { .. });
-        let loops = programs().map(|program| program.steps.iter().filter(is_loop).count()).max().unwrap_or(0);
+        let loops = programs.iter().map(|program| program.steps.iter().filter(is_loop).count());
         let ends = jobs.iter().map(|job| match &job.op {
             Op::Fold { fold, .. } => match fold.name().split_once('_') {
                 Some(("where", extreme)) => format!("the index of the {extreme}"),
@@ -583,58 +539,22 @@ impl<'a> Solver<'a> {
             _ if self.in_files.contains(&Arc::as_ptr(job)) => "an array in a file".to_owned(),
             _ => "an array in memory".to_owned(),
         });
-        let ends: Vec<String> = ends.collect();
-
-        let count =
-            |number: usize, what: &str| format!("{number} {what}{}", if number == 1 { "" } else { "s" });
-        let _ = writeln!(
-            notes,
-            "{}. reads {} of shape {:?} in {}, applies {}, computes {}",
-            self.passes,
+        notes.push(format!(
+            "reads {} of shape {shape:?} in {}, applies {}, computes {}",
             if sources.is_empty() { "constants".to_owned() } else { sources.join(", ") },
-            pass.piece.shape,
-            count(box_count(&pass.cuts), "task"),
-            count(loops, "operation"),
-            ends.join(", "),
-        );
+            counted(box_count(&pass.cuts), "task"),
+            counted(loops.max().unwrap_or(0), "operation"),
+            ends.collect::<Vec<_>>().join(", "),
+        ));
     }
 }
 
-/// Whether an expression is computed by an ordinary pass, which it may share with others.
-fn is_pass(op: &Op) -> bool {
-    match op {
-        Op::Scan { .. } | Op::Reshape(_) => false,
-        Op::Call(call) => !call.is_whole(),
-        _ => true,
-    }
+/// Returns the elements of `node`, which `buffer` holds in C order.
+fn dense(buffer: &Arc<Buffer>, node: &Expression) -> ElementMemory {
+    ElementMemory::dense(Arc::clone(buffer), &node.shape, node.dtype)
 }
 
 /// Returns the array that a pass iterates over to compute an expression.
 fn input_of_pass(node: &Expression) -> &Expression {
-    match &node.op {
-        Op::Fold { input, .. } => input,
-        _ => node,
-    }
-}
-
-/// Returns the starting values for each task of a scan, computed from the totals of all tasks.
-fn carries(pass: &Pass, axis: usize, fold: Fold, dtype: DType, start: u64) -> Vec<Vec<u64>> {
-    let [Sink::Fold(folding)] = &pass.sinks[..] else { return Vec::new() };
-    let cells = folding.cells.lock().unwrap_or_else(PoisonError::into_inner);
-    let sums: Vec<Vec<u64>> = cells.of_tasks.iter().flatten().map(|cells| folding.words(cells)).collect();
-    let pieces: Vec<usize> = pass.cuts.iter().map(|cuts| cuts.len() - 1).collect();
-    // The difference between the indices of two tasks that are adjacent along the axis.
-    let inner: usize = pieces[axis + 1..].iter().product();
-    let mut carries: Vec<Vec<u64>> = Vec::with_capacity(sums.len());
-    for task in 0..sums.len() {
-        let is_first = (task / inner).is_multiple_of(pieces[axis]);
-        carries.push(if is_first {
-            vec![start; sums[task].len()]
-        } else {
-            let before = task - inner;
-            let pairs = carries[before].iter().zip(&sums[before]);
-            pairs.map(|(a, b)| joined(fold, dtype, *a, *b)).collect()
-        });
-    }
-    carries
+    if let Op::Fold { input, .. } = &node.op { input } else { node }
 }

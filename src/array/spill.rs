@@ -4,7 +4,7 @@
 #![forbid(unsafe_code)]
 
 use std::fs::File;
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -13,7 +13,7 @@ use std::{env, io};
 use super::dtype::DType;
 use super::expression::Block;
 use super::memory::{Buffer, ElementMemory, with_bytes};
-use super::run::{ByteCount, ComputeError};
+use super::run::ComputeError;
 
 /// Returns the directory for large temporary files: `/var/tmp` by default, as `/tmp` is often in RAM.
 pub(super) fn spill_directory() -> PathBuf {
@@ -61,7 +61,6 @@ impl SpillFile {
 
     /// Whether the disk's free space exceeds the space that the file occupies.
     pub(super) fn has_plenty(&self) -> bool {
-        use std::os::unix::fs::MetadataExt;
         let Ok(file) = self.file() else { return false };
         let (Ok(disk), Ok(own)) = (rustix::fs::fstatvfs(&file), file.metadata()) else { return false };
         disk.f_bavail.saturating_mul(disk.f_frsize) > own.blocks() * 512
@@ -92,8 +91,7 @@ pub(super) struct SpilledBlock {
 impl SpilledBlock {
     /// Maps the block into memory, so that reading a thin slice loads only the pages of that slice.
     pub(super) fn map(self: Arc<Self>) -> Result<Block, ComputeError> {
-        let failed =
-            |error| ComputeError::no_file("a chunk of an earlier step", ByteCount(self.length), error);
+        let failed = |error| ComputeError::no_file("a chunk of an earlier step", self.length, &error);
         let buffer =
             Buffer::map(&self.file, self.offset, self.length, Some(Arc::clone(&self))).map_err(failed)?;
         let memory = ElementMemory::dense(Arc::new(buffer), &self.shape, self.dtype);

@@ -11,14 +11,15 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
+use super::boxes::{Cuts, box_count, lengths};
 use super::expression::{
     AxisSpan, Block, BlockFunction, Call, Expression, ExpressionNode, FunctionFailure, FunctionInput, Op,
 };
 use super::fold::Fold;
-use super::grid::{Grids, grid, refined};
+use super::grid::{Grids, ends, grid, refined};
 use super::program::FinishedResults;
 use super::rewrite;
-use super::run::{ComputeError, NoObserver};
+use super::run::ComputeError;
 use super::solve::{SolveSettings, compute};
 
 /// The number of elements in a block, if the shape allows it.
@@ -30,13 +31,12 @@ const BLOCK: usize = 1 << 19;
 pub(super) fn split(roots: &[Expression], room: usize) -> Option<Vec<Expression>> {
     let mut grids = Grids::default();
     let mut is_large = |node: &Expression| match &node.op {
-        Op::Reshape(input) | Op::Scan { input, .. }
-            if node.size() > 2 * BLOCK && grids.of([input], &FinishedResults::new()).is_some() =>
-        {
-            true
+        Op::Reshape(input) | Op::Scan { input, .. } => {
+            node.bytes() > room
+                || node.size() > 2 * BLOCK && grids.of([input], &FinishedResults::new()).is_some()
         }
         Op::Fold { .. } => node.size() > 2 * BLOCK,
-        op => matches!(op, Op::Reshape(_) | Op::Scan { .. }) && node.size() * node.dtype.size() > room,
+        _ => false,
     };
     let order = rewrite::order(roots);
     if !order.iter().any(&mut is_large) {
@@ -57,17 +57,7 @@ pub(super) fn split(roots: &[Expression], room: usize) -> Option<Vec<Expression>
 /// it is needed, and can be read in any order.
 pub(super) fn in_blocks(node: &Expression) -> Option<Expression> {
     let cuts = refined(grid(node)?, 16 * BLOCK);
-    let function =
-        EngineFunction(|_: Vec<usize>, inputs: &[Expression]| Some(Arc::clone(&inputs[0])), "shared steps");
-    Some(on_grid(function, node, cuts))
-}
-
-/// Returns the result of a function that keeps the shape and the type of each block.
-fn on_grid(function: impl BlockFunction + 'static, node: &Expression, cuts: Vec<Vec<usize>>) -> Expression {
-    let spans = (0..node.shape.len()).map(AxisSpan::Same).collect();
-    let inputs = vec![FunctionInput { expression: Arc::clone(node), spans }];
-    let call = Call { function: Arc::new(function), inputs, cuts, is_elastic: false, borrows: true };
-    ExpressionNode::call(call, node.shape.clone(), node.dtype)
+    Some(blockwise("shared steps", node, cuts, same_blocks(node), |_, inputs| Some(Arc::clone(&inputs[0]))))
 }
 
 /// Computes an expression without starting threads, as is required inside a function on blocks.
@@ -75,18 +65,11 @@ pub fn compute_block(expression: Expression) -> Result<Block, ComputeError> {
     if let Op::Memory(memory) = &expression.op {
         return Ok(expression.block(memory.clone()));
     }
-    // The other threads are busy with other blocks of the caller's pass, which also watches for signals.
-    let settings = SolveSettings {
-        threads: 0,
-        remote_threads: 0,
-        limit: None,
-        spills_results: false,
-        watch: &NoObserver,
-    };
-    Ok(compute(&[expression], settings)?.remove(0))
+    // The enclosing pass already uses all threads and handles signals.
+    Ok(compute(&[expression], SolveSettings::default())?.remove(0))
 }
 
-/// A function on blocks that the engine computes itself. The closure receives the shape of its result.
+/// A function on blocks that the engine computes itself: a closure that builds the expression, and a name.
 struct EngineFunction<F>(F, &'static str);
 
 impl<F: Fn(Vec<usize>, &[Expression]) -> Option<Expression> + Send + Sync + 'static> BlockFunction
@@ -98,12 +81,9 @@ impl<F: Fn(Vec<usize>, &[Expression]) -> Option<Expression> + Send + Sync + 'sta
         region: &[Range<usize>],
         inputs: Vec<Block>,
     ) -> Result<Block, FunctionFailure> {
-        let inputs: Vec<_> = inputs
-            .into_iter()
-            .map(|block| ExpressionNode::memory(block.memory, block.shape, block.dtype))
-            .collect();
-        let shape = region.iter().map(Range::len).collect();
-        Ok(compute_block((self.0)(shape, &inputs).ok_or("the engine has no loop for this block")?)?)
+        let in_memory = |block: Block| ExpressionNode::memory(block.memory, block.shape, block.dtype);
+        let inputs: Vec<_> = inputs.into_iter().map(in_memory).collect();
+        Ok(compute_block((self.0)(lengths(region), &inputs).ok_or("the engine has no loop for this block")?)?)
     }
 
     fn name(&self) -> &str {
@@ -111,25 +91,35 @@ impl<F: Fn(Vec<usize>, &[Expression]) -> Option<Expression> + Send + Sync + 'sta
     }
 }
 
-/// Returns the result of a function on blocks along one axis.
-fn call(
-    function: impl BlockFunction + 'static,
-    inputs: Vec<FunctionInput>,
+/// Returns an array with the type of `node` that is computed in the blocks of `cuts`. `build` receives the shape of
+/// a block and its inputs, and returns the block as an expression.
+fn blockwise(
+    name: &'static str,
     node: &Expression,
-    axis: usize,
-    cuts: Vec<usize>,
+    cuts: Cuts,
+    inputs: Vec<FunctionInput>,
+    build: impl Fn(Vec<usize>, &[Expression]) -> Option<Expression> + Send + Sync + 'static,
 ) -> Expression {
-    let mut shape = node.shape.clone();
-    // The sums of blocks are shorter than `node` along the axis: they have one element for each block.
-    shape[axis] = cuts.last().copied().unwrap_or(0);
-    let mut all: Vec<Vec<usize>> = shape.iter().map(|length| vec![0, *length]).collect();
-    all[axis] = cuts;
-    let call = Call { function: Arc::new(function), inputs, cuts: all, is_elastic: false, borrows: true };
-    ExpressionNode::call(call, shape, node.dtype)
+    let shape = cuts.iter().map(|cuts| cuts[cuts.len() - 1]).collect();
+    let function = Arc::new(EngineFunction(build, name));
+    ExpressionNode::call(Call { function, inputs, cuts, is_elastic: false, borrows: true }, shape, node.dtype)
 }
 
-/// Returns an input from which each block reads one of `ranges` along the axis `at`, and the full length of all other
-/// axes.
+/// Returns a grid that has `cuts` along `axis`, and leaves the other axes of `node` whole.
+fn along(node: &Expression, axis: usize, cuts: Vec<usize>) -> Cuts {
+    let mut all = ends(&node.shape);
+    all[axis] = cuts;
+    all
+}
+
+/// Returns a single input, from which each block reads its own box.
+fn same_blocks(input: &Expression) -> Vec<FunctionInput> {
+    let spans = (0..input.shape.len()).map(AxisSpan::Same).collect();
+    vec![FunctionInput { expression: Arc::clone(input), spans }]
+}
+
+/// Returns an input for blocks along the result's `axis`. Each block reads one of `ranges` along the input's axis
+/// `at`, and the full length of all other axes.
 fn input(expression: &Expression, at: usize, axis: usize, ranges: Vec<Range<usize>>) -> FunctionInput {
     let mut spans = vec![AxisSpan::All; expression.shape.len()];
     spans[at] = AxisSpan::Ranges(axis, ranges.into());
@@ -174,13 +164,10 @@ fn reshape(node: &Expression, below: &Expression) -> Option<Expression> {
     let (row, new_row) = (node.size() / below.shape[from], node.size() / node.shape[to]);
     // Each block ends where a row ends in both shapes.
     let old = cuts(below, from, BLOCK.div_ceil(row), new_row / common_divisor(row, new_row));
-    let new: Vec<usize> = old.iter().map(|cut| cut * row / new_row).collect();
-    let function = EngineFunction(
-        |shape: Vec<usize>, inputs: &[Expression]| Some(ExpressionNode::reshape(&inputs[0], shape)),
-        "reshape",
-    );
-    let is_divided = old.len() > 2;
-    is_divided.then(|| call(function, vec![input(below, from, to, ranges(&old))], node, to, new))
+    let new = along(node, to, old.iter().map(|cut| cut * row / new_row).collect());
+    let inputs = vec![input(below, from, to, ranges(&old))];
+    let reshaped = |shape, inputs: &[Expression]| Some(ExpressionNode::reshape(&inputs[0], shape));
+    (old.len() > 2).then(|| blockwise("reshape", node, new, inputs, reshaped))
 }
 
 /// Reduces each chunk separately, if each chunk covers the full length of the reduced axes.
@@ -195,12 +182,9 @@ fn reduction(node: &Expression, fold: Fold, below: &Expression, reduced: &[bool]
         }
     }
     let reduced = reduced.to_vec();
-    let reduce =
-        move |_: Vec<usize>, inputs: &[Expression]| ExpressionNode::fold(fold, &inputs[0], reduced.clone());
+    let reduce = move |_, inputs: &[Expression]| ExpressionNode::fold(fold, &inputs[0], reduced.clone());
     let inputs = vec![FunctionInput { expression: Arc::clone(below), spans }];
-    let function = Arc::new(EngineFunction(reduce, fold.name()));
-    let call = Call { function, inputs, cuts, is_elastic: false, borrows: true };
-    (!call.is_whole()).then(|| ExpressionNode::call(call, node.shape.clone(), node.dtype))
+    (box_count(&cuts) > 1).then(|| blockwise(fold.name(), node, cuts, inputs, reduce))
 }
 
 fn common_divisor(a: usize, b: usize) -> usize {
@@ -212,19 +196,19 @@ fn scan(node: &Expression, fold: Fold, below: &Expression, axis: usize) -> Optio
     // Blocks with whole lines along the axis are independent of each other.
     if let Some(cuts) = grid(below).map(|grid| refined(grid, 16 * BLOCK)).filter(|cuts| cuts[axis].len() == 2)
     {
-        return Some(on_grid(EngineFunction(sums_of, "running sums"), below, cuts));
+        return Some(blockwise("running sums", node, cuts, same_blocks(below), sums_of));
     }
     if let Some(other) = (0..axis).find(|other| node.shape[*other] > 1) {
         let cuts = cuts(below, other, BLOCK.div_ceil(node.size() / node.shape[other]), 1);
         let inputs = vec![input(below, other, other, ranges(&cuts))];
-        return Some(call(EngineFunction(sums_of, "running sums"), inputs, node, other, cuts));
+        return Some(blockwise("running sums", node, along(node, other, cuts), inputs, sums_of));
     }
     let lanes = node.size() / node.shape[axis];
     // Blocks are at least as long as the square root of the axis length, so that the totals of all blocks together are
     // no larger than about one block.
     let cuts = cuts(below, axis, BLOCK.div_ceil(lanes).max(node.shape[axis].isqrt()), 1);
     let blocks = ranges(&cuts);
-    // A single block would receive its inputs whole, and so would add its own total to its sums.
+    // A function with a single block gets its inputs whole. That block would wrongly add its own total to its sums.
     if blocks.len() < 2 {
         return None;
     }
@@ -233,8 +217,8 @@ fn scan(node: &Expression, fold: Fold, below: &Expression, axis: usize) -> Optio
         Some(ExpressionNode::reshape(&ExpressionNode::fold(fold, &inputs[0], reduced)?, shape))
     };
     let inputs = vec![input(below, axis, axis, blocks.clone())];
-    let numbers = (0..=blocks.len()).collect();
-    let totals = call(EngineFunction(total, "sums of blocks"), inputs, node, axis, numbers);
+    let one_per_block = along(node, axis, (0..=blocks.len()).collect());
+    let totals = blockwise("sums of blocks", node, one_per_block, inputs, total);
     let before = ExpressionNode::scan(fold, &totals, axis)?;
     let name = if fold == Fold::Sum { "add" } else { "multiply" };
     let resumed = move |shape: Vec<usize>, inputs: &[Expression]| {
@@ -242,10 +226,10 @@ fn scan(node: &Expression, fold: Fold, below: &Expression, axis: usize) -> Optio
         if inputs[1].size() == 0 {
             return Some(sums);
         }
-        ExpressionNode::map(name, vec![Arc::clone(&inputs[1]), sums], &shape)
+        ExpressionNode::map(name, &[Arc::clone(&inputs[1]), sums], &shape)
     };
     // Each block continues from the total of all blocks before it; the first one gets an empty input.
     let first = std::iter::once(0..0).chain((1..blocks.len()).map(|block| block - 1..block)).collect();
     let inputs = vec![input(below, axis, axis, blocks), input(&before, axis, axis, first)];
-    Some(call(EngineFunction(resumed, "running sums"), inputs, node, axis, cuts))
+    Some(blockwise("running sums", node, along(node, axis, cuts), inputs, resumed))
 }

@@ -17,7 +17,7 @@ macro_rules! compiled_twice {
                 ) {
                     let call = LoopCall { inputs, outputs, count, is_modern: true };
                     // SAFETY: as the caller promises; closures without captures have no size.
-                    unsafe { $loop(call, $(zero_sized::<$closure>()),*) }
+                    unsafe { $loop::<$($type),*>(call, $(zero_sized::<$closure>()),*) }
                 }
                 if is_modern() {
                     return modern::<$($type,)* $($closure),*>;
@@ -29,13 +29,14 @@ macro_rules! compiled_twice {
                 // Every 64-bit ARM CPU has vector instructions and FMA.
                 let call = LoopCall { inputs, outputs, count, is_modern: cfg!(target_arch = "aarch64") };
                 // SAFETY: as the caller promises; closures without captures have no size.
-                unsafe { $loop(call, $(zero_sized::<$closure>()),*) }
+                unsafe { $loop::<$($type),*>(call, $(zero_sized::<$closure>()),*) }
             }
             plain::<$($type,)* $($closure),*>
         }
     };
 }
 
+/// Evaluates `$kernel` with `$T` defined as the Rust type of `$dtype`. Gives `None` if `$dtype` is not listed.
 macro_rules! typed {
     ($dtype:expr, $T:ident, [$($kind:ident $native:ty),*], $kernel:expr) => {
         match $dtype {
@@ -49,17 +50,11 @@ macro_rules! unsigned { ($d:expr, $T:ident, $k:expr) => { typed!($d, $T, [U8 u8,
 macro_rules! floats { ($d:expr, $T:ident, $k:expr) => { typed!($d, $T, [F32 f32, F64 f64], $k) } }
 macro_rules! integers {
     ($d:expr, $T:ident, $k:expr) => {
-        signed!($d, $T, $k).or_else(|| unsigned!($d, $T, $k))
+        typed!($d, $T, [I8 i8, I16 i16, I32 i32, I64 i64, U8 u8, U16 u16, U32 u32, U64 u64], $k)
     };
 }
 macro_rules! numbers {
     ($d:expr, $T:ident, $k:expr) => {
         floats!($d, $T, $k).or_else(|| integers!($d, $T, $k))
-    };
-}
-/// Booleans are read as bytes: borrowed memory may hold any value, and every value but 0 is true.
-macro_rules! bools {
-    ($d:expr, $k:expr) => {
-        if $d == DType::Bool { Some($k) } else { None }
     };
 }

@@ -10,14 +10,14 @@
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Mutex, PoisonError};
 use std::thread;
 use std::time::Duration;
 
 use crossbeam_channel::RecvTimeoutError;
 
 use super::expression::FunctionFailure;
-use super::run::{ByteCount, ComputeError, ComputeObserver};
+use super::run::{ComputeError, ComputeObserver};
 
 /// The interval between calls of the observer.
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
@@ -55,39 +55,37 @@ impl Drop for Running {
     }
 }
 
-/// Runs `work` on `threads` other threads. Returns when all threads have ended, a thread has panicked, or the observer
+/// Runs each job on its own thread. Returns when all threads have ended, a thread has panicked, or the observer
 /// fails. `share` returns the fraction of the work that is finished.
 pub(super) fn watched(
-    threads: usize,
-    watch: &dyn ComputeObserver,
+    jobs: impl IntoIterator<Item = impl FnOnce() + Send + 'static>,
+    watch: &ComputeObserver<'_>,
     share: impl Fn() -> f64,
-    work: impl Fn() + Send + Sync + 'static,
 ) -> Result<(), ComputeError> {
-    let work = Arc::new(work);
     let (ended, all_ended) = crossbeam_channel::unbounded::<FunctionFailure>();
-    for number in 0..threads {
+    for (number, job) in jobs.into_iter().enumerate() {
         // A thread is counted before it starts, so that `any_function_running` cannot miss it.
-        let (work, ended, running) = (Arc::clone(&work), ended.clone(), Running::new());
-        let started =
-            thread::Builder::new().name("coterie-array".into()).stack_size(STACK).spawn(move || {
-                let _running = running;
-                // A panic leaves a part of the result unwritten, so the caller has to learn of it.
-                if let Err(panic) = catch_unwind(AssertUnwindSafe(|| work())) {
-                    let _ = ended.send(message(&*panic).into());
-                }
-                drop(ended);
-            });
+        let (ended, running) = (ended.clone(), Running::new());
+        let thread = thread::Builder::new().name("coterie-array".into()).stack_size(STACK);
+        let started = thread.spawn(move || {
+            let _running = running;
+            // A panic leaves a part of the result unwritten, so the caller has to learn of it.
+            if let Err(panic) = catch_unwind(AssertUnwindSafe(job)) {
+                let _ = ended.send(message(&*panic).into());
+            }
+            drop(ended);
+        });
         // Threads take their tasks from a shared counter, so a single thread is enough to do all of the work.
         if started.is_err() && number == 0 {
-            return Err(ComputeError::NoMemory(ByteCount(0), "a thread".into()));
+            return Err(ComputeError::no_memory(0, "a thread"));
         }
     }
     // The channel disconnects only when all senders are gone, this one included.
-    drop((work, ended));
+    drop(ended);
     loop {
         match all_ended.recv_timeout(PROGRESS_INTERVAL) {
             Ok(panic) => return Err(ComputeError::Failed(panic)),
-            Err(RecvTimeoutError::Timeout) => watch.on_progress(share()).map_err(ComputeError::Failed)?,
+            Err(RecvTimeoutError::Timeout) => watch(share())?,
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         }
     }
@@ -99,36 +97,27 @@ fn message(panic: &(dyn Any + Send)) -> &str {
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a thread of the engine panicked")
 }
 
-/// Relays progress to an observer on another thread, and relays its cancellation back.
-#[derive(Default)]
-struct RelayedObserver {
-    share: AtomicU64,
-    failure: Mutex<Option<FunctionFailure>>,
-}
-
-impl ComputeObserver for RelayedObserver {
-    fn on_progress(&self, share: f64) -> Result<(), FunctionFailure> {
-        // `Relaxed` is enough: the share is only displayed, and publishes no other data.
-        self.share.store(share.to_bits(), Ordering::Relaxed);
-        self.failure.lock().unwrap_or_else(PoisonError::into_inner).take().map_or(Ok(()), Err)
-    }
-}
-
 /// Calls `body`, which recurses through expressions of this depth. For very deep expressions it runs on a new
-/// thread with a large stack. The observer is always called on the caller's thread, because only that thread
-/// may see signals.
+/// thread with a large stack. The observer is always called on the caller's thread, because Python handles
+/// signals only on the main thread.
 #[expect(clippy::disallowed_methods, reason = "a stack of its own is a thread of its own")]
 pub(super) fn with_deep_stack<T: Send>(
     depth: usize,
-    watch: &dyn ComputeObserver,
-    body: impl FnOnce(&dyn ComputeObserver) -> Result<T, ComputeError> + Send,
+    watch: &ComputeObserver<'_>,
+    body: impl FnOnce(&ComputeObserver<'_>) -> Result<T, ComputeError> + Send,
 ) -> Result<T, ComputeError> {
     const FRAME: usize = 4096;
     // Most expressions are shallow, so starting a thread for them is not worthwhile.
     if depth < 200 {
         return body(watch);
     }
-    let relay = RelayedObserver::default();
+    let (share, failure) = (AtomicU64::new(0), Mutex::new(None));
+    let take_failure = || failure.lock().unwrap_or_else(PoisonError::into_inner).take().map_or(Ok(()), Err);
+    // The new thread's observer. `Relaxed` is enough: the share is only displayed, and publishes no other data.
+    let relay = |progress: f64| {
+        share.store(progress.to_bits(), Ordering::Relaxed);
+        take_failure()
+    };
     let caller = thread::current();
     thread::scope(|scope| {
         let thread = thread::Builder::new().stack_size(STACK + depth * FRAME);
@@ -141,17 +130,17 @@ pub(super) fn with_deep_stack<T: Send>(
             started.unwrap_or_else(|error| panic!("no thread for an expression of depth {depth}: {error}"));
         while !running.is_finished() {
             thread::park_timeout(PROGRESS_INTERVAL);
-            if let Err(failure) = watch.on_progress(f64::from_bits(relay.share.load(Ordering::Relaxed))) {
+            if let Err(error) = watch(f64::from_bits(share.load(Ordering::Relaxed))) {
                 // The thread borrows from the caller, so it cannot be abandoned. It stops the next time that
                 // it reports progress.
-                *relay.failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(failure);
+                *failure.lock().unwrap_or_else(PoisonError::into_inner) = Some(error);
                 break;
             }
         }
         let result = running.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
         // The computation may have finished before it saw the observer's error, so check for that error here.
-        let failure = relay.failure.lock().unwrap_or_else(PoisonError::into_inner).take();
-        failure.map_or(result, |failure| Err(ComputeError::Failed(failure)))
+        take_failure()?;
+        result
     })
 }
 
@@ -163,11 +152,10 @@ pub fn any_function_running() -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::run::NoObserver;
 
     #[test]
     fn a_panic_on_a_thread_reaches_the_caller() {
-        let outcome = watched(2, &NoObserver, || 0.0, || panic!("provoked"));
+        let outcome = watched([|| panic!("provoked"); 2], &|_| Ok(()), || 0.0);
         assert!(matches!(outcome, Err(ComputeError::Failed(failure)) if failure.to_string() == "provoked"));
     }
 }

@@ -10,9 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use coterie_array::{
-    ArrayPart, Axis, AxisSpan, Block, BlockFunction, Call, ComputeError, ComputeObserver, DType,
-    Distribution, ElementMemory, Expression, ExpressionNode, Fold, FunctionFailure, FunctionInput, Op,
-    SolveSettings, rewrite,
+    ArrayPart, Axis, AxisSpan, Block, BlockFunction, Call, ComputeError, DType, Distribution, ElementMemory,
+    Expression, ExpressionNode, Fold, FunctionFailure, FunctionInput, Op, SolveSettings, rewrite,
 };
 use coterie_core::base::random::Random;
 use coterie_macros::shielded;
@@ -24,11 +23,22 @@ use pyo3::types::{PyBytes, PyDict, PyTuple};
 use super::errors;
 
 /// An expression over a whole array. Use `coterie.array.Array`.
-#[pyclass(frozen, module = "coterie._coterie")]
-pub(super) struct ArrayNode(pub(super) Expression);
+#[pyclass(frozen, from_py_object, module = "coterie._coterie")]
+#[derive(Clone)]
+pub(super) struct ArrayNode(Expression);
 
 /// A Python object that owns memory. Its reference is released with the interpreter attached.
 struct Owner(Option<Py<PyAny>>);
+
+impl Owner {
+    fn new(object: Bound<'_, PyAny>) -> Self {
+        Self(Some(object.unbind()))
+    }
+
+    fn bind<'py>(&self, py: Python<'py>) -> &Bound<'py, PyAny> {
+        self.0.as_ref().expect("only `drop` takes the object").bind(py)
+    }
+}
 
 impl Drop for Owner {
     fn drop(&mut self) {
@@ -53,7 +63,7 @@ fn borrowed(array: &Bound<'_, PyAny>) -> PyResult<Block> {
         // The array interface gives no strides for an array in C order.
         None => coterie_array::strides(&shape, dtype.size()),
     };
-    let owner = Arc::new(Owner(Some(array.clone().unbind())));
+    let owner = Arc::new(Owner::new(array.clone()));
     // SAFETY: the array owns that memory or keeps its owner alive, and `owner` keeps the array alive.
     let memory = unsafe { ElementMemory::borrow(address as *const u8, strides, &shape, dtype.size(), owner) };
     Ok(Block { memory, shape, dtype })
@@ -133,8 +143,8 @@ fn law_of(name: &str, bound: u64) -> Distribution {
     }
 }
 
-fn expressions(nodes: &[PyRef<'_, ArrayNode>]) -> Vec<Expression> {
-    nodes.iter().map(|node| Arc::clone(&node.0)).collect()
+fn expressions(nodes: Vec<ArrayNode>) -> Vec<Expression> {
+    nodes.into_iter().map(|node| node.0).collect()
 }
 
 #[shielded]
@@ -170,27 +180,23 @@ impl ArrayNode {
     /// Returns the elementwise operation that NumPy calls `name`, applied to inputs of a single type. Returns None if
     /// the engine has no loop for the operation.
     #[staticmethod]
-    fn map(name: &str, inputs: Vec<PyRef<'_, Self>>, shape: Vec<usize>) -> Option<Self> {
-        ExpressionNode::map(name, expressions(&inputs), &shape).map(Self)
+    fn map(name: &str, inputs: Vec<Self>, shape: Vec<usize>) -> Option<Self> {
+        ExpressionNode::map(name, &expressions(inputs), &shape).map(Self)
     }
 
     /// Returns the elements of `yes` where the mask is true, and of `no` elsewhere, or None if the engine has
     /// no loop for their size.
     #[staticmethod]
-    fn select(mask: &Self, yes: &Self, no: &Self, shape: Vec<usize>) -> Option<Self> {
-        let [mask, yes, no] = [mask, yes, no].map(|node| Arc::clone(&node.0));
-        ExpressionNode::select(mask, yes, no, &shape).map(Self)
+    fn select(mask: Self, yes: Self, no: Self, shape: Vec<usize>) -> Option<Self> {
+        ExpressionNode::select(mask.0, yes.0, no.0, &shape).map(Self)
     }
 
     /// Returns an array assembled from rectangular parts. Where parts overlap, the last one wins.
     #[staticmethod]
-    fn assemble(parts: Vec<(Vec<usize>, PyRef<'_, Self>)>, shape: Vec<usize>) -> PyResult<Self> {
+    fn assemble(parts: Vec<(Vec<usize>, Self)>, shape: Vec<usize>) -> PyResult<Self> {
         let dtype = parts.first().ok_or_else(|| errors::internal("an array has no parts"))?.1.0.dtype;
-        let part = |(origin, node): (Vec<usize>, PyRef<'_, Self>)| ArrayPart {
-            origin,
-            expression: Arc::clone(&node.0),
-        };
-        Ok(Self(ExpressionNode::assemble(parts.into_iter().map(part).collect(), shape, dtype)))
+        let parts = parts.into_iter().map(|(origin, Self(expression))| ArrayPart { origin, expression });
+        Ok(Self(ExpressionNode::assemble(parts.collect(), shape, dtype)))
     }
 
     /// Returns the result of a function on blocks. The function receives the block's index, its position, and the
@@ -199,25 +205,23 @@ impl ArrayNode {
     #[pyo3(signature = (function, name, inputs, shape, kind, cuts, elastic = false, borrows = false))]
     #[expect(clippy::too_many_arguments, reason = "called from one place")]
     fn call(
-        function: Py<PyAny>,
+        function: Bound<'_, PyAny>,
         name: String,
-        inputs: Vec<(PyRef<'_, Self>, Vec<PySpan>)>,
+        inputs: Vec<(Self, Vec<PySpan>)>,
         shape: Vec<usize>,
         kind: &str,
         cuts: Vec<Vec<usize>>,
         elastic: bool,
         borrows: bool,
     ) -> Self {
-        let input = |(node, spans): (PyRef<'_, Self>, Vec<PySpan>)| FunctionInput {
-            expression: Arc::clone(&node.0),
+        let inputs = inputs.into_iter().map(|(Self(expression), spans)| FunctionInput {
+            expression,
             spans: spans.into_iter().map(AxisSpan::from).collect(),
-        };
-        let inputs = inputs.into_iter().map(input).collect();
-        let has = |name: &str| Python::attach(|py| function.bind(py).hasattr(name).unwrap_or(false));
+        });
+        let has = |name: &str| function.hasattr(name).unwrap_or(false);
         let (is_traceable, is_remote) = (has("trace"), has("is_remote"));
-        let function =
-            Arc::new(PyFunction { function: Owner(Some(function)), name, is_traceable, is_remote });
-        let call = Call { function, inputs, cuts, is_elastic: elastic, borrows };
+        let function = Arc::new(PyFunction { function: Owner::new(function), name, is_traceable, is_remote });
+        let call = Call { function, inputs: inputs.collect(), cuts, is_elastic: elastic, borrows };
         Self(ExpressionNode::call(call, shape, parsed(kind)))
     }
 
@@ -301,7 +305,7 @@ fn typestr(dtype: DType) -> String {
 
 /// Memory of the engine, which NumPy can view.
 #[pyclass(frozen, module = "coterie._coterie")]
-pub(super) struct ArrayBlock(pub(super) Block);
+pub(super) struct ArrayBlock(Block);
 
 #[shielded]
 #[pymethods]
@@ -330,12 +334,6 @@ struct PyFunction {
     is_remote: bool,
 }
 
-impl PyFunction {
-    fn object(&self) -> Option<&Py<PyAny>> {
-        self.function.0.as_ref()
-    }
-}
-
 impl BlockFunction for PyFunction {
     fn call(
         &self,
@@ -343,24 +341,14 @@ impl BlockFunction for PyFunction {
         region: &[Range<usize>],
         inputs: Vec<Block>,
     ) -> Result<Block, FunctionFailure> {
-        let called = Python::attach(|py| -> PyResult<Result<Block, Expression>> {
-            let released = || errors::internal("the function of an expression was already released");
-            let function = self.object().ok_or_else(released)?;
-            let region: Vec<(usize, usize)> = region.iter().map(|range| (range.start, range.end)).collect();
+        let expression = Python::attach(|py| -> PyResult<Expression> {
+            let region = PyTuple::new(py, region.iter().map(|range| (range.start, range.end)))?;
             let inputs: Vec<ArrayBlock> = inputs.into_iter().map(ArrayBlock).collect();
-            let result =
-                function.bind(py).call1((PyTuple::new(py, block)?, PyTuple::new(py, region)?, inputs))?;
-            // A returned expression is computed without the interpreter, so other functions can run
-            // meanwhile.
-            if let Ok(node) = result.cast::<ArrayNode>() {
-                return Ok(Err(Arc::clone(&node.get().0)));
-            }
-            Ok(Ok(borrowed(&result)?))
-        });
-        match called? {
-            Ok(block) => Ok(block),
-            Err(expression) => Ok(coterie_array::compute_block(expression)?),
-        }
+            let result = self.function.bind(py).call1((PyTuple::new(py, block)?, region, inputs))?;
+            Ok(result.extract().or_else(|_| ArrayNode::memory(&result))?.0)
+        })?;
+        // A returned expression is computed without the interpreter, so other functions can run meanwhile.
+        Ok(coterie_array::compute_block(expression)?)
     }
 
     fn name(&self) -> &str {
@@ -382,42 +370,35 @@ impl BlockFunction for PyFunction {
         inputs: &[Vec<Range<usize>>],
     ) -> Option<(Expression, Vec<Expression>)> {
         let traced = Python::attach(|py| -> PyResult<_> {
-            let Some(function) = self.object() else { return Ok(None) };
             let shape = |region: &[Range<usize>]| PyTuple::new(py, region.iter().map(Range::len));
             let shapes: Vec<_> = inputs.iter().map(|region| shape(region)).collect::<PyResult<_>>()?;
-            let traced = function
-                .bind(py)
-                .call_method1("trace", (PyTuple::new(py, block)?, shape(region)?, shapes))?;
-            let traced: Option<(PyRef<'_, ArrayNode>, Vec<PyRef<'_, ArrayNode>>)> = traced.extract()?;
-            Ok(traced.map(|(node, inputs)| (Arc::clone(&node.0), expressions(&inputs))))
+            let arguments = (PyTuple::new(py, block)?, shape(region)?, shapes);
+            let traced: Option<(ArrayNode, _)> =
+                self.function.bind(py).call_method1("trace", arguments)?.extract()?;
+            Ok(traced.map(|(node, inputs)| (node.0, expressions(inputs))))
         });
         // If tracing fails, the function is called normally, and any error reaches the user from there.
         traced.unwrap_or_default()
     }
 }
 
-/// Observes a computation on the thread that waits for it: handles signals and reports the progress.
-struct PyWatch {
-    progress: Option<Py<PyAny>>,
-    reported: Mutex<Instant>,
-}
-
-impl ComputeObserver for PyWatch {
-    fn on_progress(&self, share: f64) -> Result<(), FunctionFailure> {
-        let looked = Python::attach(|py| -> PyResult<()> {
-            // The thread is detached while it computes, so Python handles Ctrl-C only here.
+/// Returns the observer of a computation, which handles signals and reports the progress.
+fn observer(progress: Option<Py<PyAny>>) -> impl Fn(f64) -> Result<(), FunctionFailure> + Sync {
+    let reported = Mutex::new(Instant::now());
+    move |share| {
+        // The thread is detached while it computes, so Python handles Ctrl-C only here.
+        Python::attach(|py| {
             py.check_signals()?;
-            let Some(progress) = &self.progress else { return Ok(()) };
-            let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
-            if reported.elapsed() < Duration::from_millis(100) {
-                return Ok(());
+            let Some(progress) = &progress else { return Ok(()) };
+            let mut reported = reported.lock().unwrap_or_else(PoisonError::into_inner);
+            if reported.elapsed() >= Duration::from_millis(100) {
+                *reported = Instant::now();
+                // No lock may be held while Python code runs.
+                drop(reported);
+                progress.call1(py, (share,))?;
             }
-            *reported = Instant::now();
-            // No lock may be held while Python code runs.
-            drop(reported);
-            progress.call1(py, (share,)).map(drop)
-        });
-        looked.map_err(FunctionFailure::from)
+            Ok(())
+        })
     }
 }
 
@@ -429,9 +410,7 @@ fn raised(error: ComputeError) -> PyErr {
             Err(other) => errors::internal(&other.to_string()),
         },
         ComputeError::Internal(_) | ComputeError::Stopped => errors::internal(&error.to_string()),
-        ComputeError::TooLarge { .. } | ComputeError::NoMemory(..) | ComputeError::NoFile { .. } => {
-            PyMemoryError::new_err(error.to_string())
-        }
+        ComputeError::OutOfMemory(message) => PyMemoryError::new_err(message),
     }
 }
 
@@ -441,15 +420,15 @@ fn raised(error: ComputeError) -> PyErr {
 #[pyo3(signature = (nodes, threads, limit = None, progress = None, spills_results = false, remote_threads = 0))]
 pub(super) fn array_compute(
     py: Python<'_>,
-    nodes: Vec<PyRef<'_, ArrayNode>>,
+    nodes: Vec<ArrayNode>,
     threads: usize,
     limit: Option<usize>,
     progress: Option<Py<PyAny>>,
     spills_results: bool,
     remote_threads: usize,
 ) -> PyResult<Vec<ArrayBlock>> {
-    let roots = expressions(&nodes);
-    let watch = PyWatch { progress, reported: Mutex::new(Instant::now()) };
+    let roots = expressions(nodes);
+    let watch = observer(progress);
     let settings = SolveSettings { threads, remote_threads, limit, spills_results, watch: &watch };
     let blocks = py.detach(|| coterie_array::compute(&roots, settings));
     if blocks.is_err() {
@@ -480,12 +459,8 @@ pub(super) fn array_wait(py: Python<'_>) -> PyResult<()> {
 #[shielded]
 #[pyfunction]
 #[pyo3(signature = (nodes, limit = None))]
-pub(super) fn array_explain(
-    py: Python<'_>,
-    nodes: Vec<PyRef<'_, ArrayNode>>,
-    limit: Option<usize>,
-) -> PyResult<String> {
-    let roots = expressions(&nodes);
+pub(super) fn array_explain(py: Python<'_>, nodes: Vec<ArrayNode>, limit: Option<usize>) -> PyResult<String> {
+    let roots = expressions(nodes);
     py.detach(|| coterie_array::explain(&roots, limit)).map_err(raised)
 }
 
@@ -536,11 +511,8 @@ pub(super) fn array_sort(py: Python<'_>, numbers: &Bound<'_, PyAny>) -> PyResult
 /// Returns an expression in which nodes are replaced. `others` has pairs of an old and a new node.
 #[shielded]
 #[pyfunction]
-pub(super) fn array_replace(
-    node: &ArrayNode,
-    others: Vec<(PyRef<'_, ArrayNode>, PyRef<'_, ArrayNode>)>,
-) -> ArrayNode {
-    let others: Vec<_> = others.iter().map(|(old, new)| (Arc::clone(&old.0), Arc::clone(&new.0))).collect();
+pub(super) fn array_replace(node: &ArrayNode, others: Vec<(ArrayNode, ArrayNode)>) -> ArrayNode {
+    let others: Vec<_> = others.into_iter().map(|(old, new)| (old.0, new.0)).collect();
     ArrayNode(rewrite::replaced(&node.0, &others))
 }
 
@@ -549,28 +521,24 @@ pub(super) fn array_replace(
 /// by that step's index.
 #[shielded]
 #[pyfunction]
-#[expect(clippy::type_complexity, reason = "it is the shape of a list in Python")]
-pub(super) fn array_steps<'py>(
-    py: Python<'py>,
-    nodes: Vec<PyRef<'_, ArrayNode>>,
-) -> PyResult<(Vec<(&'static str, Bound<'py, PyTuple>)>, Vec<usize>)> {
-    let roots = expressions(&nodes);
+pub(super) fn array_steps(py: Python<'_>, nodes: Vec<ArrayNode>) -> PyResult<(Vec<Step<'_>>, Vec<usize>)> {
+    let roots = expressions(nodes);
     let order = rewrite::order(&roots);
-    let numbers: BTreeMap<*const ExpressionNode, usize> =
-        order.iter().enumerate().map(|(number, node)| (Arc::as_ptr(node), number)).collect();
+    let numbers: BTreeMap<_, usize> = order.iter().map(Arc::as_ptr).zip(0..).collect();
     let number = |node: &Expression| numbers[&Arc::as_ptr(node)];
     let steps = order.iter().map(|node| step(py, node, &number)).collect::<PyResult<_>>()?;
     Ok((steps, roots.iter().map(number).collect()))
 }
 
+type Step<'py> = (&'static str, Bound<'py, PyTuple>);
+
 fn step<'py>(
     py: Python<'py>,
     node: &Expression,
     number: &dyn Fn(&Expression) -> usize,
-) -> PyResult<(&'static str, Bound<'py, PyTuple>)> {
-    let shape = node.shape.clone();
+) -> PyResult<Step<'py>> {
+    let shape = &node.shape;
     Ok(match &node.op {
-        Op::Gone => return Err(errors::internal("an expression was already released")),
         Op::Memory(memory) => ("memory", (ArrayBlock(node.block(memory.clone())),).into_pyobject(py)?),
         Op::Count => ("count", (shape,).into_pyobject(py)?),
         Op::Random(law, seed) => {
@@ -589,38 +557,34 @@ fn step<'py>(
             let axes = axes.iter().map(|axis| match axis {
                 Axis::Fixed(at) => at.into_bound_py_any(py),
                 Axis::Along { dim, start, step } => (dim, start, step).into_bound_py_any(py),
-                Axis::Table { dim, at } => (dim, at.to_vec()).into_bound_py_any(py),
+                Axis::Table { dim, at } => (dim, &at[..]).into_bound_py_any(py),
             });
             ("view", (number(input), shape, axes.collect::<PyResult<Vec<_>>>()?).into_pyobject(py)?)
         }
         Op::Reshape(input) => ("reshape", (number(input), shape).into_pyobject(py)?),
         Op::Assemble(parts) => {
-            let parts: Vec<(Vec<usize>, usize)> =
-                parts.iter().map(|part| (part.origin.clone(), number(&part.expression))).collect();
+            let parts: Vec<_> = parts.iter().map(|part| (&part.origin, number(&part.expression))).collect();
             ("assemble", (parts, shape).into_pyobject(py)?)
         }
         Op::Fold { fold, input, reduced } => {
-            ("fold", (number(input), fold.name(), reduced.clone()).into_pyobject(py)?)
+            ("fold", (number(input), fold.name(), reduced).into_pyobject(py)?)
         }
         Op::Scan { fold, input, axis } => ("scan", (number(input), fold.name(), *axis).into_pyobject(py)?),
         Op::Call(call) => {
-            let function = (&*call.function as &dyn Any).downcast_ref().and_then(PyFunction::object);
-            let spans = |input: &FunctionInput| -> PyResult<Vec<Bound<'py, PyAny>>> {
-                let span = |span: &AxisSpan| match span {
-                    AxisSpan::All => Ok(py.None().into_bound(py)),
-                    AxisSpan::Same(dim) => dim.into_bound_py_any(py),
-                    AxisSpan::Ranges(dim, ranges) => {
-                        let ranges: Vec<_> = ranges.iter().map(|range| (range.start, range.end)).collect();
-                        (dim, ranges).into_bound_py_any(py)
-                    }
-                };
-                input.spans.iter().map(span).collect()
+            let function = (&*call.function as &dyn Any).downcast_ref::<PyFunction>();
+            let function = function.map(|function| function.function.bind(py));
+            let span = |span: &AxisSpan| match span {
+                AxisSpan::All => Ok(py.None().into_bound(py)),
+                AxisSpan::Same(dim) => dim.into_bound_py_any(py),
+                AxisSpan::Ranges(dim, ranges) => {
+                    let ranges: Vec<_> = ranges.iter().map(|range| (range.start, range.end)).collect();
+                    (dim, ranges).into_bound_py_any(py)
+                }
             };
-            let inputs: Vec<_> = call
-                .inputs
-                .iter()
-                .map(|input| Ok((number(&input.expression), spans(input)?)))
-                .collect::<PyResult<_>>()?;
+            let mut inputs = Vec::new();
+            for FunctionInput { expression, spans } in &call.inputs {
+                inputs.push((number(expression), spans.iter().map(span).collect::<PyResult<Vec<_>>>()?));
+            }
             let (name, kind) = (call.function.name(), typestr(node.dtype));
             let parts = (function, name, inputs, shape, kind, &call.cuts, call.is_elastic, call.borrows);
             ("call", parts.into_pyobject(py)?)

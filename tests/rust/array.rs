@@ -10,25 +10,16 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use coterie_array::kernel::{self, Operand};
 use coterie_array::{
-    ArrayPart, Axis, AxisSpan, Block, BlockFunction, Call, ComputeError, ComputeObserver, DType,
-    Distribution, ElementMemory, Expression, ExpressionNode, Fold, FunctionFailure, FunctionInput,
-    SolveSettings,
+    ArrayPart, Axis, AxisSpan, Block, BlockFunction, Call, ComputeError, DType, Distribution, ElementMemory,
+    Expression, ExpressionNode, Fold, FunctionFailure, FunctionInput, SolveSettings,
 };
 use coterie_core::base::random::Random;
 
 type Unary = fn(f64) -> f64;
 type Binary = fn(f64, f64) -> f64;
 
-struct NoObserver;
-
-impl ComputeObserver for NoObserver {
-    fn on_progress(&self, _share: f64) -> Result<(), FunctionFailure> {
-        Ok(())
-    }
-}
-
 fn settings(threads: usize, limit: Option<usize>) -> SolveSettings<'static> {
-    SolveSettings { threads, limit, remote_threads: 0, spills_results: false, watch: &NoObserver }
+    SolveSettings { threads, limit, ..SolveSettings::default() }
 }
 
 fn array(values: Vec<f64>, shape: &[usize]) -> Expression {
@@ -64,7 +55,7 @@ fn scalar(value: f64) -> Expression {
 /// Runs a kernel on doubles. An input that is shorter than the longest one must have a single element, which
 /// is broadcast.
 fn run(name: &str, inputs: &[&[f64]]) -> Vec<f64> {
-    let chosen = kernel::find(name, DType::F64).expect("a loop of that name");
+    let (kernel, _) = kernel::find(name, DType::F64).expect("a loop of that name");
     let count = inputs.iter().map(|input| input.len()).max().unwrap_or(0);
     let mut output = vec![0.0_f64; count];
     let operands: Vec<Operand> = inputs
@@ -72,7 +63,7 @@ fn run(name: &str, inputs: &[&[f64]]) -> Vec<f64> {
         .map(|input| Operand { start: input.as_ptr().cast(), is_scalar: input.len() < count })
         .collect();
     // SAFETY: each operand has `count` elements or one, and the output has `count`.
-    unsafe { (chosen.kernel)(&operands, &[output.as_mut_ptr().cast()], count) }
+    unsafe { kernel(&operands, &[output.as_mut_ptr().cast()], count) }
     output
 }
 
@@ -170,8 +161,8 @@ fn sums_are_as_accurate_as_compensated_summation() {
 #[ignore = "slow"]
 fn results_are_bitwise_equal_for_any_number_of_threads() {
     let x = ExpressionNode::random(vec![700, 900], Distribution::Normal, Random::new(3));
-    let squares = ExpressionNode::map("multiply", vec![Arc::clone(&x), Arc::clone(&x)], &[700, 900])
-        .expect("a product");
+    let squares =
+        ExpressionNode::map("multiply", &[Arc::clone(&x), Arc::clone(&x)], &[700, 900]).expect("a product");
     for reduced in [vec![true, true], vec![true, false], vec![false, true]] {
         let sum = ExpressionNode::fold(Fold::Sum, &squares, reduced).expect("a sum");
         let alone = computed(&sum, 1);
@@ -184,7 +175,7 @@ fn results_are_bitwise_equal_for_any_number_of_threads() {
 #[test]
 fn views_read_the_right_elements() {
     let x = array((0..12).map(f64::from).collect(), &[3, 4]);
-    let one = ExpressionNode::map("add", vec![Arc::clone(&x), scalar(0.0)], &[3, 4]).expect("a sum");
+    let one = ExpressionNode::map("add", &[Arc::clone(&x), scalar(0.0)], &[3, 4]).expect("a sum");
     for input in [&x, &one] {
         let transposed = ExpressionNode::view(
             input,
@@ -222,7 +213,7 @@ impl BlockFunction for Counted {
         self.0.fetch_add(1, Ordering::Relaxed);
         let shape: Vec<usize> = region.iter().map(Range::len).collect();
         let expression = ExpressionNode::memory(inputs[0].memory.clone(), shape.clone(), DType::F64);
-        let sum = ExpressionNode::map("add", vec![expression, scalar(1.0)], &shape).expect("a sum");
+        let sum = ExpressionNode::map("add", &[expression, scalar(1.0)], &shape).expect("a sum");
         Ok(coterie_array::compute(&[sum], settings(1, None))?.remove(0))
     }
 
@@ -268,7 +259,7 @@ fn functions_get_each_block_once() {
 fn an_array_over_the_memory_limit_is_refused_with_both_sizes() {
     let large = ExpressionNode::count(vec![1 << 20]);
     let refused = coterie_array::compute(&[large], settings(1, Some(1 << 20)));
-    assert!(matches!(refused, Err(ComputeError::TooLarge { .. })));
+    assert!(matches!(refused, Err(ComputeError::OutOfMemory(_))));
     assert_eq!(
         refused.map(drop).expect_err("too large").to_string(),
         "an array of shape [1048576] needs 8.0 MiB, but only 1.0 MiB of the memory limit of 1.0 MiB are left"
