@@ -12,19 +12,21 @@ use coterie_core::base::executor::{Executor, ExecutorTask, NoJournal};
 use coterie_core::base::id::{NodeId, RequestId};
 use coterie_core::base::protocol::Protocol;
 use coterie_core::base::time::Instant;
-use coterie_core::textbook::commit::{self, Commit, Phases};
+use coterie_core::textbook::commit::{
+    Commit, CommitMessage, CommitRequest, CommitSettings, CommitState, Phases,
+};
 use coterie_core::textbook::election::Election;
-use coterie_core::textbook::gossip::{self, Gossip};
-use coterie_core::textbook::paxos::{self, Paxos};
-use coterie_core::textbook::replication::{self, PrimaryView, Replication};
-use coterie_core::verification::sim::{Fingerprint, World, WorldSettings};
+use coterie_core::textbook::gossip::{Gossip, GossipEvent, GossipMessage, GossipRequest};
+use coterie_core::textbook::paxos::{Paxos, PaxosRequest};
+use coterie_core::textbook::replication::{PrimaryView, Replication, ReplicationAnswer, ReplicationRequest};
+use coterie_core::verification::sim::{Fingerprint, SimulatedHost, World, WorldSettings};
 use coterie_macros::shielded;
 use pyo3::prelude::*;
 
 use super::guard;
 
 /// How long to wait for a group's answer, in simulated time.
-pub(super) const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(30);
 
 fn encode_number(number: u64) -> Bytes {
     Bytes::copy_from_slice(&number.to_le_bytes())
@@ -42,14 +44,14 @@ pub(super) fn start_group<P: Fingerprint>(
     make: impl FnMut(NodeId) -> P + Send + 'static,
 ) -> Mutex<World<P>> {
     let mut world = World::new(WorldSettings::new(seed, members), make);
-    // No invariants are watched, so none can be violated.
+    // `run` fails only if an invariant is violated, and this simulation checks none.
     let _ = world.run(Duration::from_millis(1));
     Mutex::new(world)
 }
 
 /// Runs a simulation until a request is answered.
-pub(super) fn answered<P: Fingerprint>(
-    world: &mut World<P>,
+pub(super) fn answered<P: Fingerprint, H: SimulatedHost<P>>(
+    world: &mut World<P, H>,
     member: u64,
     request: P::Request,
 ) -> Option<Result<P::Answer, P::Error>> {
@@ -77,7 +79,7 @@ impl TextbookPaxos {
         guard::attached(py, &self.0, |world| {
             // All requests are made before the world runs, so that the proposers compete.
             let ask = |(member, number): (u64, u64)| {
-                world.request(NodeId(member), paxos::PaxosRequest::Propose(encode_number(number)))
+                world.request(NodeId(member), PaxosRequest::Propose(encode_number(number)))
             };
             let asked: Vec<RequestId> = proposals.into_iter().map(ask).collect();
             let _ =
@@ -150,18 +152,16 @@ impl TextbookReplication {
     fn begin(&self, py: Python<'_>, epoch: u64, primary: u64, backups: Vec<u64>) -> PyResult<bool> {
         let backups = backups.into_iter().map(NodeId).collect();
         let view = PrimaryView { epoch, primary: NodeId(primary), backups };
-        guard::attached(py, &self.0, |world| {
-            let answer = answered(world, primary, replication::ReplicationRequest::View(view));
-            answer == Some(Ok(replication::ReplicationAnswer::Serves))
-        })
+        let answer =
+            guard::attached(py, &self.0, |world| answered(world, primary, ReplicationRequest::View(view)))?;
+        Ok(answer == Some(Ok(ReplicationAnswer::Serves)))
     }
 
     /// Write a number, and return whether all members of the view have it.
     fn write(&self, py: Python<'_>, primary: u64, number: u64) -> PyResult<bool> {
+        let request = ReplicationRequest::Write(encode_number(number));
         guard::attached(py, &self.0, |world| {
-            let answer =
-                answered(world, primary, replication::ReplicationRequest::Write(encode_number(number)));
-            answer == Some(Ok(replication::ReplicationAnswer::Written))
+            answered(world, primary, request) == Some(Ok(ReplicationAnswer::Written))
         })
     }
 
@@ -215,7 +215,7 @@ impl TextbookGossip {
     /// Write a number, which supersedes all values that this member has seen.
     fn write(&self, py: Python<'_>, number: u64) -> PyResult<()> {
         guard::attached(py, &self.alone, |alone| {
-            request(alone, gossip::GossipRequest::Write(encode_number(number)));
+            request(alone, GossipRequest::Write(encode_number(number)));
             // Nobody reads the effects of a write, but they must not pile up.
             tasks(alone);
         })
@@ -229,9 +229,9 @@ impl TextbookGossip {
         guard::attached(py, &other.alone, |alone| {
             // A member ignores messages from members that it does not know.
             alone.protocol.meet(self.id);
-            alone.receive(Instant::ZERO, self.id, gossip::GossipMessage::Value(current));
+            alone.receive(Instant::ZERO, self.id, GossipMessage::Value(current));
             tasks(alone).iter().find_map(|task| match task {
-                ExecutorTask::Notify(gossip::GossipEvent::Changed { to, .. }) => read(&to.value),
+                ExecutorTask::Notify(GossipEvent::Changed { to, .. }) => read(&to.value),
                 _ => None,
             })
         })
@@ -254,7 +254,7 @@ impl TextbookCommit {
     #[new]
     fn new(participants: u64, three_phases: bool) -> Self {
         let phases = if three_phases { Phases::Three } else { Phases::Two };
-        let mut settings = commit::CommitSettings::new(phases, COORDINATOR, (0..participants).map(NodeId));
+        let mut settings = CommitSettings::new(phases, COORDINATOR, (0..participants).map(NodeId));
         // The participants wait for the coordinator's messages, and decide nothing themselves.
         settings.obedient = true;
         Self(Mutex::new(Executor::new(COORDINATOR, Commit::new(COORDINATOR, settings), NoJournal)))
@@ -262,15 +262,15 @@ impl TextbookCommit {
 
     /// Begin the commit, and return the first messages.
     fn begin(&self, py: Python<'_>) -> PyResult<AddressedMessages> {
-        self.with(py, |alone| request(alone, commit::CommitRequest::Commit))
+        self.with(py, |alone| request(alone, CommitRequest::Commit))
     }
 
     /// Report that a participant has agreed to its latest message. Return the next messages.
     fn agree(&self, py: Python<'_>, participant: u64) -> PyResult<AddressedMessages> {
         self.with(py, |alone| {
             let message = match alone.protocol.state() {
-                commit::CommitState::Ready => commit::CommitMessage::Acknowledged,
-                _ => commit::CommitMessage::Vote(true),
+                CommitState::Ready => CommitMessage::Acknowledged,
+                _ => CommitMessage::Vote(true),
             };
             alone.receive(Instant::ZERO, NodeId(participant), message);
         })
@@ -278,7 +278,7 @@ impl TextbookCommit {
 
     /// Report that a participant has refused or has not answered. Return the next messages.
     fn abort(&self, py: Python<'_>) -> PyResult<AddressedMessages> {
-        self.with(py, |alone| request(alone, commit::CommitRequest::Abort))
+        self.with(py, |alone| request(alone, CommitRequest::Abort))
     }
 
     /// Return whether the transaction is committed, or None while that is undecided.
@@ -294,10 +294,10 @@ impl TextbookCommit {
         body: impl FnOnce(&mut SingleMachine<Commit>),
     ) -> PyResult<AddressedMessages> {
         let word = |task| match task {
-            ExecutorTask::Send(to, commit::CommitMessage::Prepare) => Some((to.0, "prepare")),
-            ExecutorTask::Send(to, commit::CommitMessage::Ready) => Some((to.0, "query")),
-            ExecutorTask::Send(to, commit::CommitMessage::Decided(true)) => Some((to.0, "commit")),
-            ExecutorTask::Send(to, commit::CommitMessage::Decided(false)) => Some((to.0, "abort")),
+            ExecutorTask::Send(to, CommitMessage::Prepare) => Some((to.0, "prepare")),
+            ExecutorTask::Send(to, CommitMessage::Ready) => Some((to.0, "query")),
+            ExecutorTask::Send(to, CommitMessage::Decided(true)) => Some((to.0, "commit")),
+            ExecutorTask::Send(to, CommitMessage::Decided(false)) => Some((to.0, "abort")),
             _ => None,
         };
         guard::attached(py, &self.0, |alone| {

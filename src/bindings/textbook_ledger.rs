@@ -2,7 +2,7 @@
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -12,28 +12,26 @@ use coterie_core::base::random::Random;
 use coterie_core::base::wire::{Decode, Encode, VERSION};
 use coterie_core::textbook::commit::{Commit, CommitEvent, CommitRequest, CommitSettings, Phases};
 use coterie_core::textbook::ledger::{
-    BallotKind, BlockId, Ledger, LedgerBallot, LedgerBlock, LedgerCertificate, LedgerEntry, LedgerKeys,
-    LedgerMember, LedgerProof, LedgerRequest, SignatureScheme,
+    BallotKind, BlockId, LedgerBallot, LedgerBlock, LedgerCertificate, LedgerEntry, LedgerKeys, LedgerMember,
+    LedgerProof, LedgerRequest, SignatureScheme,
 };
 use coterie_core::textbook::paxos::{Paxos, PaxosRequest};
 use coterie_core::verification::sim::{
     Fingerprint, Latency, NoApplication, SimulatedHost, World, WorldSettings,
 };
 use coterie_macros::shielded;
+use coterie_net::system::locked;
 use pyo3::prelude::*;
 use ring::digest;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 
 use super::guard;
-use super::textbook::{ANSWER_TIMEOUT, answered, start_group};
+use super::textbook::{answered, start_group};
 use super::verification::sim::TraceRows;
 
 const SCHEME: SignatureScheme = SignatureScheme {
     hash: sha256,
-    sign: |secret, text| match Ed25519KeyPair::from_seed_unchecked(secret) {
-        Ok(pair) => Bytes::copy_from_slice(pair.sign(text).as_ref()),
-        Err(_) => Bytes::new(), // not 32 bytes: an empty signature never verifies
-    },
+    sign: |secret, text| Bytes::copy_from_slice(key_pair(secret).sign(text).as_ref()),
     verify: |public, text, signature| {
         UnparsedPublicKey::new(&ED25519, public).verify(text, signature).is_ok()
     },
@@ -47,6 +45,10 @@ fn secret_key(seed: u64, member: u64) -> Bytes {
     sha256(&(String::from("a key for lessons"), (seed, member)).to_bytes())
 }
 
+fn key_pair(secret: &[u8]) -> Ed25519KeyPair {
+    Ed25519KeyPair::from_seed_unchecked(secret).expect("`secret_key` returns 32 bytes")
+}
+
 /// Returns the keys of a ledger. The chain's id is a hash of its members, so changing a member gives a
 /// different chain.
 fn ledger_keys(members: &[(String, Bytes)]) -> LedgerKeys {
@@ -57,10 +59,7 @@ fn ledger_keys(members: &[(String, Bytes)]) -> LedgerKeys {
 
 /// Returns the keys of a ledger whose members have these names.
 fn ledger_of(names: Vec<String>, seed: u64) -> LedgerKeys {
-    let public = |member| match Ed25519KeyPair::from_seed_unchecked(&secret_key(seed, member)) {
-        Ok(pair) => Bytes::copy_from_slice(pair.public_key().as_ref()),
-        Err(_) => Bytes::new(),
-    };
+    let public = |member| Bytes::copy_from_slice(key_pair(&secret_key(seed, member)).public_key().as_ref());
     ledger_keys(&names.into_iter().zip((1..).map(public)).collect::<Vec<_>>())
 }
 
@@ -73,10 +72,8 @@ fn hex(bytes: &[u8]) -> String {
 
 /// Parses the output of `hex`, and rejects any other text.
 fn unhex(text: &str) -> Option<Bytes> {
-    let digits: Option<Vec<u8>> =
-        text.bytes().map(|digit| DIGITS.iter().position(|it| *it == digit).map(|at| at as u8)).collect();
-    let digits = digits.filter(|digits| digits.len() % 2 == 0)?;
-    Some(digits.chunks_exact(2).map(|pair| pair[0] << 4 | pair[1]).collect::<Vec<_>>().into())
+    let half = |digit: &u8| DIGITS.iter().position(|it| it == digit).map(|at| at as u8);
+    text.as_bytes().chunks(2).map(|pair| Some(half(&pair[0])? << 4 | half(pair.get(1)?)?)).collect()
 }
 
 /// Signatures by member, in hexadecimal.
@@ -108,7 +105,7 @@ impl TextbookLedger {
         let (keys, liars) = (ledger_of(names, seed), Arc::new(Mutex::new(BTreeSet::new())));
         let (known, lying) = (keys.clone(), Arc::clone(&liars));
         let make = move |id: NodeId| {
-            let is_liar = lying.lock().unwrap_or_else(PoisonError::into_inner).contains(&id);
+            let is_liar = locked(&lying).contains(&id);
             let kind = if is_liar { LedgerMember::two_faced } else { LedgerMember::honest };
             kind(id, secret_key(seed, id.0), known.clone())
         };
@@ -163,7 +160,7 @@ impl TextbookLedger {
     /// Return a proof that an entry is in a final block, or None if this member has no such block.
     fn proof(&self, py: Python<'_>, member: u64, number: u64, text: String) -> PyResult<Option<Vec<u8>>> {
         guard::attached(py, &self.world, |world| {
-            let ledger: &Ledger = world.machine(NodeId(member))?.as_honest()?;
+            let ledger = world.machine(NodeId(member))?.as_honest()?;
             Some(ledger.proof(&entry(number, text))?.to_bytes().into())
         })
     }
@@ -177,7 +174,7 @@ impl TextbookLedger {
 
     /// Make a member Byzantine from now on.
     fn lie(&self, py: Python<'_>, member: u64) -> PyResult<()> {
-        self.liars.lock().unwrap_or_else(PoisonError::into_inner).insert(NodeId(member));
+        locked(&self.liars).insert(NodeId(member));
         guard::attached(py, &self.world, |world| {
             // The simulation rebuilds a member each time it starts, so the restart makes the new entry in `liars` take
             // effect.
@@ -225,7 +222,7 @@ impl TextbookLedgerKeys {
         // The hash is recomputed from the content, because the hash in the row may have been changed along with the
         // content.
         let id = LedgerBlock { height, parent: after, entries }.id(SCHEME.hash);
-        if hash != hex(&id.hash) || !self.has_certified(&id, BallotKind::Notarize, signatures) {
+        if hash != hex(&id.hash) || !self.has_certified(id, BallotKind::Notarize, signatures) {
             return Some("was changed: its members have not signed it like this");
         }
         (parent != before)
@@ -235,13 +232,13 @@ impl TextbookLedgerKeys {
     /// Return whether these signatures finalize a block.
     fn is_final(&self, height: u64, hash: &str, signatures: Signatures) -> bool {
         let id = unhex(hash).map(|hash| BlockId { height, hash });
-        id.is_some_and(|id| self.has_certified(&id, BallotKind::Finalize, signatures))
+        id.is_some_and(|id| self.has_certified(id, BallotKind::Finalize, signatures))
     }
 }
 
 impl TextbookLedgerKeys {
-    fn has_certified(&self, id: &BlockId, kind: BallotKind, signatures: Signatures) -> bool {
-        let ballot = LedgerBallot { height: id.height, kind, block: id.hash.clone() };
+    fn has_certified(&self, id: BlockId, kind: BallotKind, signatures: Signatures) -> bool {
+        let ballot = LedgerBallot::new(kind, id);
         let signed = signatures.into_iter().map(|(member, text)| Some((NodeId(member), unhex(&text)?)));
         let signatures: Option<Vec<_>> = signed.collect();
         signatures.is_some_and(|signatures| self.0.is_valid(&LedgerCertificate { ballot, signatures }))
@@ -311,10 +308,9 @@ fn recorded<P: Fingerprint, H: SimulatedHost<P>>(
     settings.network.latency = Latency::fixed(Duration::from_millis(1));
     settings.disk.sync = Latency::fixed(Duration::from_micros(100));
     let mut world: World<P, H> = World::with(settings, make, (), ());
-    // No invariants are watched, so none can be violated.
+    // `run` fails only if an invariant is violated, and this simulation checks none.
     let _ = world.run(Duration::from_millis(1));
-    let id = world.request(NodeId(1), request);
-    let _ = world.run_until(ANSWER_TIMEOUT, |world| world.answer(id).is_some());
+    answered(&mut world, 1, request);
     // Run a little longer, so that the other members learn the outcome.
     let _ = world.run(Duration::from_millis(3));
     TraceRows::of(world.trace())

@@ -5,3 +5,22 @@ pub mod gossip;
 pub mod ledger;
 pub mod paxos;
 pub mod replication;
+
+use crate::base::id::NodeId;
+use crate::base::protocol::{Outbox, Protocol};
+
+/// The error for a request to a node that is not in its group. Only members can propose, write or vote.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
+#[error("this node is not a member")]
+pub struct NotAMember;
+
+/// Returns all `members` except `id`.
+fn peers<'a>(members: impl IntoIterator<Item = &'a NodeId>, id: NodeId) -> impl Iterator<Item = NodeId> {
+    members.into_iter().copied().filter(move |member| *member != id)
+}
+
+/// Sends a message once the sender's records are durable. `skips_sync` is true only for a planted bug, which
+/// sends the message at once.
+fn send_durably<P: Protocol>(out: &mut Outbox<P>, to: NodeId, message: P::Message, skips_sync: bool) {
+    if skips_sync { out.send(to, message) } else { out.send_after_sync(to, message) }
+}

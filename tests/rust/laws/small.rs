@@ -6,6 +6,7 @@ use bytes::Bytes;
 use coterie_core::base::id::NodeId;
 use coterie_core::base::random::Random;
 use coterie_core::base::time::Instant;
+use coterie_core::textbook::NotAMember;
 use coterie_core::textbook::commit::{self, Commit, CommitState, Phases};
 use coterie_core::textbook::election::{self, Election};
 use coterie_core::textbook::gossip::{self, Gossip, GossipVersion, Versioned};
@@ -76,7 +77,7 @@ impl Subject for Paxos {
         vec![paxos::PaxosTimer::Retry]
     }
 
-    fn is_unknown(_error: &paxos::PaxosError) -> bool {
+    fn is_unknown(_error: &NotAMember) -> bool {
         false
     }
 
@@ -146,7 +147,7 @@ impl Subject for Gossip {
         vec![gossip::GossipTimer::Round]
     }
 
-    fn is_unknown(_error: &gossip::GossipError) -> bool {
+    fn is_unknown(_error: &NotAMember) -> bool {
         false
     }
 
@@ -201,7 +202,7 @@ impl Subject for Election {
         vec![election::ElectionTimer::Election, election::ElectionTimer::Lead]
     }
 
-    fn is_unknown(_error: &election::ElectionError) -> bool {
+    fn is_unknown(_error: &NotAMember) -> bool {
         false
     }
 
@@ -446,7 +447,7 @@ impl Subject for Ledger {
         vec![ledger::LedgerTimer::Skip, ledger::LedgerTimer::Ask]
     }
 
-    fn is_unknown(_error: &ledger::LedgerError) -> bool {
+    fn is_unknown(_error: &NotAMember) -> bool {
         false
     }
 

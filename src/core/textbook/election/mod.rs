@@ -15,6 +15,7 @@ use std::time::Duration;
 
 use coterie_macros::Wire;
 
+use super::{NotAMember, peers, send_durably};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Outbox, Promises, Protocol, planted};
 use crate::base::quorum::majority;
@@ -90,14 +91,6 @@ pub enum ElectionRequest {
     Weigh(u64),
 }
 
-/// Why a request failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
-pub enum ElectionError {
-    /// The node is not a member, and only members can be elected.
-    #[error("this node is not a member")]
-    NotAMember,
-}
-
 /// Bugs that tests can plant (never in a wheel).
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -155,7 +148,7 @@ impl Election {
         }
     }
 
-    /// A member with a planted bug.
+    /// Returns the member with a planted bug.
     #[cfg(feature = "mutants")]
     #[must_use]
     pub fn with(self, mutant: ElectionMutant) -> Self {
@@ -177,11 +170,6 @@ impl Election {
         self.weight
     }
 
-    fn peers(&self) -> impl Iterator<Item = NodeId> + use<> {
-        let id = self.id;
-        self.members.clone().into_iter().filter(move |member| *member != id)
-    }
-
     fn wait(&mut self, now: Instant, at_least: Duration, out: &mut Outbox<Self>) {
         let drawn = Duration::from_nanos(self.random.below(at_least.as_nanos() as u64));
         self.is_waiting = true;
@@ -198,7 +186,7 @@ impl Election {
             out.cancel(ElectionTimer::Lead);
             self.wait(now, ELECTION_TIMEOUT, out);
         }
-        // The term needs no record: only a vote must not be forgotten, and its record names its term.
+        // The term is not persisted. Only votes must survive a crash, and each vote's record includes its term.
         self.term = term;
         self.leader = None;
         self.votes.clear();
@@ -210,7 +198,7 @@ impl Election {
         // The candidate votes for itself first, so that the messages below are sent only once that vote is
         // durable.
         self.give_vote(self.id, out);
-        for peer in self.peers() {
+        for peer in peers(&self.members, self.id) {
             out.send_after_sync(peer, ElectionMessage::Campaign { term, weight: self.weight });
         }
         self.wait(now, ELECTION_TIMEOUT, out);
@@ -223,13 +211,10 @@ impl Election {
             out.persist(vote);
         }
         let message = ElectionMessage::Vote { term: self.term, granted: true };
-        if planted!(self, ElectionMutant::VotesBeforeItsRecord) && candidate != self.id {
-            out.send(candidate, message);
-        } else {
-            // The vote is sent only after a sync. If a crash erased the vote, this member could vote for a second
-            // candidate in the same term.
-            out.send_after_sync(candidate, message);
-        }
+        let skips_sync = planted!(self, ElectionMutant::VotesBeforeItsRecord) && candidate != self.id;
+        // The vote is sent only after a sync. If a crash erased the vote, this member could vote for a second
+        // candidate in the same term.
+        send_durably(out, candidate, message, skips_sync);
     }
 
     fn may_vote(&self, candidate: NodeId) -> bool {
@@ -239,7 +224,7 @@ impl Election {
     }
 
     fn lead(&self, now: Instant, out: &mut Outbox<Self>) {
-        for peer in self.peers() {
+        for peer in peers(&self.members, self.id) {
             out.send(peer, ElectionMessage::Lead { term: self.term, weight: self.weight });
         }
         out.set(ElectionTimer::Lead, now + LEAD_EVERY);
@@ -260,7 +245,7 @@ impl Protocol for Election {
     type Event = ElectionEvent;
     type Request = ElectionRequest;
     type Answer = ();
-    type Error = ElectionError;
+    type Error = NotAMember;
 
     fn start(&mut self, now: Instant, random: Random, records: Vec<ElectionVote>, out: &mut Outbox<Self>) {
         self.random = random;
@@ -347,7 +332,7 @@ impl Protocol for Election {
             self.weight = weight;
             out.answer(id, Ok(()));
         } else {
-            out.answer(id, Err(ElectionError::NotAMember));
+            out.answer(id, Err(NotAMember));
         }
     }
 }

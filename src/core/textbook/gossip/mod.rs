@@ -15,6 +15,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_macros::Wire;
 
+use super::{NotAMember, peers, send_durably};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Outbox, Promises, Protocol, planted};
 use crate::base::random::Random;
@@ -73,14 +74,6 @@ pub enum GossipEvent {
 pub enum GossipRequest {
     /// Writes a value in place of the current one. The answer comes when the value is on this member's disk.
     Write(Bytes),
-}
-
-/// Why a request failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
-pub enum GossipError {
-    /// The node is not a member, and only members can write.
-    #[error("this node is not a member")]
-    NotAMember,
 }
 
 /// Bugs that tests can plant (never in a wheel).
@@ -169,11 +162,7 @@ impl Gossip {
     /// Sends the current value once it is on the local disk, so that its version is never reused after a crash.
     fn tell(&self, to: NodeId, out: &mut Outbox<Self>) {
         let message = GossipMessage::Value(self.current.clone());
-        if planted!(self, GossipMutant::SpreadsBeforeItsRecord) {
-            out.send(to, message);
-        } else {
-            out.send_after_sync(to, message);
-        }
+        send_durably(out, to, message, planted!(self, GossipMutant::SpreadsBeforeItsRecord));
     }
 }
 
@@ -184,7 +173,7 @@ impl Protocol for Gossip {
     type Event = GossipEvent;
     type Request = GossipRequest;
     type Answer = GossipVersion;
-    type Error = GossipError;
+    type Error = NotAMember;
 
     fn start(&mut self, now: Instant, random: Random, records: Vec<Versioned>, out: &mut Outbox<Self>) {
         self.random = random;
@@ -206,25 +195,20 @@ impl Protocol for Gossip {
                 // value.
                 out.send(from, GossipMessage::Offer(self.current.version));
             }
-            GossipMessage::Offer(version) if version < self.current.version => {
-                if !planted!(self, GossipMutant::KeepsWhatIsNewer) {
+            GossipMessage::Offer(version) => {
+                if version < self.current.version && !planted!(self, GossipMutant::KeepsWhatIsNewer) {
                     self.tell(from, out);
                 }
             }
-            GossipMessage::Offer(_) => {}
             GossipMessage::Value(value) if from == self.id => {
-                // A write of this member is on the disk now.
+                // The member sent this message to itself after a sync, so its write is on the disk now.
                 if value.version == self.current.version {
                     out.notify(GossipEvent::Changed { to: value.clone(), by: from });
                 }
                 // The write-ahead log keeps its order, so all earlier writes are durable, too.
-                self.waiting.retain(|(version, id)| {
-                    let is_done = *version <= value.version;
-                    if is_done {
-                        out.answer(*id, Ok(*version));
-                    }
-                    !is_done
-                });
+                for (version, id) in self.waiting.extract_if(.., |(version, _)| *version <= value.version) {
+                    out.answer(id, Ok(version));
+                }
             }
             GossipMessage::Value(value) => {
                 if self.is_newer(value.version) && value.version.clock < CLOCK_MAX {
@@ -240,7 +224,7 @@ impl Protocol for Gossip {
         if !std::mem::take(&mut self.is_set) {
             return;
         }
-        let peers: Vec<NodeId> = self.members.iter().copied().filter(|member| *member != self.id).collect();
+        let peers: Vec<NodeId> = peers(&self.members, self.id).collect();
         let peer = peers[self.random.below(peers.len() as u64) as usize];
         out.send(peer, GossipMessage::Offer(self.current.version));
         self.alarm(now, out);
@@ -249,7 +233,7 @@ impl Protocol for Gossip {
     fn request(&mut self, _now: Instant, id: RequestId, request: GossipRequest, out: &mut Outbox<Self>) {
         let GossipRequest::Write(value) = request;
         if !self.members.contains(&self.id) {
-            out.answer(id, Err(GossipError::NotAMember));
+            out.answer(id, Err(NotAMember));
             return;
         }
         let seen = self.current.version;

@@ -51,7 +51,7 @@ pub struct LedgerBlock {
     pub entries: Vec<LedgerEntry>,
 }
 
-/// The subject of a vote.
+/// What a vote says about a height or its block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
 pub enum BallotKind {
     /// The block is valid, and the first one at its height.
@@ -77,6 +77,11 @@ pub struct LedgerBallot {
 }
 
 impl LedgerBallot {
+    /// Returns the vote of this kind on a block.
+    pub fn new(kind: BallotKind, block: BlockId) -> Self {
+        Self { height: block.height, kind, block: block.hash }
+    }
+
     /// Returns the id of the block that the vote is about.
     pub fn block_id(&self) -> BlockId {
         BlockId { height: self.height, hash: self.block.clone() }
@@ -93,7 +98,7 @@ impl fmt::Debug for LedgerBallot {
 /// The signatures of a quorum on the same ballot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub struct LedgerCertificate {
-    /// The subject of the votes.
+    /// The vote that all signatures are for.
     pub ballot: LedgerBallot,
     /// The signatures, by member.
     pub signatures: Vec<(NodeId, Bytes)>,
@@ -202,7 +207,7 @@ impl LedgerKeys {
         self.members.keys().nth(turn as usize).copied()
     }
 
-    /// The start of the chain: the parent of its first block.
+    /// Returns the start of the chain: the parent of its first block.
     pub fn genesis(&self) -> BlockId {
         BlockId { height: 0, hash: self.chain.clone() }
     }
@@ -254,8 +259,7 @@ impl LedgerKeys {
         // headers.
         let links = proof.headers.windows(2).all(|pair| pair[1].parent == pair[0].id(self.scheme.hash));
         let (Some(first), Some(last)) = (proof.headers.first(), proof.headers.last()) else { return false };
-        let BlockId { height, hash: block } = last.id(self.scheme.hash);
-        let ballot = LedgerBallot { height, kind: BallotKind::Finalize, block };
+        let ballot = LedgerBallot::new(BallotKind::Finalize, last.id(self.scheme.hash));
         first.root == node && links && proof.certificate.ballot == ballot && self.is_valid(&proof.certificate)
     }
 }
@@ -289,7 +293,7 @@ impl LedgerBlock {
 // neither can be mistaken for the other.
 
 /// Returns the leaf for a text.
-pub fn leaf(hash: LedgerHash, text: &[u8]) -> Bytes {
+fn leaf(hash: LedgerHash, text: &[u8]) -> Bytes {
     hash(&[&[0], text].concat())
 }
 
@@ -297,18 +301,19 @@ fn parent_node(hash: LedgerHash, left: &[u8], right: &[u8]) -> Bytes {
     hash(&[&[1], left, right].concat())
 }
 
-/// Returns the number of leaves in the root's left subtree: the largest power of two that is less than `leaves`.
-const fn left_leaves(leaves: usize) -> usize {
-    leaves.next_power_of_two() / 2
+/// Splits the leaves between the root's subtrees. The left subtree gets the largest power of two that is less than
+/// the number of leaves.
+fn subtrees(leaves: &[Bytes]) -> (&[Bytes], &[Bytes]) {
+    leaves.split_at(leaves.len().next_power_of_two() / 2)
 }
 
 /// Returns the root of the tree over these leaves.
-pub fn merkle_root(hash: LedgerHash, leaves: &[Bytes]) -> Bytes {
+fn merkle_root(hash: LedgerHash, leaves: &[Bytes]) -> Bytes {
     match leaves {
         [] => hash(&[]),
         [only] => only.clone(),
         _ => {
-            let (left, right) = leaves.split_at(left_leaves(leaves.len()));
+            let (left, right) = subtrees(leaves);
             parent_node(hash, &merkle_root(hash, left), &merkle_root(hash, right))
         }
     }
@@ -316,11 +321,11 @@ pub fn merkle_root(hash: LedgerHash, leaves: &[Bytes]) -> Bytes {
 
 /// Returns the sibling hashes on the path from the leaf at index `at` up to the root. Each hash has a flag that is true
 /// if the sibling is on the left.
-pub fn merkle_path(hash: LedgerHash, leaves: &[Bytes], at: usize) -> Vec<(bool, Bytes)> {
+pub(super) fn merkle_path(hash: LedgerHash, leaves: &[Bytes], at: usize) -> Vec<(bool, Bytes)> {
     if leaves.len() < 2 {
         return Vec::new();
     }
-    let (left, right) = leaves.split_at(left_leaves(leaves.len()));
+    let (left, right) = subtrees(leaves);
     let (mut path, beside) = if at < left.len() {
         (merkle_path(hash, left, at), (false, merkle_root(hash, right)))
     } else {

@@ -5,18 +5,17 @@
 //! both. It may also withhold messages, replay old ones, and forge certificates and blocks. It has no keys
 //! but its own.
 
-use std::mem;
-
 use bytes::Bytes;
 
 use super::{
-    BallotKind, CertifiedHeight, Ledger, LedgerBallot, LedgerBlock, LedgerCertificate, LedgerError,
-    LedgerEvent, LedgerKeys, LedgerMessage, LedgerRecord, LedgerRequest, LedgerTimer,
+    BallotKind, CertifiedHeight, Ledger, LedgerBallot, LedgerBlock, LedgerCertificate, LedgerEvent,
+    LedgerKeys, LedgerMessage, LedgerRecord, LedgerRequest, LedgerTimer,
 };
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Effect, Outbox, Protocol};
 use crate::base::random::Random;
 use crate::base::time::Instant;
+use crate::textbook::NotAMember;
 
 /// A member of a ledger, honest or not.
 #[derive(Clone, Debug)]
@@ -32,8 +31,8 @@ pub enum LedgerMember {
 pub struct LedgerLiar {
     faces: [Ledger; 2],
     random: Random,
-    /// A bit set. The low 8 bits enable misbehaviours. Each higher bit stands for a member, and is set if
-    /// that member sees the second face.
+    /// A bit set. The low 8 bits enable misbehaviours, such as `WITHHOLDS`. Each higher bit stands for a member,
+    /// and is set if that member gets the messages of `faces[1]` instead of `faces[0]`.
     habits: u64,
     heard: Vec<LedgerMessage>,
 }
@@ -49,7 +48,7 @@ const MIXES_UP: u64 = 8;
 const HEARD_MAX: usize = 64;
 
 impl LedgerMember {
-    /// An honest member.
+    /// Returns an honest member.
     pub fn honest(id: NodeId, secret: Bytes, keys: LedgerKeys) -> Self {
         Self::Honest(Box::new(Ledger::new(id, secret, keys)))
     }
@@ -81,8 +80,8 @@ impl LedgerMember {
         }
     }
 
-    /// Passes an input to an honest member's machine, or to both faces of a liar, so that both keep up and
-    /// keep voting.
+    /// Passes an input to an honest member's machine. A liar passes it to both of its machines (its faces), so
+    /// that both keep up and keep voting.
     fn give(&mut self, out: &mut Outbox<Self>, input: impl Fn(&mut Ledger, &mut Outbox<Ledger>)) {
         match self {
             Self::Honest(ledger) => {
@@ -90,11 +89,7 @@ impl LedgerMember {
                 input(ledger, &mut effects);
                 effects.drain().for_each(|effect| out.push(translated(effect, 0)));
             }
-            Self::Liar(liar) => {
-                for face in 0..2 {
-                    liar.run(face, out, &input);
-                }
-            }
+            Self::Liar(liar) => (0..2).for_each(|face| liar.run(face, out, &input)),
         }
     }
 }
@@ -175,37 +170,30 @@ impl LedgerLiar {
     /// Forges a message, which no honest member may accept.
     fn forge(&mut self) -> Option<LedgerMessage> {
         let ledger = &self.faces[0];
-        let known = ledger.certified.values();
+        let mut known = ledger.certified.values();
         let any = known.len().checked_sub(1).map(|last| self.random.below(last as u64 + 1) as usize);
         let parent = ledger.last();
         let height = parent.height + 1 + self.random.below(3);
         let block = LedgerBlock { height, parent, entries: Vec::new() };
-        let mut ballot = ledger.notarizes(&block);
+        let ballot = ledger.notarizes(&block);
+        let signature = ledger.keys.sign(&ledger.secret, &ballot);
         Some(match self.random.below(4) {
             // A certificate that repeats the liar's own vote up to the size of a quorum.
-            0 => {
-                let signature = ledger.keys.sign(&ledger.secret, &ballot);
-                let signatures = vec![(ledger.id, signature); ledger.keys.quorum()];
-                certified(ballot, signatures, Some(block))
-            }
+            0 => certified(ballot, vec![(ledger.id, signature); ledger.keys.quorum()], Some(block)),
             // Real votes to notarize a block, presented as votes to finalize it.
             1 => {
-                let real = &known.clone().nth(any?)?.certificate;
-                ballot = LedgerBallot { kind: BallotKind::Finalize, ..real.ballot.clone() };
+                let real = &known.nth(any?)?.certificate;
+                let ballot = LedgerBallot { kind: BallotKind::Finalize, ..real.ballot.clone() };
                 certified(ballot, real.signatures.clone(), None)
             }
             // Real votes to skip a height, presented for another height.
             2 => {
-                let real =
-                    &known.clone().find(|it| it.certificate.ballot.kind == BallotKind::Skip)?.certificate;
-                ballot = LedgerBallot { height: height - 1, ..real.ballot.clone() };
+                let real = &known.find(|it| it.certificate.ballot.kind == BallotKind::Skip)?.certificate;
+                let ballot = LedgerBallot { height: height - 1, ..real.ballot.clone() };
                 certified(ballot, real.signatures.clone(), None)
             }
             // A proposal for the height, whether or not the liar is that height's leader.
-            _ => {
-                let signature = ledger.keys.sign(&ledger.secret, &ballot);
-                LedgerMessage::Propose { block, signature, proof: Vec::new() }
-            }
+            _ => LedgerMessage::Propose { block, signature, proof: Vec::new() },
         })
     }
 }
@@ -226,7 +214,7 @@ impl Protocol for LedgerMember {
     type Event = LedgerEvent;
     type Request = LedgerRequest;
     type Answer = u64;
-    type Error = LedgerError;
+    type Error = NotAMember;
 
     fn start(
         &mut self,
@@ -247,7 +235,7 @@ impl Protocol for LedgerMember {
         {
             let slot = liar.random.below(HEARD_MAX as u64) as usize;
             match liar.heard.get_mut(slot) {
-                Some(old) => drop(mem::replace(old, message.clone())),
+                Some(old) => old.clone_from(&message),
                 None => liar.heard.push(message.clone()),
             }
         }

@@ -26,14 +26,16 @@ use std::time::Duration;
 
 #[cfg(feature = "mutants")]
 pub use block::LedgerMutant;
+use block::merkle_path;
 pub use block::{
     BallotKind, BlockHeader, BlockId, CertifiedHeight, LedgerBallot, LedgerBlock, LedgerCertificate,
-    LedgerEntry, LedgerHash, LedgerKeys, LedgerProof, SignatureScheme, leaf, merkle_path, merkle_root,
+    LedgerEntry, LedgerHash, LedgerKeys, LedgerProof, SignatureScheme,
 };
 use bytes::Bytes;
 use coterie_macros::Wire;
 pub use liar::{LedgerLiar, LedgerMember};
 
+use super::{NotAMember, peers};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Outbox, Promises, Protocol, planted};
 use crate::base::random::Random;
@@ -120,14 +122,6 @@ pub enum LedgerRequest {
     Append(LedgerEntry),
 }
 
-/// Why a request failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
-pub enum LedgerError {
-    /// The node is not a member, and only members vote.
-    #[error("this node is not a member")]
-    NotAMember,
-}
-
 /// The time without a certificate after which a member votes to skip the height. The paper requires three times the
 /// maximum message delay.
 const SKIP_TIMEOUT: Duration = Duration::from_millis(300);
@@ -208,16 +202,15 @@ impl Ledger {
     /// Returns a proof that an entry is in a final block.
     pub fn proof(&self, entry: &LedgerEntry) -> Option<LedgerProof> {
         let height = *self.written.get(entry)?;
-        let block = self.block(self.chain.iter().find(|id| id.height == height)?)?;
+        let onward = &self.chain[self.chain.iter().position(|id| id.height == height)?..];
+        let block = self.block(&onward[0])?;
         let hash = self.keys.scheme.hash;
         let at = block.entries.iter().position(|other| other == entry)?;
         // A final block may lack a finalization certificate of its own, but then one of its successors has one.
-        let certificate = self.chain.iter().find_map(|id| {
-            (id.height >= height)
-                .then(|| self.finalization(id.height).filter(|it| it.ballot.block == id.hash))?
-        })?;
-        let between =
-            self.chain.iter().filter(|id| (height..=certificate.ballot.height).contains(&id.height));
+        let finalization =
+            |id: &BlockId| self.finalization(id.height).filter(|it| it.ballot.block == id.hash);
+        let certificate = onward.iter().find_map(finalization)?;
+        let between = onward.iter().take_while(|id| id.height <= certificate.ballot.height);
         Some(LedgerProof {
             entry: entry.clone(),
             path: merkle_path(hash, &block.leaves(hash), at),
@@ -228,10 +221,6 @@ impl Ledger {
 
     fn is_member(&self, id: NodeId) -> bool {
         self.keys.members.contains_key(&id)
-    }
-
-    fn peers(&self) -> Vec<NodeId> {
-        self.keys.members.keys().copied().filter(|member| *member != self.id).collect()
     }
 
     /// Returns the id of the last final block, or the genesis id if there is none.
@@ -256,26 +245,27 @@ impl Ledger {
         notarized.block.as_ref().filter(|_| notarized.certificate.ballot.block == id.hash)
     }
 
-    /// Returns the blocks from `id` back to, but excluding, the last final one. Fails with the height of a
-    /// missing block.
-    fn branch(&self, id: &BlockId) -> Result<Vec<&LedgerBlock>, u64> {
+    /// Returns the blocks from `id` back to, but excluding, the last final block. Returns `None` if a block is
+    /// missing, or if `id` does not descend from the last final block.
+    fn branch(&self, id: &BlockId) -> Option<Vec<&LedgerBlock>> {
         let last = self.last();
         let (mut branch, mut id) = (Vec::new(), id);
         while id.height > last.height {
-            let block = self.block(id).ok_or(id.height)?;
+            let block = self.block(id)?;
             branch.push(block);
             id = &block.parent;
         }
-        if *id == last { Ok(branch) } else { Err(id.height) }
+        (*id == last).then_some(branch)
     }
 
-    /// Returns the first height for which this member lacks either a certificate or the parent of a known block.
+    /// Returns the height from which this member needs to catch up: that of the lowest missing parent of a known
+    /// block, or else the current height.
     fn first_missing(&self) -> u64 {
         let last = self.last().height;
         let later = self.certified.range((last + 1, BallotKind::Notarize)..);
         let parents = later.filter_map(|(_, it)| Some(&it.block.as_ref()?.parent));
         let missing = parents.filter(|id| id.height > last && self.block(id).is_none()).map(|id| id.height);
-        missing.chain([self.height]).min().unwrap_or(self.height)
+        missing.fold(self.height, u64::min)
     }
 
     /// Returns the latest notarized block below the current height. The next block builds on it, because all
@@ -294,6 +284,7 @@ impl Ledger {
         }
     }
 
+    /// Stores a vote of this member, and returns its signature.
     fn give(&mut self, ballot: &LedgerBallot, out: &mut Outbox<Self>) -> Bytes {
         let block =
             self.proposals.get(&ballot.height).filter(|_| ballot.kind == BallotKind::Notarize).cloned();
@@ -305,11 +296,9 @@ impl Ledger {
 
     /// Returns the message with the block that this member has proposed.
     fn proposal(&self, block: &LedgerBlock, signature: Bytes) -> LedgerMessage {
-        let proof = self
-            .certified
-            .range((block.parent.height, BallotKind::Notarize)..(block.height, BallotKind::Notarize));
-        let proof =
-            proof.filter(|((_, kind), _)| *kind != BallotKind::Finalize).map(|(_, it)| it.clone()).collect();
+        let heights = (block.parent.height, BallotKind::Notarize)..(block.height, BallotKind::Notarize);
+        let endings = self.certified.range(heights).filter(|((_, kind), _)| *kind != BallotKind::Finalize);
+        let proof = endings.map(|(_, it)| it.clone()).collect();
         LedgerMessage::Propose { block: block.clone(), signature, proof }
     }
 
@@ -409,7 +398,7 @@ impl Ledger {
         let finalized =
             self.certified.range(later).rev().filter(|((_, kind), _)| *kind == BallotKind::Finalize);
         let mut ids = finalized.map(|(_, it)| it.certificate.ballot.block_id());
-        let Some(branch) = ids.find_map(|id| self.branch(&id).ok()) else { return };
+        let Some(branch) = ids.find_map(|id| self.branch(&id)) else { return };
         for block in branch.into_iter().rev().cloned().collect::<Vec<_>>() {
             for entry in &block.entries {
                 self.pending.remove(entry);
@@ -423,15 +412,15 @@ impl Ledger {
         }
     }
 
-    /// Proposes a block, if it is this member's turn. Without new entries, it proposes only if `is_late`,
-    /// which the `Ask` timer sets. The empty block then serves to finalize the earlier blocks.
+    /// Proposes a block, if it is this member's turn. A block without entries serves to finalize the earlier
+    /// blocks. It is proposed only if `is_late`, which is true when the `Ask` timer has expired.
     fn propose(&mut self, is_late: bool, out: &mut Outbox<Self>) {
         let is_turn = self.keys.leader(self.height) == Some(self.id);
         if self.pending.is_empty() || !is_turn || self.proposals.contains_key(&self.height) {
             return;
         }
         let parent = self.tip();
-        let Ok(branch) = self.branch(&parent) else { return };
+        let Some(branch) = self.branch(&parent) else { return };
         // Entries stay in `pending` until they are final, so skip those that a notarized block already holds.
         let is_new = |entry: &&LedgerEntry| !branch.iter().any(|block| block.entries.contains(entry));
         let mut entries = self.pending.iter().filter(is_new).cloned().peekable();
@@ -451,8 +440,7 @@ impl Ledger {
     }
 
     fn notarizes(&self, block: &LedgerBlock) -> LedgerBallot {
-        let BlockId { height, hash: block } = block.id(self.keys.scheme.hash);
-        LedgerBallot { height, kind: BallotKind::Notarize, block }
+        LedgerBallot::new(BallotKind::Notarize, block.id(self.keys.scheme.hash))
     }
 
     /// Votes for the leader's block, if it is valid and the first one at this height.
@@ -468,7 +456,7 @@ impl Ledger {
     /// Returns whether a block continues the chain: its parent is notarized, every height between parent and
     /// block was skipped, and no entry would appear twice in the chain.
     fn may_follow(&self, block: &LedgerBlock) -> bool {
-        let Ok(branch) = self.branch(&block.parent) else { return false };
+        let Some(branch) = self.branch(&block.parent) else { return false };
         let mut seen: BTreeSet<&LedgerEntry> = branch.iter().flat_map(|block| &block.entries).collect();
         block.parent.height < block.height
             // A final height has no skip certificate, so no block can bypass a final block.
@@ -479,7 +467,7 @@ impl Ledger {
 
     /// Asks the next member for missing certificates and blocks, and resends the entries that are not final.
     fn ask(&mut self, now: Instant, out: &mut Outbox<Self>) {
-        let peers = self.peers();
+        let peers: Vec<NodeId> = peers(self.keys.members.keys(), self.id).collect();
         self.questions += 1;
         if let Some(peer) = peers.get(self.questions % peers.len().max(1)) {
             out.send(*peer, LedgerMessage::Ask { from: self.first_missing(), last: self.last().height });
@@ -528,7 +516,7 @@ impl Protocol for Ledger {
     type Event = LedgerEvent;
     type Request = LedgerRequest;
     type Answer = u64;
-    type Error = LedgerError;
+    type Error = NotAMember;
 
     fn start(&mut self, now: Instant, _random: Random, records: Vec<LedgerRecord>, out: &mut Outbox<Self>) {
         for record in records {
@@ -574,13 +562,12 @@ impl Protocol for Ledger {
                 self.pending.extend(unwritten.take(room));
             }
             LedgerMessage::Propose { block, signature, proof } => {
-                let (ballot, leader) = (self.notarizes(&block), self.keys.leader(block.height));
+                let Some(leader) = self.keys.leader(block.height) else { return };
+                let ballot = self.notarizes(&block);
                 let is_near = (self.height..self.height + HEIGHTS_AHEAD).contains(&block.height);
-                let Some(leader) =
-                    leader.filter(|leader| is_near && self.keys.has_signed(*leader, &ballot, &signature))
-                else {
+                if !is_near || !self.keys.has_signed(leader, &ballot, &signature) {
                     return;
-                };
+                }
                 for certified in proof {
                     self.learn(certified, out);
                 }
@@ -590,7 +577,7 @@ impl Protocol for Ledger {
                 self.count(leader, ballot, signature, out);
             }
             LedgerMessage::Vote(ballot, signature) => self.count(from, ballot, signature, out),
-            // A catch-up request changes no state, so the protocol cannot advance.
+            // A catch-up request changes no state, so `advance` is not needed.
             LedgerMessage::Ask { from: height, last } => return self.tell(from, height, last, out),
             LedgerMessage::Certified(certified) => self.learn(certified, out),
         }
@@ -611,13 +598,13 @@ impl Protocol for Ledger {
     fn request(&mut self, now: Instant, id: RequestId, request: LedgerRequest, out: &mut Outbox<Self>) {
         let LedgerRequest::Append(entry) = request;
         if !self.is_member(self.id) {
-            out.answer(id, Err(LedgerError::NotAMember));
+            out.answer(id, Err(NotAMember));
         } else if let Some(height) = self.written.get(&entry) {
             out.answer(id, Ok(*height));
         } else {
             // Send the entry to all peers. The next leader needs it for its block, and the others run their
             // skip timers only while they know of a pending entry.
-            for peer in self.peers() {
+            for peer in peers(self.keys.members.keys(), self.id) {
                 out.send(peer, LedgerMessage::Entries(vec![entry.clone()]));
             }
             self.asked.entry(entry.clone()).or_default().push(id);

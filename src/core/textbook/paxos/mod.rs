@@ -17,6 +17,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_macros::Wire;
 
+use super::{NotAMember, peers};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Outbox, Promises, Protocol, planted};
 use crate::base::quorum::majority;
@@ -106,14 +107,6 @@ pub enum PaxosRequest {
     Propose(Bytes),
 }
 
-/// Why a request failed.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
-pub enum PaxosError {
-    /// The node is not a member, and only members can propose.
-    #[error("this node is not a member")]
-    NotAMember,
-}
-
 /// Bugs that tests can plant (never in a wheel).
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -198,14 +191,13 @@ impl Paxos {
         self.chosen.as_ref()
     }
 
-    fn peers(&self) -> impl Iterator<Item = NodeId> + use<> {
-        let id = self.id;
-        self.members.clone().into_iter().filter(move |member| *member != id)
+    fn quorum(&self) -> usize {
+        let all = self.members.len();
+        if planted!(self, PaxosMutant::HalfIsEnough) { all / 2 } else { majority(all) }
     }
 
-    fn is_enough(&self, count: usize) -> bool {
-        let all = self.members.len();
-        count >= if planted!(self, PaxosMutant::HalfIsEnough) { all / 2 } else { majority(all) }
+    fn attempt_with(&mut self, ballot: Ballot) -> Option<&mut PaxosAttempt> {
+        self.attempt.as_mut().filter(|attempt| attempt.ballot == ballot)
     }
 
     fn alarm(&mut self, now: Instant, out: &mut Outbox<Self>) {
@@ -228,7 +220,7 @@ impl Paxos {
         // The member's own promise is durable before the requests are sent, so no ballot is used again after
         // a crash.
         self.promise(ballot, out);
-        for peer in self.peers() {
+        for peer in peers(&self.members, self.id) {
             out.send_after_sync(peer, PaxosMessage::Prepare(ballot));
         }
         // The member's own promise counts like the others: only once its record is durable.
@@ -259,23 +251,21 @@ impl Paxos {
     /// Proposes a value once a majority has promised: the value accepted under the highest ballot, or else
     /// the value that this member was asked to propose.
     fn propose(&mut self, out: &mut Outbox<Self>) {
-        let (Some(attempt), Some(wanted)) = (&self.attempt, &self.wanted) else { return };
+        let quorum = self.quorum();
+        let (Some(attempt), Some(wanted)) = (&mut self.attempt, &self.wanted) else { return };
         // A ballot has one value. Promises that arrive after the majority must not change it.
-        if attempt.value.is_some() || !self.is_enough(attempt.prepared.len()) {
+        if attempt.value.is_some() || attempt.prepared.len() < quorum {
             return;
         }
-        // Adopt the value with the highest ballot, because a majority may have accepted it, in which case it is already
-        // chosen.
+        // Adopt the value that was accepted under the highest ballot, because that value may already be chosen.
         let votes = attempt.prepared.values().flatten();
         let vote =
             votes.max_by_key(|vote| vote.0).filter(|_| !planted!(self, PaxosMutant::InsistsOnItsValue));
         let value = vote.map_or(wanted, |(_, value)| value).clone();
         let ballot = attempt.ballot;
-        if let Some(attempt) = &mut self.attempt {
-            attempt.value = Some(value.clone());
-        }
-        for peer in self.peers() {
-            // Nothing has to be persisted before sending, because after a crash the proposer uses a higher ballot.
+        attempt.value = Some(value.clone());
+        for peer in peers(&self.members, self.id) {
+            // `Accept` need not wait for the disk, because after a crash the proposer uses a higher ballot.
             out.send(peer, PaxosMessage::Accept(ballot, value.clone()));
         }
         // As an acceptor, this member may have promised a higher ballot since it began this attempt.
@@ -298,7 +288,7 @@ impl Paxos {
         for id in std::mem::take(&mut self.waiting) {
             out.answer(id, Ok(value.clone()));
         }
-        self.uninformed = self.peers().collect();
+        self.uninformed = peers(&self.members, self.id).collect();
         self.attempts = 0;
         self.tell(now, out);
     }
@@ -322,7 +312,7 @@ impl Protocol for Paxos {
     type Event = PaxosEvent;
     type Request = PaxosRequest;
     type Answer = Bytes;
-    type Error = PaxosError;
+    type Error = NotAMember;
 
     fn start(&mut self, now: Instant, random: Random, records: Vec<PaxosRecord>, out: &mut Outbox<Self>) {
         self.random = random;
@@ -336,7 +326,7 @@ impl Protocol for Paxos {
                 PaxosRecord::Chosen(value) => {
                     out.notify(PaxosEvent::Chosen(value.clone()));
                     self.chosen = Some(value);
-                    self.uninformed = self.peers().collect();
+                    self.uninformed = peers(&self.members, self.id).collect();
                 }
             }
         }
@@ -359,7 +349,7 @@ impl Protocol for Paxos {
             self.seen = self.seen.max(*ballot);
         }
         match message {
-            // An equal ballot is a repeated message, and gets the same answer again.
+            // A ballot equal to the promised one means a repeated message, which gets the same answer again.
             PaxosMessage::Prepare(ballot) if ballot >= self.promised => {
                 self.promise(ballot, out);
                 out.send_after_sync(from, PaxosMessage::Prepared { ballot, accepted: self.accepted.clone() });
@@ -373,27 +363,23 @@ impl Protocol for Paxos {
                 out.send(from, PaxosMessage::Refused { ballot, promised: self.promised });
             }
             PaxosMessage::Prepared { ballot, accepted } => {
-                if let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.ballot == ballot) {
+                if let Some(attempt) = self.attempt_with(ballot) {
                     attempt.prepared.insert(from, accepted);
                     self.propose(out);
                 }
             }
             PaxosMessage::Accepted(ballot) => {
-                let Some(attempt) = self.attempt.as_mut().filter(|attempt| attempt.ballot == ballot) else {
-                    return;
-                };
+                let Some(attempt) = self.attempt_with(ballot) else { return };
                 let Some(value) = attempt.value.clone() else { return };
                 attempt.accepted.insert(from);
-                let count = attempt.accepted.len();
-                if self.is_enough(count) {
+                if attempt.accepted.len() >= self.quorum() {
                     self.learn(now, &value, out);
                 }
             }
             PaxosMessage::Refused { ballot, promised } => {
                 // The attempt continues, because the other members may still form a majority. The next attempt uses a
                 // ballot above `promised`.
-                if promised.round < ROUND_MAX && self.attempt.as_ref().is_some_and(|own| own.ballot == ballot)
-                {
+                if promised.round < ROUND_MAX && self.attempt_with(ballot).is_some() {
                     self.seen = self.seen.max(promised);
                 }
             }
@@ -427,7 +413,7 @@ impl Protocol for Paxos {
     fn request(&mut self, now: Instant, id: RequestId, request: PaxosRequest, out: &mut Outbox<Self>) {
         let PaxosRequest::Propose(value) = request;
         if !self.members.contains(&self.id) {
-            out.answer(id, Err(PaxosError::NotAMember));
+            out.answer(id, Err(NotAMember));
         } else if let Some(chosen) = &self.chosen {
             out.answer(id, Ok(chosen.clone()));
         } else {

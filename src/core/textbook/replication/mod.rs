@@ -20,6 +20,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_macros::Wire;
 
+use super::send_durably;
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Outbox, Promises, Protocol, planted};
 use crate::base::random::Random;
@@ -149,7 +150,7 @@ pub struct Replication {
     view: PrimaryView,
     version: WriteVersion,
     value: Bytes,
-    /// By member: the last write of this view that the member has confirmed.
+    /// For each member, the number of the last write that it has confirmed in this view.
     held: BTreeMap<NodeId, u64>,
     waiting: VecDeque<PendingWrite>,
     is_set: bool,
@@ -203,21 +204,12 @@ impl Replication {
         self.view = view;
     }
 
-    /// Makes a write as the primary. `answer` is sent when all members of the view have the write.
-    fn write(
-        &mut self,
-        now: Instant,
-        value: Bytes,
-        answer: Option<(RequestId, ReplicationAnswer)>,
-        out: &mut Outbox<Self>,
-    ) {
+    /// Makes a write as the primary, and sends it to all members of the view.
+    fn write(&mut self, now: Instant, value: Bytes, out: &mut Outbox<Self>) {
         let epoch = self.view.epoch;
         let last = if self.version.epoch == epoch { self.version.number } else { 0 };
         self.hold(WriteVersion { epoch, number: last + 1 }, value, out);
-        if let Some((id, answer)) = answer {
-            self.waiting.push_back(PendingWrite { number: last + 1, id, answer });
-        }
-        // The primary is among the receivers: its own message tells it that its disk has the write.
+        // The primary sends the write to itself too. When that message arrives, the write is on its disk.
         let members = [self.id].into_iter().chain(self.view.backups.iter().copied()).collect();
         self.tell(now, members, out);
     }
@@ -275,9 +267,7 @@ impl Replication {
         value: Bytes,
         out: &mut Outbox<Self>,
     ) {
-        let is_late =
-            view.epoch < self.view.epoch && !planted!(self, ReplicationMutant::TakesFromEarlierEpochs);
-        if is_late {
+        if view.epoch < self.view.epoch && !planted!(self, ReplicationMutant::TakesFromEarlierEpochs) {
             out.send(from, ReplicationMessage::Superseded(self.view.epoch));
             return;
         }
@@ -297,11 +287,8 @@ impl Replication {
             out.notify(ReplicationEvent::Changed(version, value));
         }
         // A repeated write is confirmed, too, because the first confirmation may have been lost.
-        if planted!(self, ReplicationMutant::HeldBeforeItsRecord) {
-            out.send(from, ReplicationMessage::Held(version));
-        } else {
-            out.send_after_sync(from, ReplicationMessage::Held(version));
-        }
+        let skips_sync = planted!(self, ReplicationMutant::HeldBeforeItsRecord);
+        send_durably(out, from, ReplicationMessage::Held(version), skips_sync);
     }
 }
 
@@ -329,7 +316,7 @@ impl Protocol for Replication {
         }
         if self.is_primary() {
             // The backups may lack the last write, and no other member would send it to them.
-            self.write(now, self.value.clone(), None, out);
+            self.write(now, self.value.clone(), out);
         }
     }
 
@@ -361,34 +348,31 @@ impl Protocol for Replication {
     }
 
     fn request(&mut self, now: Instant, id: RequestId, request: ReplicationRequest, out: &mut Outbox<Self>) {
-        match request {
+        let (value, answer) = match request {
             ReplicationRequest::View(view) if view.epoch <= self.view.epoch => {
-                out.answer(id, Err(ReplicationError::Older(self.view.epoch)));
+                return out.answer(id, Err(ReplicationError::Older(self.view.epoch)));
             }
             ReplicationRequest::View(view) if view.primary != self.id => {
-                out.answer(id, Err(ReplicationError::NotPrimary(view.primary)));
+                return out.answer(id, Err(ReplicationError::NotPrimary(view.primary)));
             }
             ReplicationRequest::View(view) => {
                 self.enter(view, out);
-                // The backups may be new, or may hold a write that was never acknowledged. This write gives them all
-                // the primary's value.
-                self.write(now, self.value.clone(), Some((id, ReplicationAnswer::Serves)), out);
+                // The backups may be new, or may hold a write that was never acknowledged. Rewriting the
+                // primary's value brings them all up to date.
+                (self.value.clone(), ReplicationAnswer::Serves)
             }
-            ReplicationRequest::Write(_) | ReplicationRequest::Read if !self.is_primary() => {
-                out.answer(id, Err(ReplicationError::NotPrimary(self.view.primary)));
+            _ if !self.is_primary() => {
+                return out.answer(id, Err(ReplicationError::NotPrimary(self.view.primary)));
             }
-            ReplicationRequest::Write(value) => {
-                self.write(now, value, Some((id, ReplicationAnswer::Written)), out);
-            }
+            ReplicationRequest::Write(value) => (value, ReplicationAnswer::Written),
             ReplicationRequest::Read if planted!(self, ReplicationMutant::ReadsAlone) => {
-                out.answer(id, Ok(ReplicationAnswer::Value(self.value.clone())));
+                return out.answer(id, Ok(ReplicationAnswer::Value(self.value.clone())));
             }
             // A read rewrites the current value. A replaced primary cannot complete that write, so it never answers.
-            ReplicationRequest::Read => {
-                let value = self.value.clone();
-                self.write(now, value.clone(), Some((id, ReplicationAnswer::Value(value))), out);
-            }
-        }
+            ReplicationRequest::Read => (self.value.clone(), ReplicationAnswer::Value(self.value.clone())),
+        };
+        self.write(now, value, out);
+        self.waiting.push_back(PendingWrite { number: self.version.number, id, answer });
     }
 }
 
