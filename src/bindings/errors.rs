@@ -1,6 +1,6 @@
 //! Converts Rust errors to the classes of `coterie.exceptions`, with their fields.
 
-use std::fmt::{Display, Write as _};
+use std::fmt::Display;
 use std::path::Path;
 
 use coterie_core::replica::asks::CLIENTS_LIMIT;
@@ -10,24 +10,14 @@ use pyo3::prelude::*;
 use pyo3::types::PyDict;
 use pyo3::{PyTypeInfo, import_exception};
 
-import_exception!(coterie.exceptions, _MembersFullError);
-import_exception!(coterie.exceptions, AuthError);
-import_exception!(coterie.exceptions, CompactedError);
-import_exception!(coterie.exceptions, ConfigError);
-import_exception!(coterie.exceptions, EmptyRingError);
-import_exception!(coterie.exceptions, InternalError);
-import_exception!(coterie.exceptions, InvariantViolated);
-import_exception!(coterie.exceptions, LockLostError);
-import_exception!(coterie.exceptions, NoBackendError);
-import_exception!(coterie.exceptions, NotLeaderError);
-import_exception!(coterie.exceptions, OverloadedError);
-import_exception!(coterie.exceptions, QuotaError);
-import_exception!(coterie.exceptions, RequestError);
-import_exception!(coterie.exceptions, StorageError);
-import_exception!(coterie.exceptions, StoppedError);
-import_exception!(coterie.exceptions, UnavailableError);
-import_exception!(coterie.exceptions, UnknownNodeError);
-import_exception!(coterie.exceptions, UnknownOutcomeError);
+macro_rules! import_exceptions {
+    ($($name:ident)*) => { $(import_exception!(coterie.exceptions, $name);)* };
+}
+import_exceptions!(
+    _MembersFullError AuthError CompactedError ConfigError EmptyRingError InternalError InvariantViolated
+    LockLostError NoBackendError NotLeaderError OverloadedError QuotaError RequestError StorageError
+    StoppedError UnavailableError UnknownNodeError UnknownOutcomeError
+);
 
 /// Returns the error for a bug in Coterie.
 pub(super) fn internal(what: &str) -> PyErr {
@@ -45,7 +35,7 @@ pub(super) fn no_thread(error: impl Display) -> PyErr {
 }
 
 /// Returns an exception of class `E` with the fields that `fill` sets. If creating it fails, returns that error.
-fn with_fields<'py, E: PyTypeInfo>(
+pub(super) fn with_fields<'py, E: PyTypeInfo>(
     py: Python<'py>,
     message: &str,
     fill: impl FnOnce(&Bound<'py, PyDict>) -> PyResult<()>,
@@ -55,31 +45,9 @@ fn with_fields<'py, E: PyTypeInfo>(
     instance.map_or_else(|error| error, PyErr::from_value)
 }
 
-/// Returns the error for an unknown `node`. `kind` is the noun for it in the message, such as "backend".
-pub(super) fn unknown_node(node: &Bound<'_, PyAny>, kind: &str) -> PyErr {
-    let message = match node.repr() {
-        Ok(shown) => format!("there is no {kind} {shown}"),
-        Err(error) => return error,
-    };
-    with_fields::<UnknownNodeError>(node.py(), &message, |fields| fields.set_item("node", node))
-}
-
-/// Returns the error for a request that no backend can accept, with the given `reasons`.
-pub(super) fn no_backend(py: Python<'_>, reasons: &[(Py<PyAny>, String)]) -> PyErr {
-    let error = || -> PyResult<PyErr> {
-        let table = PyDict::new(py);
-        let mut message = String::from("no backend may take the request");
-        if reasons.is_empty() {
-            message.push_str(": the balancer has none; add one with add()");
-        }
-        for (index, (backend, reason)) in reasons.iter().enumerate() {
-            message.push_str(if index == 0 { ": " } else { "; " });
-            let _ = write!(message, "{}: {reason}", backend.bind(py).repr()?);
-            table.set_item(backend, reason)?;
-        }
-        Ok(with_fields::<NoBackendError>(py, &message, |fields| fields.set_item("reasons", table)))
-    };
-    error().unwrap_or_else(|error| error)
+/// Returns the error for a node or a backend that is not in its ring or balancer.
+pub(super) fn unknown_node(node: &Bound<'_, PyAny>, message: &str) -> PyErr {
+    with_fields::<UnknownNodeError>(node.py(), message, |fields| fields.set_item("node", node))
 }
 
 /// Converts the failure of a client's call.

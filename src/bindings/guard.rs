@@ -1,25 +1,27 @@
-//! Takes locks without blocking the interpreter, and converts panics to exceptions.
+//! Takes locks without blocking the interpreter, converts panics to exceptions, and keeps forked children from
+//! using their parent's values.
 #![forbid(unsafe_code)]
 
 use std::any::Any;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Mutex, TryLockError};
 
+use coterie_net::descriptors::forks;
 use pyo3::PyTraverseError;
 use pyo3::prelude::*;
 
 use super::errors;
 
 /// Runs a short `body` under `lock` while attached, so that `body` may move and clone references to Python
-/// objects. `body` must run no Python code and drop no object. Taking a free lock costs nanoseconds. If the
-/// lock is taken, the thread detaches, yields, and tries again.
+/// objects. `body` must run no Python code and drop no object. Taking a free lock costs nanoseconds. If
+/// another thread holds the lock, this thread detaches, yields, and tries again.
 ///
 /// If a thread holds the interpreter while it waits for a lock, and the lock's owner waits for the interpreter (to log,
 /// or to drop an object), the two deadlock. So no thread ever waits for a lock while attached.
 ///
-/// No thread holds a lock while detached either, not even at the end of a blocking wait for it. This ensures that a
-/// forked child never finds a lock taken, because CPython forks while holding the GIL or, if there is no GIL, after
-/// stopping all attached threads.
+/// A thread also never holds a lock while detached, which rules out a blocking wait for the lock. CPython forks only
+/// while no other thread is running attached (it holds the GIL, or has stopped all threads). So a forked child
+/// never inherits a locked mutex.
 #[inline]
 pub(super) fn attached<T: Send, R>(
     py: Python<'_>,
@@ -30,13 +32,15 @@ pub(super) fn attached<T: Send, R>(
         match lock.try_lock() {
             Ok(mut held) => return Ok(body(&mut held)),
             Err(TryLockError::WouldBlock) => py.detach(std::thread::yield_now),
-            Err(TryLockError::Poisoned(_)) => return Err(poisoned()),
+            Err(TryLockError::Poisoned(_)) => {
+                return Err(errors::internal("an earlier call panicked and left this object unfinished"));
+            }
         }
     }
 }
 
-/// Lets the garbage collector visit the objects protected by `lock`. If the lock is taken, they are skipped until a
-/// later collection.
+/// Lets the garbage collector visit the objects protected by `lock`. If a thread holds the lock, the objects
+/// are skipped until a later collection.
 pub(super) fn collecting<T>(
     lock: &Mutex<T>,
     body: impl FnOnce(&T) -> Result<(), PyTraverseError>,
@@ -49,17 +53,44 @@ pub(super) fn collecting<T>(
 #[inline]
 pub(super) fn shielded<T>(body: impl FnOnce() -> PyResult<T>) -> PyResult<T> {
     // Any state that a panic leaves inconsistent is behind a poisoned lock, so no later call can see it.
-    catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(|payload| Err(errors::internal(&message(&*payload))))
+    catch_unwind(AssertUnwindSafe(body)).unwrap_or_else(|payload| Err(errors::internal(message(&*payload))))
 }
 
-fn message(payload: &(dyn Any + Send)) -> String {
-    payload
-        .downcast_ref::<&str>()
-        .map(ToString::to_string)
-        .or_else(|| payload.downcast_ref::<String>().cloned())
-        .unwrap_or_else(|| "a panic without a message".to_owned())
+fn message(payload: &(dyn Any + Send)) -> &str {
+    let formatted = payload.downcast_ref::<String>().map(String::as_str);
+    formatted.or(payload.downcast_ref().copied()).unwrap_or("a panic without a message")
 }
 
-fn poisoned() -> PyErr {
-    errors::internal("an earlier call panicked and left this object unfinished")
+/// A value that only the process which created it may use.
+pub(super) struct ProcessBound<T> {
+    /// `None` only while `drop` runs.
+    value: Option<T>,
+    /// The fork count of the process that created the value.
+    forks: u64,
+}
+
+impl<T> ProcessBound<T> {
+    pub(super) fn new(value: T) -> Self {
+        Self { value: Some(value), forks: forks() }
+    }
+
+    /// Returns the value, or `None` in a forked child.
+    pub(super) fn here(&self) -> Option<&T> {
+        self.value.as_ref().filter(|_| forks() == self.forks)
+    }
+
+    /// Returns the value, which is a part of a client. Raises `StoppedError` in a forked child.
+    pub(super) fn get(&self) -> PyResult<&T> {
+        let message = "this client belongs to the process that this one was forked from; connect again";
+        self.here().ok_or_else(|| errors::StoppedError::new_err(message))
+    }
+}
+
+impl<T> Drop for ProcessBound<T> {
+    fn drop(&mut self) {
+        // In a forked child, dropping could wait for threads that do not exist, or for locks that they held.
+        if forks() != self.forks {
+            std::mem::forget(self.value.take());
+        }
+    }
 }

@@ -64,9 +64,7 @@ mod _coterie {
         pool_follow, pool_hold, pool_pin, pool_resume, pool_snapshot,
     };
     #[pymodule_export]
-    use super::routing::balance::{PyBalancer, PyLease};
-    #[pymodule_export]
-    use super::routing::proxy::PyProxy;
+    use super::routing::balance::{PyBalancer, PyLease, PyProxy};
     #[pymodule_export]
     use super::routing::ring::PyRing;
     #[pymodule_export]

@@ -334,9 +334,8 @@ fn a_returning_backend_starts_slowly() {
 fn only_approved_backends_are_trusted() {
     let mut balancer = balancer(RoundRobin::default(), &[1.0; 3]);
     let view = balancer.trust(&LayerView::default());
-    let trusted = balancer.trusted_mut(&view).unwrap();
-    trusted.judge(0, None);
-    trusted.judge(1, Some("label 'tls' is False".to_owned()));
+    balancer.judge(&view, 0, None);
+    balancer.judge(&view, 1, Some("label 'tls' is False".to_owned()));
     assert_eq!(serve(&mut balancer, &view, 0.0, 9, &[]), BTreeMap::from([(0, 9)]));
     let reasons: Vec<String> = balancer
         .slots(at(0.0), &view)
@@ -359,7 +358,7 @@ fn panic_mode_never_admits_untrusted_backends_in_any_order_of_layers() {
             let inner = balancer.trust(&LayerView::default());
             balancer.watch(&inner, healthy)
         };
-        balancer.trusted_mut(&view).unwrap().judge(2, None);
+        balancer.judge(&view, 2, None);
         serve(&mut balancer, &view, 0.0, 10, &[2]);
         assert_eq!(serve(&mut balancer, &view, 1.0, 10, &[2]), BTreeMap::from([(2, 10)]));
         assert!(balancer.healthy(&view).next().unwrap().panicking());
@@ -422,7 +421,7 @@ fn a_retry_goes_to_another_backend() {
 fn a_resumed_backend_must_be_approved_again() {
     let mut balancer = balancer(RoundRobin::default(), &[1.0, 1.0]);
     let view = balancer.trust(&LayerView::default());
-    balancer.trusted_mut(&view).unwrap().judge(0, None);
+    balancer.judge(&view, 0, None);
     assert_eq!(balancer.pick(request(0.0), &view), Ok(0));
     balancer.drain(0);
     assert!(balancer.resume(at(1.0), 0, 1.0));
@@ -700,7 +699,7 @@ proptest! {
         let mut balancer = balancer(WeightedRandom::new(seed), &[8.0, 1.0, 3.0, 4.0]);
         let view = balancer.trust(&LayerView::default());
         for slot in 1..4 {
-            balancer.trusted_mut(&view).unwrap().judge(slot, None);
+            balancer.judge(&view, slot, None);
         }
         let shares = serve(&mut balancer, &view, 0.0, 8_000, &[]);
         prop_assert!(!shares.contains_key(&0));

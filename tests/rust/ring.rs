@@ -226,7 +226,7 @@ mod consistent {
     fn refuses_more_points_than_fit_in_memory() {
         let nodes = vec![RingNode::weighted("huge", 1e300)];
         let refusal = ConsistentHash::new(nodes, 128, HashFunction::Md5).unwrap_err();
-        assert_eq!(refusal, RingError::TooManyPoints { points: 1.28e302 });
+        assert_eq!(refusal, RingError::TooManyPoints(1.28e302));
     }
 
     #[test]
@@ -273,7 +273,7 @@ mod ketama {
     #[test]
     fn one_server_under_two_names_is_refused() {
         let refusal = Ketama::new(nodes(&["cache", "cache:11211"]), Variant::Ketama).unwrap_err();
-        assert_eq!(refusal, RingError::DuplicateName { name: "cache:11211".into() });
+        assert_eq!(refusal, RingError::DuplicateName("cache:11211".into()));
     }
 
     #[test]
@@ -315,7 +315,7 @@ mod jump_hash {
     fn can_remove_only_the_last_node() {
         let mut ring = Jump::new(nodes(&["a", "b"])).unwrap();
         assert_eq!(ring.remove("a"), Err(RingError::NotLast { name: "a".into(), last: "b".into() }));
-        assert_eq!(ring.remove("c"), Err(RingError::UnknownName { name: "c".into() }));
+        assert_eq!(ring.remove("c"), Err(RingError::UnknownName("c".into())));
         assert_eq!(ring.remove("b"), Ok(1));
         assert_eq!(ring.remove("a"), Ok(0));
         assert_eq!(ring.owner(text("key")), None);
@@ -411,8 +411,8 @@ mod maglev {
 
     #[test]
     fn the_table_size_must_be_a_prime_greater_than_the_node_count() {
-        assert_eq!(Maglev::new(numbered(2), 100).unwrap_err(), RingError::TableSize { size: 100 });
-        assert_eq!(Maglev::new(numbered(2), 1).unwrap_err(), RingError::TableSize { size: 1 });
+        assert_eq!(Maglev::new(numbered(2), 100).unwrap_err(), RingError::TableSize(100));
+        assert_eq!(Maglev::new(numbered(2), 1).unwrap_err(), RingError::TableSize(1));
         let mut ring = Maglev::new(numbered(2), 3).unwrap();
         assert_eq!(ring.insert(RingNode::new("c")), Err(RingError::TableTooSmall { nodes: 3, size: 3 }));
         assert_eq!(ring.nodes().len(), 2);
@@ -505,10 +505,10 @@ mod anchor {
             [(vec![1], vec![1]), (vec![2], vec![0]), (vec![1, 1], vec![0]), (vec![], vec![0])]
         {
             let refusal = Anchor::restore(numbered(1), 2, &removed, buckets).unwrap_err();
-            assert!(matches!(refusal, RingError::State { .. }), "{refusal}");
+            assert!(matches!(refusal, RingError::State(_)), "{refusal}");
         }
-        assert_eq!(Anchor::new(numbered(1), 0).unwrap_err(), RingError::Capacity { capacity: 0 });
-        assert_eq!(Anchor::new(numbered(3), 2).unwrap_err(), RingError::Full { capacity: 2 });
+        assert_eq!(Anchor::new(numbered(1), 0).unwrap_err(), RingError::Capacity(0));
+        assert_eq!(Anchor::new(numbered(3), 2).unwrap_err(), RingError::Full(2));
     }
 }
 
@@ -551,7 +551,7 @@ mod bounded {
         let home = ring.nodes()[order[0] as usize].name.clone();
         ring.release(&home).unwrap();
         assert_eq!(ring.owner(text("hot")), Some(order[0]));
-        assert_eq!(ring.release(&home), Err(RingError::NotHeld { name: home.clone() }));
+        assert_eq!(ring.release(&home), Err(RingError::NotHeld(home.clone())));
     }
 
     #[test]
@@ -564,19 +564,18 @@ mod bounded {
         ring.insert(RingNode::new("node-2")).unwrap();
         assert_eq!(ring.loads().len(), 2);
         assert_eq!(ring.loads()[1], 0);
-        assert_eq!(
-            ring.capacities().iter().sum::<u64>(),
-            2 * (1.25 * (ring.loads()[0] + 1) as f64 / 2.0).ceil() as u64
-        );
+        // One key, acquired many times, fills its owner to a capacity that counts only the remaining loads.
+        let total = ring.loads()[0] + 100;
+        for _ in 0..100 {
+            ring.acquire(RingKey::Integer(0));
+        }
+        assert_eq!(ring.loads().iter().max(), Some(&((1.25 * total as f64 / 2.0).ceil() as u64)));
     }
 
     #[test]
     fn epsilon_must_be_positive_and_finite() {
         for epsilon in [0.0, -1.0, f64::NAN, f64::INFINITY] {
-            assert!(matches!(
-                BoundedLoad::new(circle(numbered(2), 8), epsilon),
-                Err(RingError::Epsilon { .. })
-            ));
+            assert!(matches!(BoundedLoad::new(circle(numbered(2), 8), epsilon), Err(RingError::Epsilon(_))));
         }
     }
 }
@@ -648,12 +647,12 @@ fn a_refused_change_changes_nothing() {
         let before = owners(&*ring, &some_keys(200));
         assert_eq!(
             ring.insert(RingNode::new("node-3")),
-            Err(RingError::DuplicateName { name: "node-3".into() }),
+            Err(RingError::DuplicateName("node-3".into())),
             "{kind}"
         );
         assert!(ring.insert(RingNode::weighted("new", f64::NAN)).is_err(), "{kind}");
         assert!(ring.insert(RingNode::weighted("new", 0.0)).is_err(), "{kind}");
-        assert_eq!(ring.remove("new"), Err(RingError::UnknownName { name: "new".into() }), "{kind}");
+        assert_eq!(ring.remove("new"), Err(RingError::UnknownName("new".into())), "{kind}");
         assert_eq!(owners(&*ring, &some_keys(200)), before, "{kind}");
     }
 }

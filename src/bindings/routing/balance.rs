@@ -6,6 +6,7 @@
 
 mod identities;
 mod lease;
+mod proxy;
 mod shared;
 
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,14 +15,15 @@ use std::time::Duration;
 
 use arc_swap::{ArcSwap, ArcSwapOption};
 use coterie_core::balance::{
-    self, BackendIndex, BackendRefusal, BackendRequest, HealthSettings, Healthy, LayerView, NOWHERE, Policy,
-    PolicySettings, RequestCounters, RequestOutcome, RingBackends, Stateless, cell,
+    self, BackendIndex, BackendRefusal, BackendRequest, HealthSettings, Healthy, LayerView, NOWHERE,
+    RequestCounters, RequestOutcome, RingBackends, Stateless, cell,
 };
 use coterie_core::base::time::Instant;
 use coterie_macros::shielded;
 use coterie_net::descriptors::forks;
 use identities::Identities;
 pub(crate) use lease::PyLease;
+pub(crate) use proxy::PyProxy;
 use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyString};
@@ -34,8 +36,8 @@ use crate::{errors, guard};
 /// The compiled base class of all balancers of `coterie.balance`: a policy, or a layer over another balancer.
 #[pyclass(frozen, subclass, name = "Balancer", module = "coterie._coterie")]
 pub(crate) struct PyBalancer {
-    pub(super) shared: Arc<SharedBalancer>,
-    pub(super) view: LayerView,
+    shared: Arc<SharedBalancer>,
+    view: LayerView,
     /// The balancer that this layer wraps, or `None` for the lowest balancer. Only the lowest balancer
     /// reports the shared objects to the garbage collector.
     below: Option<Py<PyBalancer>>,
@@ -46,7 +48,7 @@ pub(crate) struct PyBalancer {
 }
 
 /// The state that a balancer and all layers over it share.
-pub(super) struct SharedBalancer {
+struct SharedBalancer {
     /// The number of times that `fast` was replaced.
     version: AtomicU64,
     /// A snapshot for picks without a lock; `None` if the policy needs a lock.
@@ -59,9 +61,9 @@ pub(super) struct SharedBalancer {
     /// created it. `inner` cannot serve this purpose, because a change calls the backends' `__hash__` and
     /// `__eq__`, and Python code must not run while `inner` is locked.
     changes: ArcSwap<(u32, Py<PyAny>)>,
-    /// Whether the policy's ring reduces integer keys modulo 2^64. `None` if the policy does not use keys.
+    /// `None` if the policy does not use keys. Otherwise, whether its ring reduces integer keys modulo 2^64.
     keyed: Option<bool>,
-    /// The value of [`forks`] when the policy's random seed was generated. `None` if the user supplied a seed.
+    /// The fork count when the policy's seed was drawn. `None` if the user supplied a seed, or the policy is a ring.
     seeded_in: Option<AtomicU64>,
 }
 
@@ -123,24 +125,39 @@ impl PyBalancer {
         decay: f64,
         penalty: f64,
     ) -> PyResult<Self> {
-        let seeded_in = seed.is_none().then(|| AtomicU64::new(forks()));
+        let seeded_in = (seed.is_none() && ring.is_none()).then(|| AtomicU64::new(forks()));
         let seed = seed.map_or_else(|| random_seed(py), Ok)?;
         if let Some(below) = below {
             let healthy = health.map(|given| healthy(given, seed)).transpose()?;
             return Self::layer(py, below, healthy, clock);
         }
-        if let Some(ring) = ring {
+        let (policy, keyed) = if let Some(ring) = ring {
             let (ring, nodes) = ring.get().parts(py)?;
             let wraps = ring.wraps();
             // No node has a slot yet: Python inserts the backends, and then calls `_place`.
-            let policy = RingBackends { ring, slots: vec![NOWHERE; nodes.len()] }.policy();
-            return Self::lowest(py, policy, clock, Some(wraps), None);
-        }
-        let settings = PolicySettings { seed, decay: seconds(decay), penalty: seconds(penalty) };
-        let Some(policy) = balance::policy(policy, settings) else {
-            return Err(errors::internal(&format!("there is no policy {policy:?}")));
+            (RingBackends { ring, slots: vec![NOWHERE; nodes.len()] }.policy(), Some(wraps))
+        } else {
+            let named = balance::policy(policy, seed, seconds(decay), seconds(penalty));
+            (named.ok_or_else(|| errors::internal(&format!("there is no policy {policy:?}")))?, None)
         };
-        Self::lowest(py, policy, clock, None, seeded_in)
+        let timed = policy.timed();
+        let lock_free = policy.stateless().is_some();
+        let shared = SharedBalancer {
+            version: AtomicU64::new(0),
+            fast: ArcSwapOption::empty(),
+            inner: Mutex::new(BalancerTable {
+                balancer: balance::Balancer::new(policy),
+                backends: Vec::new(),
+                addresses: Vec::new(),
+                identities: Identities::default(),
+            }),
+            slots: PyDict::new(py).unbind(),
+            clock: clock.map_or_else(OnceLock::new, OnceLock::from),
+            changes: ArcSwap::from_pointee(new_lock(py)?),
+            keyed,
+            seeded_in,
+        };
+        Ok(Self { shared: Arc::new(shared), view: LayerView::default(), below: None, timed, lock_free })
     }
 
     /// Return a backend for a request. Call :meth:`done` when the request has ended, or use :meth:`lease`
@@ -193,8 +210,8 @@ impl PyBalancer {
         // `now` and `slots_of` may run Python code, so they are called before the lock is taken.
         let now = self.now(py)?;
         let exclude = self.shared.slots_of(exclude)?;
-        self.choose(py, BackendRequest { now, key, exclude: &exclude }, |_, _| ())
-            .map(|(backend, ())| backend)
+        let (backend, ()) = self.choose(py, BackendRequest { now, key, exclude: &exclude }, |_, _| ())?;
+        Ok(backend)
     }
 
     /// Report the end of a request that :meth:`pick` gave to `backend`.
@@ -227,7 +244,7 @@ impl PyBalancer {
     #[pyo3(signature = (backend, latency, ok = true))]
     fn done(&self, py: Python<'_>, backend: &Bound<'_, PyAny>, latency: f64, ok: bool) -> PyResult<()> {
         let Ok(latency) = Duration::try_from_secs_f64(latency) else {
-            return Err(errors::ConfigError::new_err(format!(
+            return Err(errors::config(format!(
                 "latency is {latency:?}; it must be a number of seconds, from 0 to 1e19"
             )));
         };
@@ -239,8 +256,7 @@ impl PyBalancer {
     }
 
     /// Add a backend, or return a draining backend to service.
-    #[pyo3(name = "_insert")]
-    fn insert(&self, py: Python<'_>, backend: &Bound<'_, PyAny>, weight: f64, first: bool) -> PyResult<()> {
+    fn _insert(&self, py: Python<'_>, backend: &Bound<'_, PyAny>, weight: f64, first: bool) -> PyResult<()> {
         let shared = &self.shared;
         let now = shared.now(py)?;
         let _changing = shared.changing(py)?;
@@ -252,16 +268,14 @@ impl PyBalancer {
             let resume = |inner: &mut BalancerTable| {
                 let is_resumed = inner.balancer.resume(now, slot, weight);
                 if is_resumed && let Some(address) = cell(&mut inner.addresses, slot) {
-                    // Copy the address into a new `Arc`, so that a proxy treats the resumed backend as a new one.
+                    // A proxy identifies a backend by its `Arc`. A new `Arc` makes it treat this backend as new.
                     *address = Arc::from(&**address);
                 }
                 is_resumed
             };
-            if !guard::attached(py, &shared.inner, resume)? {
+            if !shared.locked(py, resume)? {
                 let text = backend.repr()?;
-                return Err(errors::ConfigError::new_err(format!(
-                    "backend {text} is already in this balancer"
-                )));
+                return Err(errors::config(format!("backend {text} is already in this balancer")));
             }
             return shared.publish(py);
         }
@@ -269,7 +283,7 @@ impl PyBalancer {
         slots.set_item(backend, NOWHERE)?;
         let object = backend.clone().unbind();
         let address = backend.cast::<PyString>().ok().and_then(|text| text.to_str().ok()).map(Arc::from);
-        let slot = guard::attached(py, &shared.inner, |inner| {
+        let slot = shared.locked(py, |inner| {
             let slot = inner.balancer.add(now, weight, first);
             *cell(&mut inner.addresses, slot) = address;
             inner.identities.add(slot, object.as_ptr());
@@ -282,30 +296,27 @@ impl PyBalancer {
     }
 
     /// Make the initial backends visible to lock-free picks.
-    #[pyo3(name = "_publish")]
-    fn publish(&self, py: Python<'_>) -> PyResult<()> {
+    fn _publish(&self, py: Python<'_>) -> PyResult<()> {
         self.shared.publish(py)
     }
 
     /// Change the weight of a backend.
-    #[pyo3(name = "_weigh")]
-    fn weigh(&self, py: Python<'_>, backend: &Bound<'_, PyAny>, weight: f64) -> PyResult<()> {
+    fn _weigh(&self, py: Python<'_>, backend: &Bound<'_, PyAny>, weight: f64) -> PyResult<()> {
         let _changing = self.shared.changing(py)?;
         let slot = self.shared.slot(py, backend)?;
-        guard::attached(py, &self.shared.inner, |inner| inner.balancer.weigh(slot, weight))?;
+        self.shared.locked(py, |inner| inner.balancer.weigh(slot, weight))?;
         self.shared.publish(py)
     }
 
     /// Remove a backend at once or, if `drain` is true, after its last request has ended.
-    #[pyo3(name = "_discard")]
-    fn discard(&self, py: Python<'_>, backend: &Bound<'_, PyAny>, drain: bool) -> PyResult<()> {
+    fn _discard(&self, py: Python<'_>, backend: &Bound<'_, PyAny>, drain: bool) -> PyResult<()> {
         let shared = &self.shared;
         let _changing = shared.changing(py)?;
         let slot = shared.slot(py, backend)?;
-        guard::attached(py, &shared.inner, |inner| inner.balancer.drain(slot))?;
+        shared.locked(py, |inner| inner.balancer.drain(slot))?;
         // Publish before the removal below, so that no lock-free pick can choose the backend afterwards.
         shared.publish(py)?;
-        guard::attached(py, &shared.inner, |inner| {
+        shared.locked(py, |inner| {
             if drain {
                 inner.balancer.remove_if_drained(slot);
             } else {
@@ -316,40 +327,28 @@ impl PyBalancer {
     }
 
     /// Replace the ring of a `Hashed` policy. Nodes that are not in the table of backends get no requests.
-    #[pyo3(name = "_place")]
-    fn place(&self, py: Python<'_>, ring: &Bound<'_, PyRing>) -> PyResult<()> {
+    fn _place(&self, py: Python<'_>, ring: &Bound<'_, PyRing>) -> PyResult<()> {
         let _changing = self.shared.changing(py)?;
         let (ring, nodes) = ring.get().parts(py)?;
         let table = self.shared.slots.bind(py);
-        let slots = nodes.iter().map(|node| match table.get_item(node)? {
-            Some(slot) => slot.extract::<BackendIndex>(),
-            None => Ok(NOWHERE),
-        });
-        let slots = slots.collect::<PyResult<Vec<BackendIndex>>>()?;
-        guard::attached(py, &self.shared.inner, |inner| {
-            inner.balancer.set_ring(RingBackends { ring, slots });
-        })?;
+        let slots = nodes.iter().map(|node| table.get_item(node)?.map_or(Ok(NOWHERE), |slot| slot.extract()));
+        let slots = slots.collect::<PyResult<_>>()?;
+        self.shared.locked(py, |inner| inner.balancer.set_ring(RingBackends { ring, slots }))?;
         self.shared.publish(py)
     }
 
     /// Record in the `Trusted` layer why a backend does not satisfy the layer's policy. `refusal` is None if the
     /// backend satisfies it.
-    #[pyo3(name = "_judge")]
-    fn judge(&self, py: Python<'_>, backend: &Bound<'_, PyAny>, refusal: Option<String>) -> PyResult<()> {
+    fn _judge(&self, py: Python<'_>, backend: &Bound<'_, PyAny>, refusal: Option<String>) -> PyResult<()> {
         let _changing = self.shared.changing(py)?;
         let slot = self.shared.slot(py, backend)?;
-        guard::attached(py, &self.shared.inner, |inner| {
-            if let Some(trusted) = inner.balancer.trusted_mut(&self.view) {
-                trusted.judge(slot, refusal);
-            }
-        })
+        self.shared.locked(py, |inner| inner.balancer.judge(&self.view, slot, refusal))
     }
 
     /// Return the state of each backend.
-    #[pyo3(name = "_states")]
-    fn states(&self, py: Python<'_>) -> PyResult<Vec<BackendState>> {
+    fn _states(&self, py: Python<'_>) -> PyResult<Vec<BackendState>> {
         let now = self.shared.now(py)?;
-        let states = guard::attached(py, &self.shared.inner, |inner| {
+        let states = self.shared.locked(py, |inner| {
             inner.balancer.expire(now, &self.view);
             let states = inner.balancer.slots(now, &self.view);
             let with_backend = states.into_iter().filter_map(|state| {
@@ -382,9 +381,8 @@ impl PyBalancer {
 
     /// Return whether a `Healthy` layer is in panic mode, and how many ejections the layers' limits have
     /// prevented.
-    #[pyo3(name = "_health")]
-    fn health(&self, py: Python<'_>) -> PyResult<(bool, u64)> {
-        guard::attached(py, &self.shared.inner, |inner| {
+    fn _health(&self, py: Python<'_>) -> PyResult<(bool, u64)> {
+        self.shared.locked(py, |inner| {
             inner.balancer.healthy(&self.view).fold((false, 0), |(panicking, prevented), layer| {
                 (panicking || layer.panicking(), prevented + layer.not_ejected())
             })
@@ -398,22 +396,12 @@ impl PyBalancer {
             return visit.call(below);
         }
         visit.call(&self.shared.slots)?;
-        if let Some(clock) = self.shared.clock.get() {
-            visit.call(clock)?;
-        }
-        // If the lock is taken, these objects are not visited. The garbage collector then considers them
-        // reachable, and frees them later, but never too early.
-        if let Ok(inner) = self.shared.inner.try_lock() {
-            for backend in inner.backends.iter().flatten() {
-                visit.call(backend)?;
-            }
-        }
-        if let Some(fast) = &*self.shared.fast.load() {
-            for (backend, _) in fast.members.iter().flatten() {
-                visit.call(backend)?;
-            }
-        }
-        Ok(())
+        visit.call(self.shared.clock.get())?;
+        guard::collecting(&self.shared.inner, |inner| {
+            inner.backends.iter().flatten().try_for_each(|backend| visit.call(backend))
+        })?;
+        let fast = self.shared.fast.load();
+        fast.iter().flat_map(|fast| &fast.members).flatten().try_for_each(|(backend, _)| visit.call(backend))
     }
 
     fn __clear__(&self) {
@@ -428,33 +416,6 @@ impl PyBalancer {
 }
 
 impl PyBalancer {
-    fn lowest(
-        py: Python<'_>,
-        policy: Box<dyn Policy>,
-        clock: Option<Py<PyAny>>,
-        keyed: Option<bool>,
-        seeded_in: Option<AtomicU64>,
-    ) -> PyResult<Self> {
-        let timed = policy.timed();
-        let lock_free = policy.stateless().is_some();
-        let shared = SharedBalancer {
-            version: AtomicU64::new(0),
-            fast: ArcSwapOption::empty(),
-            inner: Mutex::new(BalancerTable {
-                balancer: balance::Balancer::new(policy),
-                backends: Vec::new(),
-                addresses: Vec::new(),
-                identities: Identities::default(),
-            }),
-            slots: PyDict::new(py).unbind(),
-            clock: clock.map_or_else(OnceLock::new, OnceLock::from),
-            changes: ArcSwap::from_pointee(new_lock(py)?),
-            keyed,
-            seeded_in,
-        };
-        Ok(Self { shared: Arc::new(shared), view: LayerView::default(), below: None, timed, lock_free })
-    }
-
     /// Returns a layer over `below`: a `Healthy` layer if `healthy` is given, otherwise a `Trusted` layer.
     fn layer(
         py: Python<'_>,
@@ -468,18 +429,18 @@ impl PyBalancer {
             // The clocks are compared by equality, not identity, because each access to a bound method creates a new
             // object.
             if !shared.clock.get_or_init(|| clock.clone_ref(py)).bind(py).eq(&clock)? {
-                return Err(errors::ConfigError::new_err(
+                return Err(errors::config(
                     "the balancer below has a clock of its own; pass that one, or none",
                 ));
             }
-            if !guard::attached(py, &shared.inner, |inner| inner.balancer.restart_clock())? {
-                return Err(errors::ConfigError::new_err(
+            if !shared.locked(py, |inner| inner.balancer.restart_clock())? {
+                return Err(errors::config(
                     "the clock of the balancer below cannot be changed while leases use it; set the clock \
                      before the first lease",
                 ));
             }
         }
-        let view = guard::attached(py, &shared.inner, |inner| match healthy {
+        let view = shared.locked(py, |inner| match healthy {
             Some(healthy) => inner.balancer.watch(&under.view, healthy),
             None => inner.balancer.trust(&under.view),
         })?;
@@ -507,9 +468,8 @@ impl PyBalancer {
             Ok(inner.backend(py, slot).map(|backend| (backend, result)))
         })?;
         match picked {
-            Ok(Some(chosen)) => Ok(chosen),
-            Ok(None) => Err(errors::internal("a slot without a backend was picked")),
-            Err(refusal) => Err(shared.no_backend(py, refusal)),
+            Ok(chosen) => chosen.ok_or_else(|| errors::internal("a slot without a backend was picked")),
+            Err(refusal) => Err(shared.no_backend(py, refusal)?),
         }
     }
 
@@ -525,11 +485,11 @@ impl PyBalancer {
         let by_identity =
             |inner: &mut BalancerTable| inner.identities.find(backend.as_ptr()).map(|slot| done(inner, slot));
         if shared.reporting(py, by_identity)?.is_none() {
-            // `backend` is not a registered object, so look it up by equality. The lock keeps its slot from
-            // being reused between the lookup and the update of the counters.
+            // `backend` is not one of the objects that were added, so look it up by equality. Holding `changing`
+            // keeps its slot from being reused between the lookup and the update of the counters.
             let changing = shared.changing(py)?;
             let slot = shared.slot(py, backend)?;
-            let has_news = guard::attached(py, &shared.inner, |inner| {
+            let has_news = shared.locked(py, |inner| {
                 done(inner, slot);
                 inner.balancer.has_news()
             })?;

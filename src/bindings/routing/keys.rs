@@ -48,8 +48,7 @@ const TEXTS: usize = 1 << 16;
 impl<'py> KeyBatch<'py> {
     pub(super) fn read(keys: &Bound<'py, PyAny>, wraps: bool) -> PyResult<Self> {
         let mut batch = Self::default();
-        // If another batch holds the lock or has taken the memory, start with empty vectors instead of
-        // waiting.
+        // Reuse the allocations of the last batch. If another batch is using them, start with empty vectors.
         if let Some((keys, spare)) = MEMORY.try_lock().ok().and_then(|mut memory| memory.take()) {
             (batch.keys, batch.spare) = (keys, spare);
         }
@@ -102,9 +101,8 @@ impl<'py> KeyBatch<'py> {
 
     #[inline]
     fn add(&mut self, item: Bound<'py, PyAny>, wraps: bool) -> PyResult<()> {
-        // This is a fast path for short strings, because nearly all keys are short strings. It keeps the address and
-        // the length in registers. Writing a `RingKey` to memory in two halves and reading it back as a whole would
-        // double the time.
+        // A fast path for short strings, which nearly all keys are. It keeps the text's address and length in
+        // registers. `add_any` takes twice as long, because it stores them in memory and reloads them as a `RingKey`.
         if item.is_exact_instance_of::<PyString>() {
             let text = item.cast_exact::<PyString>()?.to_str()?.as_bytes();
             if text.len() <= COPIED_MAX {
@@ -240,8 +238,7 @@ pub(super) fn read_key<'a, 'py: 'a>(
     wraps: bool,
     kept: &'a mut Option<Bound<'py, PyAny>>,
 ) -> PyResult<RingKey<'a>> {
-    // The exact type check only compares addresses, so it comes before the call that also recognizes
-    // subclasses.
+    // Check for an exact `str` first: that only compares two addresses, whereas a subclass check is a call.
     if item.is_exact_instance_of::<PyString>() {
         return Ok(RingKey::Text(item.cast_exact::<PyString>()?.to_str()?.as_bytes()));
     }

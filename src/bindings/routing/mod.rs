@@ -2,5 +2,4 @@
 
 pub(super) mod balance;
 mod keys;
-pub(super) mod proxy;
 pub(super) mod ring;

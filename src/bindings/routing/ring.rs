@@ -8,7 +8,7 @@
 #![forbid(unsafe_code)]
 
 use std::any::Any;
-use std::sync::{Arc, Mutex, OnceLock};
+use std::sync::{Arc, LazyLock, Mutex};
 
 use arc_swap::ArcSwap;
 use coterie_core::ring::{
@@ -19,20 +19,21 @@ use coterie_macros::shielded;
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyModuleNotFoundError;
 use pyo3::gc::{PyTraverseError, PyVisit};
-use pyo3::import_exception;
 use pyo3::prelude::*;
 use pyo3::types::{PyDict, PyList};
 
 use super::keys::{KeyBatch, read_key};
-use crate::errors::{ConfigError, EmptyRingError, UnknownNodeError};
+use crate::errors::{self, EmptyRingError, RequestError};
 use crate::guard;
-
-import_exception!(coterie.exceptions, RequestError);
 
 /// Minimum number of keys in a batch for which starting threads pays off (about 50 µs for each thread).
 const PARALLEL_MIN: usize = 16_384;
 /// Maximum number of threads for a batch. More threads would only wait for memory.
 const THREADS_MAX: usize = 8;
+/// The number of threads for a large batch. It is cached, because `available_parallelism` may read cgroup files.
+/// The initializer runs no Python code, so it cannot deadlock.
+static THREADS: LazyLock<usize> =
+    LazyLock::new(|| std::thread::available_parallelism().map_or(1, |cores| cores.get().min(THREADS_MAX)));
 
 /// The compiled part of a ring. Use the classes of `coterie.ring`.
 #[pyclass(name = "Ring", module = "coterie._coterie", frozen, subclass)]
@@ -49,7 +50,8 @@ pub(crate) struct PyRing {
 /// dropped while attached to the interpreter.
 struct RingSnapshot {
     nodes: Vec<Py<PyAny>>,
-    /// If this is `None`, the placement is in `PyRing::bounded`, and matches this snapshot while that lock is held.
+    /// The placement, which maps keys to positions in `nodes`. `None` for a `BoundedLoad`: its placement is in
+    /// `PyRing::bounded`, and matches the current snapshot while that lock is held.
     ring: Option<Arc<dyn Ring>>,
 }
 
@@ -94,16 +96,14 @@ impl PyRing {
         origin: Option<&Bound<'_, Self>>,
     ) -> PyResult<Self> {
         if let Some(origin) = origin {
-            // The copy needs references of its own: the garbage collector expects that each reference is
-            // visited through a single owner.
+            // The copy cannot share the snapshot, because the garbage collector expects each reference to a node to
+            // have a single owner.
             let (ring, nodes) = origin.get().parts(py)?;
             return Ok(Self::of(nodes, ring));
         }
         let settings: RingSettings = settings.extract()?;
-        let cores =
-            names.into_iter().zip(weights).map(|(name, weight)| RingNode::weighted(&name, weight)).collect();
-        let built =
-            py.detach(|| build(cores, &settings, memory)).map_err(|error| refused(py, &error, None))?;
+        let named = names.into_iter().zip(weights).map(|(name, weight)| RingNode::weighted(&name, weight));
+        let built = py.detach(|| build(named.collect(), &settings, memory)).map_err(errors::config)?;
         Ok(Self::of(nodes, built))
     }
 
@@ -182,7 +182,7 @@ impl PyRing {
     #[pyo3(signature = (key, n) -> "list[Any]")]
     fn get_n<'py>(&self, py: Python<'py>, key: &Bound<'py, PyAny>, n: isize) -> PyResult<Bound<'py, PyList>> {
         let count = usize::try_from(n).ok().filter(|&count| count > 0);
-        let count = count.ok_or_else(|| ConfigError::new_err(format!("n is {n}; it must be at least 1")))?;
+        let count = count.ok_or_else(|| errors::config(format!("n is {n}; it must be at least 1")))?;
         let mut kept = None;
         let key = read_key(key, self.wraps, &mut kept)?;
         let (owners, snapshot) = self.read(py, |ring| ring.several(key, count))?;
@@ -330,7 +330,7 @@ impl PyRing {
     /// Decrease the load of a node by one key. Only for `BoundedLoad`.
     fn _release(&self, py: Python<'_>, node: &Bound<'_, PyAny>, name: &str) -> PyResult<()> {
         let released = self.locked(py, |bounded, _| bounded.release(name))?;
-        released.map_err(|error| refused(py, &error, Some(node)))
+        released.map_err(|error| refused(&error, node))
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
@@ -348,11 +348,8 @@ impl PyRing {
     fn of(nodes: Vec<Py<PyAny>>, ring: Arc<dyn Ring>) -> Self {
         let wraps = ring.wraps();
         let (ring, bounded) = separate(ring);
-        Self {
-            snapshot: ArcSwap::from_pointee(RingSnapshot { nodes, ring }),
-            wraps,
-            bounded: Mutex::new(bounded),
-        }
+        let snapshot = ArcSwap::from_pointee(RingSnapshot { nodes, ring });
+        Self { snapshot, wraps, bounded: Mutex::new(bounded) }
     }
 
     /// Returns the placement, and new references to the nodes by position.
@@ -396,9 +393,9 @@ impl PyRing {
 
     /// Replaces the snapshot. `edit` must either remove the node `name` from the placement or append it.
     ///
-    /// The next placement is computed while detached and without the lock. The lock must only be held for a
-    /// short time, because a fork would copy it in its locked state. If another thread has changed the ring
-    /// meanwhile, the loop repeats.
+    /// The next placement is computed while detached and without the lock, because a fork during that long
+    /// computation would copy the lock in its locked state. If another thread has changed the ring meanwhile,
+    /// the loop repeats.
     fn change(
         &self,
         py: Python<'_>,
@@ -417,7 +414,7 @@ impl PyRing {
                 }
                 edit(Arc::get_mut(&mut ring).expect("a new copy")).map(|()| separate(ring))
             });
-            let (ring, mut bounded) = next.map_err(|error| refused(py, &error, Some(node)))?;
+            let (ring, mut bounded) = next.map_err(|error| refused(&error, node))?;
             let mut nodes = current.objects(py);
             match at {
                 Some(at) => drop(nodes.remove(at)),
@@ -512,12 +509,12 @@ fn build(
             Some((_, _, loads)) => BoundedLoad::restore(circle(nodes)?, settings.epsilon, loads)?,
             None => BoundedLoad::new(circle(nodes)?, settings.epsilon)?,
         }),
-        _ => return Err(RingError::State { reason: "its kind is unknown" }),
+        _ => return Err(RingError::State("its kind is unknown")),
     })
 }
 
 fn owners_in_parallel(ring: &dyn Ring, keys: &[RingKey<'_>], owners: &mut [u32]) {
-    let threads = if keys.len() < PARALLEL_MIN { 1 } else { threads() };
+    let threads = if keys.len() < PARALLEL_MIN { 1 } else { *THREADS };
     // `chunks` panics for a length of 0, which an empty batch would give.
     let share = keys.len().div_ceil(threads).max(1);
     let mut shares = keys.chunks(share).zip(owners.chunks_mut(share));
@@ -537,15 +534,6 @@ fn owners_in_parallel(ring: &dyn Ring, keys: &[RingKey<'_>], owners: &mut [u32])
     });
 }
 
-fn threads() -> usize {
-    // Cached, because `available_parallelism` reads files if control groups limit the CPUs. No Python
-    // code runs in here, so `OnceLock` cannot deadlock.
-    static THREADS: OnceLock<usize> = OnceLock::new();
-    *THREADS.get_or_init(|| {
-        std::thread::available_parallelism().map_or(1, |threads| threads.get().min(THREADS_MAX))
-    })
-}
-
 fn empty() -> PyErr {
     EmptyRingError::new_err("the ring has no nodes; add one with add_node")
 }
@@ -561,19 +549,11 @@ fn without_numpy(py: Python<'_>, cause: PyErr) -> PyErr {
     error
 }
 
-/// Returns the Python exception for an error of a ring.
-fn refused(py: Python<'_>, error: &RingError, node: Option<&Bound<'_, PyAny>>) -> PyErr {
-    match (error, node) {
-        (RingError::UnknownName { .. }, Some(node)) => {
-            unknown(py, &error.to_string(), node).unwrap_or_else(|error| error)
-        }
-        (RingError::NotHeld { .. }, _) => RequestError::new_err(error.to_string()),
-        _ => ConfigError::new_err(error.to_string()),
+/// Returns the Python exception for an error of a ring about `node`.
+fn refused(error: &RingError, node: &Bound<'_, PyAny>) -> PyErr {
+    match error {
+        RingError::UnknownName(_) => errors::unknown_node(node, &error.to_string()),
+        RingError::NotHeld(_) => RequestError::new_err(error.to_string()),
+        _ => errors::config(error),
     }
-}
-
-fn unknown(py: Python<'_>, message: &str, node: &Bound<'_, PyAny>) -> PyResult<PyErr> {
-    let fields = PyDict::new(py);
-    fields.set_item("node", node)?;
-    Ok(PyErr::from_value(py.get_type::<UnknownNodeError>().call((message,), Some(&fields))?))
 }

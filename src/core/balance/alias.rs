@@ -8,13 +8,13 @@ use crate::base::random::{scale, unit};
 /// A. J. Walker (1977), "An efficient method for generating discrete random variables with general
 /// distributions", built in linear time as in M. D. Vose (1991).
 #[derive(Clone, Debug, Default)]
-pub struct Alias {
+pub(super) struct Alias {
     columns: Vec<(f64, u32)>,
 }
 
 impl Alias {
     /// Returns the table for `weights`, which must be finite and positive.
-    pub fn new(weights: &[f64]) -> Self {
+    pub(super) fn new(weights: &[f64]) -> Self {
         let count = weights.len() as f64;
         let total: f64 = weights.iter().sum();
         // The heights average 1, so all columns can be filled exactly.
@@ -38,7 +38,7 @@ impl Alias {
     /// Returns the outcome for two random words: `column` selects a column, and `height` selects a height within it.
     /// Returns `None` if the table is empty.
     #[inline]
-    pub fn draw(&self, column: u64, height: u64) -> Option<usize> {
+    pub(super) fn draw(&self, column: u64, height: u64) -> Option<usize> {
         let column = scale(column, self.columns.len() as u64) as usize;
         let &(limit, alias) = self.columns.get(column)?;
         Some(if unit(height) < limit { column } else { alias as usize })

@@ -3,16 +3,13 @@
 //! Layers only filter candidates. If a layer instead wrapped a balancer and retried its picks, the layer
 //! would need its own, conflicting table of open requests, and the number of retries would have no bound.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::policy::cell;
-use super::{
-    BackendIndex, BackendRequest, Healthy, Policy, RequestOutcome, RingBackends, Stateless, Trusted,
-};
+use super::{BackendIndex, BackendRequest, Healthy, Policy, RequestOutcome, RingBackends, Stateless};
 use crate::base::time::Instant;
 
 /// The layers that apply to a caller's requests, as returned by [`Balancer::trust`] and [`Balancer::watch`].
@@ -24,7 +21,7 @@ pub struct LayerView {
 
 impl LayerView {
     /// Returns whether there are no layers.
-    pub fn is_bare(&self) -> bool {
+    fn is_bare(&self) -> bool {
         self.trusted.is_empty() && self.healthy.is_empty()
     }
 
@@ -40,28 +37,21 @@ impl LayerView {
     }
 }
 
-/// The id of a lease within its balancer. A lease is an open request with a deadline.
-pub type OpenRequestId = u64;
+/// The id of a lease, which is an open request with a deadline: the deadline and a serial number.
+pub type OpenRequestId = (Instant, u64);
 
 /// Why one backend did not get the request.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BackendRefusal {
     /// The backend was removed, and only finishes its open requests.
+    #[error("draining: it was removed")]
     Draining,
     /// The request excludes the backend.
+    #[error("excluded by the request")]
     Excluded,
     /// A layer refuses the backend, for this reason.
+    #[error("{0}")]
     Layer(String),
-}
-
-impl fmt::Display for BackendRefusal {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::Draining => formatter.write_str("draining: it was removed"),
-            Self::Excluded => formatter.write_str("excluded by the request"),
-            Self::Layer(reason) => formatter.write_str(reason),
-        }
-    }
 }
 
 /// Why there is no backend for a request. The counters are unchanged.
@@ -152,21 +142,11 @@ impl RequestCounters {
         }
     }
 
-    /// Returns the number of requests that were given to the backend.
-    pub fn picks(&self) -> u64 {
-        self.picks.load(Ordering::Relaxed)
-    }
-
-    /// Returns the number of requests that failed.
-    pub fn failures(&self) -> u64 {
-        self.failures.load(Ordering::Relaxed)
-    }
-
     /// Returns the number of requests that have not ended. It never falls below zero, even if `done` is
     /// called without `pick`.
     pub fn in_flight(&self) -> u64 {
-        // `ends` is read first. This way, a request that begins and ends between the two loads counts as open, and its
-        // end cannot cancel out another open request.
+        // Load `ends` before `picks`. In the other order, a request that begins and ends between the two loads
+        // would be counted only as an end, and would hide another request that is still open.
         let ends = self.ends.load(Ordering::SeqCst);
         self.picks.load(Ordering::SeqCst).saturating_sub(ends)
     }
@@ -200,11 +180,19 @@ struct Backend {
     counters: Arc<RequestCounters>,
 }
 
-#[derive(Debug)]
-struct OpenRequest {
-    slot: BackendIndex,
-    began: Instant,
-    until: Instant,
+/// A layer that admits only backends whose labels satisfy a policy.
+#[derive(Debug, Default)]
+struct Trusted {
+    /// The verdict on each slot; an `Err` has the reason for a refusal.
+    verdicts: Vec<Option<Result<(), String>>>,
+}
+
+impl Trusted {
+    /// Returns why `slot` is refused. A backend without a verdict is refused too, so that errors fail closed.
+    fn refusal(&self, slot: BackendIndex) -> Option<&str> {
+        let Some(Some(verdict)) = self.verdicts.get(slot as usize) else { return Some("it has no labels") };
+        verdict.as_ref().err().map(String::as_str)
+    }
 }
 
 /// A table of backends, a policy that chooses from them, and any number of layers that exclude some.
@@ -216,10 +204,9 @@ pub struct Balancer {
     active: Vec<BackendIndex>,
     trusted: Vec<Trusted>,
     healthy: Vec<Healthy>,
-    leases: BTreeMap<OpenRequestId, OpenRequest>,
-    /// The leases in the order in which they expire.
-    expiries: BTreeSet<(Instant, OpenRequestId)>,
-    leases_begun: OpenRequestId,
+    /// The slot and the start time of each lease, in the order in which the leases expire.
+    leases: BTreeMap<OpenRequestId, (BackendIndex, Instant)>,
+    leases_begun: u64,
     /// The latest time that a caller has passed.
     now: Instant,
     events: Vec<BalancerEvent>,
@@ -239,7 +226,6 @@ impl Balancer {
             trusted: Vec::new(),
             healthy: Vec::new(),
             leases: BTreeMap::new(),
-            expiries: BTreeSet::new(),
             leases_begun: 0,
             now: Instant::ZERO,
             events: Vec::new(),
@@ -248,7 +234,7 @@ impl Balancer {
         }
     }
 
-    /// Adds a layer that admits only backends accepted by [`Trusted::judge`]. Returns `view` with this layer on top.
+    /// Adds a layer that admits only backends accepted by [`Balancer::judge`]. Returns `view` with this layer on top.
     pub fn trust(&mut self, view: &LayerView) -> LayerView {
         self.trusted.push(Trusted::default());
         let mut view = view.clone();
@@ -264,9 +250,12 @@ impl Balancer {
         view
     }
 
-    /// Returns the uppermost `Trusted` layer of `view`.
-    pub fn trusted_mut(&mut self, view: &LayerView) -> Option<&mut Trusted> {
-        view.trusted.last().map(|&layer| &mut self.trusted[layer])
+    /// Records a verdict on `slot` in the uppermost `Trusted` layer of `view`. `refusal` is the reason why the
+    /// backend's labels do not satisfy the layer's policy, or `None` if they do.
+    pub fn judge(&mut self, view: &LayerView, slot: BackendIndex, refusal: Option<String>) {
+        if let Some(&layer) = view.trusted.last() {
+            *cell(&mut self.trusted[layer].verdicts, slot) = Some(refusal.map_or(Ok(()), Err));
+        }
     }
 
     /// Returns the `Healthy` layers of `view`.
@@ -284,9 +273,10 @@ impl Balancer {
         assert_weight(weight);
         // Reuse a free slot only after `take_gone` has returned it: until then the caller still maps the slot
         // to the old backend.
-        let free = (0..self.backends.len())
-            .find(|&slot| self.backends[slot].is_none() && !self.gone.contains(&(slot as BackendIndex)));
-        let slot = free.unwrap_or(self.backends.len()) as BackendIndex;
+        let count = self.backends.len() as BackendIndex;
+        let slot = (0..count)
+            .find(|&slot| self.backend(slot).is_none() && !self.gone.contains(&slot))
+            .unwrap_or(count);
         *cell(&mut self.backends, slot) = Some(Backend { weight, draining: false, counters: Arc::default() });
         self.activate(now, slot, weight, first);
         slot
@@ -302,8 +292,6 @@ impl Balancer {
         let Some(backend) = self.backend_mut(slot).filter(|backend| backend.draining) else { return false };
         backend.draining = false;
         backend.weight = weight;
-        // The old verdict no longer applies: the backend's labels have to be checked again.
-        self.trusted.iter_mut().for_each(|layer| layer.forget(slot));
         self.activate(now, slot, weight, false);
         true
     }
@@ -344,9 +332,8 @@ impl Balancer {
     /// Removes a draining backend if it has no open requests, and returns whether it did so. If requests are open,
     /// [`Balancer::done`] removes the backend after the last one, and [`Balancer::take_gone`] returns its slot.
     pub fn remove_if_drained(&mut self, slot: BackendIndex) -> bool {
-        let idle = self
-            .backend_mut(slot)
-            .is_some_and(|backend| backend.draining && backend.counters.in_flight() == 0);
+        let idle =
+            self.backend(slot).is_some_and(|backend| backend.draining && backend.counters.in_flight() == 0);
         if idle {
             self.forget(slot);
         }
@@ -356,8 +343,7 @@ impl Balancer {
     /// Removes the backend in `slot` at once, even if it has open requests.
     pub fn drop_now(&mut self, slot: BackendIndex) {
         self.active.retain(|&active| active != slot);
-        self.leases.retain(|_, lease| lease.slot != slot);
-        self.expiries.retain(|(_, id)| self.leases.contains_key(id));
+        self.leases.retain(|_, &mut (leased, _)| leased != slot);
         self.forget(slot);
     }
 
@@ -391,7 +377,7 @@ impl Balancer {
     #[inline]
     pub fn done(&mut self, now: Instant, slot: BackendIndex, outcome: RequestOutcome, view: &LayerView) {
         // The backend may have been removed without draining while this request was open.
-        let Some(backend) = self.backends.get(slot as usize).and_then(Option::as_ref) else { return };
+        let Some(backend) = self.backend(slot) else { return };
         backend.counters.end(outcome);
         let draining = backend.draining;
         self.policy.done(now, slot, outcome);
@@ -413,9 +399,9 @@ impl Balancer {
     /// Records a lease for a request that was picked for `slot`. The lease expires at `until`.
     pub fn lease(&mut self, now: Instant, slot: BackendIndex, until: Instant) -> OpenRequestId {
         self.leases_begun += 1;
-        self.leases.insert(self.leases_begun, OpenRequest { slot, began: now, until });
-        self.expiries.insert((until, self.leases_begun));
-        self.leases_begun
+        let id = (until, self.leases_begun);
+        self.leases.insert(id, (slot, now));
+        id
     }
 
     /// Ends a lease. `outcome` maps the lease's duration to the outcome. Returns false if the lease had ended before.
@@ -427,16 +413,15 @@ impl Balancer {
         view: &LayerView,
     ) -> bool {
         // Ids are never reused, so closing a lease again cannot end another request.
-        let Some(lease) = self.leases.remove(&id) else { return false };
-        self.expiries.remove(&(lease.until, id));
-        self.done(now, lease.slot, outcome(now - lease.began), view);
+        let Some((slot, began)) = self.leases.remove(&id) else { return false };
+        self.done(now, slot, outcome(now - began), view);
         true
     }
 
     /// Ends the expired leases, and returns how many there were. Their requests count as abandoned.
     pub fn expire(&mut self, now: Instant, view: &LayerView) -> usize {
         let mut expired = 0;
-        while let Some(&(until, id)) = self.expiries.first()
+        while let Some(&id @ (until, _)) = self.leases.keys().next()
             && until <= now
         {
             self.close(now, id, RequestOutcome::Abandoned, view);
@@ -468,8 +453,7 @@ impl Balancer {
 
     /// Returns the request counters of `slot`.
     pub fn counters(&self, slot: BackendIndex) -> Option<Arc<RequestCounters>> {
-        let backend = self.backends.get(slot as usize)?.as_ref()?;
-        Some(Arc::clone(&backend.counters))
+        Some(Arc::clone(&self.backend(slot)?.counters))
     }
 
     /// Returns the state of all backends for `view`: first those in service, in the order in which they were
@@ -477,8 +461,7 @@ impl Balancer {
     pub fn slots(&mut self, now: Instant, view: &LayerView) -> Vec<SlotState> {
         let now = self.advance(now);
         let draining = self.known().filter(|(_, backend)| backend.draining).map(|(slot, _)| slot);
-        let order: Vec<BackendIndex> = self.active.iter().copied().chain(draining).collect();
-        order.into_iter().filter_map(|slot| self.state(now, slot, view)).collect()
+        self.active.iter().copied().chain(draining).filter_map(|slot| self.state(now, slot, view)).collect()
     }
 
     /// Prepares for a switch to another clock. Returns false and changes nothing if any lease is open,
@@ -490,18 +473,22 @@ impl Balancer {
         self.leases.is_empty()
     }
 
-    /// Advances the balancer's time to `now`, and returns that time. It never goes backwards, even if the
-    /// caller's clock does.
+    /// Advances the balancer's time to `now`, and returns the new time. The balancer's time never goes
+    /// backwards, even if the caller's clock does.
     fn advance(&mut self, now: Instant) -> Instant {
         self.now = self.now.max(now);
         self.now
     }
 
-    /// Puts the backend in `slot` into service.
+    /// Puts the backend in `slot` into service. The layers drop what they knew about the slot, so even the labels
+    /// of a resumed backend have to be judged again.
     fn activate(&mut self, now: Instant, slot: BackendIndex, weight: f64, first: bool) {
         let now = self.advance(now);
         self.active.push(slot);
         self.policy.weigh(slot, weight);
+        for trusted in &mut self.trusted {
+            *cell(&mut trusted.verdicts, slot) = None;
+        }
         for healthy in &mut self.healthy {
             healthy.add_backend(now, slot, first);
         }
@@ -527,14 +514,12 @@ impl Balancer {
     }
 
     fn refusal(&self, now: Instant, slot: BackendIndex, view: &LayerView) -> Option<BackendRefusal> {
-        if self.backends[slot as usize].as_ref().is_some_and(|backend| backend.draining) {
+        if self.backend(slot)?.draining {
             return Some(BackendRefusal::Draining);
         }
-        let distrust =
-            view.trusted.iter().find_map(|&layer| self.trusted[layer].refusal(slot).map(str::to_owned));
-        distrust
-            .or_else(|| view.healthy.iter().find_map(|&layer| self.healthy[layer].refusal(now, slot)))
-            .map(BackendRefusal::Layer)
+        let distrust = view.trusted.iter().find_map(|&layer| self.trusted[layer].refusal(slot));
+        let ejection = || self.healthy(view).find_map(|layer| layer.refusal(now, slot));
+        distrust.map(str::to_owned).or_else(ejection).map(BackendRefusal::Layer)
     }
 
     fn refusals(&self, request: BackendRequest<'_>, view: &LayerView) -> NoBackend {
@@ -547,24 +532,26 @@ impl Balancer {
     }
 
     fn state(&self, now: Instant, slot: BackendIndex, view: &LayerView) -> Option<SlotState> {
-        let backend = self.backends.get(slot as usize)?.as_ref()?;
+        let backend = self.backend(slot)?;
         Some(SlotState {
             slot,
             weight: backend.weight,
-            picks: backend.counters.picks(),
-            failures: backend.counters.failures(),
+            picks: backend.counters.picks.load(Ordering::Relaxed),
+            failures: backend.counters.failures.load(Ordering::Relaxed),
             in_flight: backend.counters.in_flight(),
             latency: self.policy.latency(now, slot),
             refusal: self.refusal(now, slot, view),
-            warmth: view.healthy.iter().find_map(|&layer| self.healthy[layer].warmth(now, slot)),
+            warmth: self.healthy(view).find_map(|layer| layer.warmth(now, slot)),
         })
     }
 
     fn known(&self) -> impl Iterator<Item = (BackendIndex, &Backend)> {
-        self.backends
-            .iter()
-            .enumerate()
-            .filter_map(|(slot, backend)| Some((slot as BackendIndex, backend.as_ref()?)))
+        (0..).zip(&self.backends).filter_map(|(slot, backend)| Some((slot, backend.as_ref()?)))
+    }
+
+    #[inline]
+    fn backend(&self, slot: BackendIndex) -> Option<&Backend> {
+        self.backends.get(slot as usize)?.as_ref()
     }
 
     fn backend_mut(&mut self, slot: BackendIndex) -> Option<&mut Backend> {
@@ -572,13 +559,10 @@ impl Balancer {
     }
 
     fn forget(&mut self, slot: BackendIndex) {
-        if self.backends.get_mut(slot as usize).and_then(Option::take).is_none() {
-            return;
+        if self.backends.get_mut(slot as usize).and_then(Option::take).is_some() {
+            self.policy.forget(slot);
+            self.gone.push(slot);
         }
-        self.policy.forget(slot);
-        self.trusted.iter_mut().for_each(|layer| layer.forget(slot));
-        self.healthy.iter_mut().for_each(|layer| layer.forget(slot));
-        self.gone.push(slot);
     }
 }
 

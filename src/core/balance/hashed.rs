@@ -1,6 +1,5 @@
 //! Policies that place requests by key, on a ring.
 
-use std::fmt;
 use std::sync::Arc;
 
 use super::policy::{BackendRequest, Policy, RequestOutcome};
@@ -9,6 +8,7 @@ use crate::base::time::Instant;
 use crate::ring::{BoundedLoad, Ring, RingKey, downcast};
 
 /// A ring, and the balancer's slot for each of its nodes.
+#[derive(Debug)]
 pub struct RingBackends {
     /// The ring that places keys on nodes.
     pub ring: Arc<dyn Ring>,
@@ -22,27 +22,17 @@ pub const NOWHERE: BackendIndex = BackendIndex::MAX;
 impl RingBackends {
     /// Returns a policy that places requests on this ring by their keys.
     pub fn policy(self) -> Box<dyn Policy> {
-        match self.bounded() {
+        match downcast::<BoundedLoad>(&*self.ring).cloned() {
             Some(ring) => Box::new(BoundedHashed { ring, slots: self.slots }),
             None => Box::new(Hashed { backends: Arc::new(self) }),
         }
-    }
-
-    /// Returns a copy of the ring if it bounds the loads of its nodes.
-    fn bounded(&self) -> Option<BoundedLoad> {
-        downcast::<BoundedLoad>(&*self.ring).cloned()
-    }
-}
-
-impl fmt::Debug for RingBackends {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        formatter.debug_struct("RingBackends").field("slots", &self.slots).finish_non_exhaustive()
     }
 }
 
 /// Tries the key's nodes in order of preference, starting with its owner, and returns the first candidate.
 fn first_candidate(
-    (ring, key): (&dyn Ring, RingKey<'_>),
+    ring: &dyn Ring,
+    key: RingKey<'_>,
     slots: &[BackendIndex],
     candidates: &[BackendIndex],
 ) -> Option<BackendIndex> {
@@ -63,8 +53,8 @@ fn first_candidate(
             // All nodes of the ring have been tried and none is a candidate, so any candidate will do.
             return candidates.first().copied();
         }
-        // Each round starts again at the owner. Growing `count` geometrically keeps the total work close to the work of
-        // the last round.
+        // Each round repeats the work of the round before. With geometric growth, all rounds together cost
+        // little more than the last one.
         count *= 4;
     }
 }
@@ -77,7 +67,7 @@ struct Hashed {
 
 impl Stateless for Hashed {
     fn pick(&self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
-        first_candidate((&*self.backends.ring, request.key?), &self.backends.slots, candidates)
+        first_candidate(&*self.backends.ring, request.key?, &self.backends.slots, candidates)
     }
 
     fn set_ring(&mut self, backends: RingBackends) {
@@ -101,7 +91,7 @@ impl BoundedHashed {
 
 impl Policy for BoundedHashed {
     fn pick(&mut self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
-        let slot = first_candidate((&self.ring, request.key?), &self.slots, candidates)?;
+        let slot = first_candidate(&self.ring, request.key?, &self.slots, candidates)?;
         // `acquire` is not used, because the node that takes the request may differ from the ring's choice.
         if let Some(position) = self.position(slot) {
             self.ring.charge(position);
@@ -116,14 +106,13 @@ impl Policy for BoundedHashed {
     }
 
     fn set_ring(&mut self, backends: RingBackends) {
-        let Some(ring) = backends.bounded() else { return };
+        let Some(mut ring) = downcast::<BoundedLoad>(&*backends.ring).cloned() else { return };
         // The counts of open requests are carried over by slot, because positions change when the ring changes.
         let load = |slot: BackendIndex| match self.position(slot) {
             Some(before) if slot != NOWHERE => self.ring.loads()[before as usize],
             _ => 0,
         };
-        let loads = backends.slots.iter().map(|&slot| load(slot)).collect();
-        let Ok(ring) = ring.with_loads(loads) else { return };
+        ring.set_loads(backends.slots.iter().map(|&slot| load(slot)).collect());
         (self.ring, self.slots) = (ring, backends.slots);
     }
 }

@@ -116,9 +116,8 @@ impl Window {
 impl Healthy {
     /// Returns a layer without ejected backends. `seed` determines which requests a warming backend gets.
     pub fn new(settings: HealthSettings, seed: u64) -> Self {
-        // Without the split, a policy with the same seed would draw the same random words. A warming backend
-        // is admitted if its word is low, and the policy would then use the same low word to choose the first
-        // candidate.
+        // `split` makes these draws independent of a policy with the same seed. Otherwise the low random number
+        // that admits a warming backend would also make the policy choose its first candidate.
         let random = Random::new(seed).split();
         Self { settings, health: Vec::new(), random, panicking: false, not_ejected: 0 }
     }
@@ -139,10 +138,6 @@ impl Healthy {
         *cell(&mut self.health, slot) = Health { returned: (!first).then_some(now), ..Health::default() };
     }
 
-    pub(super) fn forget(&mut self, slot: BackendIndex) {
-        *cell(&mut self.health, slot) = Health::default();
-    }
-
     /// Removes the ejected backends from `candidates`, unless too few would be left. Also removes some of the
     /// backends that are warming up.
     pub(super) fn narrow(
@@ -155,21 +150,21 @@ impl Healthy {
             self.readmit(now, slot, events);
         }
         let healthy = candidates.iter().filter(|&&slot| self.ejected(slot).is_none()).count();
-        let panicking = healthy < candidates.len()
-            && (healthy as f64) < self.settings.panic_threshold * candidates.len() as f64;
+        let backends = candidates.len();
+        let panicking =
+            healthy < backends && (healthy as f64) < self.settings.panic_threshold * backends as f64;
         if panicking != self.panicking {
             self.panicking = panicking;
             events.push(if panicking {
-                BalancerEvent::Panicking { healthy, backends: candidates.len() }
+                BalancerEvent::Panicking { healthy, backends }
             } else {
-                BalancerEvent::Calmed { healthy, backends: candidates.len() }
+                BalancerEvent::Calmed { healthy, backends }
             });
         }
-        if panicking {
-            return;
+        if !panicking {
+            candidates.retain(|&slot| self.ejected(slot).is_none());
+            self.hold_back_the_warming(now, candidates);
         }
-        candidates.retain(|&slot| self.ejected(slot).is_none());
-        self.hold_back_the_warming(now, candidates);
     }
 
     /// Records the outcome of a request, and ejects its backend if a rule says so. The ejection limit is
@@ -196,19 +191,15 @@ impl Healthy {
         health.window.add(piece, ok);
         if ok {
             health.limit_reported = false;
-            return;
-        }
-        if let Some(cause) = self.verdict(slot, piece) {
+        } else if let Some(cause) = self.verdict(slot, piece) {
             self.eject(now, slot, cause, backends, events);
         }
     }
 
     /// Returns the reason why `slot` is ejected now, and for how long, as text; `None` if it is not ejected.
     pub(super) fn refusal(&self, now: Instant, slot: BackendIndex) -> Option<String> {
-        self.ejected(slot).filter(|ejection| ejection.until > now).map(|ejection| {
-            let left = (ejection.until - now).as_secs_f64();
-            format!("ejected for another {left:.1} s: {}", ejection.cause)
-        })
+        let Ejection { until, cause } = self.ejected(slot)?;
+        (*until > now).then(|| format!("ejected for another {:.1} s: {cause}", (*until - now).as_secs_f64()))
     }
 
     /// Returns the share of its usual requests that `slot` gets while it warms up; `None` when it is warm.
@@ -241,8 +232,7 @@ impl Healthy {
         if self.settings.slow_start.is_zero() {
             return;
         }
-        let warm = candidates.iter().filter(|&&slot| self.warmth(now, slot).is_none()).count();
-        if warm == 0 {
+        if candidates.iter().all(|&slot| self.warmth(now, slot).is_some()) {
             return; // all candidates are warming up, so no warm backend could take their requests
         }
         // The generator is copied, because the closure borrows all of `self`.
@@ -251,13 +241,15 @@ impl Healthy {
         self.random = random;
     }
 
+    /// Returns the number of the window's piece that contains `now`.
     fn piece(&self, now: Instant) -> u64 {
         let window = u64::try_from(self.settings.window.as_nanos()).unwrap_or(u64::MAX);
         let length = (window / PIECES as u64).max(1);
-        // Unused pieces have the number 0. The offset keeps that number out of every window, even at time zero.
+        // Unused pieces have the number 0. The offset ensures that no window includes piece 0, even at time zero.
         now.as_nanos() / length + 2 * PIECES as u64
     }
 
+    /// Returns the reason to eject `slot`, if there is one.
     fn verdict(&self, slot: BackendIndex, piece: u64) -> Option<String> {
         let health = &self.health[slot as usize];
         let limit = self.settings.consecutive_failures;
@@ -280,7 +272,7 @@ impl Healthy {
         backends: &[BackendIndex],
         events: &mut Vec<BalancerEvent>,
     ) {
-        // Ejections end lazily, and those that have expired must not count against the limit.
+        // End the ejections that have expired, so that they do not count against the limit.
         for &other in backends {
             self.readmit(now, other, events);
         }

@@ -8,9 +8,9 @@ use crate::base::time::Instant;
 
 /// The number of open requests of each slot.
 ///
-/// A failed request still counts as open for eight more picks per candidate. Otherwise a backend that fails immediately
-/// would always look idle, and attract all requests. Measuring this period in picks needs no clock, and lets the
-/// failure expire even if no other request ends.
+/// A failed request counts as open for a while longer: for eight picks times the number of candidates.
+/// Otherwise a backend that fails immediately would always look idle, and attract all requests. The period is
+/// measured in picks, so it needs no clock, and it ends even if no other request does.
 #[derive(Clone, Debug, Default)]
 pub(super) struct OpenRequestCounts {
     open: Vec<SlotLoad>,
@@ -24,7 +24,7 @@ pub(super) struct OpenRequestCounts {
     picks: u64,
     /// The number of candidates at the last pick.
     candidates: u64,
-    /// The current virtual time: the greatest `SlotLoad::turn` at which an idle backend was chosen.
+    /// The latest turn (see `SlotLoad::turn`) at which an idle backend was chosen.
     turn: f64,
 }
 
@@ -32,8 +32,8 @@ pub(super) struct OpenRequestCounts {
 struct SlotLoad {
     count: u32,
     inverse_weight: f64,
-    /// The backend's next turn, a virtual time: idle backends take requests in the order of their turns. Each
-    /// request to an idle backend advances its turn by the inverse of its weight.
+    /// The backend's place in the rotation of idle backends: the lowest turn gets the next request. Each such
+    /// request adds `inverse_weight` to the turn, so heavier backends are chosen more often.
     turn: f64,
 }
 
@@ -88,7 +88,8 @@ impl OpenRequestCounts {
     pub(super) fn take(&mut self, slot: BackendIndex) {
         let open = &mut self.open[slot as usize];
         if open.count == 0 {
-            // A backend that was busy for long must not catch up on the turns that it missed.
+            // Continue from the latest turn of any backend. Otherwise a backend that was busy for a long time
+            // would get all requests until it had caught up.
             self.turn = self.turn.max(open.turn);
             open.turn = self.turn + open.inverse_weight;
         }

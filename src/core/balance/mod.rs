@@ -7,10 +7,12 @@
 //!   done(slot, outcome) ──► the policy learns the load, the layers learn the health
 //! ```
 //!
-//! A [`Balancer`] has a table of backends, a [`Policy`], and any number of layers. Each call says which
-//! layers apply to it (its *view*), so a policy can be used both directly and through `Healthy`, with common
-//! counters. Backends are identified by *slot*, a small number that is reused only after its backend was
-//! removed. The caller keeps the mapping from slots to the actual backends.
+//! A [`Balancer`] has a table of backends, a [`Policy`], and any number of layers. Each call passes a
+//! *view*, which lists the layers to apply. So one policy, with one set of counters, can be used both directly
+//! and through `Healthy`.
+//!
+//! Backends are identified by *slot*, a small number that is reused only after its backend was removed. The
+//! caller keeps the mapping from slots to the actual backends.
 //!
 //! Callers pass the time, and random numbers are seeded, so simulated requests always give the same result.
 //!
@@ -19,7 +21,7 @@
 //! use coterie_core::{balance::*, base::time::Instant};
 //!
 //! let now = Instant::ZERO;
-//! let mut balancer = Balancer::new(policy("RoundRobin", PolicySettings::default()).unwrap());
+//! let mut balancer = Balancer::new(Box::new(RoundRobin::default()));
 //! let [_, broken] = [1.0, 1.0].map(|weight| balancer.add(now, weight, true));
 //! // The default view has no layers.
 //! let view = balancer.watch(&LayerView::default(), Healthy::new(HealthSettings::default(), 0));
@@ -43,11 +45,9 @@ mod least_connections;
 mod peak_ewma;
 mod policy;
 mod stateless;
-mod trusted;
 mod two_choices;
 mod weighted_round_robin;
 
-pub use alias::Alias;
 pub use balancer::{
     BackendRefusal, Balancer, BalancerEvent, LayerView, NoBackend, OpenRequestId, RequestCounters, SlotState,
 };
@@ -57,31 +57,14 @@ pub use least_connections::LeastConnections;
 pub use peak_ewma::PeakEwma;
 pub use policy::{BackendRequest, Policy, RequestOutcome, cell};
 pub use stateless::{RandomChoice, RoundRobin, Stateless, WeightedRandom};
-pub use trusted::Trusted;
 pub use two_choices::TwoChoices;
 pub use weighted_round_robin::WeightedRoundRobin;
 
-/// The settings of policies. Each policy uses only its own.
-#[derive(Clone, Copy, Debug)]
-pub struct PolicySettings {
-    /// The seed of random choices.
-    pub seed: u64,
-    /// The time after which the weight of an observation in [`PeakEwma`] has fallen to 1/e.
-    pub decay: Duration,
-    /// The minimum latency that [`PeakEwma`] assumes for a failed request.
-    pub penalty: Duration,
-}
-
-impl Default for PolicySettings {
-    fn default() -> Self {
-        Self { seed: 0, decay: Duration::from_secs(10), penalty: Duration::from_secs(1) }
-    }
-}
-
 /// Returns the policy with this name, which is its class name in Python: `RoundRobin`, `WeightedRoundRobin`, `Random`,
 /// `WeightedRandom`, `LeastConnections`, `PowerOfTwoChoices` or `PeakEwma`.
-pub fn policy(name: &str, settings: PolicySettings) -> Option<Box<dyn Policy>> {
-    let PolicySettings { seed, decay, penalty } = settings;
+///
+/// `seed` determines the policy's random choices. Only [`PeakEwma::new`] uses `decay` and `penalty`.
+pub fn policy(name: &str, seed: u64, decay: Duration, penalty: Duration) -> Option<Box<dyn Policy>> {
     Some(match name {
         "RoundRobin" => Box::new(RoundRobin::default()),
         "WeightedRoundRobin" => Box::new(WeightedRoundRobin::default()),

@@ -4,9 +4,10 @@ use std::fmt::Debug;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::alias::Alias;
 use super::policy::{BackendRequest, Policy, cell};
-use super::{Alias, BackendIndex, RingBackends};
-use crate::base::random::{GOLDEN, mix, scale};
+use super::{BackendIndex, RingBackends};
+use crate::base::random::{GOLDEN, mix, scale, unit};
 
 /// A policy that any number of threads can use at once. Each such policy is also a [`Policy`]. Lock-free picks use a
 /// clone, so any counter has to be shared between clones.
@@ -49,7 +50,7 @@ impl<S: Stateless + Clone + 'static> Policy for S {
 ///
 /// `SplitMix64` applies a mixing function to a counter, so each draw needs only one atomic addition.
 /// `Relaxed` ordering is enough, because no other data is published through the counter.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Draws(AtomicU64);
 
 impl Draws {
@@ -99,7 +100,7 @@ impl Stateless for RandomChoice {
 }
 
 /// Chooses a random backend, with a probability in proportion to its weight, by the alias method.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct WeightedRandom {
     draws: Arc<Draws>,
     weights: Vec<f64>,
@@ -111,19 +112,14 @@ pub struct WeightedRandom {
 impl WeightedRandom {
     /// Returns a policy whose random choices depend on `seed`.
     pub fn new(seed: u64) -> Self {
-        Self {
-            draws: Arc::new(Draws(AtomicU64::new(seed))),
-            weights: Vec::new(),
-            members: Vec::new(),
-            table: Alias::default(),
-        }
+        Self { draws: Arc::new(Draws(AtomicU64::new(seed))), ..Self::default() }
     }
 
     /// Draws one of `candidates` in proportion to their weights, by adding up the weights.
     fn scan(&self, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         let weight = |slot: BackendIndex| self.weights[slot as usize];
         let total: f64 = candidates.iter().map(|&slot| weight(slot)).sum();
-        let mut left = crate::base::random::unit(self.draws.word()) * total;
+        let mut left = unit(self.draws.word()) * total;
         for &slot in candidates {
             left -= weight(slot);
             if left < 0.0 {
@@ -142,17 +138,15 @@ impl Stateless for WeightedRandom {
 
     fn weigh(&mut self, slot: BackendIndex, weight: f64) {
         *cell(&mut self.weights, slot) = weight;
-        self.members =
-            (0..self.weights.len() as u32).filter(|&slot| self.weights[slot as usize] > 0.0).collect();
-        let weights: Vec<f64> = self.members.iter().map(|&slot| self.weights[slot as usize]).collect();
+        let weights: Vec<f64>;
+        (self.members, weights) = (0u32..).zip(&self.weights).filter(|(_, weight)| **weight > 0.0).unzip();
         self.table = Alias::new(&weights);
     }
 
     #[inline]
     fn pick(&self, _request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
-        // Redrawing until the result is a candidate keeps the candidates' probabilities exact. If four draws yield no
-        // candidate, `scan` is faster. Falling back to it also keeps the probabilities exact, because draws are
-        // independent.
+        // The table covers all backends, so draw again if the result is not a candidate. After four misses,
+        // `scan` is faster. Draws are independent, so both ways give each candidate its exact probability.
         for _ in 0..4 {
             let column = self.table.draw(self.draws.word(), self.draws.word())?;
             let slot = self.members[column];

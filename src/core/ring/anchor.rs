@@ -23,7 +23,7 @@ pub struct Anchor {
 /// The paper's state: which buckets are in use, and the order in which the others were removed.
 #[derive(Clone, Debug)]
 struct Buckets {
-    /// `A[b]`: how many buckets were left when `b` was removed; 0 while it is in use.
+    /// `A[b]`: how many buckets remained in use when `b` was removed; 0 while it is in use.
     removed_at: Vec<u32>,
     /// `K[b]`: the bucket that took the place of `b` in `W` when `b` was removed.
     successor: Vec<u32>,
@@ -56,7 +56,7 @@ impl Anchor {
     ) -> Result<Self, RingError> {
         check_capacity(capacity)?;
         if nodes.len() > capacity {
-            return Err(RingError::Full { capacity });
+            return Err(RingError::Full(capacity));
         }
         admit_all(&nodes)?;
         nodes.iter().try_for_each(|node| refuse_weight("Anchor", node))?;
@@ -64,7 +64,7 @@ impl Anchor {
         let mut all: Vec<u32> = removed.iter().chain(&buckets).copied().collect();
         all.sort_unstable();
         if buckets.len() != nodes.len() || !all.into_iter().eq(0..capacity as u32) {
-            return Err(RingError::State { reason: "each bucket is removed once or holds one node" });
+            return Err(RingError::State("each bucket is removed once or holds one node"));
         }
         let mut positions = vec![0; capacity];
         for (&bucket, position) in buckets.iter().zip(0..) {
@@ -76,11 +76,6 @@ impl Anchor {
             history.remove(bucket);
         }
         Ok(Self { nodes, buckets, positions, history })
-    }
-
-    /// Returns the maximum number of nodes.
-    pub fn capacity(&self) -> usize {
-        self.positions.len()
     }
 
     #[inline]
@@ -118,8 +113,8 @@ impl Buckets {
             // Each removed bucket has its own hash function, seeded with its number.
             let word = mix(hash.wrapping_add((u64::from(bucket) + 1).wrapping_mul(GOLDEN)));
             let mut next = scale(word, u64::from(left)) as u32;
-            // `next` is a position in `W` as it was when `bucket` was removed. If bucket number `next` had already been
-            // removed by then, follow its successors to find the bucket that held that position.
+            // `next` is an index into `W` (`working`) at the time when `bucket` was removed. Bucket number `next`
+            // held that index, unless it had been removed earlier. In that case, one of its successors did.
             while self.removed_at[next as usize] >= left {
                 next = self.successor[next as usize];
             }
@@ -152,7 +147,7 @@ impl Buckets {
 
 const fn check_capacity(capacity: usize) -> Result<(), RingError> {
     if capacity == 0 || capacity > SIZE_MAX {
-        return Err(RingError::Capacity { capacity });
+        return Err(RingError::Capacity(capacity));
     }
     Ok(())
 }
@@ -170,15 +165,11 @@ impl Ring for Anchor {
         several_by_salt(key.xxh3(), self.nodes.len(), count, |hash| self.find(hash))
     }
 
-    fn shares(&self) -> Vec<f64> {
-        vec![1.0 / self.nodes.len() as f64; self.nodes.len()]
-    }
-
     fn insert(&mut self, node: RingNode) -> Result<(), RingError> {
         admit(&self.nodes, &node)?;
         refuse_weight("Anchor", &node)?;
         // This is the last step that can fail, and a failure changes nothing.
-        let bucket = self.history.add().ok_or(RingError::Full { capacity: self.capacity() })?;
+        let bucket = self.history.add().ok_or(RingError::Full(self.positions.len()))?;
         self.positions[bucket as usize] = self.nodes.len() as u32;
         self.buckets.push(bucket);
         self.nodes.push(node);

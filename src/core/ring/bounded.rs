@@ -29,10 +29,10 @@ impl BoundedLoad {
     /// Returns a ring with the given loads, one for each node.
     pub fn restore(ring: ConsistentHash, epsilon: f64, loads: Vec<u64>) -> Result<Self, RingError> {
         if !epsilon.is_finite() || epsilon <= 0.0 {
-            return Err(RingError::Epsilon { epsilon });
+            return Err(RingError::Epsilon(epsilon));
         }
         if loads.len() != ring.nodes().len() {
-            return Err(RingError::State { reason: "each node has one load" });
+            return Err(RingError::State("each node has one load"));
         }
         let (total, weight) = (loads.iter().sum(), weight_of(&ring));
         Ok(Self { ring, epsilon, loads, total, weight })
@@ -48,7 +48,7 @@ impl BoundedLoad {
     /// Decreases a node's load by one.
     pub fn release(&mut self, name: &str) -> Result<(), RingError> {
         let load = &mut self.loads[position(self.ring.nodes(), name)?];
-        *load = load.checked_sub(1).ok_or_else(|| RingError::NotHeld { name: name.into() })?;
+        *load = load.checked_sub(1).ok_or_else(|| RingError::NotHeld(name.into()))?;
         self.total -= 1;
         Ok(())
     }
@@ -68,32 +68,25 @@ impl BoundedLoad {
         }
     }
 
-    /// Copies the loads from `before`, which is this ring before one node was removed or appended. `left` is
-    /// the position of the removed node, or `None` if a node was appended.
+    /// Copies the loads from `before`, an earlier version of this ring that differs by one node. If that node
+    /// was removed, `left` is its former position; if it was appended, `left` is `None`.
     pub fn succeed(&mut self, before: &Self, left: Option<u32>) {
         let mut loads = before.loads.clone();
         if let Some(left) = left {
             loads.remove(left as usize);
         }
         loads.resize(self.loads.len(), 0);
-        self.total = loads.iter().sum();
-        self.loads = loads;
+        self.set_loads(loads);
     }
 
-    /// Returns this ring with the given loads, one for each node.
-    pub fn with_loads(self, loads: Vec<u64>) -> Result<Self, RingError> {
-        Self::restore(self.ring, self.epsilon, loads)
+    /// Replaces the loads. There must be one for each node.
+    pub(crate) fn set_loads(&mut self, loads: Vec<u64>) {
+        (self.total, self.loads) = (loads.iter().sum(), loads);
     }
 
     /// Returns the load of each node.
     pub fn loads(&self) -> &[u64] {
         &self.loads
-    }
-
-    /// Returns the maximum load of each node when one more key is placed.
-    pub fn capacities(&self) -> Vec<u64> {
-        let allowed = self.allowance();
-        self.ring.nodes().iter().map(|node| (allowed * node.weight).ceil() as u64).collect()
     }
 
     /// Returns the maximum load per unit of weight when one more key is placed.

@@ -30,7 +30,7 @@ impl ConsistentHash {
     /// Returns a ring of these nodes. Each node has about `replicas * weight` points, and at least one.
     pub fn new(nodes: Vec<RingNode>, replicas: u32, hash: HashFunction) -> Result<Self, RingError> {
         if replicas == 0 {
-            return Err(RingError::Replicas { replicas });
+            return Err(RingError::NoReplicas);
         }
         admit_all(&nodes)?;
         let mut ring = Self { nodes: Vec::new(), points: Points::default(), replicas, hash };
@@ -51,7 +51,7 @@ impl ConsistentHash {
 
     fn check_size<'a>(&self, nodes: impl IntoIterator<Item = &'a RingNode>) -> Result<(), RingError> {
         let points: f64 = nodes.into_iter().map(|node| self.points_of(node)).sum();
-        if points <= SIZE_MAX as f64 { Ok(()) } else { Err(RingError::TooManyPoints { points }) }
+        if points <= SIZE_MAX as f64 { Ok(()) } else { Err(RingError::TooManyPoints(points)) }
     }
 
     fn points_of(&self, node: &RingNode) -> f64 {

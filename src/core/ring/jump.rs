@@ -54,10 +54,6 @@ impl Ring for Jump {
         several_by_salt(hash(key), self.nodes.len(), count, |hash| jump(hash, self.nodes.len() as u32))
     }
 
-    fn shares(&self) -> Vec<f64> {
-        vec![1.0 / self.nodes.len() as f64; self.nodes.len()]
-    }
-
     fn insert(&mut self, node: RingNode) -> Result<(), RingError> {
         admit(&self.nodes, &node)?;
         refuse_weight("Jump", &node)?;

@@ -3,10 +3,10 @@
 //! Points are 32-bit little-endian words of MD5 digests. A key's hash is the first word of its digest. The variants
 //! differ in how many points a server gets and in how its name is written. `Pylibmc` also uses another hash.
 
-use std::sync::Arc;
-
 use super::points::{Placed, Points};
-use super::{Ring, RingError, RingKey, RingNode, SIZE_MAX, admit, admit_all, first_distinct, md5, position};
+use super::{
+    Ring, RingError, RingKey, RingNode, SIZE_MAX, admit_all, first_distinct, md5, position, refuse_duplicates,
+};
 
 /// The client whose rules place the points.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -41,15 +41,17 @@ impl Ketama {
     /// Returns a ring of these servers, named `host:port`. Without a port, memcached's default port applies.
     pub fn new(nodes: Vec<RingNode>, variant: Variant) -> Result<Self, RingError> {
         admit_all(&nodes)?;
-        let mut servers: Vec<(String, &Arc<str>)> =
-            nodes.iter().map(|node| (variant.server(&node.name), &node.name)).collect();
-        servers.sort();
         // Different names may mean the same server, such as `cache` and `cache:11211`.
-        if let Some(pair) = servers.windows(2).find(|pair| pair[0].0 == pair[1].0) {
-            return Err(RingError::DuplicateName { name: pair[1].1.clone() });
-        }
+        refuse_duplicates(nodes.iter().map(|node| (variant.server(&node.name), &node.name)).collect())?;
         let points = place(&nodes, variant)?;
         Ok(Self { nodes, points, variant })
+    }
+
+    fn hash(&self, key: RingKey<'_>) -> u64 {
+        spread(match self.variant {
+            Variant::Pylibmc => key.with_text(one_at_a_time),
+            _ => key.with_text(md5::digest)[0],
+        })
     }
 }
 
@@ -78,7 +80,7 @@ fn place(nodes: &[RingNode], variant: Variant) -> Result<Points, RingError> {
     let total = nodes.iter().map(|node| node.weight).sum::<f64>() as f32;
     let points = nodes.len() as f64 * f64::from(POINTS_OF_AVERAGE);
     if points > SIZE_MAX as f64 {
-        return Err(RingError::TooManyPoints { points });
+        return Err(RingError::TooManyPoints(points));
     }
     let mut placed = Vec::with_capacity(points as usize);
     for (node, owner) in nodes.iter().zip(0..) {
@@ -89,18 +91,13 @@ fn place(nodes: &[RingNode], variant: Variant) -> Result<Points, RingError> {
             (digests_of(node.weight as f32 / total, nodes.len()), POINTS_OF_DIGEST)
         };
         let texts: Vec<String> = (0..digests).map(|i| format!("{server}-{i}")).collect();
+        let point = |hash: u32| Placed { high: spread(hash), low: 0, owner };
         if unweighted && variant == Variant::Pylibmc {
-            placed.extend(texts.iter().map(|text| Placed {
-                high: spread(one_at_a_time(text.as_bytes())),
-                low: 0,
-                owner,
-            }));
-            continue;
+            placed.extend(texts.iter().map(|text| point(one_at_a_time(text.as_bytes()))));
+        } else {
+            let keys: Vec<RingKey<'_>> = texts.iter().map(|text| RingKey::Text(text.as_bytes())).collect();
+            md5::each_digest(&keys, |_, digest| placed.extend(digest[..words].iter().copied().map(point)));
         }
-        let keys: Vec<RingKey<'_>> = texts.iter().map(|text| RingKey::Text(text.as_bytes())).collect();
-        md5::each_digest(&keys, |_, digest| {
-            placed.extend(digest[..words].iter().map(|&value| Placed { high: spread(value), low: 0, owner }));
-        });
     }
     Ok(Points::new(placed, nodes))
 }
@@ -124,15 +121,6 @@ fn one_at_a_time(bytes: &[u8]) -> u32 {
     });
     let value = add_shifted(mixed, 3);
     add_shifted(value ^ (value >> 11), 15)
-}
-
-impl Ketama {
-    fn hash(&self, key: RingKey<'_>) -> u64 {
-        spread(match self.variant {
-            Variant::Pylibmc => key.with_text(one_at_a_time),
-            _ => key.with_text(md5::digest)[0],
-        })
-    }
 }
 
 impl Ring for Ketama {
@@ -161,7 +149,6 @@ impl Ring for Ketama {
     }
 
     fn insert(&mut self, node: RingNode) -> Result<(), RingError> {
-        admit(&self.nodes, &node)?;
         // A new ring is built from a copy, so that an error leaves this one unchanged.
         *self = Self::new(self.nodes.iter().cloned().chain([node]).collect(), self.variant)?;
         Ok(())

@@ -6,8 +6,7 @@
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::{
-    Ring, RingError, RingKey, RingNode, SIZE_MAX, admit, admit_all, by_name, downcast, first_distinct,
-    position,
+    Ring, RingError, RingKey, RingNode, SIZE_MAX, admit_all, by_name, downcast, first_distinct, position,
 };
 use crate::base::random::scale;
 
@@ -24,18 +23,13 @@ impl Maglev {
     /// Returns a ring of these nodes with a table of `size` slots, which must be a prime.
     pub fn new(nodes: Vec<RingNode>, size: usize) -> Result<Self, RingError> {
         if size > SIZE_MAX || !is_prime(size) {
-            return Err(RingError::TableSize { size });
+            return Err(RingError::TableSize(size));
         }
         admit_all(&nodes)?;
-        Self::admitted(nodes, size)
-    }
-
-    fn admitted(nodes: Vec<RingNode>, size: usize) -> Result<Self, RingError> {
         if nodes.len() >= size {
             return Err(RingError::TableTooSmall { nodes: nodes.len(), size });
         }
-        let table = populate(&nodes, size);
-        Ok(Self { nodes, size, table })
+        Ok(Self { table: populate(&nodes, size), nodes, size })
     }
 
     #[inline]
@@ -68,12 +62,12 @@ fn populate(nodes: &[RingNode], size: usize) -> Vec<u32> {
     let heaviest = nodes.iter().map(|node| node.weight).fold(0.0, f64::max);
     let turn = |owner: u32| {
         let node = &nodes[owner as usize];
-        let hash = |seed| xxh3_64_with_seed(node.name.as_bytes(), seed) as usize;
+        let hash = |seed| xxh3_64_with_seed(node.name.as_bytes(), seed);
         NodeTurn {
             owner,
-            slot: (hash(1) as u64 % size as u64) as usize,
+            slot: (hash(1) % size as u64) as usize,
             // Any skip from 1 to size - 1 visits every slot, because the size is a prime.
-            skip: (hash(2) as u64 % (size as u64 - 1)) as usize + 1,
+            skip: (hash(2) % (size as u64 - 1)) as usize + 1,
             // The heaviest node takes a slot in every round, so there are at most `size` rounds.
             weight: node.weight / heaviest,
             due: 0.0,
@@ -136,8 +130,7 @@ impl Ring for Maglev {
     }
 
     fn insert(&mut self, node: RingNode) -> Result<(), RingError> {
-        admit(&self.nodes, &node)?;
-        *self = Self::admitted(self.nodes.iter().cloned().chain([node]).collect(), self.size)?;
+        *self = Self::new(self.nodes.iter().cloned().chain([node]).collect(), self.size)?;
         Ok(())
     }
 
@@ -156,8 +149,8 @@ impl Ring for Maglev {
             return Some(1.0);
         }
         let owners = self.table.iter().zip(&other.table);
-        let name = |ring: &Self, owner: u32| ring.nodes[owner as usize].name.clone();
-        let moved = owners.filter(|&(&mine, &theirs)| name(self, mine) != name(other, theirs)).count();
-        Some(moved as f64 / self.size as f64)
+        let moved = owners
+            .filter(|&(&mine, &theirs)| self.nodes[mine as usize].name != other.nodes[theirs as usize].name);
+        Some(moved.count() as f64 / self.size as f64)
     }
 }

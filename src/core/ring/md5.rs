@@ -8,8 +8,8 @@ use super::RingKey;
 /// The four little-endian words of a digest.
 pub type Md5Digest = [u32; 4];
 
-/// Number of keys that are hashed in parallel: two vector registers of eight lanes, so that the steps of one
-/// register can run while those of the other wait for their results.
+/// Number of keys that are hashed in parallel. They fill two vector registers of eight lanes, so the CPU can
+/// work on one register while it waits for a result in the other.
 const LANES: usize = 16;
 
 /// Maximum length in bytes of a message that fits into a single block, together with the end marker and the length
@@ -73,7 +73,7 @@ pub fn digests(keys: &[RingKey<'_>], out: &mut [Md5Digest]) {
 /// Calls `take` for each key in order, with the key's index and its digest.
 #[inline]
 pub(super) fn each_digest(keys: &[RingKey<'_>], mut take: impl FnMut(usize, Md5Digest)) {
-    /// Number of keys that are hashed together before their lookups: their digests fit into the first-level cache.
+    /// Number of keys that are hashed before `take` is called for them. Their digests fit into the L1 cache.
     const BATCH: usize = 64;
     let mut hashed = [Md5Digest::default(); BATCH];
     for (batch, keys) in keys.chunks(BATCH).enumerate() {
@@ -92,7 +92,7 @@ pub fn halves([a, b, c, d]: Md5Digest) -> (u64, u64) {
 }
 
 fn digest_lanes(keys: &[RingKey<'_>], out: &mut [Md5Digest]) {
-    // The blocks are transposed: each row has the same word of all keys, and so fills vector registers.
+    // The blocks are transposed: row `i` holds word `i` of every key, so a row can be loaded as vectors.
     let mut message = [[0u32; LANES]; 16];
     for (lane, &key) in keys.iter().enumerate() {
         key.with_text(|text| {

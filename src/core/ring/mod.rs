@@ -35,6 +35,7 @@ mod points;
 pub mod rendezvous;
 
 use std::any::Any;
+use std::fmt::Debug;
 use std::sync::Arc;
 
 pub use anchor::Anchor;
@@ -56,7 +57,7 @@ pub const SIZE_MAX: usize = 1 << 26;
 ///
 /// On a ring without nodes, `owner` returns `None`, `several` returns an empty vector, and `owners` leaves
 /// `out` unchanged. A change that returns an error leaves the ring unchanged.
-pub trait Ring: Any + CopyRing + Send + Sync {
+pub trait Ring: Any + CopyRing + Debug + Send + Sync {
     /// Returns the nodes, in the order in which they were added. The other methods return positions in this slice.
     fn nodes(&self) -> &[RingNode];
 
@@ -73,8 +74,12 @@ pub trait Ring: Any + CopyRing + Send + Sync {
     /// Returns `count` distinct nodes for `key`, its owner first; all nodes if there are fewer.
     fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32>;
 
-    /// Returns the share of the key space that each node owns. The shares add up to 1.
-    fn shares(&self) -> Vec<f64>;
+    /// Returns the share of the key space that each node owns. The shares add up to 1. The default suits
+    /// rings that divide the keys exactly by weight.
+    fn shares(&self) -> Vec<f64> {
+        let total: f64 = self.nodes().iter().map(|node| node.weight).sum();
+        self.nodes().iter().map(|node| node.weight / total).collect()
+    }
 
     /// Appends a node.
     fn insert(&mut self, node: RingNode) -> Result<(), RingError>;
@@ -94,7 +99,8 @@ pub trait Ring: Any + CopyRing + Send + Sync {
         RingMemory::default()
     }
 
-    /// Returns whether an integer key beyond 64 bits is reduced modulo 2^64. If not, its decimal text is the key.
+    /// Returns whether callers should reduce an integer key beyond 64 bits modulo 2^64. Otherwise they pass the
+    /// key as decimal text.
     fn wraps(&self) -> bool {
         false
     }
@@ -172,18 +178,12 @@ impl RingKey<'_> {
 /// Why a ring refused a change or a setting. The ring is unchanged.
 #[derive(Clone, Debug, Error, PartialEq)]
 pub enum RingError {
-    /// Two nodes have the same name.
-    #[error("two nodes are named '{name}'; names must differ")]
-    DuplicateName {
-        /// The duplicate name.
-        name: Arc<str>,
-    },
+    /// Two nodes have this name.
+    #[error("two nodes are named '{0}'; names must differ")]
+    DuplicateName(Arc<str>),
     /// The ring has no node of this name.
-    #[error("no node is named '{name}'")]
-    UnknownName {
-        /// The name that was given.
-        name: Arc<str>,
-    },
+    #[error("no node is named '{0}'")]
+    UnknownName(Arc<str>),
     /// A weight is not a finite, positive number.
     #[error("node '{name}' has weight {weight}; a weight is finite and above 0")]
     Weight {
@@ -215,23 +215,14 @@ pub enum RingError {
         last: Arc<str>,
     },
     /// The number of replicas is zero, but each node needs at least one point.
-    #[error("replicas is {replicas}; it must be at least 1")]
-    Replicas {
-        /// The number that was given.
-        replicas: u32,
-    },
-    /// Replicas and weights would give more than [`SIZE_MAX`] points.
-    #[error("{points:.0} points on the ring; at most {SIZE_MAX} are allowed: lower replicas or weights")]
-    TooManyPoints {
-        /// The number of points that the ring would have.
-        points: f64,
-    },
+    #[error("replicas is 0; it must be at least 1")]
+    NoReplicas,
+    /// Replicas and weights would give this many points, which is more than [`SIZE_MAX`].
+    #[error("{0:.0} points on the ring; at most {SIZE_MAX} are allowed: lower replicas or weights")]
+    TooManyPoints(f64),
     /// The size of [`Maglev`]'s table is too large or is not a prime. The slot permutations need a prime size.
-    #[error("table_size is {size}; it must be a prime, at most {SIZE_MAX}, such as 65537")]
-    TableSize {
-        /// The size that was given.
-        size: usize,
-    },
+    #[error("table_size is {0}; it must be a prime, at most {SIZE_MAX}, such as 65537")]
+    TableSize(usize),
     /// [`Maglev`]'s table has too few slots: each node needs at least one.
     #[error("{nodes} nodes need a table_size above {size}; take a prime 100 times the number of nodes")]
     TableTooSmall {
@@ -241,35 +232,20 @@ pub enum RingError {
         size: usize,
     },
     /// [`Anchor`]'s capacity is zero or too large.
-    #[error("capacity is {capacity}; it must be 1 to {SIZE_MAX}")]
-    Capacity {
-        /// The capacity that was given.
-        capacity: usize,
-    },
-    /// All of [`Anchor`]'s buckets are in use.
-    #[error("the ring is full: its capacity is {capacity} nodes; build one with a larger capacity")]
-    Full {
-        /// The maximum number of nodes.
-        capacity: usize,
-    },
-    /// A saved state is inconsistent.
-    #[error("this is not the state of a ring: {reason}")]
-    State {
-        /// The inconsistency.
-        reason: &'static str,
-    },
+    #[error("capacity is {0}; it must be 1 to {SIZE_MAX}")]
+    Capacity(usize),
+    /// All of [`Anchor`]'s buckets are in use. The value is their number.
+    #[error("the ring is full: its capacity is {0} nodes; build one with a larger capacity")]
+    Full(usize),
+    /// A saved state is inconsistent, for this reason.
+    #[error("this is not the state of a ring: {0}")]
+    State(&'static str),
     /// [`BoundedLoad`]'s epsilon is not a finite, positive number. Without slack, placing a key could visit every node.
-    #[error("epsilon is {epsilon}; it must be finite and above 0")]
-    Epsilon {
-        /// The value that was given.
-        epsilon: f64,
-    },
-    /// More keys were released from a node than it holds.
-    #[error("node '{name}' holds nothing to release")]
-    NotHeld {
-        /// The node's name.
-        name: Arc<str>,
-    },
+    #[error("epsilon is {0}; it must be finite and above 0")]
+    Epsilon(f64),
+    /// More keys were released from this node than it holds.
+    #[error("node '{0}' holds nothing to release")]
+    NotHeld(Arc<str>),
 }
 
 /// Returns the share of keys whose owner has a different name in `other`.
@@ -297,17 +273,14 @@ pub const SAMPLE: usize = 100_000;
 
 /// Returns the position of the node `name`.
 pub fn position(nodes: &[RingNode], name: &str) -> Result<usize, RingError> {
-    nodes
-        .iter()
-        .position(|node| &*node.name == name)
-        .ok_or_else(|| RingError::UnknownName { name: name.into() })
+    nodes.iter().position(|node| &*node.name == name).ok_or_else(|| RingError::UnknownName(name.into()))
 }
 
 /// Checks the weight of a new node, and that its name differs from those of `nodes`.
 fn admit(nodes: &[RingNode], node: &RingNode) -> Result<(), RingError> {
     check_weight(node)?;
     if nodes.iter().any(|other| other.name == node.name) {
-        return Err(RingError::DuplicateName { name: node.name.clone() });
+        return Err(RingError::DuplicateName(node.name.clone()));
     }
     Ok(())
 }
@@ -315,12 +288,15 @@ fn admit(nodes: &[RingNode], node: &RingNode) -> Result<(), RingError> {
 /// Checks the weights of all nodes of a new ring, and that their names differ.
 fn admit_all(nodes: &[RingNode]) -> Result<(), RingError> {
     nodes.iter().try_for_each(check_weight)?;
-    // Sorting finds duplicates in O(n log n); `admit` for each node would take O(n²).
-    let sorted = by_name(nodes);
-    sorted.windows(2).try_for_each(|pair| {
-        let (one, other) = (&nodes[pair[0] as usize].name, &nodes[pair[1] as usize].name);
-        if one == other { Err(RingError::DuplicateName { name: one.clone() }) } else { Ok(()) }
-    })
+    refuse_duplicates(nodes.iter().map(|node| (&node.name, &node.name)).collect())
+}
+
+/// Fails if two nodes have the same identity. Each pair has a node's identity and its name.
+fn refuse_duplicates(mut nodes: Vec<(impl Ord, &Arc<str>)>) -> Result<(), RingError> {
+    // Sorting finds duplicates in O(n log n); comparing all pairs would take O(n²).
+    nodes.sort();
+    let duplicate = nodes.windows(2).find(|pair| pair[0].0 == pair[1].0);
+    duplicate.map_or(Ok(()), |pair| Err(RingError::DuplicateName(pair[1].1.clone())))
 }
 
 fn check_weight(node: &RingNode) -> Result<(), RingError> {
@@ -357,10 +333,10 @@ fn first_distinct(owners: impl Iterator<Item = u32>, nodes: usize, count: usize)
 
 /// Returns `count` distinct nodes for the key with this `hash`, on a ring that can compute only one owner per hash.
 ///
-/// The further nodes are the owners of the hash salted with 1, 2, 3 and so on.
+/// The first node is the owner of `hash`. The others are the owners of `hash` salted with 1, 2, 3 and so on.
 fn several_by_salt(hash: u64, nodes: usize, count: usize, owner: impl Fn(u64) -> u32) -> Vec<u32> {
-    // Finding half of all nodes takes 1.4 draws per node found, but finding the last few would take many
-    // more. So the draws are limited, and any nodes still missing are appended in order of position.
+    // The first half of all nodes takes about 1.4 draws per node, but the last few nodes would take many more.
+    // So limit the draws; `first_distinct` appends any missing nodes in order of position.
     let draws = 4 * count.min(nodes) as u64 + 32;
     let salted = (1..draws).map(|salt| mix(hash.wrapping_add(salt.wrapping_mul(GOLDEN))));
     first_distinct(std::iter::once(hash).chain(salted).map(owner), nodes, count)

@@ -129,27 +129,21 @@ impl Points {
         }
         // Walk the points of both circles in merged order. Between two consecutive points, the owner is
         // constant on each circle, so the result is exact.
-        let (mut mine, mut theirs) = (0, 0);
-        let (mut before, mut moved) = (None, 0u128);
-        loop {
+        let (mut mine, mut theirs, mut start, mut moved) = (0, 0, 0, 0u128);
+        while start < CIRCLE {
             let (here, there) = (self.sorted[mine], other.sorted[theirs]);
-            let end = here.high.min(there.high);
-            // This range of hashes goes from `before + 1` to `end`. The first range starts at 0.
-            let length = before.map_or(u128::from(end) + 1, |before: u64| u128::from(end - before));
+            let end = u128::from(here.high.min(there.high)) + 1;
             if !same(here.owner, there.owner) {
-                moved += length;
+                moved += end - start;
             }
-            if end == u64::MAX {
-                return moved as f64 / CIRCLE as f64;
-            }
-            before = Some(end);
-            while self.sorted[mine].high <= end && mine < self.len() {
+            start = end;
+            if here.high <= there.high {
                 mine += 1;
-            }
-            while other.sorted[theirs].high <= end && theirs < other.len() {
+            } else {
                 theirs += 1;
             }
         }
+        moved as f64 / CIRCLE as f64
     }
 
     /// Returns a new circle with the points in `more` merged in. `nodes` must already contain their owner.

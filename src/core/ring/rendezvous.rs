@@ -45,11 +45,6 @@ impl Rendezvous {
     }
 
     #[inline]
-    fn highest(&self, hash: u64) -> u32 {
-        if self.weighted { self.highest_weighted(hash) } else { self.highest_word(hash) }
-    }
-
-    #[inline]
     fn highest_word(&self, hash: u64) -> u32 {
         let (mut best, mut winner) = (0, self.bidders[0].position);
         for bidder in &self.bidders {
@@ -115,7 +110,9 @@ impl Ring for Rendezvous {
     }
 
     fn owner(&self, key: RingKey<'_>) -> Option<u32> {
-        (!self.nodes.is_empty()).then(|| self.highest(key.xxh3()))
+        let highest =
+            |hash| if self.weighted { self.highest_weighted(hash) } else { self.highest_word(hash) };
+        (!self.nodes.is_empty()).then(|| highest(key.xxh3()))
     }
 
     fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32> {
@@ -129,24 +126,17 @@ impl Ring for Rendezvous {
         bids.into_iter().map(|(_, position)| position).take(count).collect()
     }
 
-    fn shares(&self) -> Vec<f64> {
-        let total: f64 = self.nodes.iter().map(|node| node.weight).sum();
-        self.nodes.iter().map(|node| node.weight / total).collect()
-    }
-
     fn insert(&mut self, node: RingNode) -> Result<(), RingError> {
         admit(&self.nodes, &node)?;
-        let mut nodes = std::mem::take(&mut self.nodes);
-        nodes.push(node);
-        *self = Self::admitted(nodes);
+        self.nodes.push(node);
+        *self = Self::admitted(std::mem::take(&mut self.nodes));
         Ok(())
     }
 
     fn remove(&mut self, name: &str) -> Result<u32, RingError> {
         let at = position(&self.nodes, name)?;
-        let mut nodes = std::mem::take(&mut self.nodes);
-        nodes.remove(at);
-        *self = Self::admitted(nodes);
+        self.nodes.remove(at);
+        *self = Self::admitted(std::mem::take(&mut self.nodes));
         Ok(at as u32)
     }
 }

@@ -58,8 +58,8 @@ impl Hasher for AddressHasher {
         }
     }
     fn write_usize(&mut self, address: usize) {
-        // The product's low bits are zero, like those of the address, but the hash table relies on the low bits. The
-        // rotation moves well-mixed bits into that position.
+        // The hash table uses the low bits, which are zero in an address and therefore in the product. The
+        // rotation replaces them with well-mixed bits.
         self.0 = (self.0 ^ address as u64).wrapping_mul(GOLDEN).rotate_right(20);
     }
 }

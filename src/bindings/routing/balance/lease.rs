@@ -7,12 +7,13 @@ use pyo3::gc::{PyTraverseError, PyVisit};
 use pyo3::prelude::*;
 
 use super::{PyBalancer, seconds};
-use crate::guard;
 
 /// An open request. Closing the lease reports the end of the request, as `done` does.
 #[pyclass(frozen, subclass, name = "Lease", module = "coterie._coterie")]
 pub(crate) struct PyLease {
     balancer: Py<PyBalancer>,
+    /// The backend that serves the request.
+    #[pyo3(get)]
     backend: Py<PyAny>,
     id: OpenRequestId,
 }
@@ -33,28 +34,19 @@ impl PyLease {
         let now = this.shared.now(py)?;
         // No background thread watches the timeouts. Instead, expired leases are ended here, before their load can
         // affect the pick.
-        guard::attached(py, &this.shared.inner, |inner| inner.balancer.expire(now, &this.view))?;
+        this.shared.locked(py, |inner| inner.balancer.expire(now, &this.view))?;
         let exclude = this.shared.slots_of(exclude)?;
         let until = timeout.map_or(Instant::NEVER, |timeout| now + seconds(timeout));
         let mut kept = None;
         let key = this.shared.key(key, &mut kept)?;
-        let (backend, id) =
-            this.choose(py, BackendRequest { now, key, exclude: &exclude }, |balancer, slot| {
-                balancer.lease(now, slot, until)
-            })?;
+        let request = BackendRequest { now, key, exclude: &exclude };
+        let (backend, id) = this.choose(py, request, |balancer, slot| balancer.lease(now, slot, until))?;
         Ok(Self { balancer: balancer.clone().unbind(), backend, id })
-    }
-
-    /// The backend that serves the request.
-    #[getter]
-    fn backend(&self, py: Python<'_>) -> Py<PyAny> {
-        self.backend.clone_ref(py)
     }
 
     /// End the lease. `ok` says whether the request succeeded, and is None if that is unknown. Return False if the
     /// lease had already ended.
-    #[pyo3(name = "_finish")]
-    fn finish(&self, py: Python<'_>, ok: Option<bool>) -> PyResult<bool> {
+    fn _finish(&self, py: Python<'_>, ok: Option<bool>) -> PyResult<bool> {
         let balancer = self.balancer.get();
         let now = balancer.shared.now(py)?;
         let outcome = |latency| match ok {

@@ -1,23 +1,21 @@
 //! Reads and changes the table that a balancer shares with its layers and proxies, with and without a lock.
 
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
-use coterie_core::balance::{
-    BackendIndex, BackendRefusal, BackendRequest, BalancerEvent, LayerView, NoBackend, RequestOutcome,
-};
+use coterie_core::balance::{BackendIndex, BackendRequest, BalancerEvent, NoBackend, RequestOutcome};
 use coterie_core::base::time::Instant;
 use coterie_core::ring::RingKey;
 use coterie_net::descriptors::forks;
-use coterie_pool::gate;
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
-use pyo3::types::{PyBytes, PyString};
+use pyo3::types::{PyBytes, PyDict, PyString};
 
 use super::{BalancerTable, FastBalancer, Identities, SharedBalancer};
+use crate::errors::{self, NoBackendError};
+use crate::guard;
 use crate::routing::keys::read_key;
-use crate::{errors, guard};
 
 /// A guard that holds a `threading.RLock`, and releases it when dropped.
 pub(super) struct Changing<'py>(Bound<'py, PyAny>);
@@ -54,6 +52,16 @@ impl BalancerTable {
 }
 
 impl SharedBalancer {
+    /// Runs `body` with the table locked. `body` must run no Python code: see [`guard::attached`].
+    #[inline]
+    pub(super) fn locked<R>(
+        &self,
+        py: Python<'_>,
+        body: impl FnOnce(&mut BalancerTable) -> R,
+    ) -> PyResult<R> {
+        guard::attached(py, &self.inner, body)
+    }
+
     /// Takes the lock that guards changes of the table, and holds it until the result is dropped. To avoid deadlocks,
     /// this lock must be taken before `inner`, never after.
     pub(super) fn changing<'py>(&self, py: Python<'py>) -> PyResult<Changing<'py>> {
@@ -74,12 +82,12 @@ impl SharedBalancer {
     /// Draws a new seed in a forked child, unless the user chose one. Otherwise all children would make the
     /// same picks.
     #[inline]
-    pub(in super::super) fn reseed_after_fork(&self, py: Python<'_>) -> PyResult<()> {
+    pub(super) fn reseed_after_fork(&self, py: Python<'_>) -> PyResult<()> {
         if let Some(seeded_in) = &self.seeded_in
             && seeded_in.load(Ordering::Relaxed) != forks()
         {
             let seed = random_seed(py)?;
-            guard::attached(py, &self.inner, |inner| inner.balancer.reseed(seed))?;
+            self.locked(py, |inner| inner.balancer.reseed(seed))?;
             seeded_in.store(forks(), Ordering::Relaxed);
         }
         Ok(())
@@ -92,8 +100,7 @@ impl SharedBalancer {
         py: Python<'_>,
         body: impl FnOnce(&mut BalancerTable) -> R,
     ) -> PyResult<R> {
-        let (result, must_report) =
-            guard::attached(py, &self.inner, |inner| (body(inner), inner.balancer.has_news()))?;
+        let (result, must_report) = self.locked(py, |inner| (body(inner), inner.balancer.has_news()))?;
         if must_report {
             self.report(py)?;
         }
@@ -102,113 +109,37 @@ impl SharedBalancer {
 
     /// Logs the layers' decisions, and releases the objects of removed backends. Both may run Python code, so
     /// the lock must not be held.
-    pub(in super::super) fn report(&self, py: Python<'_>) -> PyResult<()> {
-        let events = guard::attached(py, &self.inner, |inner| {
+    pub(super) fn report(&self, py: Python<'_>) -> PyResult<()> {
+        let events = self.locked(py, |inner| {
             let events = inner.balancer.take_events();
             events.into_iter().map(|event| inner.name(py, event)).collect::<Vec<_>>()
         })?;
         // Purging first is safe, because each event holds its own reference to the backend that it names.
         self.purge(py)?;
         for (event, backend) in events {
-            let name =
-                backend.map(|backend| backend.bind(py).repr().map(|text| text.to_string())).transpose()?;
-            log(&event, &name.unwrap_or_default());
+            let name = backend.map(|backend| backend.bind(py).repr()).transpose()?;
+            log(&event, &name.map(|name| name.to_string()).unwrap_or_default());
         }
         Ok(())
     }
 
-    /// Picks a backend for a proxy. Returns its slot and address, or the reason why no backend is available.
-    /// Does not need the interpreter.
-    pub(in super::super) fn pick_address(
-        &self,
-        view: &LayerView,
-        key: &str,
-        exclude: &[BackendIndex],
-    ) -> Result<(BackendIndex, Arc<str>), String> {
-        let request = BackendRequest { now: monotonic(), key: Some(RingKey::Text(key.as_bytes())), exclude };
-        self.without_interpreter(|inner| match inner.balancer.pick(request, view) {
-            Ok(slot) => {
-                let address = inner.addresses[slot as usize].clone();
-                // The pick has counted a request that will never be sent, so the request is ended without counting a
-                // failure.
-                if address.is_none() {
-                    inner.balancer.done(request.now, slot, RequestOutcome::Abandoned(Duration::ZERO), view);
-                }
-                let address = address.ok_or("a backend of the balancer is no text, and so no address")?;
-                Ok((slot, address))
-            }
-            Err(NoBackend::KeyMissing) => Err(NoBackend::KeyMissing.to_string()),
-            Err(NoBackend::Refused(refusals)) if refusals.is_empty() => {
-                Err("there are no backends".to_owned())
-            }
-            Err(NoBackend::Refused(refusals)) => {
-                let reasons = refusals.iter().map(|(slot, refusal)| {
-                    let address = inner.addresses[*slot as usize].as_deref().unwrap_or("a backend");
-                    format!("{address}: {refusal}")
-                });
-                Err(reasons.collect::<Vec<_>>().join("; "))
-            }
-        })
-    }
-
-    /// Records the end of a proxy's request. Returns whether [`Self::report`] has something to do.
-    pub(in super::super) fn done_at(
-        &self,
-        view: &LayerView,
-        slot: BackendIndex,
-        outcome: RequestOutcome,
-    ) -> bool {
-        self.without_interpreter(|inner| {
-            inner.balancer.done(monotonic(), slot, outcome, view);
-            inner.balancer.has_news()
-        })
-    }
-
-    /// Returns the addresses of the backends in service, for a proxy.
-    pub(in super::super) fn addresses(&self, view: &LayerView) -> Vec<(BackendIndex, Arc<str>)> {
-        self.without_interpreter(|inner| {
-            let states = inner.balancer.slots(monotonic(), view);
-            let in_service = states.iter().filter(|state| state.refusal != Some(BackendRefusal::Draining));
-            in_service
-                .filter_map(|state| Some((state.slot, inner.addresses[state.slot as usize].clone()?)))
-                .collect()
-        })
-    }
-
-    pub(in super::super) fn uses_keys(&self) -> bool {
-        self.keyed.is_some()
-    }
-
-    /// Returns whether the balancer uses a user-supplied clock, which needs the interpreter.
-    pub(in super::super) fn has_clock(&self) -> bool {
-        self.clock.get().is_some()
-    }
-
-    /// Runs a short `body` under the lock, on a non-Python thread. No fork can happen meanwhile, so no child finds the
-    /// lock taken.
-    fn without_interpreter<R>(&self, body: impl FnOnce(&mut BalancerTable) -> R) -> R {
-        let _inside = gate::enter();
-        body(&mut self.inner.lock().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    /// Releases the objects of removed backends. Only after this may their slots be reused.
+    /// Releases the Python objects of removed backends, and frees their slots for reuse.
     pub(super) fn purge(&self, py: Python<'_>) -> PyResult<()> {
         // Usually there is nothing to release, so the slower Python lock is skipped.
-        if !guard::attached(py, &self.inner, |inner| inner.balancer.has_gone())? {
+        if !self.locked(py, |inner| inner.balancer.has_gone())? {
             return Ok(());
         }
         let _changing = self.changing(py)?;
-        let gone = guard::attached(py, &self.inner, |inner| {
-            let gone = inner.balancer.take_gone();
-            for &slot in &gone {
+        let gone = self.locked(py, |inner| {
+            let mut gone = Vec::new();
+            for slot in inner.balancer.take_gone() {
                 inner.addresses[slot as usize] = None;
+                gone.extend(inner.backends.get_mut(slot as usize).and_then(Option::take));
             }
-            let gone: Vec<_> =
-                gone.into_iter().filter_map(|slot| inner.backends.get_mut(slot as usize)?.take()).collect();
             inner.identities = Identities::of(inner.backends.iter().map(Option::as_ref));
             gone
         })?;
-        // This runs outside the table's lock, because it calls the backend's `__hash__` and `__eq__`.
+        // `del_item` calls the backend's `__hash__` and `__eq__`, so it must run outside the table's lock.
         for backend in gone {
             self.slots.bind(py).del_item(backend)?;
         }
@@ -217,7 +148,7 @@ impl SharedBalancer {
 
     /// Removes a draining backend if its last request has ended.
     pub(super) fn remove_if_drained(&self, py: Python<'_>, slot: BackendIndex) -> PyResult<()> {
-        guard::attached(py, &self.inner, |inner| inner.balancer.remove_if_drained(slot))?;
+        self.locked(py, |inner| inner.balancer.remove_if_drained(slot))?;
         self.purge(py)
     }
 
@@ -244,15 +175,11 @@ impl SharedBalancer {
         key: Option<RingKey<'_>>,
     ) -> PyResult<Option<Py<PyAny>>> {
         loop {
-            // The version is read before the snapshot, so the version check below detects any change that the snapshot
-            // lacks.
+            // Read the version before the snapshot, so that the check below detects any change made after the snapshot.
             let version = self.version.load(Ordering::SeqCst);
             let fast = self.fast.load();
-            let Some(fast) = &*fast else { return Ok(None) };
-            // Fall back to the locked path, which collects the reasons for the error.
-            if fast.active.is_empty() {
-                return Ok(None);
-            }
+            // Without backends, fall back to the locked path, which collects the reasons for the error.
+            let Some(fast) = fast.as_ref().filter(|fast| !fast.active.is_empty()) else { return Ok(None) };
             let request = BackendRequest { now: Instant::ZERO, key, exclude: &[] };
             let Some(slot) = fast.policy.pick(request, &fast.active) else { return Ok(None) };
             let Some((backend, counters)) = &fast.members[slot as usize] else {
@@ -271,7 +198,7 @@ impl SharedBalancer {
 
     /// Replaces the snapshot used by lock-free picks with the current state of the table.
     pub(super) fn publish(&self, py: Python<'_>) -> PyResult<()> {
-        let old = guard::attached(py, &self.inner, |inner| {
+        let old = self.locked(py, |inner| {
             let fast = inner.balancer.stateless().map(|(policy, active)| {
                 let mut members = Vec::new();
                 members.resize_with(inner.backends.len(), || None);
@@ -314,41 +241,42 @@ impl SharedBalancer {
         self.purge(py)?;
         match self.slots.bind(py).get_item(backend)? {
             Some(slot) => slot.extract(),
-            None => Err(errors::unknown_node(backend, "backend")),
+            None => Err(errors::unknown_node(backend, &format!("there is no backend {}", backend.repr()?))),
         }
     }
 
     pub(super) fn now(&self, py: Python<'_>) -> PyResult<Instant> {
-        match self.clock.get() {
-            None => Ok(monotonic()),
-            Some(clock) => {
-                let seconds: f64 = clock.bind(py).call0()?.extract()?;
-                // The balancer's time never goes backward, so a single reading far in the future would freeze
-                // its clock.
-                if seconds.is_finite() && seconds < CLOCK_MAX {
-                    return Ok(Instant::from_seconds(seconds));
-                }
-                Err(errors::ConfigError::new_err(format!(
-                    "the clock returned {seconds:e}; it must return seconds below {CLOCK_MAX:e}"
-                )))
-            }
+        let Some(clock) = self.clock.get() else { return Ok(monotonic()) };
+        let seconds: f64 = clock.bind(py).call0()?.extract()?;
+        // Refuse a reading far in the future. The balancer's time never goes backward, so it would stay there.
+        if seconds.is_finite() && seconds < CLOCK_MAX {
+            return Ok(Instant::from_seconds(seconds));
         }
+        Err(errors::config(format!(
+            "the clock returned {seconds:e}; it must return seconds below {CLOCK_MAX:e}"
+        )))
     }
 
-    pub(super) fn no_backend(&self, py: Python<'_>, refusal: NoBackend) -> PyErr {
-        let slots = match refusal {
-            NoBackend::KeyMissing => {
-                return PyTypeError::new_err("pick() needs a key: this balancer places requests by key");
-            }
-            NoBackend::Refused(slots) => slots,
+    /// Returns the exception for a pick that has found no backend.
+    pub(super) fn no_backend(&self, py: Python<'_>, refusal: NoBackend) -> PyResult<PyErr> {
+        let NoBackend::Refused(refusals) = refusal else {
+            return Ok(PyTypeError::new_err("pick() needs a key: this balancer places requests by key"));
         };
-        let named: PyResult<Vec<_>> = guard::attached(py, &self.inner, |inner| {
-            let named = slots
+        let refusals: Vec<_> = self.locked(py, |inner| {
+            refusals
                 .into_iter()
-                .filter_map(|(slot, refusal)| Some((inner.backend(py, slot)?, refusal.to_string())));
-            named.collect()
-        });
-        named.map_or_else(|error| error, |reasons| errors::no_backend(py, &reasons))
+                .filter_map(|(slot, refusal)| Some((inner.backend(py, slot)?, refusal)))
+                .collect()
+        })?;
+        let (reasons, mut texts) = (PyDict::new(py), Vec::new());
+        for (backend, refusal) in refusals {
+            texts.push(format!("{}: {refusal}", backend.bind(py).repr()?));
+            reasons.set_item(backend, refusal.to_string())?;
+        }
+        let why =
+            if texts.is_empty() { "the balancer has none; add one with add()" } else { &texts.join("; ") };
+        let message = format!("no backend may take the request: {why}");
+        Ok(errors::with_fields::<NoBackendError>(py, &message, |fields| fields.set_item("reasons", reasons)))
     }
 }
 
@@ -357,7 +285,7 @@ const CLOCK_MAX: f64 = 1e10;
 
 /// Returns the time since the first call of this function.
 #[expect(clippy::disallowed_methods, reason = "the bindings are where the machine's clock enters")]
-fn monotonic() -> Instant {
+pub(super) fn monotonic() -> Instant {
     static START: OnceLock<std::time::Instant> = OnceLock::new();
     Instant::ZERO + START.get_or_init(std::time::Instant::now).elapsed()
 }

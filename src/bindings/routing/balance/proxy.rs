@@ -1,25 +1,29 @@
 //! The compiled part of `coterie.balance.Proxy`, on top of `coterie_net::proxy`.
-#![forbid(unsafe_code)]
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::Ordering::Relaxed;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use coterie_core::balance::{BackendIndex, LayerView, RequestOutcome};
+use coterie_core::balance::{
+    BackendIndex, BackendRefusal, BackendRequest, LayerView, NoBackend, RequestOutcome,
+};
+use coterie_core::ring::RingKey;
 use coterie_macros::shielded;
-use coterie_net::descriptors::forks;
 use coterie_net::proxy::{
     CertificateFiles, Chooser, HealthCheck, Listener, Proxy, ProxyCounters, ProxyRoute, ProxySettings,
     Stickiness, TrustedProxies, Upstream,
 };
+use coterie_net::system::locked;
 use coterie_pool::gate;
 use crossbeam_channel::{Sender, bounded};
 use pyo3::prelude::*;
 
-use super::balance::{PyBalancer, SharedBalancer};
+use super::shared::monotonic;
+use super::{BalancerTable, PyBalancer, SharedBalancer};
 use crate::errors;
+use crate::guard::ProcessBound;
 
 /// The settings of `coterie.balance.Proxy`, already validated by that class. Times are in seconds.
 #[derive(FromPyObject)]
@@ -45,6 +49,11 @@ struct ProxyArguments {
 
 impl From<ProxyArguments> for ProxySettings {
     fn from(arguments: ProxyArguments) -> Self {
+        let stickiness = |(kind, name): (&str, &str)| match kind {
+            "cookie" => Stickiness::Cookie(name.to_owned()),
+            "header" => Stickiness::Header(name.to_owned()),
+            _ => Stickiness::OwnCookie(name.to_owned()),
+        };
         Self {
             is_tcp: arguments.tcp,
             timeout: Duration::from_secs_f64(arguments.timeout),
@@ -54,13 +63,7 @@ impl From<ProxyArguments> for ProxySettings {
             queue_timeout: Duration::from_secs_f64(arguments.queue_timeout),
             buffer_max: arguments.buffer_max,
             trusted_proxies: arguments.trusted_proxies.map(TrustedProxies),
-            stickiness: arguments.sticky.as_deref().and_then(|sticky| sticky.split_once(':')).map(
-                |(kind, name)| match kind {
-                    "cookie" => Stickiness::Cookie(name.to_owned()),
-                    "header" => Stickiness::Header(name.to_owned()),
-                    _ => Stickiness::OwnCookie(name.to_owned()),
-                },
-            ),
+            stickiness: arguments.sticky.as_deref().and_then(|sticky| sticky.split_once(':')).map(stickiness),
             needs_authorities: arguments.needs_authorities,
             certificate: arguments.certificate.map(certificate_files),
             server_name: arguments.server_name,
@@ -108,8 +111,8 @@ struct ProxyBalancer {
 
 impl ProxyBalancer {
     fn start(balancer: &PyBalancer) -> PyResult<Arc<dyn Chooser>> {
-        if balancer.shared.has_clock() {
-            return Err(errors::ConfigError::new_err(
+        if balancer.shared.clock.get().is_some() {
+            return Err(errors::config(
                 "the balancer has a clock of its own, which a proxy cannot read; build it without `clock`",
             ));
         }
@@ -130,6 +133,13 @@ impl ProxyBalancer {
             wake_logger,
         }))
     }
+
+    /// Runs a short `body` under the table's lock, on a non-Python thread. The gate delays any fork meanwhile, so
+    /// that no child inherits a locked table.
+    fn without_interpreter<R>(&self, body: impl FnOnce(&mut BalancerTable) -> R) -> R {
+        let _inside = gate::enter();
+        body(&mut locked(&self.balancer.inner))
+    }
 }
 
 impl Chooser for ProxyBalancer {
@@ -139,14 +149,33 @@ impl Chooser for ProxyBalancer {
         exclude: &[BackendIndex],
         ejected: bool,
     ) -> Result<(BackendIndex, Arc<str>), String> {
-        if ejected {
-            return self.balancer.pick_address(&self.view.without_health(), key, exclude);
-        }
-        self.balancer.pick_address(&self.view, key, exclude)
+        let view = if ejected { &self.view.without_health() } else { &self.view };
+        let request = BackendRequest { now: monotonic(), key: Some(RingKey::Text(key.as_bytes())), exclude };
+        self.without_interpreter(|inner| match inner.balancer.pick(request, view) {
+            Ok(slot) => {
+                let Some(address) = inner.addresses[slot as usize].clone() else {
+                    // The pick has counted a request that will never be sent. End it without counting a failure.
+                    inner.balancer.done(request.now, slot, RequestOutcome::Abandoned(Duration::ZERO), view);
+                    return Err("a backend of the balancer is no text, and so no address".to_owned());
+                };
+                Ok((slot, address))
+            }
+            Err(error @ NoBackend::KeyMissing) => Err(error.to_string()),
+            Err(NoBackend::Refused(refusals)) if refusals.is_empty() => {
+                Err("there are no backends".to_owned())
+            }
+            Err(NoBackend::Refused(refusals)) => {
+                let reasons = refusals.iter().map(|(slot, refusal)| {
+                    let address = inner.addresses[*slot as usize].as_deref().unwrap_or("a backend");
+                    format!("{address}: {refusal}")
+                });
+                Err(reasons.collect::<Vec<_>>().join("; "))
+            }
+        })
     }
 
     fn uses_keys(&self) -> bool {
-        self.balancer.uses_keys()
+        self.balancer.keyed.is_some()
     }
 
     fn identity(&self) -> (usize, &LayerView) {
@@ -154,13 +183,23 @@ impl Chooser for ProxyBalancer {
     }
 
     fn done(&self, slot: BackendIndex, outcome: RequestOutcome) {
-        if self.balancer.done_at(&self.view, slot, outcome) {
-            let _ = self.wake_logger.try_send(()); // if it is full, a wake-up is already pending
+        let has_news = self.without_interpreter(|inner| {
+            inner.balancer.done(monotonic(), slot, outcome, &self.view);
+            inner.balancer.has_news()
+        });
+        if has_news {
+            let _ = self.wake_logger.try_send(()); // if the channel is full, a wake-up is already pending
         }
     }
 
     fn addresses(&self) -> Vec<(BackendIndex, Arc<str>)> {
-        self.balancer.addresses(&self.view)
+        self.without_interpreter(|inner| {
+            let states = inner.balancer.slots(monotonic(), &self.view);
+            let serving = states.iter().filter(|state| state.refusal != Some(BackendRefusal::Draining));
+            serving
+                .filter_map(|state| Some((state.slot, inner.addresses[state.slot as usize].clone()?)))
+                .collect()
+        })
     }
 }
 
@@ -170,10 +209,9 @@ pub(crate) struct PyProxy {
     /// The addresses at which the proxy listens.
     #[pyo3(get, name = "_addresses")]
     addresses: Vec<String>,
-    /// `None` once the proxy is closed.
-    running: Mutex<Option<Proxy>>,
-    /// The value of [`forks`] in the process that has the proxy's thread.
-    owner_forks: u64,
+    /// `None` once the proxy is closed. A forked child must not use this field: it lacks the proxy's thread, and
+    /// another thread may have held the lock at the fork.
+    running: ProcessBound<Mutex<Option<Proxy>>>,
 }
 
 #[shielded]
@@ -192,12 +230,11 @@ impl PyProxy {
         let (routes, settings) = (routes_of(routes)?, settings.into());
         let proxy = py.detach(|| Proxy::start(&listeners, routes, resolved, settings))?;
         let addresses = proxy.addresses().iter().map(SocketAddr::to_string).collect();
-        Ok(Self { addresses, running: Mutex::new(Some(proxy)), owner_forks: forks() })
+        Ok(Self { addresses, running: ProcessBound::new(Mutex::new(Some(proxy))) })
     }
 
     /// Replace the routes and the certificate. Return whether the proxy runs.
-    #[pyo3(name = "_reload")]
-    fn reload(
+    fn _reload(
         &self,
         py: Python<'_>,
         routes: Vec<RouteArguments<'_>>,
@@ -209,8 +246,7 @@ impl PyProxy {
     }
 
     /// Return the counters of `ProxyStats`, or None once the proxy is closed.
-    #[pyo3(name = "_counters")]
-    fn counters(&self) -> Option<(u64, u64, u64, u64, u64, u64)> {
+    fn _counters(&self) -> Option<(u64, u64, u64, u64, u64, u64)> {
         self.with(|proxy| {
             let ProxyCounters { connections, connections_open, requests, requests_open, repeated, refused } =
                 proxy.counters();
@@ -220,50 +256,39 @@ impl PyProxy {
     }
 
     /// Return whether any connected client has yet to send its first request.
-    #[pyo3(name = "_has_newcomers")]
-    fn has_newcomers(&self) -> bool {
+    fn _has_newcomers(&self) -> bool {
         self.with(Proxy::newcomers).is_some_and(|count| count > 0)
     }
 
     /// Stop accepting connections and requests.
-    #[pyo3(name = "_refuse_more")]
-    fn refuse_more(&self) {
+    fn _refuse_more(&self) {
         self.with(Proxy::refuse_more);
     }
 
     /// End all connections.
-    #[pyo3(name = "_end")]
-    fn end(&self, py: Python<'_>) {
-        let proxy = self.running.lock().unwrap_or_else(PoisonError::into_inner).take();
-        self.drop_proxy(py, proxy);
+    fn _end(&self, py: Python<'_>) {
+        let proxy = self.take();
+        py.detach(|| drop(proxy));
     }
 }
 
 impl PyProxy {
     /// Calls `body` with the proxy if it is running in this process.
     fn with<R>(&self, body: impl FnOnce(&Proxy) -> R) -> Option<R> {
-        // A forked child lacks the proxy's thread, and another thread may have held the lock at the fork.
-        if forks() != self.owner_forks {
-            return None;
-        }
-        self.running.lock().unwrap_or_else(PoisonError::into_inner).as_ref().map(body)
+        locked(self.running.here()?).as_ref().map(body)
     }
 
-    fn drop_proxy(&self, py: Python<'_>, proxy: Option<Proxy>) {
-        if forks() == self.owner_forks {
-            // Dropping the proxy waits for its thread, so the interpreter is released meanwhile.
-            py.detach(|| drop(proxy));
-        } else {
-            std::mem::forget(proxy); // the proxy's thread exists only in the parent process
-        }
+    /// Removes the proxy if it is running in this process. Drop the result while detached from the interpreter,
+    /// because dropping a proxy waits for its thread.
+    fn take(&self) -> Option<Proxy> {
+        locked(self.running.here()?).take()
     }
 }
 
 impl Drop for PyProxy {
     fn drop(&mut self) {
-        let proxy = self.running.get_mut().unwrap_or_else(PoisonError::into_inner).take();
-        if proxy.is_some() {
-            Python::attach(|py| self.drop_proxy(py, proxy));
+        if let Some(proxy) = self.take() {
+            Python::attach(|py| py.detach(|| drop(proxy)));
         }
     }
 }
