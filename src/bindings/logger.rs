@@ -50,11 +50,10 @@ fn flush_log(py: Python<'_>) {
 impl LazyLogger {
     fn get_or_create(&self) -> Option<&pyo3_log::Logger> {
         if self.0.get().is_none() {
-            // Cache loggers but not levels, because `logging` may be reconfigured at any time. Avoid
-            // `get_or_init`, which could deadlock: a thread that waits in it may hold the interpreter, which
-            // the initializing thread needs.
+            // Cache loggers but not levels, because `logging` may be reconfigured at any time.
             let logger =
                 Python::try_attach(|py| pyo3_log::Logger::new(py, pyo3_log::Caching::Loggers).ok())??;
+            // `get_or_init` could deadlock: a thread waiting in it may hold the GIL, which the initializer needs.
             let _ = self.0.set(logger.filter(LEVEL_MAX));
         }
         self.0.get()

@@ -1,5 +1,5 @@
-//! The values that processes in Python exchange. They are encoded when they are pushed, so that processes
-//! share no state.
+//! The values that simulated Python processes exchange. A value is encoded as soon as a process sends or stores
+//! it, so that processes share no state.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -131,9 +131,8 @@ impl Classes {
         name: &str,
         fields: &[(String, WireValue)],
     ) -> PyResult<Bound<'py, PyAny>> {
-        let class =
-            guard::attached(py, &self.0, |classes| classes.get(name).map(|class| class.clone_ref(py)))?
-                .ok_or_else(|| PyTypeError::new_err(format!("no class of this world is called {name}")))?;
+        let class = guard::attached(py, &self.0, |classes| Some(classes.get(name)?.clone_ref(py)))?
+            .ok_or_else(|| PyTypeError::new_err(format!("no class of this world is called {name}")))?;
         let object = py.get_type::<PyAny>();
         let revived = object.call_method1("__new__", (class,))?;
         // Set fields with `object.__setattr__`, as a frozen dataclass's `__init__` does, because assignment would fail.

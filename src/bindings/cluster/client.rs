@@ -8,14 +8,13 @@
 //! A forked child has none of the client's threads. There, all objects here refuse to work before they take
 //! any lock, and they leak their contents instead of dropping them.
 
-mod backup;
 mod convert;
 mod handles;
 mod queue;
 
 use std::ffi::CString;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
@@ -24,16 +23,15 @@ use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{MemberChange, MemberRequest};
 use coterie_core::store::{
-    ComparedValue, EntryField, KeyRange, LeaseId, LeaseTerms, Put, PutLease, QueuePurpose, RangeQuery,
-    ReadAt, Revision, Sort, SortDirection, StoreAnswer, StoreCommand, StoreQuery,
+    ComparedValue, EntryField, ItemRequest, KeyRange, LeaseId, LeaseTerms, Put, PutLease, QueuePurpose,
+    RangeQuery, ReadAt, Revision, Sort, SortDirection, StoreAnswer, StoreCommand, StoreQuery,
 };
 use coterie_macros::shielded;
 use coterie_net::client::{
     self, AcquireOptions, Client, ClientFailure, ClientNetwork, ClientSettings, MemoryMember, Transport,
     WaitingCall,
 };
-use coterie_net::node::{Certificates, SecretSource};
-use coterie_net::rpc::forks;
+use coterie_net::node::{BackupWriter, Certificates, SecretSource};
 use coterie_net::system::{is_main_thread, locked};
 pub(crate) use handles::{ClientAcquisition, ClientHold, ClientWatch};
 use pyo3::exceptions::{PyResourceWarning, PyValueError};
@@ -47,7 +45,7 @@ pub(crate) use queue::ClientQueue;
 use super::member;
 use super::member::Setting as _;
 use crate::errors;
-use crate::errors::StoppedError;
+use crate::guard::ProcessBound;
 
 /// The compiled part of a client. Use `coterie.connect`.
 #[pyclass(frozen, module = "coterie._coterie")]
@@ -110,37 +108,6 @@ fn show<T>(py: Python<'_>, finished: Finished<T>, view: AnswerView<T>) -> PyResu
     view(py, finished.map_err(|failure| errors::failure(py, &failure))?)
 }
 
-/// A value that only the process which created it may use.
-struct ProcessBound<T> {
-    /// `None` only while `drop` runs.
-    value: Option<T>,
-    /// The fork count of the process that created the value.
-    forks: u64,
-}
-
-impl<T> ProcessBound<T> {
-    fn new(value: T) -> Self {
-        Self { value: Some(value), forks: forks() }
-    }
-
-    fn get(&self) -> PyResult<&T> {
-        self.value.as_ref().filter(|_| forks() == self.forks).ok_or_else(|| {
-            StoppedError::new_err(
-                "this client belongs to the process that this one was forked from; connect again",
-            )
-        })
-    }
-}
-
-impl<T> Drop for ProcessBound<T> {
-    fn drop(&mut self) {
-        // In a forked child, dropping could wait for threads that do not exist, or for locks that they held.
-        if forks() != self.forks {
-            std::mem::forget(self.value.take());
-        }
-    }
-}
-
 /// The slot in which a blocked thread waits for the result of its call.
 struct BlockedCall<T>(Mutex<BlockedState<T>>);
 
@@ -149,8 +116,8 @@ struct BlockedState<T> {
     waker: Option<Waker>,
 }
 
-/// How long a thread that waits for a lock or for events may run the client's tasks itself. This is longer
-/// than the client's own thread waits before it takes those tasks back from calling threads.
+/// How long a thread may run the client's tasks itself while it waits for a lock or for watch events. The value
+/// exceeds the delay after which the client's background thread takes the tasks back from calling threads.
 const CALLER_WAIT: Duration = Duration::from_millis(3);
 
 /// How often a blocked main thread checks for signals.
@@ -165,12 +132,8 @@ impl<T: Send> BlockedCall<T> {
         (Arc::clone(&blocked), CallWaiter::Thread(blocked))
     }
 
-    fn lock(&self) -> MutexGuard<'_, BlockedState<T>> {
-        locked(&self.0)
-    }
-
     fn finish(&self, finished: Finished<T>) {
-        let mut state = self.lock();
+        let mut state = locked(&self.0);
         state.finished = Some(finished);
         let waker = state.waker.take();
         drop(state);
@@ -180,7 +143,7 @@ impl<T: Send> BlockedCall<T> {
     }
 
     fn poll(&self, context: &Context<'_>) -> Poll<()> {
-        let mut state = self.lock();
+        let mut state = locked(&self.0);
         if state.finished.is_some() {
             return Poll::Ready(());
         }
@@ -244,7 +207,7 @@ impl<T: Send> BlockedCall<T> {
                     }
                     self.poll(context)
                 });
-                self.lock().finished.take()
+                locked(&self.0).finished.take()
             });
             if finished.is_some() {
                 return Ok(finished);
@@ -269,9 +232,18 @@ fn call<'py, T: Send + 'static>(
         start(CallWaiter::EventLoop(queue.get().expect(future)?, view));
         return Ok(py.None());
     }
+    show(py, call_blocking(py, client, start)?, view)
+}
+
+/// Makes a call, and waits for its result.
+fn call_blocking<T: Send>(
+    py: Python<'_>,
+    client: Option<&Client>,
+    start: impl FnOnce(CallWaiter<T>) + Send,
+) -> PyResult<Finished<T>> {
     let (blocked, waiter) = BlockedCall::new();
     let finished = blocked.start_and_wait(py, client, Instant::NEVER, || start(waiter))?;
-    show(py, finished.ok_or_else(|| errors::internal("a call has ended without a result"))?, view)
+    finished.ok_or_else(|| errors::internal("a call has ended without a result"))
 }
 
 /// Returns the instant at which a wait of `timeout` seconds ends, or `Instant::NEVER` for `None`.
@@ -285,7 +257,7 @@ fn duration(timeout: f64) -> Duration {
 
 impl Drop for ClientCore {
     fn drop(&mut self) {
-        let Ok(client) = self.client.get() else { return };
+        let Some(client) = self.client.here() else { return };
         let held = client.held();
         let Some(name) = held.first().filter(|_| !client.is_closed()) else { return };
         let name = String::from_utf8_lossy(name);
@@ -375,7 +347,6 @@ impl ClientCore {
 
     /// Return a client of an in-memory member: the one with this name, or a new one if there is no name.
     #[staticmethod]
-    #[pyo3(signature = (name, grace))]
     fn memory(name: Option<&str>, grace: Option<f64>) -> PyResult<Self> {
         let memory = name.map_or_else(MemoryMember::start, MemoryMember::named);
         Ok(Self::over(memory.map_err(errors::no_thread)?.connect(), grace))
@@ -411,8 +382,7 @@ impl ClientCore {
 
     /// Return the value of a key, or None.
     fn get(&self, key: &Bound<'_, PyAny>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
-        let query = StoreQuery::Range(RangeQuery::one(text(key)?));
-        self.query(how, &query, convert::value)
+        self.query(how, &StoreQuery::Range(RangeQuery::one(text(key)?)), convert::value)
     }
 
     /// Return the entry of a key with all its fields, or None.
@@ -506,9 +476,10 @@ impl ClientCore {
         request: &Bound<'_, PyAny>,
         how: CallMode<'_>,
     ) -> PyResult<Py<PyAny>> {
-        let command =
-            StoreCommand::TakeItem { queue: text(queue)?, request: convert::item_request(request)? };
-        self.command(how, &command, convert::offer)
+        let queue = text(queue)?;
+        let (consumer, now, until, tries, isolates) = request.extract()?;
+        let request = ItemRequest { consumer: text(&consumer)?, now, until, tries, isolates };
+        self.command(how, &StoreCommand::TakeItem { queue, request }, convert::offer)
     }
 
     /// Replace the header of an item that is unchanged since `revision`, or move it to the failed items. The
@@ -646,7 +617,7 @@ impl ClientCore {
             let under_way = ProcessBound::new(client.acquire(acquire, |held| waiter.finish(held)));
             return ClientAcquisition { under_way }.into_py_any(py);
         }
-        // A call that does not join the queue is bounded by its request timeout alone.
+        // With `wait=0`, the call does not queue for the lock, so only the request's timeout limits it.
         let until = deadline(wait.filter(|wait| *wait > 0.0));
         let (blocked, waiter) = BlockedCall::new();
         let under_way = client.acquire(acquire, |held| waiter.finish(held));
@@ -654,7 +625,6 @@ impl ClientCore {
     }
 
     /// Watch keys, starting at a given revision or at the current one.
-    #[pyo3(signature = (key, prefix, start, previous))]
     fn watch(
         &self,
         key: &Bound<'_, PyAny>,
@@ -667,7 +637,6 @@ impl ClientCore {
     }
 
     /// Watch the queue of a lock or an election, starting at a given revision or at the current one.
-    #[pyo3(signature = (name, start))]
     fn watch_queue(&self, name: &Bound<'_, PyAny>, start: Option<Revision>) -> PyResult<ClientWatch> {
         let client = self.client.get()?;
         Ok(ClientWatch { watcher: ProcessBound::new(client.watch_queue(&text(name)?, start)) })
@@ -675,8 +644,21 @@ impl ClientCore {
 
     /// Write all keys, as of one revision, to a file. Return the revision, and the number of keys and bytes.
     fn backup(&self, py: Python<'_>, path: PathBuf, timeout: f64) -> PyResult<(Revision, u64, u64)> {
-        let saved = backup::save(py, self.client.get()?, &path, timeout)?;
-        Ok((saved.revision, saved.keys, saved.bytes))
+        let client = self.client.get()?;
+        let failed = |error: std::io::Error| errors::unwritable(py, &path, &error);
+        let mut writer = BackupWriter::create(&path).map_err(failed)?;
+        loop {
+            let query = writer.query();
+            let start =
+                |waiter: CallWaiter<_>| client.query(&query, duration(timeout), |page| waiter.finish(page));
+            let page = call_blocking(py, None, start)?.map_err(|failure| errors::failure(py, &failure))?;
+            // Pages are written on this thread, because the client's callbacks must not block.
+            let has_more = py.detach(|| writer.take(page)).map_err(failed)?;
+            if !has_more {
+                let saved = py.detach(|| writer.finish()).map_err(failed)?;
+                return Ok((saved.revision, saved.keys, saved.bytes));
+            }
+        }
     }
 
     /// Close the client: release its locks and end its sessions.
@@ -688,18 +670,18 @@ impl ClientCore {
 
     /// Return why no member is reachable or there is no leader, or None if there is no such problem.
     fn trouble(&self) -> Option<String> {
-        self.client.get().ok()?.trouble()
+        self.client.here()?.trouble()
     }
 
     /// Turn corking on or off. While it is on, new requests wait for about a millisecond, to be sent together.
     fn cork(&self, is_on: bool) {
-        if let Ok(client) = self.client.get() {
+        if let Some(client) = self.client.here() {
             client.cork(is_on);
         }
     }
 
     /// Return whether the client was closed, or belongs to another process.
     fn is_closed(&self) -> bool {
-        self.client.get().map_or(true, Client::is_closed)
+        self.client.here().is_none_or(Client::is_closed)
     }
 }

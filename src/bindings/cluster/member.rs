@@ -14,7 +14,7 @@ use coterie_net::node::{
 };
 use coterie_net::rpc::{Authority, CertificateSummary, Pem};
 use pyo3::prelude::*;
-use pyo3::types::{PyBool, PyBytes, PyDict, PyList};
+use pyo3::types::{IntoPyDict, PyBool, PyBytes, PyDict, PyList};
 
 use super::client::ClientCore;
 use crate::errors;
@@ -42,8 +42,8 @@ impl<T: Setting> Setting for Option<T> {
     }
 }
 
-/// None or True selects this user's default secret, which applies on loopback addresses. Bytes or a path supply the
-/// secret. False disables it.
+/// `None` or `True` selects this user's default secret, which applies on loopback addresses. `False` selects no
+/// secret. Any other value is the secret as bytes, or the path of its file.
 impl Setting for SecretSource {
     fn read(secret: &Bound<'_, PyAny>) -> PyResult<Self> {
         if secret.is_none() || secret.is(PyBool::new(secret.py(), true)) {
@@ -162,11 +162,7 @@ impl MemberCore {
             members.append(each)?;
         }
         fields.set_item("members", members)?;
-        let network = PyDict::new(py);
-        for (name, count) in status.network.each() {
-            network.set_item(name, count)?;
-        }
-        fields.set_item("network", network)?;
+        fields.set_item("network", status.network.each().into_py_dict(py)?)?;
         Ok(fields)
     }
 
@@ -256,9 +252,8 @@ pub(crate) struct PyStoppedMember(node::StoppedMember);
 impl PyStoppedMember {
     #[new]
     fn new(py: Python<'_>, data_dir: PathBuf, quota: Option<u64>) -> PyResult<Self> {
-        py.detach(|| node::StoppedMember::read(&data_dir, quota))
-            .map(Self)
-            .map_err(|error| start_error(py, &error))
+        let read = py.detach(|| node::StoppedMember::read(&data_dir, quota));
+        read.map(Self).map_err(|error| start_error(py, &error))
     }
 
     /// Return whether the directory records the storage quota that applies to its log.

@@ -10,18 +10,18 @@ use bytes::Bytes;
 use coterie_core::raft::RaftRole;
 use coterie_core::replica::MemberAnswer;
 use coterie_core::store::{
-    CommandOutcome, Compare, ComparedValue, Comparison, EventKind, ItemRequest, KeyEntry, KeyRange,
+    CommandOutcome, Compare, ComparedValue, Comparison, EventKind, KeyEntry, KeyRange, LeaseId,
     OperationOutcome, Put, RangeQuery, StoreAnswer, StoreOperation, WorkOffer,
 };
 use coterie_net::client::HeldLock;
 use pyo3::IntoPyObjectExt as _;
 use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
-use pyo3::types::{PyByteArray, PyBytes, PyList, PyString, PyTuple};
+use pyo3::types::{PyByteArray, PyBytes, PyList, PyString};
 
 use super::ClientHold;
 use super::handles::WatchedEvents;
-use crate::errors::{self, ConfigError};
+use crate::errors;
 
 /// Reads a key or a name. A str is encoded as UTF-8.
 pub(super) fn text(key: &Bound<'_, PyAny>) -> PyResult<Bytes> {
@@ -68,11 +68,7 @@ pub(super) fn compare(compare: &Bound<'_, PyAny>) -> PyResult<Compare> {
         "!=" => Comparison::NotEqual,
         ">" => Comparison::Greater,
         "<" => Comparison::Less,
-        other => {
-            return Err(ConfigError::new_err(format!(
-                "comparison is {other:?}; it must be '==', '!=', '<' or '>'"
-            )));
-        }
+        _ => return Err(errors::config(format!("comparison is {is:?}; it must be '==', '!=', '<' or '>'"))),
     };
     let expected = match what.as_str() {
         "value" => ComparedValue::Value(bytes(&expected)?),
@@ -80,7 +76,7 @@ pub(super) fn compare(compare: &Bound<'_, PyAny>) -> PyResult<Compare> {
         "create_revision" => ComparedValue::Created(expected.extract()?),
         "mod_revision" => ComparedValue::Modified(expected.extract()?),
         "lease" => ComparedValue::Lease(expected.extract()?),
-        other => return Err(ConfigError::new_err(format!("an entry has no {other:?} to compare"))),
+        other => return Err(errors::config(format!("an entry has no {other:?} to compare"))),
     };
     Ok(Compare { keys: keys(&key, prefix)?, is, expected })
 }
@@ -93,13 +89,6 @@ pub(super) fn operation(operation: &Bound<'_, PyAny>) -> PyResult<StoreOperation
         "delete" => StoreOperation::Delete { keys: keys(&key, rest.extract()?)?, previous: false },
         _ => StoreOperation::Range(RangeQuery::of(keys(&key, rest.extract()?)?)),
     })
-}
-
-/// Reads a request for an item, `(consumer, now, until, tries, isolates)`.
-pub(super) fn item_request(request: &Bound<'_, PyAny>) -> PyResult<ItemRequest> {
-    let (consumer, now, until, tries, isolates): (Bound<'_, PyAny>, u64, u64, u64, bool) =
-        request.extract()?;
-    Ok(ItemRequest { consumer: text(&consumer)?, now, until, tries, isolates })
 }
 
 fn unexpected() -> PyErr {
@@ -136,7 +125,7 @@ pub(super) fn first(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> 
     let CommandOutcome::Done(OperationOutcome::Range { entries, .. }) = answer.reply else {
         return Err(unexpected());
     };
-    entries.first().map(|stored| entry(py, stored)).transpose()?.into_py_any(py)
+    entries.first().map(entry).into_py_any(py)
 }
 
 pub(super) fn offer(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
@@ -147,7 +136,7 @@ pub(super) fn offer(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> 
         WorkOffer::Empty { due } => ("empty", None, due),
         WorkOffer::Expired => ("expired", None, None),
     };
-    (kind, item.map(|item| entry(py, &item)).transpose()?, due, answer.revision).into_py_any(py)
+    (kind, item.as_ref().map(entry), due, answer.revision).into_py_any(py)
 }
 
 pub(super) fn range(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
@@ -195,12 +184,11 @@ pub(super) fn held(py: Python<'_>, held: Option<HeldLock>) -> PyResult<Py<PyAny>
 /// Converts events to tuples `(is_put, entry, previous)`, and the end of a watch to None.
 pub(super) fn batch(py: Python<'_>, mut events: WatchedEvents) -> PyResult<Py<PyAny>> {
     let Some(batch) = events.batch.take() else { return Ok(py.None()) };
-    let shown = PyList::empty(py);
-    for event in &batch.events {
-        let previous = event.previous.as_ref().map(|previous| entry(py, previous)).transpose()?;
-        shown.append((event.kind == EventKind::Put, entry(py, &event.entry)?, previous))?;
-    }
-    Ok(shown.into_any().unbind())
+    let shown = batch
+        .events
+        .iter()
+        .map(|event| (event.kind == EventKind::Put, entry(&event.entry), event.previous.as_ref().map(entry)));
+    PyList::new(py, shown)?.into_py_any(py)
 }
 
 /// Converts answers about members, such as a status, to tuples.
@@ -231,14 +219,10 @@ pub(super) fn member(py: Python<'_>, answer: MemberAnswer) -> PyResult<Py<PyAny>
 }
 
 fn entries_of<'py>(py: Python<'py>, entries: &[KeyEntry]) -> PyResult<Bound<'py, PyList>> {
-    let shown = PyList::empty(py);
-    for stored in entries {
-        shown.append(entry(py, stored)?)?;
-    }
-    Ok(shown)
+    PyList::new(py, entries.iter().map(entry))
 }
 
-fn entry<'py>(py: Python<'py>, entry: &KeyEntry) -> PyResult<Bound<'py, PyTuple>> {
-    let (key, value) = (PyBytes::new(py, &entry.key), PyBytes::new(py, &entry.value));
-    (key, value, entry.create_revision, entry.mod_revision, entry.version, entry.lease).into_pyobject(py)
+/// Returns the fields of an entry, which `PyO3` converts to a tuple.
+fn entry(entry: &KeyEntry) -> (&[u8], &[u8], u64, u64, u64, LeaseId) {
+    (&entry.key, &entry.value, entry.create_revision, entry.mod_revision, entry.version, entry.lease)
 }

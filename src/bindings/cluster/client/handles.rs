@@ -8,22 +8,28 @@ use coterie_net::client::{Acquisition, EventBatch, HeldLock, Lost, Watcher};
 use pyo3::prelude::*;
 use pyo3::types::PyList;
 
-use super::{AnswerTarget, BlockedCall, CallMode, CallWaiter, ProcessBound, call, convert, deadline};
-use crate::guard;
+use super::{AnswerTarget, BlockedCall, CallMode, CallWaiter, call, convert, deadline};
+use crate::guard::{self, ProcessBound};
 
 /// A lock that is held.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(crate) struct ClientHold {
     held: ProcessBound<Mutex<Option<HeldLock>>>,
     lost: ProcessBound<Arc<Lost>>,
+    /// The fencing token, which is greater than the token of every previous holder.
+    #[pyo3(get)]
     token: Revision,
+    /// The lease on which the lock depends.
+    #[pyo3(get)]
     lease: LeaseId,
+    /// The key of the lock's holder.
+    #[pyo3(get)]
     key: Vec<u8>,
 }
 
 impl ClientHold {
     pub(super) fn new(mut held: HeldLock) -> Self {
-        // Only `release` or the end of the lease frees the lock, and never the garbage collector.
+        // `keep` stops garbage collection from releasing the lock. Only `release` or the end of the lease does.
         held.keep();
         Self {
             token: held.token(),
@@ -38,27 +44,9 @@ impl ClientHold {
 #[shielded]
 #[pymethods]
 impl ClientHold {
-    /// The fencing token, which is greater than the token of every previous holder.
-    #[getter]
-    const fn token(&self) -> Revision {
-        self.token
-    }
-
-    /// The lease on which the lock depends.
-    #[getter]
-    const fn lease(&self) -> LeaseId {
-        self.lease
-    }
-
-    /// The key of the lock's holder.
-    #[getter]
-    fn key(&self) -> &[u8] {
-        &self.key
-    }
-
     /// Return whether the lock is lost. It always counts as lost in a forked child, which holds no locks.
     fn is_lost(&self) -> bool {
-        self.lost.get().map_or(true, |lost| lost.is_lost())
+        self.lost.here().is_none_or(|lost| lost.is_lost())
     }
 
     /// Wait at most ``timeout`` seconds for the lock to be lost, and return whether it has been lost.
@@ -178,7 +166,7 @@ impl ClientWatch {
 
     /// Close the watch.
     fn close(&self) {
-        if let Ok(watcher) = self.watcher.get() {
+        if let Some(watcher) = self.watcher.here() {
             watcher.close();
         }
     }

@@ -12,8 +12,7 @@ use pyo3::intern;
 use pyo3::prelude::*;
 use rustix::io::ioctl_fionbio;
 
-use super::ProcessBound;
-use crate::guard;
+use crate::guard::{self, ProcessBound};
 
 /// The result of a call, which the event loop's thread converts to a Python object or an exception.
 type QueuedResult = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
@@ -47,28 +46,8 @@ pub(super) struct AnswerTicket {
     result: Option<QueuedResult>,
 }
 
-impl SharedFutures {
-    fn push(&self, slot: usize, finished: Option<QueuedResult>) {
-        let mut all = locked(&self.finished);
-        // The event loop takes all results at once, so one byte for each batch is enough.
-        let first = all.is_empty();
-        all.push((slot, finished));
-        drop(all);
-        if first {
-            // If the pipe is full, the event loop has been woken already.
-            let _ = (&self.writes).write(&[1]);
-        }
-    }
-
-    fn take(&self) -> Vec<(usize, Option<QueuedResult>)> {
-        // The pipe is read before the results are taken. In the opposite order, a result that arrived in between would
-        // lose its wake-up byte and stay in the queue.
-        let _ = (&self.reads).read(&mut [0; 64]);
-        std::mem::take(&mut *locked(&self.finished))
-    }
-}
-
 impl AnswerTicket {
+    /// Sends the result by dropping the ticket.
     pub(super) fn send(mut self, result: QueuedResult) {
         self.result = Some(result);
     }
@@ -76,7 +55,15 @@ impl AnswerTicket {
 
 impl Drop for AnswerTicket {
     fn drop(&mut self) {
-        self.shared.push(self.slot, self.result.take());
+        let mut finished = locked(&self.shared.finished);
+        // The event loop takes all results at once, so only the first result of a batch needs to wake it.
+        let is_first = finished.is_empty();
+        finished.push((self.slot, self.result.take()));
+        drop(finished);
+        if is_first {
+            // If the pipe is full, the event loop has been woken already.
+            let _ = (&self.shared.writes).write(&[1]);
+        }
     }
 }
 
@@ -126,7 +113,11 @@ impl ClientQueue {
 
     /// Resolve the futures whose results have arrived, and return the number of results.
     fn resolve(&self, py: Python<'_>) -> PyResult<usize> {
-        let results = self.shared.get()?.take();
+        let shared = self.shared.get()?;
+        // The pipe is read before the results are taken. In the opposite order, a result that arrived in between would
+        // lose its wake-up byte and stay in the queue.
+        let _ = (&shared.reads).read(&mut [0; 64]);
+        let results = std::mem::take(&mut *locked(&shared.finished));
         let count = results.len();
         for (slot, result) in results {
             // The future is first removed from the locked table, because using or dropping it may run Python code.
