@@ -249,27 +249,28 @@ const BLOCK: usize = 32 * LANES;
 /// Widens the elements and reduces them with `join`. Returns `None` if there are no elements.
 #[inline(always)]
 fn joined<T: Copy, W: Copy>(elements: &[T], widen: impl Fn(T) -> W, join: impl Fn(W, W) -> W) -> Option<W> {
-    let mut groups = elements.chunks_exact(LANES);
-    let mut lanes: Option<[W; LANES]> = None;
-    if let Some(first) = groups.next() {
+    let (groups, rest) = elements.as_chunks::<LANES>();
+    let mut result = None;
+    if let [first, groups @ ..] = groups {
         // The lanes begin with the first elements, so `join` needs no neutral element.
-        let mut sums = [widen(first[0]); LANES];
+        let mut lanes = [widen(first[0]); LANES];
         for lane in 1..LANES {
-            sums[lane] = widen(first[lane]);
+            lanes[lane] = widen(first[lane]);
         }
-        for group in groups.by_ref() {
+        for group in groups {
             for lane in 0..LANES {
-                sums[lane] = join(sums[lane], widen(group[lane]));
+                lanes[lane] = join(lanes[lane], widen(group[lane]));
             }
         }
-        lanes = Some(sums);
+        // Join the lanes pairwise. If they were joined in sequence, the compiler would not vectorize a maximum.
+        for half in [LANES / 2, LANES / 4, LANES / 8, LANES / 16, LANES / 32] {
+            for lane in 0..half {
+                lanes[lane] = join(lanes[lane], lanes[lane + half]);
+            }
+        }
+        result = Some(lanes[0]);
     }
-    let rest = groups.remainder().iter().map(|element| widen(*element)).reduce(&join);
-    let whole = lanes.and_then(|lanes| lanes.into_iter().reduce(&join));
-    match (whole, rest) {
-        (Some(whole), Some(rest)) => Some(join(whole, rest)),
-        (whole, rest) => whole.or(rest),
-    }
+    result.into_iter().chain(rest.iter().map(|element| widen(*element))).reduce(join)
 }
 
 #[inline(always)]

@@ -358,7 +358,6 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
 /// # Safety
 /// As for [`copy`].
 unsafe fn copy_tile(from: *const u8, steps: &[isize], to: *mut u8, lengths: &[usize], size: usize) {
-    let to_steps = strides(lengths, size);
     let mut axes = (0..lengths.len()).filter(|dim| lengths[*dim] > 1);
     if let (Some(first), Some(last), None) = (axes.next(), axes.next(), axes.next())
         && let (across, along) = if steps[last] == size as isize { (first, last) } else { (last, first) }
@@ -366,17 +365,18 @@ unsafe fn copy_tile(from: *const u8, steps: &[isize], to: *mut u8, lengths: &[us
         && steps[along] == size as isize
         && steps[across].unsigned_abs() >= 4096
     {
+        let to_step = |dim: usize| (if dim == last { size } else { lengths[last] * size }) as isize;
         let (next, row) =
-            (lengths[last] as isize * steps[last], (lengths[along], steps[along], to_steps[along]));
+            (lengths[last] as isize * steps[last], (lengths[along], steps[along], to_step(along)));
         for run in 0..lengths[across] as isize {
             let start = from.wrapping_offset(run * steps[across]);
             prefetch(start.wrapping_offset(next), lengths[along] * size);
             // SAFETY: as the caller promises.
-            unsafe { copy_row(start, to.offset(run * to_steps[across]), row, size) }
+            unsafe { copy_row(start, to.offset(run * to_step(across)), row, size) }
         }
     } else {
         // SAFETY: as the caller promises.
-        unsafe { copy(from, steps, to, &to_steps, lengths, size) }
+        unsafe { copy(from, steps, to, &strides(lengths, size), lengths, size) }
     }
 }
 

@@ -125,6 +125,8 @@ pub(super) fn cuts(
         return cuts;
     }
     let mut left = if piece.sites.is_empty() { (size / TASK).clamp(1, TASKS) } else { size.div_ceil(CALL) };
+    // Rows are divided between tiles, because a partial tile reads partial cache lines if an input is transposed.
+    let tile = piece.programs[0].tile(&piece.programs[0].within);
     // Divide the axes that are not reduced first, because dividing a reduced axis means that the tasks' results have to
     // be merged.
     for wants_reduced in [false, true] {
@@ -132,9 +134,11 @@ pub(super) fn cuts(
             if left <= 1 || reduced(dim) != wants_reduced || whole == Some(dim) {
                 continue;
             }
-            let most = if dim + 1 == shape.len() { length.div_ceil(row) } else { *length };
-            let pieces = left.min(most);
-            cuts[dim] = (0..=pieces).map(|piece| piece * length / pieces).collect();
+            let is_last = dim + 1 == shape.len();
+            let unit = if is_last { 1 } else { tile[dim] };
+            let units = length.div_ceil(unit);
+            let pieces = left.min(if is_last { length.div_ceil(row) } else { units });
+            cuts[dim] = (0..=pieces).map(|piece| (piece * units / pieces * unit).min(*length)).collect();
             left = left.div_ceil(pieces);
         }
     }
