@@ -371,5 +371,4 @@ fn a_stall_is_detected_once_progress_is_due() {
     progress.made(at(108)).expect("in time");
     progress.made(at(112)).expect("in time");
     violates("liveness", progress.made(at(123)));
-    assert_eq!(progress.longest(), Duration::from_nanos(8));
 }

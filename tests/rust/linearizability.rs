@@ -14,9 +14,8 @@ use coterie_core::store::{
     CommandOutcome, KeyEntry, OperationOutcome, Put, RangeQuery, Store, StoreAnswer, StoreCommand, StoreQuery,
 };
 use coterie_core::verification::check::linearizability::{
-    Conflict, ConflictRole, Counter, CounterAction, Judge, JudgeLimits, JudgeProgress, Lock, LockAction,
-    Model, NEVER, Operation, Queue, QueueAction, Register, RegisterAction, SequenceKind, Sequences, Set,
-    SetAction, UnknownReason, Verdict,
+    Conflict, ConflictRole, Counter, CounterAction, Judge, Lock, LockAction, Model, NEVER, Operation, Queue,
+    QueueAction, Register, RegisterAction, SequenceKind, Sequences, Set, SetAction, UnknownReason, Verdict,
 };
 use coterie_core::verification::sim::standard::HORIZON;
 use coterie_core::verification::sim::standard::replicated::ReplicatedScenario;
@@ -61,11 +60,14 @@ fn is_linearizable<O: Object>(object: &O, left: &[Operation<O::Action>]) -> bool
     })
 }
 
+/// The checker's memory limit, in bytes.
+const MEMORY: usize = 1 << 30;
+
 fn judge<M: Model>(model: M, operations: &[Operation<M::Action>]) -> (Verdict, Judge<M>) {
-    let mut judge = Judge::new(model, operations.to_vec(), JudgeLimits::default());
+    let mut judge = Judge::new(model, operations.to_vec(), MEMORY);
     loop {
         // Advance one step at a time, so that resuming the search is tested as well.
-        if let JudgeProgress::Done(verdict) = judge.advance(1) {
+        if let Some(verdict) = judge.advance(1) {
             return (verdict, judge);
         }
     }
@@ -153,9 +155,9 @@ fn agree<O: Object, M: Model<Action = O::Action> + Clone>(
     prop_assert_eq!(verdict == Verdict::Linearizable, expected, "{:?} of {:#?}", verdict, operations);
     prop_assert!(!matches!(verdict, Verdict::Unknown(_)));
     if let Verdict::Violation { position } = verdict {
-        let (model, part) = judge.into_part();
+        let (model, part) = (judge.model().clone(), judge.part().to_vec());
         let whole = part.clone();
-        let mut conflict = Conflict::new(model, part, position, JudgeLimits::default());
+        let mut conflict = Conflict::new(model, part, position, MEMORY);
         while !conflict.advance(1) {}
         check_conflict::<O, M>(&conflict, &whole)?;
     }
@@ -469,7 +471,7 @@ proptest! {
 
     #[test]
     fn registers_match_the_naive_search(generated in prop::collection::vec(generated(register_action()), 0..8)) {
-        agree::<PlainRegister, _>(&Register::default(), &history::<PlainRegister>(&generated, falsify_register))?;
+        agree::<PlainRegister, _>(&Register::new(0, None), &history::<PlainRegister>(&generated, falsify_register))?;
     }
 
     #[test]
@@ -484,8 +486,8 @@ proptest! {
             RegisterAction::Read(value) => RegisterAction::Read((value + 1) % 8),
             other => other,
         });
-        prop_assert!(operations.is_empty() || Register::default().by_values(&operations).is_some());
-        agree::<PlainRegister, _>(&Register::default(), &operations)?;
+        prop_assert!(operations.is_empty() || Register::new(0, None).by_values(&operations).is_some());
+        agree::<PlainRegister, _>(&Register::new(0, None), &operations)?;
     }
 
     #[test]
@@ -854,10 +856,10 @@ fn a_stale_read_is_reported_with_the_write_that_it_missed() {
     let mut operations = vec![operation(Write(1), 0, 1), operation(Write(2), 2, 3)];
     operations.extend((2..50).map(|number| operation(Read(2), 2 * number, 2 * number + 1)));
     operations.push(operation(Read(1), 100, 101));
-    let (verdict, judge) = judge(Register::default(), &operations);
+    let (verdict, judge) = judge(Register::new(0, None), &operations);
     assert!(matches!(verdict, Verdict::Violation { .. }));
-    let (model, part) = judge.into_part();
-    let mut conflict = Conflict::new(model, part, None, JudgeLimits::default());
+    let (model, part) = (judge.model().clone(), judge.part().to_vec());
+    let mut conflict = Conflict::new(model, part, None, MEMORY);
     assert!(conflict.operations().count() >= 3, "what is not done yet is a conflict, too");
     while !conflict.advance(100) {}
     let culprits: Vec<_> = conflict.operations().map(|(operation, role)| (operation.action, role)).collect();
@@ -892,7 +894,7 @@ fn objects_are_checked_independently() {
         on(7, operation(Read(1), 4, 5)),
         on(9, operation(Read(0), 6, 7)),
     ];
-    let (verdict, judge) = judge(Register::default(), &operations);
+    let (verdict, judge) = judge(Register::new(0, None), &operations);
     assert!(matches!(verdict, Verdict::Violation { .. }));
     assert!(judge.part().iter().all(|operation| operation.object == 9));
     assert_eq!(judge.part().len(), 2);
@@ -905,11 +907,8 @@ fn a_hard_object_does_not_delay_finding_a_violation_in_another() {
     let texts = std::iter::once((SequenceKind::Opaque, Box::from([]))).chain((1..40).map(single)).collect();
     let wrong = Operation { object: 7, action: RegisterAction::Read(3), call: 300, end: 301 };
     let model = Register::new(0, Some(Sequences::new(texts)));
-    let mut judge = Judge::new(model, hard.into_iter().chain([wrong]).collect(), JudgeLimits::default());
-    let verdict = (0..10).find_map(|_| match judge.advance(10_000) {
-        JudgeProgress::Done(verdict) => Some(verdict),
-        JudgeProgress::Working => None,
-    });
+    let mut judge = Judge::new(model, hard.into_iter().chain([wrong]).collect(), MEMORY);
+    let verdict = (0..10).find_map(|_| judge.advance(10_000));
     assert!(matches!(verdict, Some(Verdict::Violation { .. })), "{verdict:?}");
     assert_eq!(judge.part(), [wrong]);
 }
@@ -931,11 +930,11 @@ fn a_search_gives_up_at_its_memory_limit() {
     let single = |symbol: u32| (SequenceKind::Text, Box::from([symbol]));
     let texts = std::iter::once((SequenceKind::Opaque, Box::from([]))).chain((1..40).map(single)).collect();
     let model = Register::new(0, Some(Sequences::new(texts)));
-    let mut judge = Judge::new(model, operations, JudgeLimits { memory: 8 << 20 });
+    let mut judge = Judge::new(model, operations, 8 << 20);
     let mut slices = 0;
     let verdict = loop {
         slices += 1;
-        if let JudgeProgress::Done(verdict) = judge.advance(10_000) {
+        if let Some(verdict) = judge.advance(10_000) {
             break verdict;
         }
         assert!(slices < 10_000);
@@ -951,11 +950,11 @@ fn a_violation_is_reported_even_if_the_search_gave_up_on_another_object() {
         (0..2000).map(|number| on(0, operation(RegisterAction::Write(number % 7), number, 10_000 + number)));
     let mut operations: Vec<_> = crowd.collect();
     assert_eq!(
-        judge(Register::default(), &operations).0,
+        judge(Register::new(0, None), &operations).0,
         Verdict::Unknown(UnknownReason::Width { operations: 2000 })
     );
     operations.push(on(1, operation(RegisterAction::Read(3), 20_000, 20_001)));
-    assert!(matches!(judge(Register::default(), &operations).0, Verdict::Violation { .. }));
+    assert!(matches!(judge(Register::new(0, None), &operations).0, Verdict::Violation { .. }));
 }
 
 /// Clients that put and read keys of a replicated store, and record what they saw as operations on registers.
@@ -1052,16 +1051,16 @@ fn client_histories_of_a_simulated_store_are_linearizable() {
         world.run(HORIZON).unwrap_or_else(|failure| panic!("{failure}"));
         let operations = world.load().operations();
         judged += operations.len();
-        let (verdict, _) = judge_in_large_steps(Register::default(), &operations);
+        let (verdict, _) = judge_in_large_steps(Register::new(0, None), &operations);
         assert_eq!(verdict, Verdict::Linearizable, "seed {seed}");
         // Plant a stale read in the middle: its value was certainly overwritten before the read began.
         let Some(stale) = with_a_stale_read(&operations) else { continue };
         planted += 1;
-        let (verdict, judge) = judge_in_large_steps(Register::default(), &stale);
+        let (verdict, judge) = judge_in_large_steps(Register::new(0, None), &stale);
         assert!(matches!(verdict, Verdict::Violation { .. }), "seed {seed}: {verdict:?}");
         let Verdict::Violation { position } = verdict else { continue };
-        let (model, part) = judge.into_part();
-        let mut conflict = Conflict::new(model, part, position, JudgeLimits::default());
+        let (model, part) = (judge.model().clone(), judge.part().to_vec());
+        let mut conflict = Conflict::new(model, part, position, MEMORY);
         while !conflict.advance(100_000) {}
         let size = conflict.operations().count();
         assert!((2..=8).contains(&size), "seed {seed}: {:#?}", conflict.operations().collect::<Vec<_>>());
@@ -1071,9 +1070,9 @@ fn client_histories_of_a_simulated_store_are_linearizable() {
 }
 
 fn judge_in_large_steps<M: Model>(model: M, operations: &[Operation<M::Action>]) -> (Verdict, Judge<M>) {
-    let mut judge = Judge::new(model, operations.to_vec(), JudgeLimits::default());
+    let mut judge = Judge::new(model, operations.to_vec(), MEMORY);
     loop {
-        if let JudgeProgress::Done(verdict) = judge.advance(1_000_000) {
+        if let Some(verdict) = judge.advance(1_000_000) {
             return (verdict, judge);
         }
     }

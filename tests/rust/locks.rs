@@ -5,8 +5,8 @@ use std::collections::BTreeMap;
 use LockAction::{Acquire, AcquireRefused, Release, ReleaseRefused};
 use coterie_core::base::random::Random;
 use coterie_core::verification::check::linearizability::{
-    Conflict, ConflictRole, Judge, JudgeLimits, JudgeProgress, Lock, LockAction, Model, NEVER, Operation,
-    StateNumber, UnknownReason, Verdict,
+    Conflict, ConflictRole, Judge, Lock, LockAction, Model, NEVER, Operation, StateNumber, UnknownReason,
+    Verdict,
 };
 use proptest::prelude::*;
 
@@ -180,11 +180,14 @@ impl Model for Searched {
     }
 }
 
+/// The checker's memory limit, in bytes.
+const MEMORY: usize = 1 << 30;
+
 fn judge<M: Model>(model: M, operations: &[Operation<M::Action>]) -> (Verdict, Judge<M>) {
-    let mut judge = Judge::new(model, operations.to_vec(), JudgeLimits::default());
+    let mut judge = Judge::new(model, operations.to_vec(), MEMORY);
     // No history in these tests needs more steps.
     for _ in 0..200 {
-        if let JudgeProgress::Done(verdict) = judge.advance(100_000) {
+        if let Some(verdict) = judge.advance(100_000) {
             return (verdict, judge);
         }
     }
@@ -269,8 +272,8 @@ fn long(seed: u64, expires: bool) -> Vec<Operation<LockAction>> {
 fn conflict(lock: &Lock, operations: &[Operation<LockAction>]) -> Vec<(Operation<LockAction>, ConflictRole)> {
     let (verdict, judge) = judge(lock.clone(), operations);
     let Verdict::Violation { position } = verdict else { panic!("{verdict:?}") };
-    let (lock, part) = judge.into_part();
-    let mut conflict = Conflict::new(lock, part, position, JudgeLimits::default());
+    let (lock, part) = (judge.model().clone(), judge.part().to_vec());
+    let mut conflict = Conflict::new(lock, part, position, MEMORY);
     while !conflict.advance(100_000) {}
     conflict.operations().collect()
 }

@@ -7,14 +7,14 @@ mod python_model;
 use std::time::{Duration, Instant};
 
 use coterie_core::verification::check::linearizability::{
-    Conflict, ConflictRole, Judge, JudgeLimits, JudgeProgress, Model, Operation, UnknownReason, Verdict,
+    Conflict, ConflictRole, Judge, Model, UnknownReason, Verdict,
 };
 use coterie_macros::shielded;
 use pyo3::prelude::*;
 use pyo3::types::PyTuple;
 
 use self::history::HistoryTable;
-use self::models::{Rows, with_model};
+use self::models::{Prepared, Rows, with_model};
 use crate::errors;
 
 /// How many configurations are searched between two checks for the timeout and Ctrl-C. A slice takes a few
@@ -82,10 +82,10 @@ impl CheckHistory {
         memory: u64,
     ) -> PyResult<PyJudgment> {
         // A Python model may partition the history with its own function instead of by key.
-        let objects = keys.map(|keys| HistoryTable::objects(py, keys)).transpose()?;
-        let rows = Rows { table: &self.table, objects: objects.as_deref(), part: None };
-        with_model!(rows, model, settings, |model, operations| {
-            self.judge(py, model, operations, JudgeBudget::new(timeout, memory))
+        let objects = keys.map(HistoryTable::objects).transpose()?;
+        let rows = Rows { py, table: &self.table, objects: objects.as_deref(), part: None };
+        with_model!(rows, model, settings, |prepared| {
+            self.judge(py, prepared, JudgeBudget::new(timeout, memory))
         })
     }
 
@@ -99,28 +99,28 @@ impl CheckHistory {
         timeout: f64,
         memory: u64,
     ) -> PyResult<PyConflict> {
-        // Rebuild the model and the actions, because the verdict keeps only record indices. That way a check
-        // pays nothing for conflicts unless the user asks for one.
-        let rows = Rows { table: &self.table, objects: None, part: Some(&part.records) };
-        with_model!(rows, model, settings, |model, operations| {
-            self.conflict(py, model, operations, part.position, JudgeBudget::new(timeout, memory))
+        // Rebuild the model and the actions. The verdict keeps only record indices, so that a check stays cheap if the
+        // user never asks for the conflict.
+        let rows = Rows { py, table: &self.table, objects: None, part: Some(&part.records) };
+        with_model!(rows, model, settings, |prepared| {
+            self.conflict(py, prepared, part.position, JudgeBudget::new(timeout, memory))
         })
     }
 
     fn __len__(&self) -> usize {
-        self.table.len()
+        self.table.records.len()
     }
 
     fn __traverse__(&self, visit: pyo3::gc::PyVisit<'_>) -> Result<(), pyo3::PyTraverseError> {
-        self.table.traverse(&visit)
+        self.table.values.traverse(&visit)
     }
 }
 
 /// A model that may raise an exception in Python.
-pub(crate) trait Raises: Model {
-    /// Returns the exception that the model has raised, if any.
-    fn raised(&self, _py: Python<'_>) -> Option<PyErr> {
-        None
+pub(crate) trait Raises: Model<Action: Send> + Send {
+    /// Returns an error if the model has raised an exception.
+    fn check(&self, _py: Python<'_>) -> PyResult<()> {
+        Ok(())
     }
 }
 
@@ -129,95 +129,74 @@ pub(crate) trait Raises: Model {
 struct JudgeBudget {
     /// `None`: no limit.
     deadline: Option<Instant>,
-    limits: JudgeLimits,
+    memory: usize,
 }
 
+#[expect(clippy::disallowed_methods, reason = "this is where a time-out is kept: cores read no clock")]
 impl JudgeBudget {
-    #[expect(clippy::disallowed_methods, reason = "this is where a time-out is kept: cores read no clock")]
     fn new(timeout: f64, memory: u64) -> Self {
         // A timeout that no `Duration` or `Instant` can hold, such as infinity, means no limit.
-        let span = Duration::try_from_secs_f64(timeout).ok();
-        let deadline = span.and_then(|span| Instant::now().checked_add(span));
-        Self { deadline, limits: JudgeLimits { memory: usize::try_from(memory).unwrap_or(usize::MAX) } }
+        let deadline =
+            Duration::try_from_secs_f64(timeout).ok().and_then(|span| Instant::now().checked_add(span));
+        Self { deadline, memory: usize::try_from(memory).unwrap_or(usize::MAX) }
     }
 
-    #[expect(clippy::disallowed_methods, reason = "as above")]
     fn is_over(&self) -> bool {
         self.deadline.is_some_and(|deadline| Instant::now() >= deadline)
     }
 }
 
 impl CheckHistory {
-    fn judge<M: Raises + Send>(
+    fn judge<M: Raises>(
         &self,
         py: Python<'_>,
-        model: M,
-        operations: Vec<Operation<M::Action>>,
+        (model, operations): Prepared<M>,
         budget: JudgeBudget,
-    ) -> PyResult<PyJudgment>
-    where
-        M::Action: Send,
-    {
+    ) -> PyResult<PyJudgment> {
         // The thread detaches before creating the checker, because a new checker sorts the operations, which is slow
         // for a long history.
-        let (mut judge, mut progress) = py.detach(|| {
-            let mut judge = Judge::new(model, operations, budget.limits);
-            let progress = judge.advance(SLICE);
-            (judge, progress)
+        let (mut verdict, mut judge) = py.detach(|| {
+            let mut judge = Judge::new(model, operations, budget.memory);
+            (judge.advance(SLICE), judge)
         });
         loop {
-            // An exception takes precedence over the verdict. After an exception the model refuses every step, so the
-            // verdict proves nothing about the history.
-            if let Some(raised) = judge.model().raised(py) {
-                return Err(raised);
-            }
-            match progress {
+            // Raise the model's exception instead of returning a verdict. After an exception the model refuses every
+            // step, so the verdict proves nothing about the history.
+            judge.model().check(py)?;
+            match verdict {
                 // The deadline applies only while there is no verdict, so a short history is checked even
                 // with a timeout of 0.
-                JudgeProgress::Working if budget.is_over() => {
+                None if budget.is_over() => {
                     return Ok(("unknown", Some("the timeout has passed".to_owned()), None));
                 }
-                JudgeProgress::Working => {
-                    py.check_signals()?;
-                    progress = py.detach(|| judge.advance(SLICE));
-                }
-                JudgeProgress::Done(Verdict::Linearizable) => return Ok(("linearizable", None, None)),
-                JudgeProgress::Done(Verdict::Unknown(reason)) => {
-                    return Ok(("unknown", Some(explanation(reason)), None));
-                }
-                JudgeProgress::Done(Verdict::Violation { position }) => {
+                None => py.check_signals()?,
+                Some(Verdict::Linearizable) => return Ok(("linearizable", None, None)),
+                Some(Verdict::Unknown(reason)) => return Ok(("unknown", Some(explanation(reason)), None)),
+                Some(Verdict::Violation { position }) => {
                     // The checker has sorted the operations, but the position of a call still identifies its record.
                     let records = judge.part().iter().map(|it| self.table.record_at(it.call)).collect();
                     return Ok(("violation", None, Some(CheckPart { records, position })));
                 }
             }
+            verdict = py.detach(|| judge.advance(SLICE));
         }
     }
 
-    fn conflict<M: Raises + Send>(
+    fn conflict<M: Raises>(
         &self,
         py: Python<'_>,
-        model: M,
-        operations: Vec<Operation<M::Action>>,
+        (model, operations): Prepared<M>,
         position: Option<u32>,
         budget: JudgeBudget,
-    ) -> PyResult<PyConflict>
-    where
-        M::Action: Send,
-    {
-        let mut conflict = Conflict::new(model, operations, position, budget.limits);
-        loop {
-            let done = py.detach(|| conflict.advance(SLICE));
-            if let Some(raised) = conflict.model().raised(py) {
-                return Err(raised);
-            }
-            // A timeout is not an error here, because at every stage the remaining operations form a conflict, though
-            // perhaps not the smallest one.
-            if done || budget.is_over() {
-                break;
-            }
+    ) -> PyResult<PyConflict> {
+        let mut conflict = Conflict::new(model, operations, position, budget.memory);
+        // A timeout is not an error here, because at every stage the remaining operations form a conflict, though
+        // perhaps not the smallest one.
+        while !py.detach(|| conflict.advance(SLICE)) && !budget.is_over() {
+            conflict.model().check(py)?;
             py.check_signals()?;
         }
+        conflict.model().check(py)?;
         let word = |role| match role {
             ConflictRole::Answered => "answered",
             ConflictRole::Perhaps => "perhaps",

@@ -4,9 +4,10 @@ use std::collections::BTreeMap;
 
 use coterie_core::verification::check::linearizability::{Model, StateNumber, ValueNumber};
 use pyo3::prelude::*;
-use pyo3::types::{PyDict, PyString};
+use pyo3::types::{PyString, PyTuple};
 
 use super::Raises;
+use super::history::{HistoryTable, InternedValues};
 use crate::errors;
 
 /// A record as the model sees it: the number of the operation's name, the value, and the result if it is
@@ -24,100 +25,80 @@ struct ModelAction {
 
 pub(super) struct PythonModel {
     step: Py<PyAny>,
+    /// The names of the operations that never change the state.
+    reads: Vec<String>,
+    /// The object that `step` returns to refuse an action.
     refused: Py<PyAny>,
-    numbers: Py<PyDict>,
-    states: Vec<Py<PyAny>>,
+    /// The object that `step` receives in place of an unknown result.
+    unknown: Py<PyAny>,
+    states: InternedValues,
     actions: Vec<ModelAction>,
     by_content: BTreeMap<ModelInput, u32>,
     /// Cached results of `step`. Maps a state and an action to the next state, or to `None` if the model refuses the
     /// action.
     step_cache: BTreeMap<(StateNumber, u32), Option<StateNumber>>,
     raised: Option<PyErr>,
-    bytes: usize,
 }
 
 /// The estimated size of a state in Python, in bytes. The true size is unknown.
 const STATE_BYTES: usize = 256;
+/// The estimated size of an entry in `step_cache`, in bytes.
+const STEP_BYTES: usize = 48;
 
 impl PythonModel {
-    pub(super) fn new(model: &Bound<'_, PyAny>, refused: &Bound<'_, PyAny>) -> PyResult<Self> {
-        let py = model.py();
-        let mut made = Self {
+    pub(super) fn new(settings: &Bound<'_, PyTuple>) -> PyResult<Self> {
+        let (model, reads, refused, unknown): (Bound<'_, PyAny>, _, _, _) = settings.extract()?;
+        Ok(Self {
             step: model.getattr("step")?.unbind(),
-            refused: refused.clone().unbind(),
-            numbers: PyDict::new(py).unbind(),
-            states: Vec::new(),
+            reads,
+            refused,
+            unknown,
+            // The initial state gets the number 0, with which the search begins.
+            states: InternedValues::new(&model.call_method0("initial")?)?,
             actions: Vec::new(),
             by_content: BTreeMap::new(),
             step_cache: BTreeMap::new(),
             raised: None,
-            bytes: 0,
-        };
-        let initial = model.call_method0("initial")?;
-        // The first state gets the number 0, with which the search begins.
-        made.number(&initial)?;
-        Ok(made)
+        })
     }
 
     /// Returns the number of an action. Also assigns a number to the action's variant with an unknown result,
     /// which the conflict search needs when it discards results.
-    pub(super) fn action(
-        &mut self,
-        input: ModelInput,
-        operation: &str,
-        value: &Bound<'_, PyAny>,
-        result: &Bound<'_, PyAny>,
-        unknown: &Bound<'_, PyAny>,
-        is_read: bool,
-    ) -> PyResult<u32> {
+    pub(super) fn action(&mut self, py: Python<'_>, table: &HistoryTable, input: ModelInput) -> u32 {
+        // Equal records become one action. So `step` runs once for all of them, and the search sees that they are
+        // interchangeable.
         if let Some(&known) = self.by_content.get(&input) {
-            return Ok(known);
+            return known;
         }
-        let forgotten = match input {
-            (name, number, Some(_)) => {
-                Some(self.action((name, number, None), operation, value, unknown, unknown, is_read)?)
-            }
-            _ => None,
-        };
-        let number = self.actions.len() as u32;
+        let (operation, value, result) = input;
+        let without_result = result.map(|_| self.action(py, table, (operation, value, None)));
+        let (name, number) = (&table.names[operation as usize], self.actions.len() as u32);
         self.by_content.insert(input, number);
         self.actions.push(ModelAction {
-            operation: PyString::new(value.py(), operation).unbind(),
-            value: value.clone().unbind(),
-            result: result.clone().unbind(),
-            is_read,
-            without_result: forgotten.unwrap_or(number),
+            operation: PyString::new(py, name).unbind(),
+            value: table.value(py, value).clone().unbind(),
+            result: result.map_or(self.unknown.bind(py), |result| table.value(py, result)).clone().unbind(),
+            is_read: self.reads.contains(name),
+            without_result: without_result.unwrap_or(number),
         });
-        Ok(number)
-    }
-
-    fn number(&mut self, state: &Bound<'_, PyAny>) -> PyResult<StateNumber> {
-        let numbers = self.numbers.bind(state.py());
-        if let Some(known) = numbers.get_item(state)? {
-            return known.extract();
-        }
-        let number = self.states.len() as StateNumber;
-        numbers.set_item(state, number)?;
-        self.states.push(state.clone().unbind());
-        self.bytes += STATE_BYTES;
-        Ok(number)
+        number
     }
 
     fn ask(&mut self, py: Python<'_>, state: StateNumber, action: u32) -> PyResult<Option<StateNumber>> {
-        let asked = &self.actions[action as usize];
-        let arguments = (&self.states[state as usize], &asked.operation, &asked.value, &asked.result);
+        let (states, asked) = (&self.states.values, &self.actions[action as usize]);
+        let arguments = (&states[state as usize], &asked.operation, &asked.value, &asked.result);
         let next = self.step.bind(py).call1(arguments)?;
         if next.is(&self.refused) {
             return Ok(None);
         }
-        // A `step` that forgets to return the next state would otherwise accept everything.
-        if next.is_none() && !self.states[0].is_none(py) {
+        // Without this check, a `step` that forgets to return the next state would accept every history.
+        if next.is_none() && !states[0].is_none(py) {
             let name = asked.operation.bind(py);
             return Err(errors::ConfigError::new_err(format!(
                 "the model's step() returned None for {name}: it returns the next state, or check.REFUSED"
             )));
         }
-        self.number(&next).map(Some)
+        self.states.intern(next).map(Some)
     }
 }
 
@@ -133,18 +114,11 @@ impl Model for PythonModel {
             return None;
         }
         // The search runs detached, and attaches to the interpreter only for a step that is not cached.
-        match Python::attach(|py| self.ask(py, state, action)) {
-            Ok(next) => {
-                self.step_cache.insert((state, action), next);
-                // The estimated size of the entry in `step_cache`.
-                self.bytes += 48;
-                next
-            }
-            Err(error) => {
-                self.raised = Some(error);
-                None
-            }
-        }
+        let next = Python::attach(|py| self.ask(py, state, action))
+            .map_err(|error| self.raised = Some(error))
+            .ok()?;
+        self.step_cache.insert((state, action), next);
+        next
     }
 
     fn is_pure(&self, action: u32) -> bool {
@@ -161,12 +135,12 @@ impl Model for PythonModel {
     }
 
     fn memory(&self) -> usize {
-        self.bytes
+        self.states.values.len() * STATE_BYTES + self.step_cache.len() * STEP_BYTES
     }
 }
 
 impl Raises for PythonModel {
-    fn raised(&self, py: Python<'_>) -> Option<PyErr> {
-        self.raised.as_ref().map(|error| error.clone_ref(py))
+    fn check(&self, py: Python<'_>) -> PyResult<()> {
+        self.raised.as_ref().map_or(Ok(()), |error| Err(error.clone_ref(py)))
     }
 }

@@ -52,13 +52,11 @@ impl<T: Debug> AnswerChecker<T> {
 
     /// Checks that no request to a healthy member has waited for longer than the bound.
     pub fn check(&self, now: Instant) -> Result<(), Violation> {
-        let is_whole = |node| self.core.is_empty() || self.core.contains(&node);
-        match self.pending.iter().find(|(_, asked)| is_whole(asked.node) && now - asked.at > self.bound) {
-            Some((id, Asked { node, at, what })) => {
-                let detail = format!("{id:?} has waited at {node:?} since {at:?}: {what:?}");
-                Err(Violation::new("requests are answered by their deadlines", detail))
-            }
-            None => Ok(()),
-        }
+        let is_healthy = |node| self.core.is_empty() || self.core.contains(&node);
+        let late =
+            self.pending.iter().find(|(_, asked)| is_healthy(asked.node) && now - asked.at > self.bound);
+        let Some((id, Asked { node, at, what })) = late else { return Ok(()) };
+        let detail = format!("{id:?} has waited at {node:?} since {at:?}: {what:?}");
+        Err(Violation::new("requests are answered by their deadlines", detail))
     }
 }

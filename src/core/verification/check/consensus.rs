@@ -27,7 +27,7 @@ pub struct ConsensusChecker {
     /// By term: the member that was elected, and its incarnation at the time.
     elected: BTreeMap<u64, (NodeId, u32)>,
     members: BTreeMap<NodeId, MemberLog>,
-    /// By index: each entry that any log ever held there, as its term and chain.
+    /// By index: the term and the chain of every entry that any log has ever held at that index.
     known: Vec<SmallVec<[(u64, u64); 1]>>,
     /// By index: the committed entry.
     committed: Vec<CommittedEntry>,
@@ -47,9 +47,9 @@ struct CommittedEntry {
 struct MemberLog {
     /// The log begins after this index. A snapshot covers the entries up to here.
     base: u64,
-    base_term: u64,
-    base_chain: u64,
-    /// The term and the chain of each entry.
+    /// The term and the chain of the entry at `base`.
+    base_entry: (u64, u64),
+    /// The term and the chain of each later entry.
     log: Vec<(u64, u64)>,
     /// The last index that the state machine has applied since the member's last start.
     applied: u64,
@@ -68,18 +68,16 @@ impl MemberLog {
         self.base + self.log.len() as u64
     }
 
-    fn at(&self, index: u64) -> Option<(u64, u64)> {
-        if index == self.base {
-            return Some((self.base_term, self.base_chain));
-        }
-        self.log.get(index.checked_sub(self.base + 1)? as usize).copied()
+    /// Returns the term and the chain of the last entry.
+    fn last_entry(&self) -> (u64, u64) {
+        self.log.last().copied().unwrap_or(self.base_entry)
     }
 
-    /// Returns the last index through which the log is unchanged. `replaced` holds the entries that the log had before,
-    /// starting at index `first`.
-    fn agrees_through(&self, first: u64, replaced: &[(u64, u64)]) -> u64 {
-        let differs = (first..).zip(replaced).find(|(index, was)| self.at(*index) != Some(**was));
-        differs.map_or(u64::MAX, |(index, _)| index - 1)
+    fn at(&self, index: u64) -> Option<(u64, u64)> {
+        if index == self.base {
+            return Some(self.base_entry);
+        }
+        self.log.get(index.checked_sub(self.base + 1)? as usize).copied()
     }
 
     /// Makes the log begin after index `last`. The later entries are kept only if the log's chain at `last` is `chain`.
@@ -91,19 +89,19 @@ impl MemberLog {
             // Reset the acknowledged index, because the index at which the old log began to differ is unknown.
             self.acknowledged = 0;
         }
-        (self.base, self.base_term, self.base_chain) = (last, term, chain);
+        (self.base, self.base_entry) = (last, (term, chain));
     }
 }
 
 impl ConsensusChecker {
-    /// Records that `leader` was elected in `term`. A term has one leader, and the newest leader has all
-    /// committed entries.
+    /// Records that `leader` was elected in `term`. Checks that the term has no other leader, and that the newest
+    /// leader has all committed entries.
     pub fn elected(&mut self, leader: NodeId, term: u64) -> Result<(), Violation> {
         let member = self.members.entry(leader).or_default();
         // The incarnations are compared too: a member that wins the same term again after a crash may have
         // forgotten entries that it had sent in that term.
-        if let Some(&(other, incarnation)) =
-            self.elected.get(&term).filter(|&&other| other != (leader, member.incarnation))
+        if let Some(&(other, incarnation)) = self.elected.get(&term)
+            && (other, incarnation) != (leader, member.incarnation)
         {
             let lives = if other == leader {
                 format!(" (lives {incarnation} and {})", member.incarnation)
@@ -185,11 +183,10 @@ impl ConsensusChecker {
         base_term: u64,
         entries: impl IntoIterator<Item = LogEntryDigest>,
     ) -> Result<(), Violation> {
-        let chain = self.snapshot_chain(member, base, base_term)?;
+        let base_entry = (base_term, self.snapshot_chain(member, base, base_term)?);
         let state = self.members.entry(member).or_default();
-        let (incarnation, acknowledged, owed) = (state.incarnation, state.acknowledged, state.owed.take());
-        let base_of = MemberLog { base, base_term, base_chain: chain, applied: base, ..MemberLog::default() };
-        *state = MemberLog { incarnation, acknowledged, ..base_of };
+        let owed = state.owed.take();
+        *state = MemberLog { base, base_entry, log: Vec::new(), applied: base, leads: None, ..*state };
         // Treat the recovered entries as an append, so that they are checked for log matching too.
         self.appended(member, base + 1, entries)?;
         let state = self.members.entry(member).or_default();
@@ -224,7 +221,7 @@ impl ConsensusChecker {
             return Err(Violation::new("a log without gaps", detail));
         }
         let replaced = state.log.split_off(kept as usize);
-        let mut chain = state.log.last().map_or(state.base_chain, |&(_, chain)| chain);
+        let (_, mut chain) = state.last_entry();
         for (index, entry) in (first..).zip(entries) {
             chain = link(chain, entry);
             recognise(&mut self.known, member, index, entry, chain)?;
@@ -232,7 +229,10 @@ impl ConsensusChecker {
         }
         // A later leader may replace entries that were acknowledged but not committed. The member need not
         // keep those any longer.
-        state.acknowledged = state.acknowledged.min(state.agrees_through(first, &replaced));
+        let changed = (first..).zip(&replaced).find(|(index, was)| state.at(*index) != Some(**was));
+        if let Some((index, _)) = changed {
+            state.acknowledged = state.acknowledged.min(index - 1);
+        }
         self.replaced(member, first, &replaced)
     }
 
@@ -272,9 +272,8 @@ impl ConsensusChecker {
             let detail = format!("{member:?} has applied index {}, and then applies {first}", state.applied);
             return Err(Violation::new("applied in order", detail));
         }
-        let mut index = first;
-        let mut fresh = false;
-        for entry in entries {
+        let committed_before = self.committed.len();
+        for (index, entry) in (first..).zip(entries) {
             match self.committed.get(index as usize - 1) {
                 Some(known) if known.entry == entry => {}
                 Some(known) => {
@@ -288,9 +287,7 @@ impl ConsensusChecker {
                 None if index as usize == self.committed.len() + 1 => {
                     let chain = link(self.committed.last().map_or(0, |last| last.chain), entry);
                     recognise(&mut self.known, member, index, entry, chain)?;
-                    let led = self.members.get(&member).and_then(|state| state.leads);
-                    self.committed.push(CommittedEntry { entry, chain, by: member, led });
-                    fresh = true;
+                    self.committed.push(CommittedEntry { entry, chain, by: member, led: state.leads });
                 }
                 None => {
                     let detail = format!(
@@ -300,12 +297,17 @@ impl ConsensusChecker {
                     return Err(Violation::new("applied in order", detail));
                 }
             }
-            index += 1;
+            state.applied = index;
         }
-        self.members.entry(member).or_default().applied = index - 1;
         // Check the newest leader again. It was checked when it was elected, but an entry that an earlier leader
         // committed may be applied only after that election.
-        if fresh { self.newest_leader_is_complete() } else { Ok(()) }
+        if self.committed.len() > committed_before
+            && let Some((&term, &(leader, _))) = self.elected.last_key_value()
+            && self.members.get(&leader).is_some_and(|state| state.leads == Some(term))
+        {
+            return self.is_complete(leader, term);
+        }
+        Ok(())
     }
 
     /// Returns the last index that `member` has applied.
@@ -313,18 +315,7 @@ impl ConsensusChecker {
         self.members.get(&member).map_or(0, |member| member.applied)
     }
 
-    /// Checks that the leader of the newest term has all committed entries.
-    fn newest_leader_is_complete(&self) -> Result<(), Violation> {
-        match self.elected.last_key_value() {
-            Some((&term, &(leader, _)))
-                if self.members.get(&leader).is_some_and(|m| m.leads == Some(term)) =>
-            {
-                self.is_complete(leader, term)
-            }
-            _ => Ok(()),
-        }
-    }
-
+    /// Checks that the log of `leader` has all committed entries.
     fn is_complete(&self, leader: NodeId, term: u64) -> Result<(), Violation> {
         let (Some(last), Some(state)) = (self.committed.last(), self.members.get(&leader)) else {
             return Ok(());
@@ -359,7 +350,7 @@ impl ConsensusChecker {
             }
             // Replacing a committed entry is not always a violation. A member that has not heard from the committing
             // leader may still follow an older, deposed leader and accept that leader's entries as replacements.
-            let newest = state.log.last().map_or(state.base_term, |&(term, _)| term);
+            let (newest, _) = state.last_entry();
             let gives_up = |committed: &CommittedEntry| {
                 committed.chain == chain && committed.led.is_none_or(|led| newest >= led || newest <= term)
             };
@@ -371,7 +362,7 @@ impl ConsensusChecker {
         Ok(())
     }
 
-    /// Returns the chain at the last entry of a snapshot, which may only contain committed entries.
+    /// Returns the chain at the last entry of a snapshot. Checks that this entry is committed.
     fn snapshot_chain(&self, member: NodeId, last: u64, term: u64) -> Result<u64, Violation> {
         if last == 0 {
             return Ok(0);

@@ -20,7 +20,7 @@ pub struct LeaseChecker {
     granted: BTreeMap<NodeId, GrantedLease>,
     /// By leader: its term, and the time until which it certainly relies on its lease.
     counted: BTreeMap<NodeId, (u64, Instant)>,
-    /// The `(term, round)` up to which leaders have relinquished their leases.
+    /// Leaders have given up all leases that were granted up to this `(term, round)`.
     ended: (u64, u64),
 }
 
@@ -56,8 +56,7 @@ impl LeaseChecker {
         granted.ends = granted.ends.max(fresh.ends);
     }
 
-    /// Records that the leader of `term` relinquishes the leases of its rounds up to `round`, so that members
-    /// may vote.
+    /// Records that the leader of `term` gives up the leases granted up to `round`, so that members may vote.
     pub fn given_back(&mut self, term: u64, round: u64) {
         self.ended = self.ended.max((term, round));
     }
@@ -65,7 +64,7 @@ impl LeaseChecker {
     /// Checks that no lease forbids `member` to vote now.
     pub fn voted(&self, member: NodeId, at: Instant) -> Result<(), Violation> {
         match self.granted.get(&member) {
-            // A lease that its leader has relinquished binds nobody.
+            // The member may vote if the leader has given up the lease.
             Some(granted) if at < granted.binds_until && granted.given > self.ended => {
                 let detail = format!(
                     "{member:?} votes, {:?} before the end of the lease that it granted in round {:?}",
@@ -114,15 +113,11 @@ impl LeaseChecker {
     /// Checks that no leader of an earlier term still relies on a lease when `leader` is elected in `term`.
     pub fn elected(&self, leader: NodeId, term: u64, at: Instant) -> Result<(), Violation> {
         let holder = self.counted.iter().find(|(_, (earlier, until))| *earlier < term && at < *until);
-        match holder {
-            Some((holder, (earlier, until))) => {
-                let detail = format!(
-                    "{leader:?} is elected in term {term}, but the lease of {holder:?}, the leader of term {earlier}, lasts for another {:?}",
-                    *until - at
-                );
-                Err(Violation::new("no new leader while a lease lasts", detail))
-            }
-            None => Ok(()),
-        }
+        let Some((holder, (earlier, until))) = holder else { return Ok(()) };
+        let detail = format!(
+            "{leader:?} is elected in term {term}, but the lease of {holder:?}, the leader of term {earlier}, lasts for another {:?}",
+            *until - at
+        );
+        Err(Violation::new("no new leader while a lease lasts", detail))
     }
 }

@@ -9,54 +9,42 @@ use crate::base::time::Instant;
 #[derive(Clone, Debug)]
 pub struct ProgressChecker {
     bound: Duration,
-    /// The time from which progress is expected.
-    from: Option<Instant>,
-    last: Instant,
-    longest: Duration,
+    /// The start of the current wait for progress; `None` until progress is expected.
+    since: Option<Instant>,
 }
 
 impl ProgressChecker {
     /// Creates a checker that expects progress at least once per `bound`, after a call of
     /// [`expect_from`](Self::expect_from).
     pub const fn new(bound: Duration) -> Self {
-        Self { bound, from: None, last: Instant::ZERO, longest: Duration::ZERO }
+        Self { bound, since: None }
     }
 
     /// Expects progress from `at` on, because a quorum is healthy then; replaces any earlier expectation.
     pub const fn expect_from(&mut self, at: Instant) {
-        self.from = Some(at);
-        self.last = at;
+        self.since = Some(at);
     }
 
-    /// Restarts the wait when a member starts, since a member that was down could make no progress.
+    /// Restarts the wait. Call this when a member starts, since a member that was down could make no progress.
     pub fn begun(&mut self, at: Instant) {
-        self.last = self.last.max(at);
+        // Keep the maximum, because `expect_from` may have set `since` to a time in the future.
+        self.since = self.since.map(|since| since.max(at));
     }
 
-    /// Records progress.
+    /// Records progress. Progress that comes too late is a violation.
     pub fn made(&mut self, at: Instant) -> Result<(), Violation> {
-        // Late progress is a violation, too. Check first, because updating `last` would hide the long wait.
         self.check(at)?;
-        if self.from.is_some() {
-            self.longest = self.longest.max(at - self.last);
-        }
-        // Keep the maximum, because `expect_from` may have set `last` to a time in the future.
-        self.last = self.last.max(at);
+        self.begun(at);
         Ok(())
     }
 
     /// Checks that the current wait has not exceeded the bound.
     pub fn check(&self, now: Instant) -> Result<(), Violation> {
-        if self.from.is_some() && now - self.last > self.bound {
-            let detail =
-                format!("no progress for {:?}, though some is due within {:?}", now - self.last, self.bound);
+        let waited = self.since.map_or(Duration::ZERO, |since| now - since);
+        if waited > self.bound {
+            let detail = format!("no progress for {waited:?}, though some is due within {:?}", self.bound);
             return Err(Violation::new("liveness", detail));
         }
         Ok(())
-    }
-
-    /// Returns the longest wait for progress during the time in which progress was expected.
-    pub const fn longest(&self) -> Duration {
-        self.longest
     }
 }

@@ -1,4 +1,4 @@
-//! Checkers of the invariants that must hold in every history, over plain values.
+//! Checkers of the invariants that must hold in every history. They take plain values, such as ids and indexes.
 //!
 //! A simulation (or the write-ahead logs of a real cluster) reports events to a checker as they happen. The
 //! checker returns a [`Violation`] as soon as an event contradicts an invariant. Nothing in here depends on a
@@ -45,14 +45,7 @@ impl Violation {
 /// Replaces each word that contains a digit by `#`.
 pub fn pattern(text: &str) -> String {
     let is_word = |c: char| c.is_alphanumeric() || matches!(c, '_' | '.' | '\\');
-    let mut pattern = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(first) = rest.chars().next() {
-        let end = rest.find(|c| is_word(c) != is_word(first)).unwrap_or(rest.len());
-        let (piece, after) = rest.split_at(end);
-        let open = is_word(first) && piece.contains(|c: char| c.is_ascii_digit());
-        pattern.push_str(if open { "#" } else { piece });
-        rest = after;
-    }
-    pattern
+    let chars: Vec<char> = text.chars().collect();
+    let pieces = chars.chunk_by(|&one, &next| is_word(one) == is_word(next));
+    pieces.flat_map(|piece| if piece.iter().any(char::is_ascii_digit) { &['#'] } else { piece }).collect()
 }

@@ -1,8 +1,8 @@
 //! Checks that the answers to clients' commands and reads agree with the log.
 //!
-//! The order of the log is the witness: a command takes effect at its index, and a read reports which state it saw. So
-//! checking takes one lookup per request, whereas a search for an order that explains all answers would take
-//! exponential time.
+//! The log already gives the order of the operations: a command takes effect at its index, and a read reports which
+//! state it saw. So checking takes one lookup per request, whereas a search for an order that explains all answers
+//! would take exponential time.
 
 use std::collections::BTreeMap;
 
@@ -26,7 +26,7 @@ struct JudgedCommand {
     /// How many times the command may take effect: once per request, or once in total if the command belongs to a
     /// session.
     asked: usize,
-    /// How many requests may have had an effect.
+    /// How many requests for the command were not refused, and so may have had an effect.
     open: usize,
     /// The indexes at which the command took effect.
     applied: SmallVec<[u64; 1]>,

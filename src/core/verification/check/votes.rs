@@ -18,22 +18,19 @@ impl VoteChecker {
     /// itself by requesting votes.
     pub fn voted(&mut self, member: NodeId, term: u64, candidate: NodeId) -> Result<(), Violation> {
         self.latest = Some(member);
-        match self.given.get(&member) {
+        let detail = match self.given.get(&member) {
             Some(&(before, _)) if before > term => {
-                let detail = format!(
-                    "{member:?} votes for {candidate:?} in term {term}, after a vote in term {before}"
-                );
-                Err(Violation::new("one vote in each term", detail))
+                format!("{member:?} votes for {candidate:?} in term {term}, after a vote in term {before}")
             }
             Some(&(before, other)) if before == term && other != candidate => {
-                let detail = format!("{member:?} votes for {other:?} and for {candidate:?} in term {term}");
-                Err(Violation::new("one vote in each term", detail))
+                format!("{member:?} votes for {other:?} and for {candidate:?} in term {term}")
             }
             _ => {
                 self.given.insert(member, (term, candidate));
-                Ok(())
+                return Ok(());
             }
-        }
+        };
+        Err(Violation::new("one vote in each term", detail))
     }
 
     /// Checks that `member`, which starts in `term` with `vote`, has forgotten no vote.

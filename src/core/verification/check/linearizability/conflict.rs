@@ -1,9 +1,9 @@
 //! Finds a minimal conflict: a few operations that no order explains, whatever the other operations did.
 //!
-//! The history is only ever made *weaker*, in one of two ways. Either an answer is forgotten, so that its operation may
-//! have taken effect at any time after its call, or never. Or an operation that changes nothing is dropped. (Dropping
-//! an operation that changes the state would not weaken the history, because that operation may explain a read.) If no
-//! order explains the weaker history, no order explains the original either.
+//! The search only makes the history *weaker*, which means that it allows more orders. If no order explains the weaker
+//! history, no order explains the original either. One way to weaken a history is to forget an answer: its operation
+//! may then have taken effect at any time after its call, or never. The other way is to drop an operation that changes
+//! nothing. (Dropping a write would not weaken the history, because the write may explain a read.)
 //!
 //! First the history is cut after the first answer that no order explains. Then answers are forgotten in ever smaller
 //! chunks (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002).
@@ -11,7 +11,7 @@
 //! Finally, operations that may not have happened are left out, if all answers but the last can still be
 //! explained without them. The result is a short history in which only the last answer cannot be true.
 
-use super::judge::{JudgeLimits, JudgeProgress, ObjectTrial, UnknownReason, Verdict};
+use super::judge::{ObjectTrial, UnknownReason, Verdict};
 use super::{Model, NEVER, Operation};
 
 /// The role of an operation in a conflict.
@@ -37,12 +37,11 @@ pub struct Conflict<M: Model> {
     dropped: Vec<bool>,
     /// The index of the operation whose answer comes last.
     last: usize,
-    limits: JudgeLimits,
+    /// The memory limit of each check, in bytes.
+    memory: usize,
     stage: ConflictStage,
-    /// The check of the current candidate history.
-    trial: Option<ObjectTrial<M::Action>>,
-    /// The steps that are left for this check.
-    steps_left: u64,
+    /// The check of the current candidate history, and the steps that are left for this check.
+    trial: Option<(ObjectTrial<M::Action>, u64)>,
     /// Whether the check of some candidate ended without a verdict.
     was_inconclusive: bool,
 }
@@ -81,54 +80,47 @@ struct Chunks {
 }
 
 impl Chunks {
-    fn new(items: Vec<usize>) -> Self {
-        let size = items.len().max(1);
-        Self { items, size, at: 0, changed: false }
-    }
-
     fn chunk(&self) -> &[usize] {
         &self.items[self.at..self.items.len().min(self.at + self.size)]
     }
 
-    /// Goes to the next chunk, and removes the current one if it was accepted. Returns false at the end of the walk.
-    fn next(&mut self, accepted: bool) -> bool {
+    /// Goes to the next chunk. If the current chunk was accepted, removes its items and sets their entries in `marks`.
+    /// After the last round, `items` is empty.
+    fn advance(&mut self, accepted: bool, marks: &mut [bool]) {
         if accepted {
-            let end = self.items.len().min(self.at + self.size);
-            self.items.drain(self.at..end);
+            let end = self.at + self.chunk().len();
+            self.items.drain(self.at..end).for_each(|index| marks[index] = true);
             self.changed = true;
         } else {
             self.at += self.size;
         }
-        while self.at >= self.items.len() {
+        if self.at >= self.items.len() {
             // Single items are tried until a whole round accepts none, because removing one may allow another
             // to be removed.
-            if self.items.is_empty() || self.size == 1 && !self.changed {
-                return false;
+            if self.size == 1 && !self.changed {
+                self.items.clear();
             }
-            self.at = 0;
-            self.size = if self.size == 1 { 1 } else { self.size.min(self.items.len()).div_ceil(2) };
-            self.changed = false;
+            (self.at, self.size, self.changed) = (0, self.size.min(self.items.len()).div_ceil(2), false);
         }
-        true
     }
 }
 
 impl<M: Model> Conflict<M> {
-    /// Creates a search in the `operations` of one object, which are in the order of their calls, and which no order
-    /// explains. `position` is the position of the first answer that no order explains, if it is known.
+    /// Creates a search in the `operations` of one object. They must be in the order of their calls, and must not be
+    /// linearizable. `position` is the position of the first answer that no order explains, if it is known.
     pub fn new(
         model: M,
         operations: Vec<Operation<M::Action>>,
         position: Option<u32>,
-        limits: JudgeLimits,
+        memory: usize,
     ) -> Self {
         let mut ends: Vec<u32> = operations.iter().map(|operation| operation.end).collect();
         ends.retain(|&end| end != NEVER);
         ends.sort_unstable();
         let count = operations.len();
-        // `position` is only a lower bound for the cut. Every shorter history is linearizable, but the
-        // history up to `position` may be too: cutting it forgets the answers of the operations that are
-        // still pending there, and the search that found `position` used those answers.
+        // `position` is only a lower bound for the cut. The search that found `position` used the answers of the
+        // operations that were still pending there. A cut forgets these answers, so the history up to `position` may
+        // be linearizable. Every shorter history certainly is.
         let low = ends.partition_point(|&end| position.is_some_and(|position| end < position));
         // If `position` is known, the cut is probably near it, so the stride starts small and doubles. Otherwise this
         // is a binary search.
@@ -141,10 +133,9 @@ impl<M: Model> Conflict<M> {
             forgotten,
             dropped,
             last: 0,
-            limits,
+            memory,
             stage,
             trial: None,
-            steps_left: 0,
             was_inconclusive: false,
         }
     }
@@ -152,26 +143,26 @@ impl<M: Model> Conflict<M> {
     /// Works for about `steps` steps. Returns whether the conflict is final.
     pub fn advance(&mut self, mut steps: u64) -> bool {
         loop {
-            if self.trial.is_none() {
+            let Some((trial, steps_left)) = &mut self.trial else {
                 let Some(history) = self.proposal() else { return true };
                 // Building a candidate counts as work too. Otherwise a series of candidates that need no
                 // search would never use up the steps of a slice.
                 steps = steps.saturating_sub(history.len() as u64);
-                self.steps_left = TRIAL_STEPS + TRIAL_STEPS_EACH * history.len() as u64;
-                self.trial = Some(ObjectTrial::new(&self.model, history, self.limits));
-            }
-            let Some(trial) = &mut self.trial else { return false };
-            let mut slice = steps.min(self.steps_left);
+                let steps_left = TRIAL_STEPS + TRIAL_STEPS_EACH * history.len() as u64;
+                self.trial = Some((ObjectTrial::new(&self.model, history, self.memory), steps_left));
+                continue;
+            };
+            let mut slice = steps.min(*steps_left);
             let before = slice;
-            let progress = trial.advance(&mut self.model, &mut slice, self.limits);
+            let verdict = trial.advance(&mut self.model, &mut slice, self.memory);
             steps -= before - slice;
-            self.steps_left -= before - slice;
-            let verdict = match progress {
-                JudgeProgress::Done(verdict) => verdict,
-                // A check that takes too long rejects the candidate. The conflict is then larger than
-                // necessary, but still a conflict.
-                JudgeProgress::Working if self.steps_left == 0 => Verdict::Unknown(UnknownReason::Steps),
-                JudgeProgress::Working => return false,
+            *steps_left -= before - slice;
+            let verdict = match verdict {
+                Some(verdict) => verdict,
+                // If the check takes too long, the candidate is rejected. The conflict may then be larger than
+                // necessary, but it is still a conflict.
+                None if *steps_left == 0 => Verdict::Unknown(UnknownReason::Steps),
+                None => return false,
             };
             self.was_inconclusive |= matches!(verdict, Verdict::Unknown(_));
             self.trial = None;
@@ -191,25 +182,28 @@ impl<M: Model> Conflict<M> {
     /// Returns the operations that are left, in the order of their calls. They are a conflict even before the
     /// search is done.
     pub fn operations(&self) -> impl Iterator<Item = (Operation<M::Action>, ConflictRole)> + '_ {
-        let bounds = match &self.stage {
-            ConflictStage::Cut { ends, high, .. } => ends.get(*high).copied(),
-            _ => Some(self.operations[self.last].end),
-        };
-        let last = bounds.unwrap_or(NEVER);
-        self.operations.iter().enumerate().filter_map(move |(index, operation)| {
-            if self.dropped[index] || operation.call > last {
-                return None;
-            }
-            let role = match operation.end {
-                end if end == last => ConflictRole::Last,
-                end if end > last || self.forgotten[index] => ConflictRole::Perhaps,
-                _ => ConflictRole::Answered,
-            };
-            // An operation that has no answer here and cannot have changed anything is irrelevant to the
-            // reader.
-            let explains = role != ConflictRole::Perhaps || self.forget(index, last).is_some();
-            explains.then_some((*operation, role))
-        })
+        let last = self.last_end();
+        let operations = self.operations.iter().enumerate();
+        operations.filter_map(move |(index, operation)| Some((*operation, self.role(index, last)?)))
+    }
+
+    /// Returns the position of the last answer in the current conflict.
+    fn last_end(&self) -> u32 {
+        match &self.stage {
+            ConflictStage::Cut { ends, high, .. } => ends.get(*high).copied().unwrap_or(NEVER),
+            _ => self.operations[self.last].end,
+        }
+    }
+
+    /// Returns the role of an operation in the conflict that ends at position `last`, or `None` if it has no role.
+    fn role(&self, index: usize, last: u32) -> Option<ConflictRole> {
+        match self.operations[index] {
+            Operation { call, .. } if self.dropped[index] || call > last => None,
+            Operation { end, .. } if end == last => Some(ConflictRole::Last),
+            Operation { end, .. } if end < last && !self.forgotten[index] => Some(ConflictRole::Answered),
+            // An operation without an answer matters only if it may have changed the state.
+            _ => self.forget(index, last).map(|_| ConflictRole::Perhaps),
+        }
     }
 
     /// Returns the possible effect of an operation whose answer is forgotten; `None` if there is none.
@@ -257,21 +251,21 @@ impl<M: Model> Conflict<M> {
                 ConflictStage::Cut { ends, high, .. } => {
                     let last = ends.get(*high).copied()?;
                     self.last = self.operations.iter().position(|operation| operation.end == last)?;
-                    let before = |&index: &usize| index != self.last && self.operations[index].end < last;
-                    self.stage = ConflictStage::Forget(Chunks::new(
-                        (0..self.operations.len()).filter(before).collect(),
-                    ));
+                    let before = self.chunks(|index| self.operations[index].end < last);
+                    self.stage = ConflictStage::Forget(before);
                 }
                 ConflictStage::Forget(chunks) if !chunks.items.is_empty() => {
-                    let (last, chunk) = (self.operations[self.last].end, chunks.chunk());
-                    return Some(self.until(last, chunk, &[], None));
+                    return Some(self.until(self.last_end(), chunks.chunk(), &[], None));
                 }
-                ConflictStage::Forget(_) => self.stage = self.perhaps(),
+                ConflictStage::Forget(_) => {
+                    let is_uncertain =
+                        |index| self.role(index, self.last_end()) == Some(ConflictRole::Perhaps);
+                    self.stage = ConflictStage::Drop(self.chunks(is_uncertain));
+                }
                 ConflictStage::Drop(chunks) if !chunks.items.is_empty() => {
-                    let (last, chunk) = (self.operations[self.last].end, chunks.chunk());
                     // Without the last answer the history must stay linearizable. Otherwise a read of a value
                     // whose write was left out would look like a part of the conflict.
-                    return Some(self.until(last, &[], chunk, Some(self.last)));
+                    return Some(self.until(self.last_end(), &[], chunks.chunk(), Some(self.last)));
                 }
                 ConflictStage::Drop(_) => self.stage = ConflictStage::Done,
                 ConflictStage::Done => return None,
@@ -279,16 +273,10 @@ impl<M: Model> Conflict<M> {
         }
     }
 
-    /// Returns the stage that leaves out operations that may never have happened.
-    fn perhaps(&self) -> ConflictStage {
-        let last = self.operations[self.last].end;
-        let perhaps = |&index: &usize| {
-            let operation = &self.operations[index];
-            operation.call < last
-                && (operation.end > last || self.forgotten[index])
-                && self.forget(index, last).is_some()
-        };
-        ConflictStage::Drop(Chunks::new((0..self.operations.len()).filter(perhaps).collect()))
+    /// Starts a walk over the indices of the operations that `is_candidate` accepts.
+    fn chunks(&self, is_candidate: impl Fn(usize) -> bool) -> Chunks {
+        let items: Vec<usize> = (0..self.operations.len()).filter(|&index| is_candidate(index)).collect();
+        Chunks { size: items.len(), items, at: 0, changed: false }
     }
 
     /// Accepts or rejects the last candidate, according to its verdict.
@@ -305,23 +293,10 @@ impl<M: Model> Conflict<M> {
                     *stride = stride.saturating_mul(2);
                 }
             }
-            ConflictStage::Forget(chunks) => {
-                if is_wrong {
-                    chunks.chunk().iter().for_each(|&index| self.forgotten[index] = true);
-                }
-                if !chunks.next(is_wrong) {
-                    self.stage = self.perhaps();
-                }
-            }
+            ConflictStage::Forget(chunks) => chunks.advance(is_wrong, &mut self.forgotten),
+            // `!is_wrong` would also be true for `Verdict::Unknown`, which must reject the candidate.
             ConflictStage::Drop(chunks) => {
-                // `!is_wrong` would also be true for `Verdict::Unknown`, which must reject the candidate.
-                let is_explained = verdict == Verdict::Linearizable;
-                if is_explained {
-                    chunks.chunk().iter().for_each(|&index| self.dropped[index] = true);
-                }
-                if !chunks.next(is_explained) {
-                    self.stage = ConflictStage::Done;
-                }
+                chunks.advance(verdict == Verdict::Linearizable, &mut self.dropped);
             }
             ConflictStage::Done => {}
         }

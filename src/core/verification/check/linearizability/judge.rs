@@ -4,21 +4,8 @@ use std::collections::VecDeque;
 use std::ops::Range;
 
 use super::plan::HistoryPlan;
-use super::search::{Search, SearchProgress};
+use super::search::Search;
 use super::{Model, Operation};
-
-/// The limits of a checker.
-#[derive(Clone, Copy, Debug)]
-pub struct JudgeLimits {
-    /// The maximum memory that the checker may use, in bytes; approximate.
-    pub memory: usize,
-}
-
-impl Default for JudgeLimits {
-    fn default() -> Self {
-        Self { memory: 1 << 30 }
-    }
-}
 
 /// Whether some order explains a history.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,15 +38,6 @@ pub enum UnknownReason {
     Steps,
 }
 
-/// The result of a slice of work.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum JudgeProgress {
-    /// The checker needs another call.
-    Working,
-    /// The checker is done, with this verdict.
-    Done(Verdict),
-}
-
 /// The maximum number of operations that the widest search can distinguish.
 const WIDTH_MAX: usize = 64 * 16;
 
@@ -72,16 +50,6 @@ pub(super) enum Widths {
     Wide(Search<16>),
 }
 
-impl Widths {
-    fn memory(&self) -> usize {
-        match self {
-            Self::Narrow(search) => search.memory(),
-            Self::Middle(search) => search.memory(),
-            Self::Wide(search) => search.memory(),
-        }
-    }
-}
-
 /// The check of one object's history.
 #[derive(Clone, Debug)]
 pub(super) enum ObjectTrial<A> {
@@ -90,11 +58,11 @@ pub(super) enum ObjectTrial<A> {
 }
 
 impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
-    /// Creates the check of `operations`, which are in the order of their calls.
-    pub(super) fn new<M: Model<Action = A>>(
-        model: &M,
+    /// Creates the check of `operations`, which are in the order of their calls. `memory` is the limit in bytes.
+    pub(super) fn new(
+        model: &impl Model<Action = A>,
         mut operations: Vec<Operation<A>>,
-        limits: JudgeLimits,
+        memory: usize,
     ) -> Self {
         match model.by_values(&operations) {
             Some(true) => return Self::Decided(Verdict::Linearizable),
@@ -105,7 +73,7 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
         // operations before making the plan.
         model.prune(&mut operations);
         // The plan's lists of pending operations may use half of the memory limit, at four bytes per entry.
-        let Some(plan) = HistoryPlan::new(model, &operations, limits.memory / 8) else {
+        let Some(plan) = HistoryPlan::new(model, &operations, memory / 8) else {
             return Self::Decided(Verdict::Unknown(UnknownReason::Memory));
         };
         let widths = match plan.width {
@@ -119,59 +87,51 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
 
     /// Returns the memory that the check uses, in bytes.
     fn memory(&self) -> usize {
-        match self {
-            Self::Decided(_) => 0,
-            Self::Searching(searching) => searching.0.memory() + searching.1.memory(),
+        let Self::Searching(searching) = self else { return 0 };
+        match &**searching {
+            (plan, Widths::Narrow(search)) => plan.memory() + search.memory(),
+            (plan, Widths::Middle(search)) => plan.memory() + search.memory(),
+            (plan, Widths::Wide(search)) => plan.memory() + search.memory(),
         }
     }
 
-    /// Works for about `steps` steps, and subtracts the steps that it used.
+    /// Works for about `steps` steps, and subtracts the steps that it used. Returns `None` until there is a verdict.
     pub(super) fn advance<M: Model<Action = A>>(
         &mut self,
         model: &mut M,
         steps: &mut u64,
-        limits: JudgeLimits,
-    ) -> JudgeProgress {
-        let searching = match self {
-            Self::Decided(verdict) => return JudgeProgress::Done(*verdict),
-            Self::Searching(searching) => searching,
-        };
-        let (plan, widths) = &mut **searching;
+        memory: usize,
+    ) -> Option<Verdict> {
         loop {
+            let (plan, widths) = match self {
+                Self::Decided(verdict) => return Some(*verdict),
+                Self::Searching(searching) => &mut **searching,
+            };
             // Limit the length of a slice, so that memory use is checked between slices.
             let mut slice = (*steps).min(1 << 14);
             let before = slice;
-            let outcome = match widths {
+            let verdict = match widths {
                 Widths::Narrow(search) => search.advance(model, plan, &mut slice),
                 Widths::Middle(search) => search.advance(model, plan, &mut slice),
                 Widths::Wide(search) => search.advance(model, plan, &mut slice),
             };
             *steps -= before - slice;
-            let verdict = match outcome {
-                SearchProgress::Order => Verdict::Linearizable,
-                SearchProgress::Contradiction { event } => {
-                    Verdict::Violation { position: Some(plan.position(event)) }
-                }
-                SearchProgress::Nothing if model.has_failed() => Verdict::Unknown(UnknownReason::Model),
-                SearchProgress::Nothing
-                    if widths.memory() + plan.memory() + model.memory() > limits.memory =>
-                {
-                    Verdict::Unknown(UnknownReason::Memory)
-                }
-                SearchProgress::Nothing if *steps == 0 => return JudgeProgress::Working,
-                SearchProgress::Nothing => continue,
-            };
             // Overwriting `self` also frees the plan and the nodes of the search.
-            *self = Self::Decided(verdict);
-            return JudgeProgress::Done(verdict);
+            *self = Self::Decided(match verdict {
+                Some(verdict) => verdict,
+                None if model.has_failed() => Verdict::Unknown(UnknownReason::Model),
+                None if self.memory() + model.memory() > memory => Verdict::Unknown(UnknownReason::Memory),
+                None if *steps == 0 => return None,
+                None => continue,
+            });
         }
     }
 }
 
-/// Checks a history, in slices.
+/// Checks a history, a limited number of steps at a time.
 ///
-/// The parts of the history take turns, and each turn of a part is longer than the one before. So an obvious
-/// violation in one part is found soon, however hard the other parts are.
+/// The history is split into independent *parts*, such as keys. The parts take turns, and each turn of a part is longer
+/// than the one before. So an obvious violation in one part is found soon, however hard the other parts are.
 #[derive(Clone, Debug)]
 pub struct Judge<M: Model> {
     model: M,
@@ -183,13 +143,12 @@ pub struct Judge<M: Model> {
     current: Option<JudgeTurn<M::Action>>,
     /// The parts that need another turn, which comes after the first turns of all parts.
     waiting: VecDeque<JudgeTurn<M::Action>>,
-    limits: JudgeLimits,
+    /// The memory limit, in bytes.
+    memory: usize,
     /// The memory that the waiting parts use, in bytes.
     held: usize,
     /// Why a part could not be decided.
     gave_up: Option<UnknownReason>,
-    /// The range of the part that was checked last.
-    last: Range<usize>,
 }
 
 #[derive(Clone, Debug)]
@@ -206,8 +165,9 @@ struct JudgeTurn<A> {
 const FIRST_TURN: u64 = 4_096;
 
 impl<M: Model> Judge<M> {
-    /// Creates a checker of `operations`. Operations that failed, and so have not happened, must be left out.
-    pub fn new(model: M, mut operations: Vec<Operation<M::Action>>, limits: JudgeLimits) -> Self {
+    /// Creates a checker of `operations` that uses at most about `memory` bytes. The caller must leave out failed
+    /// operations, which had no effect.
+    pub fn new(model: M, mut operations: Vec<Operation<M::Action>>, memory: usize) -> Self {
         // Split objects into parts only if every operation affects a single part. One operation on a whole object, such
         // as a read of all members of a set, ties the parts together.
         if operations.iter().all(|operation| model.part(operation.action).is_some()) {
@@ -232,48 +192,43 @@ impl<M: Model> Judge<M> {
             next: 0,
             current: None,
             waiting: VecDeque::new(),
-            limits,
+            memory,
             held: 0,
             gave_up: None,
-            last: 0..0,
         }
     }
 
-    /// Works for about `steps` steps of about 50 ns each. A part that is decided by sorting takes a single
-    /// slice.
-    pub fn advance(&mut self, mut steps: u64) -> JudgeProgress {
+    /// Works for about `steps` steps of about 50 ns each. Returns `None` until there is a verdict. A part that needs no
+    /// search is decided within one call, whatever its size.
+    pub fn advance(&mut self, mut steps: u64) -> Option<Verdict> {
         loop {
             let Some(mut turn) = self.current.take().or_else(|| self.take_turn()) else {
-                return JudgeProgress::Done(self.gave_up.map_or(Verdict::Linearizable, Verdict::Unknown));
+                return Some(self.gave_up.map_or(Verdict::Linearizable, Verdict::Unknown));
             };
             let mut slice = steps.min(turn.left);
             let before = slice;
             // The waiting searches still hold their memory, so this search may use only the rest.
-            let limits = JudgeLimits { memory: self.limits.memory.saturating_sub(self.held) };
-            let progress = turn.trial.advance(&mut self.model, &mut slice, limits);
+            let verdict =
+                turn.trial.advance(&mut self.model, &mut slice, self.memory.saturating_sub(self.held));
             steps -= before - slice;
             turn.left -= before - slice;
-            self.last = turn.part.clone();
-            match progress {
-                JudgeProgress::Done(Verdict::Linearizable) => {}
-                JudgeProgress::Done(Verdict::Unknown(reason)) if reason != UnknownReason::Model => {
-                    // Another part may still be a definite violation.
-                    self.gave_up = Some(reason);
-                }
-                JudgeProgress::Done(verdict) => {
+            match verdict {
+                Some(Verdict::Linearizable) => {}
+                Some(Verdict::Violation { .. } | Verdict::Unknown(UnknownReason::Model)) => {
                     // Keep this turn as the current one, so that the next call returns the same verdict.
-                    turn.trial = ObjectTrial::Decided(verdict);
                     self.current = Some(turn);
-                    return progress;
+                    return verdict;
                 }
-                JudgeProgress::Working if turn.left == 0 => {
+                // Continue, because another part may still be a definite violation.
+                Some(Verdict::Unknown(reason)) => self.gave_up = Some(reason),
+                None if turn.left == 0 => {
                     self.held += turn.trial.memory();
                     self.waiting.push_back(turn);
                 }
-                JudgeProgress::Working => self.current = Some(turn),
+                None => self.current = Some(turn),
             }
             if steps == 0 {
-                return JudgeProgress::Working;
+                return None;
             }
         }
     }
@@ -283,7 +238,7 @@ impl<M: Model> Judge<M> {
         let rest = &self.operations[self.next..];
         if let Some(first) = rest.first() {
             let length = rest.partition_point(|operation| operation.object == first.object);
-            let trial = ObjectTrial::new(&self.model, rest[..length].to_vec(), self.limits);
+            let trial = ObjectTrial::new(&self.model, rest[..length].to_vec(), self.memory);
             let part = self.next..self.next + length;
             self.next += length;
             return Some(JudgeTurn { part, trial, left: FIRST_TURN, had: FIRST_TURN });
@@ -296,20 +251,13 @@ impl<M: Model> Judge<M> {
         Some(turn)
     }
 
-    /// Returns the operations of the object that was checked last, in the order of their calls.
+    /// After a violation, returns the operations of the part that is not linearizable, in the order of their calls.
     pub fn part(&self) -> &[Operation<M::Action>] {
-        &self.operations[self.last.clone()]
+        self.current.as_ref().map_or(&[], |turn| &self.operations[turn.part.clone()])
     }
 
     /// Returns the model.
     pub const fn model(&self) -> &M {
         &self.model
-    }
-
-    /// Returns the model, and the operations of the object that was checked last.
-    pub fn into_part(mut self) -> (M, Vec<Operation<M::Action>>) {
-        self.operations.truncate(self.last.end);
-        self.operations.drain(..self.last.start);
-        (self.model, self.operations)
     }
 }

@@ -3,7 +3,7 @@
 //! The order must contain each operation that was answered, may contain operations of unknown outcome, and
 //! must keep the order of operations that did not overlap (Herlihy and Wing, "Linearizability: A Correctness
 //! Condition for Concurrent Objects", 1990). Finding such an order is NP-complete in general (Gibbons and
-//! Korach, "Testing Shared Memories", 1997), so there are three ways, from fast to slow:
+//! Korach, "Testing Shared Memories", 1997), so the checker uses three methods, from fast to slow:
 //!
 //! 1. Objects that do not affect each other are checked one by one ("P-compositionality", Horn and Kroening,
 //!    "Faster linearizability checking via P-compositionality", 2015): keys, and elements of a set.
@@ -22,7 +22,7 @@ mod plan;
 mod search;
 
 pub use conflict::{Conflict, ConflictRole};
-pub use judge::{Judge, JudgeLimits, JudgeProgress, UnknownReason, Verdict};
+pub use judge::{Judge, UnknownReason, Verdict};
 pub use models::counter::{Counter, CounterAction};
 pub use models::lock::{Lock, LockAction};
 pub use models::queue::{Queue, QueueAction};
@@ -79,8 +79,8 @@ pub trait Model {
     /// Returns whether the action never changes the state, like a read or a refused request.
     fn is_pure(&self, action: Self::Action) -> bool;
 
-    /// Returns the possible effect of an action whose answer is unknown, or `None` if it cannot have changed
-    /// anything.
+    /// Returns the action without its answer: what the operation may have done if its outcome is unknown. Returns
+    /// `None` if the operation cannot have changed the state.
     fn forget(&self, action: Self::Action) -> Option<Self::Action>;
 
     /// Returns the part of the object that the action affects, if parts are independent of each other; `None`

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{Model, NEVER, Operation};
+use super::{Model, Operation};
 
 /// A sentinel for no operation or no state.
 pub(super) const NONE: u32 = u32::MAX;
@@ -11,8 +11,8 @@ pub(super) const NONE: u32 = u32::MAX;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct AnsweredOperation<A> {
     pub(super) action: A,
-    /// The operation's bit in the sets of the search. Two overlapping operations have different slots if both
-    /// are pure or both are impure.
+    /// The operation's bit in the sets of the search. Pure and impure operations have separate sets. Within one set,
+    /// overlapping operations have different slots.
     pub(super) slot: u32,
     pub(super) is_pure: bool,
     call: u32,
@@ -31,7 +31,7 @@ pub(super) struct UnansweredOperation<A> {
 /// The operations that are pending at an event, as indices into `others`.
 #[derive(Clone, Copy, Debug, Default)]
 struct PendingOperation {
-    /// The first impure operation.
+    /// The index of the first impure operation.
     impure: u32,
     /// The index of the first pure operation, which is also the end of the impure operations.
     pure: u32,
@@ -59,7 +59,7 @@ pub(super) struct HistoryPlan<A> {
 #[derive(Clone, Debug)]
 struct Foresight {
     /// The pure operations in the order of their answers, as `(read, clear)`. From event `clear` on, every
-    /// reset that could precede `read` has completed.
+    /// [reset](Model::resets) that could precede `read` has completed.
     reads: Vec<(u32, u32)>,
     /// By event: the index in `reads` of the first read that is answered at that event or later.
     from: Vec<u32>,
@@ -84,18 +84,15 @@ impl<A: Copy + Ord> HistoryPlan<A> {
         let mut unknown = Vec::new();
         let mut latest = BTreeMap::new();
         for operation in operations {
-            if operation.end == NEVER {
-                // An unanswered operation that changes nothing constrains no order, and explains no other
-                // answer.
-                if let Some(action) = model.forget(operation.action) {
-                    // Equal operations of unknown outcome are interchangeable once both have been called, since neither
-                    // has an end. So the earlier one is always used first.
-                    let before = latest.insert(action, unknown.len() as u32).unwrap_or(NONE);
-                    unknown.push(UnansweredOperation { action, before, call: operation.call });
-                }
-            } else {
-                let Operation { action, call, end, .. } = *operation;
+            let Operation { action, call, end, .. } = *operation;
+            // An unanswered operation that changes nothing is left out: it constrains no order and explains no answer.
+            if operation.is_known() {
                 known.push(AnsweredOperation { action, slot: 0, is_pure: model.is_pure(action), call, end });
+            } else if let Some(action) = model.forget(action) {
+                // Equal operations of unknown outcome are interchangeable once both have been called, since neither
+                // has an end. So the earlier one is always used first.
+                let before = latest.insert(action, unknown.len() as u32).unwrap_or(NONE);
+                unknown.push(UnansweredOperation { action, before, call });
             }
         }
         // From here on, the index of an operation in `known` is also the number of its event.
@@ -155,9 +152,9 @@ impl<A: Copy + Ord> HistoryPlan<A> {
         Foresight { reads, from, least, clear }
     }
 
-    /// Returns the reads to look ahead to: the next few, and the one that saw the smallest state among those
-    /// that have not begun. Omits any read that a future reset could precede. A read that has begun may
-    /// already be placed, so it is returned with its slot.
+    /// Returns the upcoming reads that the state at `event` must be able to grow into. These are the next few reads,
+    /// plus the read of the smallest state among those that have not begun. Omits any read that a future reset could
+    /// precede. A read that has begun may already be placed, so it is returned with its slot.
     #[inline]
     pub(super) fn ahead(&self, event: u32) -> impl Iterator<Item = (A, Option<u32>)> + '_ {
         let now = self.known[event as usize].end;

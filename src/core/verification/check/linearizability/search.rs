@@ -31,7 +31,7 @@ use hashbrown::HashTable;
 
 use super::bits::Bits;
 use super::plan::{HistoryPlan, NONE};
-use super::{Model, StateNumber};
+use super::{Model, StateNumber, Verdict};
 
 /// A configuration of the search.
 #[derive(Clone, Copy, Debug)]
@@ -52,25 +52,14 @@ struct SearchNode<const N: usize> {
     next: u32,
 }
 
-/// The result of a slice of the search.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SearchProgress {
-    /// The search is not finished.
-    Nothing,
-    /// An order explains all answers.
-    Order,
-    /// No order explains all answers. `event` is the first answer that no order can explain together with all earlier
-    /// answers.
-    Contradiction { event: u32 },
-}
-
 /// A search that can be interrupted at each step.
 #[derive(Clone, Debug)]
 pub(super) struct Search<const N: usize> {
     nodes: Vec<SearchNode<N>>,
-    /// The indices of the first nodes of all lists.
+    /// The index of the first node of each linked list (see [`SearchNode::next`]).
     table: HashTable<u32>,
     stack: Vec<u32>,
+    /// The furthest event that any node has reached.
     deepest: u32,
     started: bool,
 }
@@ -96,27 +85,19 @@ impl<const N: usize> Search<N> {
             + self.stack.capacity() * size_of::<u32>()
     }
 
-    /// Continues the search, for about `steps` configurations.
+    /// Continues the search for about `steps` configurations. Returns `None` if the search is not finished.
     pub(super) fn advance<M: Model>(
         &mut self,
         model: &mut M,
         plan: &HistoryPlan<M::Action>,
         steps: &mut u64,
-    ) -> SearchProgress {
+    ) -> Option<Verdict> {
         if !self.started {
             self.started = true;
-            let (empty, state) = (Bits::EMPTY, model.initial());
-            let root = SearchNode {
-                placed: empty,
-                seen: empty,
-                used: empty,
-                event: 0,
-                state,
-                before: NONE,
-                next: NONE,
-            };
+            let ([placed, seen, used], state) = ([Bits::EMPTY; 3], model.initial());
+            let root = SearchNode { placed, seen, used, event: 0, state, before: NONE, next: NONE };
             if plan.events() == 0 || self.reach(model, plan, root, steps) {
-                return SearchProgress::Order;
+                return Some(Verdict::Linearizable);
             }
         }
         while let Some(index) = self.stack.pop() {
@@ -127,19 +108,15 @@ impl<const N: usize> Search<N> {
             // The node goes back on the stack, so that the next slice begins with it.
             if *steps == 0 || model.has_failed() {
                 self.stack.push(index);
-                return SearchProgress::Nothing;
+                return None;
             }
             *steps -= 1;
             if self.expand(model, plan, &node, steps) {
-                return SearchProgress::Order;
+                return Some(Verdict::Linearizable);
             }
         }
-        // A failed model refuses every action, which proves nothing.
-        if model.has_failed() {
-            SearchProgress::Nothing
-        } else {
-            SearchProgress::Contradiction { event: self.deepest }
-        }
+        // A model that has raised an error refuses every action, so an empty stack then proves no violation.
+        (!model.has_failed()).then(|| Verdict::Violation { position: Some(plan.position(self.deepest)) })
     }
 
     /// Places one more operation after `node`, in every possible way. Returns whether all answers are explained.
@@ -153,6 +130,11 @@ impl<const N: usize> Search<N> {
     ) -> bool {
         let due = plan.known[node.event as usize];
         let impure = plan.impure(node.event);
+        // Whether `due`, or an operation in `others` that is not placed yet, has this action.
+        let can_place = |action, others: &[u32]| {
+            let mut others = others.iter().map(|&other| &plan.known[other as usize]);
+            due.action == action || others.any(|other| other.action == action && !node.placed.has(other.slot))
+        };
         // The node that is pushed last is visited first. So the search first tries the operation whose answer
         // is due, then the other pending operations, and the unknown operations last.
         for index in (0..plan.unknown_begun(node.event)).rev() {
@@ -161,17 +143,13 @@ impl<const N: usize> Search<N> {
             if node.used.has(index) || unknown.before != NONE && !node.used.has(unknown.before) {
                 continue;
             }
-            let is_alike = |&other: &u32| {
-                let other = &plan.known[other as usize];
-                other.action == unknown.action && !node.placed.has(other.slot)
-            };
             // Reduction 4: an equal operation that has an answer goes first. That operation must be placed anyway, and
             // the unknown operation stays available.
-            if due.action == unknown.action || impure.iter().any(is_alike) {
+            if can_place(unknown.action, impure) {
                 continue;
             }
             let Some(state) = node.step(model, unknown.action) else { continue };
-            // An unknown operation that leaves the state as it is would be used up for nothing.
+            // Do not use up an unknown operation that leaves the state unchanged.
             if state != node.state {
                 let child = SearchNode { used: node.used.with(index), state, before: node.state, ..*node };
                 if self.reach(model, plan, child, steps) {
@@ -181,15 +159,8 @@ impl<const N: usize> Search<N> {
         }
         for (position, &other) in impure.iter().enumerate().rev() {
             let known = plan.known[other as usize];
-            if node.placed.has(known.slot) || known.action == due.action {
-                continue;
-            }
-            let is_alike = |&earlier: &u32| {
-                let earlier = &plan.known[earlier as usize];
-                earlier.action == known.action && !node.placed.has(earlier.slot)
-            };
             // Reduction 4: of equal operations, only the one that is answered first is tried.
-            if impure[..position].iter().any(is_alike) {
+            if node.placed.has(known.slot) || can_place(known.action, &impure[..position]) {
                 continue;
             }
             if let Some(state) = node.step(model, known.action) {
@@ -251,11 +222,11 @@ impl<const N: usize> Search<N> {
                 return true;
             }
         }
-        // Track the furthest event reached. If the search fails, that is the first answer that no order explains.
+        // If the search fails, the furthest event reached is the first answer that no order explains.
         self.deepest = self.deepest.max(node.event);
         // If states only grow, this node is a dead end when its state cannot grow into what an upcoming read saw.
-        let is_ahead = |slot: Option<u32>| slot.is_none_or(|slot| !node.seen.has(slot));
-        let mut ahead = plan.ahead(node.event).filter(|(_, slot)| is_ahead(*slot));
+        let mut ahead =
+            plan.ahead(node.event).filter(|(_, slot)| slot.is_none_or(|slot| !node.seen.has(slot)));
         if ahead.all(|(read, _)| model.grows_to(node.state, read)) {
             self.remember(node, steps);
         }

@@ -91,6 +91,7 @@ impl Model for Counter {
     }
 }
 
+/// Returns the answered reads with their values, sorted by value.
 fn reads(operations: &[Operation<CounterAction>]) -> Vec<(i64, &Operation<CounterAction>)> {
     let read = |operation: &Operation<_>| match operation.action {
         Read(value) if operation.is_known() => Some(value),
@@ -112,18 +113,13 @@ fn counts(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
     let mut adds: Vec<_> =
         operations.iter().filter(|operation| matches!(operation.action, Add(..))).collect();
     let reads = reads(operations);
-    let Some(highest) = reads.last().map_or(Some(0), |(value, _)| value.checked_sub(initial)) else {
-        return false;
-    };
     // No read can see less than the initial value, or more than the value after all additions. This check also bounds
     // the size of the tables below.
-    if highest < 0
-        || highest as usize > adds.len()
-        || reads.first().is_some_and(|(value, _)| *value < initial)
-    {
+    let possible = initial..=initial.saturating_add(adds.len() as i64);
+    if !reads.iter().all(|(value, _)| possible.contains(value)) {
         return false;
     }
-    let steps = highest as usize;
+    let steps = reads.last().map_or(0, |(highest, _)| (highest - initial) as usize);
     // By step, counted from 1: the positions between which the step happens.
     let (mut from, mut until) = (vec![0; steps + 2], vec![u32::MAX; steps + 2]);
     for (value, read) in reads {
@@ -159,36 +155,24 @@ fn counts(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
 }
 
 /// Checks a history in which every addition is positive and reports its result. The results determine the order.
-fn ascends(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
-    let step = |operation: &Operation<_>| match operation.action {
-        Add(amount, reported) => Some((reported?, amount)),
+fn ascends<'a>(initial: i64, operations: &'a [Operation<CounterAction>]) -> bool {
+    let add = |operation: &'a Operation<_>| match operation.action {
+        Add(amount, reported) => Some((reported?, amount, operation)),
         Read(_) => None,
     };
-    let mut steps: Vec<_> = operations
-        .iter()
-        .filter_map(|operation| step(operation).map(|(reported, amount)| (reported, amount, operation)))
-        .collect();
-    steps.sort_by_key(|(reported, _, add)| (*reported, add.call));
-    let mut reads = reads(operations).into_iter().peekable();
-    let mut earliest = Earliest::default();
-    let mut value = initial;
-    let mut level = |earliest: &mut Earliest, value: i64| {
-        earliest.place_beside(std::iter::from_fn(|| Some(reads.next_if(|(of, _)| *of == value)?.1)))
-    };
-    if !level(&mut earliest, value) {
-        return false;
-    }
-    for (reported, amount, add) in steps {
+    let mut adds: Vec<_> = operations.iter().filter_map(add).collect();
+    adds.sort_by_key(|(reported, _, add)| (*reported, add.call));
+    let (mut adds, mut reads) = (adds.into_iter(), reads(operations).into_iter().peekable());
+    let (mut value, mut earliest) = (initial, Earliest::default());
+    while earliest.place_beside(std::iter::from_fn(|| Some(reads.next_if(|(seen, _)| *seen == value)?.1))) {
+        // A read that remains after the last addition saw a value that the counter never had.
+        let Some((reported, amount, add)) = adds.next() else { return reads.peek().is_none() };
         // The amounts are positive and all outcomes are known, so in ascending order each answer must equal the
         // previous answer plus its own amount.
         if value.checked_add(amount) != Some(reported) || !earliest.place(add) {
-            return false;
+            break;
         }
         value = reported;
-        if !level(&mut earliest, value) {
-            return false;
-        }
     }
-    // Any remaining read saw a value that the counter never had.
-    reads.peek().is_none()
+    false
 }

@@ -183,8 +183,8 @@ impl LockClient {
         first.map_or(Some(latest), |first| (release.call <= first).then_some(first))
     }
 
-    /// Returns whether the process can use its operations of unknown outcome to hold the lock, as
-    /// [`Sweep::between`] requires.
+    /// Returns whether the process's operations of unknown outcome can form a section between the moments `free` and
+    /// `next` that explains the `refused` acquires.
     fn can_hold(&self, free: u32, refused: OperationSpan, next: u32) -> bool {
         let Some(&acquire) = self.perhaps_acquired.get(self.acquired) else { return false };
         let release = self.perhaps_released.get(self.released).copied().unwrap_or(NEVER);
@@ -282,7 +282,7 @@ struct Section {
 #[derive(Debug)]
 struct Sweep<'a> {
     clients: &'a mut LockClients,
-    /// The refused acquires in the order of their calls. The first `explained` of them are explained.
+    /// The refused acquires in the order of their calls. The first `explained` of them overlap a section already.
     refusals: Vec<OperationSpan>,
     explained: usize,
     held: Option<Section>,
@@ -301,13 +301,13 @@ impl<'a> Sweep<'a> {
 
     fn explain(mut self, grants: &[Grant], sections: Sections) -> Option<()> {
         let room = sections.room(grants);
-        let Sections { releases, unmatched: mut headless } = sections;
+        let Sections { releases, mut unmatched } = sections;
         for ((grant, release), room) in grants.iter().zip(releases).zip(room) {
             self.next_token = grant.token;
             while let Some((first, process)) =
-                headless.pop_if(|it| self.comes_first(*it, grant, release, room))
+                unmatched.pop_if(|it| self.comes_first(*it, grant, release, room))
             {
-                self.perhaps(process, Some(first))?;
+                self.perhaps(process, first)?;
             }
             self.begin(grant.process, grant.span, release)?;
             // Each acquire of unknown outcome that was placed has consumed a token. Fail if one of them has
@@ -315,17 +315,17 @@ impl<'a> Sweep<'a> {
             self.token = (self.token < grant.token).then_some(grant.token)?;
         }
         self.next_token = NEVER;
-        while let Some((release, process)) = headless.pop() {
-            self.perhaps(process, Some(release))?;
+        while let Some((release, process)) = unmatched.pop() {
+            self.perhaps(process, release)?;
         }
         let release = self.release();
         let is_late = self.held.is_some_and(|held| held.release.is_some()) && release.call >= release.end;
         if is_late { None } else { self.close(release, NEVER) }
     }
 
-    /// Returns whether to place an extra section before `grant`. That section begins with an acquire of unknown
-    /// outcome and ends with the release `first`. It goes before the grant if it ends too early to follow it, does not
-    /// delay it, or explains refused acquires. `room` is the earliest moment at which it would fit after the grant.
+    /// Returns whether to place an extra section before `grant`. The section begins with an acquire of unknown outcome
+    /// and ends with the release `first`. It goes first if it ends too early to follow the grant, if it does not delay
+    /// the grant, or if it explains refused acquires. `room` is the earliest moment at which it fits after the grant.
     fn comes_first(
         &self,
         (first, process): (OperationSpan, u32),
@@ -348,14 +348,9 @@ impl<'a> Sweep<'a> {
 
     /// Returns whether starting the next section at moment `next` would leave a refused acquire unexplained.
     fn leaves_refusals(&self, next: u32) -> bool {
-        let until = match self.held {
-            Some(held) => match self.clients[&held.process].until(held.since, self.release(), next) {
-                Some(until) => Some(until),
-                None => return false,
-            },
-            None => None,
-        };
-        self.unexplained(until, next).1.is_some()
+        let Some(held) = self.held else { return self.unexplained(None, next).1.is_some() };
+        let until = self.clients[&held.process].until(held.since, self.release(), next);
+        until.is_some() && self.unexplained(until, next).1.is_some()
     }
 
     /// Returns the call of the next release of unknown outcome that a new section of the process could use.
@@ -378,13 +373,13 @@ impl<'a> Sweep<'a> {
         OperationSpan { call: release.call.max(since), ..release }
     }
 
-    /// Begins a section with an acquire of unknown outcome.
-    fn perhaps(&mut self, process: u32, release: Option<OperationSpan>) -> Option<()> {
+    /// Begins a section that starts with an acquire of unknown outcome and ends with `release`.
+    fn perhaps(&mut self, process: u32, release: OperationSpan) -> Option<()> {
         self.token = (self.token + 1 < self.next_token).then_some(self.token + 1)?;
         let client = self.clients.get_mut(&process)?;
         let &call = client.perhaps_acquired.get(client.acquired)?;
         client.acquired += 1;
-        self.begin(process, OperationSpan::from(call), release)
+        self.begin(process, OperationSpan::from(call), Some(release))
     }
 
     /// Ends the current section and begins a new one.
@@ -417,10 +412,7 @@ impl<'a> Sweep<'a> {
     fn explain_refusals(&mut self, until: Option<u32>, next: u32) -> Option<()> {
         let (explained, refused) = self.unexplained(until, next);
         self.explained = explained;
-        match refused {
-            Some(refused) => self.between(until.unwrap_or(0), refused, next),
-            None => Some(()),
-        }
+        refused.map_or(Some(()), |refused| self.between(until.unwrap_or(0), refused, next))
     }
 
     /// Returns the number of refused acquires that were called by moment `next`. If some of them are

@@ -89,16 +89,12 @@ impl Earliest {
     /// Places operations that do not affect each other, such as reads of one state. Each is placed as early as
     /// possible, and the next operation will be placed after all of them. Returns false if any of them has already
     /// ended by the current moment.
-    fn place_beside<'a, A: 'a>(&mut self, alike: impl Iterator<Item = &'a Operation<A>>) -> bool {
+    fn place_beside<'a, A: 'a>(&mut self, mut alike: impl Iterator<Item = &'a Operation<A>>) -> bool {
         // All these operations start from the same moment, since they may occur in any order among themselves.
-        let since = *self;
-        for operation in alike {
-            let mut own = since;
-            if !own.place(operation) {
-                return false;
-            }
-            self.now = self.now.max(own.now);
-        }
-        true
+        let since = self.now;
+        alike.all(|operation| {
+            self.now = self.now.max(operation.call);
+            since.max(operation.call) < operation.end
+        })
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::super::{Model, Operation, StateNumber, ValueNumber};
+use super::super::{Model, NEVER, Operation, StateNumber, ValueNumber};
 use super::Interned;
 
 /// An operation on a queue, with its outcome.
@@ -84,9 +84,9 @@ impl Model for Queue {
         for operation in operations {
             match operation.action {
                 Enqueue(value) => {
-                    let span = spans.entry(value).or_default();
+                    let span = ValueSpan { enqueued: (operation.call, operation.end), dequeued: None };
                     // The value is enqueued twice, so it is not known which enqueue a dequeue belongs to.
-                    if span.enqueued.replace((operation.call, operation.end)).is_some() {
+                    if spans.insert(value, span).is_some() {
                         return None;
                     }
                 }
@@ -98,16 +98,14 @@ impl Model for Queue {
         for operation in operations.iter().filter(|operation| operation.is_known()) {
             if let Dequeue(value) = operation.action {
                 let Some(span) = spans.get_mut(&value) else { return Some(false) };
-                let early = span.enqueued.is_none_or(|(call, _)| operation.end < call);
+                let early = operation.end < span.enqueued.0;
                 if early || span.dequeued.replace((operation.call, operation.end)).is_some() {
                     return Some(false);
                 }
             }
         }
         // An enqueue of unknown outcome whose value was never dequeued is treated as if it never happened.
-        spans.retain(|_, span| {
-            span.dequeued.is_some() || span.enqueued.is_some_and(|(_, end)| end != u32::MAX)
-        });
+        spans.retain(|_, span| span.dequeued.is_some() || span.put_in_before() != NEVER);
         let mut spans: Vec<ValueSpan> = spans.into_values().collect();
         let is_explained = |spans: &[ValueSpan]| is_in_order(spans) && empty_was_possible(spans, operations);
         if perhaps.is_empty() {
@@ -128,16 +126,16 @@ impl Model for Queue {
 }
 
 /// The times at which a value was enqueued and dequeued: the call and the end of each operation.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Copy, Debug)]
 struct ValueSpan {
-    enqueued: Option<(u32, u32)>,
+    enqueued: (u32, u32),
     dequeued: Option<(u32, u32)>,
 }
 
 impl ValueSpan {
     /// Returns the position by which the value was certainly enqueued.
     fn put_in_before(&self) -> u32 {
-        self.enqueued.map_or(u32::MAX, |(_, end)| end)
+        self.enqueued.1
     }
 
     /// Returns the position until which the value was certainly not dequeued.
@@ -153,8 +151,9 @@ impl ValueSpan {
 /// The value with the earliest deadline gets the dequeue with the earliest call. Returns whether every
 /// missing value gets a dequeue before its deadline.
 fn take_away(spans: &mut [ValueSpan], operations: &[Operation<QueueAction>], perhaps: &[u32]) -> bool {
+    // Each entry is `(call, end)`: a value that was enqueued before `call` must have left the queue before `end`.
     let mut after: Vec<(u32, u32)> = found_empty(operations).collect();
-    after.extend(spans.iter().filter_map(|span| Some((span.enqueued?.0, span.dequeued?.1))));
+    after.extend(spans.iter().filter_map(|span| Some((span.enqueued.0, span.dequeued?.1))));
     after.sort_unstable();
     // The deadline of a value is the earliest end among the entries of `after` that began after the value was
     // enqueued.
@@ -171,8 +170,7 @@ fn take_away(spans: &mut [ValueSpan], operations: &[Operation<QueueAction>], per
         }
     }
     left.sort_unstable_by_key(|(deadline, _)| *deadline);
-    let enough = left.len() <= perhaps.len();
-    enough
+    left.len() <= perhaps.len()
         && left.into_iter().zip(perhaps).all(|((deadline, span), &call)| {
             span.dequeued = Some((call, u32::MAX));
             call < deadline
@@ -184,7 +182,7 @@ fn is_in_order(spans: &[ValueSpan]) -> bool {
     let mut by_end: Vec<&ValueSpan> = spans.iter().collect();
     by_end.sort_unstable_by_key(|span| span.put_in_before());
     let mut by_call: Vec<(u32, u32)> =
-        spans.iter().filter_map(|span| Some((span.enqueued?.0, span.dequeued?.1))).collect();
+        spans.iter().filter_map(|span| Some((span.enqueued.0, span.dequeued?.1))).collect();
     by_call.sort_unstable();
     let mut earlier = by_end.into_iter().peekable();
     // The latest dequeue call among the values that were certainly enqueued earlier. A value that was never

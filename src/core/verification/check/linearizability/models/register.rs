@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::super::{Model, NOTHING, Operation, StateNumber, ValueNumber};
+use super::super::{Model, Operation, StateNumber, ValueNumber};
 use super::Earliest;
 use super::sequences::{SequenceKind, Sequences};
 
@@ -96,23 +96,17 @@ impl Model for Register {
         for operation in &*operations {
             match operation.action {
                 Read(value) if operation.is_known() => asked.push(value),
-                CompareAndSwap { expected, swapped, .. } => {
-                    if operation.is_known() && !swapped {
-                        return;
-                    }
-                    asked.push(expected);
-                }
+                CompareAndSwap { swapped: false, .. } if operation.is_known() => return,
+                CompareAndSwap { expected, .. } => asked.push(expected),
                 Append(..) => return,
                 Read(_) | Write(_) => {}
             }
         }
         asked.sort_unstable();
-        operations.retain(|operation| {
-            operation.is_known()
-                || match operation.action {
-                    Write(value) | CompareAndSwap { new: value, .. } => asked.binary_search(&value).is_ok(),
-                    Read(_) | Append(..) => false,
-                }
+        operations.retain(|operation| match operation.action {
+            _ if operation.is_known() => true,
+            Write(value) | CompareAndSwap { new: value, .. } => asked.binary_search(&value).is_ok(),
+            Read(_) | Append(..) => false,
         });
     }
 
@@ -165,12 +159,12 @@ impl Model for Register {
 /// The operations of a value: the write, and the reads that saw the value.
 #[derive(Clone, Copy, Debug)]
 struct Cluster {
-    written: Option<(u32, u32)>,
+    /// The call of the write.
+    written: Option<u32>,
     /// The earliest end of these operations.
     end: u32,
     /// The latest call of these operations.
     call: u32,
-    is_read: bool,
 }
 
 /// Checks a register whose values are written once each (Gibbons and Korach 1997, §4). Each value has a
@@ -196,40 +190,37 @@ fn zones(initial: ValueNumber, operations: &[Operation<RegisterAction>]) -> Opti
         }
         return zones(0, &renumbered);
     }
-    let nobody = Cluster { written: None, end: u32::MAX, call: 0, is_read: false };
+    let nobody = Cluster { written: None, end: u32::MAX, call: 0 };
     let mut clusters = vec![nobody; highest as usize + 1];
     // The initial value counts as written at position 0, before everything else. Real positions also begin at 0, so
     // they are all shifted up by one.
-    clusters[initial as usize] = Cluster { written: Some((0, 0)), end: 0, call: 0, is_read: false };
+    clusters[initial as usize] = Cluster { written: Some(0), end: 0, call: 0 };
     for operation in operations {
         let (call, end) = (operation.call + 1, operation.end.saturating_add(1));
         let cluster = &mut clusters[value_of(operation.action) as usize];
         match operation.action {
             // The value is written twice, so it is not known which write a read saw.
             Write(_) if cluster.written.is_some() => return None,
-            Write(_) => cluster.written = Some((call, end)),
-            _ if operation.is_known() => cluster.is_read = true,
+            Write(_) => cluster.written = Some(call),
+            _ if operation.is_known() => {}
             _ => continue,
         }
         cluster.end = cluster.end.min(end);
         cluster.call = cluster.call.max(call);
     }
-    let mut forward = Vec::new();
-    let mut backward = Vec::new();
     for read in operations.iter().filter(|operation| operation.is_known()) {
         let Read(value) = read.action else { continue };
         // The value was never written, or was read before its write began.
-        if clusters[value as usize].written.is_none_or(|(call, _)| read.end + 1 < call) {
+        if clusters[value as usize].written.is_none_or(|call| read.end + 1 < call) {
             return Some(false);
         }
     }
+    let (mut forward, mut backward) = (Vec::new(), Vec::new());
     for cluster in clusters.iter().filter(|cluster| cluster.written.is_some()) {
-        // A write of unknown outcome that nobody read need not have happened. Neither such a write nor the
-        // initial value (`end == 0`) needs a backward zone.
-        let unseen = cluster.written.is_some_and(|(_, end)| end == u32::MAX) && !cluster.is_read;
         if cluster.end < cluster.call {
             forward.push((cluster.end, cluster.call));
-        } else if !unseen && cluster.end > 0 {
+        } else {
+            // An unread write of unknown outcome has no end, so its zone never falls within a forward zone.
             backward.push((cluster.call, cluster.end));
         }
     }
@@ -270,12 +261,9 @@ fn growing_list(sequences: &Sequences, operations: &[Operation<RegisterAction>])
     let mut earliest = Earliest::default();
     let mut reads = reads.into_iter().peekable();
     for length in 0..=longest.len() {
-        if let Some(last) = length.checked_sub(1) {
-            // Remove the append from the map, so that the lookup fails if the item appears in the list a second time.
-            let Some(append) = appends.remove(&longest[last]) else { return Some(false) };
-            if !earliest.place(append) {
-                return Some(false);
-            }
+        // Remove the append from the map, so that the lookup fails if the item appears in the list a second time.
+        if length > 0 && !appends.remove(&longest[length - 1]).is_some_and(|append| earliest.place(append)) {
+            return Some(false);
         }
         let level = std::iter::from_fn(|| reads.next_if(|(of, _, _)| *of == length as u64));
         if !earliest.place_beside(level.map(|(_, _, read)| read)) {
@@ -284,11 +272,4 @@ fn growing_list(sequences: &Sequences, operations: &[Operation<RegisterAction>])
     }
     // The appends that no read saw must fit after everything that was placed.
     Some(appends.values().all(|unseen| earliest.now < unseen.end))
-}
-
-/// Creates a register whose value is [`NOTHING`].
-impl Default for Register {
-    fn default() -> Self {
-        Self::new(NOTHING, None)
-    }
 }

@@ -1,8 +1,8 @@
 //! Interned values that grow by appends: strings, bytes and lists.
 //!
-//! An append does not copy the state: the new state refers to its predecessor and the appended piece. States that were
-//! built from different pieces are equal if their symbols are equal. The symbols are compared only if the states have
-//! the same rolling hash (Karp and Rabin 1987).
+//! An append does not copy the state: the new state refers to its predecessor and the appended piece. States built from
+//! different pieces are equal if they have the same symbols (characters, bytes or items). The symbols are compared only
+//! if the states have the same rolling hash (Karp and Rabin 1987).
 
 use hashbrown::HashTable;
 
@@ -37,7 +37,7 @@ struct SequenceEntry {
 
 /// The values that the caller supplied (the *given* values), indexed by number, and the states that appends produce
 /// from them.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Sequences {
     entries: Vec<SequenceEntry>,
     /// The symbols of the given values.
@@ -60,14 +60,7 @@ impl Sequences {
     /// Panics if there is no value 0.
     pub fn new(values: Vec<(SequenceKind, Box<[u32]>)>) -> Self {
         assert!(!values.is_empty(), "value 0 is nothing");
-        let mut sequences = Self {
-            entries: Vec::new(),
-            given: Vec::new(),
-            beginnings: Vec::new(),
-            by_content: HashTable::new(),
-            by_parts: HashTable::new(),
-            bytes: 0,
-        };
+        let mut sequences = Self::default();
         for (number, (kind, symbols)) in (0..).zip(values) {
             let (mut hash, mut shift) = (0_u64, 1_u64);
             let mut beginnings = vec![0];

@@ -53,22 +53,18 @@ impl Model for Set {
 
     fn step(&mut self, state: StateNumber, action: SetAction) -> Option<StateNumber> {
         match action {
-            Insert(element, reported) => {
-                let position = self.position(state, element);
-                if reported.is_some_and(|new| new != position.is_err()) {
-                    return None;
+            Insert(element, was_new) => match self.position(state, element) {
+                Ok(_) => (was_new != Some(true)).then_some(state),
+                Err(_) if was_new == Some(false) => None,
+                Err(position) => {
+                    Some(self.states.changed(state, |members| members.insert(position, element)))
                 }
-                let Err(position) = position else { return Some(state) };
-                Some(self.states.changed(state, |members| members.insert(position, element)))
-            }
-            Remove(element, reported) => {
-                let position = self.position(state, element);
-                if reported.is_some_and(|was| was != position.is_ok()) {
-                    return None;
-                }
-                let Ok(position) = position else { return Some(state) };
-                Some(self.states.changed(state, |members| _ = members.remove(position)))
-            }
+            },
+            Remove(element, was_there) => match self.position(state, element) {
+                Err(_) => (was_there != Some(true)).then_some(state),
+                Ok(_) if was_there == Some(false) => None,
+                Ok(position) => Some(self.states.changed(state, |members| _ = members.remove(position))),
+            },
             Contains(element, reported) => {
                 (self.position(state, element).is_ok() == reported).then_some(state)
             }
