@@ -6,7 +6,7 @@ use std::time::Duration;
 use coterie_core::base::id::NodeId;
 use coterie_core::raft::{self, LeaderLease, Raft, RaftRole, Term};
 use coterie_core::replica::{self, Replica};
-use coterie_core::verification::sim::standard::replicated::{self, Replicated};
+use coterie_core::verification::sim::standard::replicated::{self, Replicated, ReplicatedScenario};
 use coterie_core::verification::sim::{
     ClientOperation, ClientWorkload, Fault, FaultKind, FaultPlan, LEADER, WorldFailure, WorldSettings,
 };
@@ -190,7 +190,7 @@ fn world_of(
         ..ClientWorkload::default()
     };
     let replica = replica::ReplicaSettings { raft, ..replica::ReplicaSettings::default() };
-    replicated::world(world, replica, clients).expect("settings that work")
+    ReplicatedScenario { world, replica, clients, orders: None }.build()
 }
 
 fn false_report(start: Duration) -> Vec<Fault> {

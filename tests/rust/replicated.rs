@@ -15,8 +15,8 @@ use coterie_core::replica::{
     ReplicaMessage, ReplicaRequest, ReplicaTimer, SessionLimits, SnapshotStore,
 };
 use coterie_core::store::{CommandOutcome, Store, StoreAnswer};
+use coterie_core::verification::sim::standard::RaftInside;
 use coterie_core::verification::sim::standard::replicated::{self, LIMITS, ReplicatedScenario};
-use coterie_core::verification::sim::standard::{LogEvent, RaftInside};
 use coterie_core::verification::sim::{
     ClientOperation, ClientWorkload, Fingerprint, SimulatedHost, ValueMedium, WorldFailure, WorldSettings,
     replay,
@@ -74,8 +74,8 @@ fn simulated_clients_follow_their_workload_settings() {
         keys: 2,
         ..ClientWorkload::default()
     };
-    let mut world = replicated::world(WorldSettings::new(7, 3), replica::ReplicaSettings::default(), clients)
-        .expect("settings that work");
+    let (world, replica) = (WorldSettings::new(7, 3), replica::ReplicaSettings::default());
+    let mut world = ReplicatedScenario { world, replica, clients, orders: None }.build();
     world.run(Duration::from_secs(20)).unwrap_or_else(|failure| panic!("{failure}"));
     world.finish(replicated::ReplicatedChecker::finish).unwrap_or_else(|failure| panic!("{failure}"));
     let (reads, writes) = world.watch().requests.counts();
@@ -333,8 +333,12 @@ impl RaftInside for BuggyReplica {
         Replica::inner_message(message)
     }
 
-    fn log_event(event: &ReplicaEvent) -> LogEvent<'_> {
-        Replica::log_event(event)
+    fn inner_event(event: &ReplicaEvent) -> Option<&raft::RaftEvent> {
+        Replica::inner_event(event)
+    }
+
+    fn applied_entries(event: &ReplicaEvent) -> Option<&Entries> {
+        Replica::applied_entries(event)
     }
 }
 

@@ -306,7 +306,7 @@ fn removing_a_fault_does_not_change_the_random_draws_of_the_others() {
         });
         rows.map(|row| (row.at, row.node, row.peer, row.fingerprint)).collect::<Vec<_>>()
     };
-    let between = |from, to| Links::between(NodeId(from), NodeId(to));
+    let between = |from, to| Links { from: Some(NodeId(from)), to: Some(NodeId(to)) };
     let plan = FaultPlan::new([
         Fault::new(ms(10), ms(400), FaultKind::Drop { on: between(3, 4), rate: 0.5 }),
         Fault::new(ms(20), ms(400), FaultKind::Duplicate { on: between(1, 2), rate: 0.3 }),
@@ -315,7 +315,7 @@ fn removing_a_fault_does_not_change_the_random_draws_of_the_others() {
     ]);
     let all = heard(plan.clone());
     assert!(all.len() > 100);
-    let fewer = heard(plan.without(3).without(0));
+    let fewer = heard(FaultPlan::new(plan.faults[1..3].to_vec()));
     // Pings carry the number of answers so far, which may differ, so only times, senders and receivers are
     // compared.
     let times = |rows: &[(Instant, Option<NodeId>, Option<NodeId>, u64)]| {

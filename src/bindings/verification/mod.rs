@@ -10,4 +10,3 @@ pub(super) mod raft;
 pub(super) mod shrink;
 pub(super) mod sim;
 mod simulation;
-mod watcher;

@@ -11,8 +11,8 @@ use coterie_core::base::time::Instant;
 use coterie_core::base::wire::Encode;
 use coterie_core::base::wire::value::WireValue;
 use coterie_core::raft::{self, Raft, RaftRequest};
-use coterie_core::verification::sim::standard::{KeySnapshots, KeyWrites};
-use coterie_core::verification::sim::{Fingerprint, ProcessRole, SimulatedHost, of_debug};
+use coterie_core::verification::sim::standard::{KeyWrites, SpeaksRaft};
+use coterie_core::verification::sim::{Fingerprint, ProcessRole, of_debug};
 use coterie_macros::shielded;
 use pyo3::exceptions::{PyRuntimeError, PyTypeError, PyValueError};
 use pyo3::prelude::*;
@@ -25,7 +25,7 @@ use crate::values::Classes;
 use crate::words::{PythonValue, class, instant};
 use crate::{errors, guard};
 
-/// A message, record, event or other value in a simulation: one of Raft's, or any value from Python.
+/// A message, record, event or other value in a simulation: either one of Raft's own types, or an encoded Python value.
 #[derive(Clone, PartialEq, Hash)]
 pub(crate) enum WorldMessage<N> {
     Native(N),
@@ -35,18 +35,12 @@ pub(crate) enum WorldMessage<N> {
 impl<N> WorldMessage<N> {
     /// Returns the value if it is one of Raft's.
     pub(crate) const fn native(&self) -> Option<&N> {
-        match self {
-            Self::Native(word) => Some(word),
-            Self::Value(_) => None,
-        }
+        if let Self::Native(word) = self { Some(word) } else { None }
     }
 
     /// Like [`WorldMessage::native`], by value.
     pub(crate) fn into_native(self) -> Option<N> {
-        match self {
-            Self::Native(word) => Some(word),
-            Self::Value(_) => None,
-        }
+        if let Self::Native(word) = self { Some(word) } else { None }
     }
 
     fn fingerprint(&self, native: impl FnOnce(&N) -> u64) -> u64 {
@@ -66,33 +60,24 @@ impl<N: Display> Debug for WorldMessage<N> {
     }
 }
 
+/// The maximum length of a timer's name, in bytes.
+const NAME_BYTES_MAX: usize = 31;
+
 /// The name of a timer.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(crate) enum AlarmName {
     Native(raft::RaftTimer),
-    Named(ShortName),
-}
-
-/// A string of at most 31 bytes. It implements `Copy`, which is required of timer names.
-#[derive(Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
-pub(crate) struct ShortName {
-    bytes: [u8; ShortName::LENGTH_MAX],
-    length: u8,
-}
-
-impl ShortName {
-    const LENGTH_MAX: usize = 31;
-
-    fn as_str(&self) -> &str {
-        std::str::from_utf8(&self.bytes[..usize::from(self.length)]).unwrap_or_default()
-    }
+    /// The bytes and the length of a name from Python. They are stored inline, because timer names must be `Copy`.
+    Named([u8; NAME_BYTES_MAX], u8),
 }
 
 impl Debug for AlarmName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Native(timer) => Debug::fmt(timer, f),
-            Self::Named(name) => f.write_str(name.as_str()),
+            Self::Named(bytes, length) => {
+                f.write_str(&String::from_utf8_lossy(&bytes[..usize::from(*length)]))
+            }
         }
     }
 }
@@ -101,26 +86,27 @@ fn read_alarm(timer: &Bound<'_, PyAny>) -> PyResult<AlarmName> {
     let text =
         timer.cast::<PyString>().map_err(|_| PyTypeError::new_err("the name of a timer must be a str"))?;
     let text = text.to_cow()?;
-    let mut bytes = [0; ShortName::LENGTH_MAX];
+    let mut bytes = [0; NAME_BYTES_MAX];
     // A long name is rejected, not truncated, because truncation could merge two timers.
     let Some(room) = bytes.get_mut(..text.len()) else {
-        let most = ShortName::LENGTH_MAX;
         return Err(PyValueError::new_err(format!(
-            "{text:?} is too long for the name of a timer: at most {most} bytes in UTF-8"
+            "{text:?} is too long for the name of a timer: at most {NAME_BYTES_MAX} bytes in UTF-8"
         )));
     };
     room.copy_from_slice(text.as_bytes());
-    Ok(AlarmName::Named(ShortName { bytes, length: text.len() as u8 }))
+    Ok(AlarmName::Named(bytes, text.len() as u8))
 }
 
 /// The state that all processes of one simulation share.
+#[derive(Default)]
 pub(crate) struct WorldShared {
     pub(crate) classes: Arc<Classes>,
     /// Each process's clock reading at its first start, indexed by its id minus 1.
     first_starts: Vec<OnceLock<Instant>>,
     /// Whether an exception that should end the program, such as `KeyboardInterrupt`, was already re-raised.
     passed_on: AtomicBool,
-    failure: OnceLock<RaisedError>,
+    /// The first exception that any process has raised.
+    pub(crate) failure: OnceLock<RaisedError>,
 }
 
 /// An exception that a process has raised.
@@ -132,17 +118,12 @@ pub(crate) struct RaisedError {
 
 impl WorldShared {
     pub(crate) fn new(members: u64) -> Arc<Self> {
-        Arc::new(Self {
-            classes: Arc::default(),
-            first_starts: vec![OnceLock::new(); members as usize],
-            passed_on: AtomicBool::new(false),
-            failure: OnceLock::new(),
-        })
+        Arc::new(Self { first_starts: vec![OnceLock::new(); members as usize], ..Self::default() })
     }
 
     /// Whether a process has raised an exception, which ends the simulation.
     pub(crate) fn has_failed(&self) -> bool {
-        self.failure().is_some()
+        self.failure.get().is_some()
     }
 
     /// Keeps the exception of a process, unless there was an earlier one.
@@ -163,11 +144,6 @@ impl WorldShared {
         }
         raised.error.clone_ref(py)
     }
-
-    /// Returns the first exception that any process raised, along with the process and the method.
-    pub(crate) fn failure(&self) -> Option<&RaisedError> {
-        self.failure.get()
-    }
 }
 
 /// A member of a simulation that has Python processes.
@@ -181,7 +157,7 @@ pub(crate) enum WorldMember {
 /// A process in Python.
 pub(crate) struct PyProcess {
     id: NodeId,
-    object: Py<PyAny>,
+    pub(crate) object: Py<PyAny>,
     shared: Arc<WorldShared>,
     /// Whether the process overrides `flush`.
     flushes: bool,
@@ -203,10 +179,6 @@ impl PyProcess {
         // nothing would have to attach to the interpreter.
         let (flushes, links) = (overrides("flush")?, overrides("link")?);
         Ok(Self { id, object: object.clone().unbind(), shared, flushes, links, last: (Instant::ZERO, 0) })
-    }
-
-    pub(crate) const fn object(&self) -> &Py<PyAny> {
-        &self.object
     }
 
     /// Calls a method of the process, passing the time on the process's clock and the other arguments. Adds the effects
@@ -250,7 +222,7 @@ impl PyProcess {
             )));
         }
         let WorldShared { classes, first_starts, .. } = &*self.shared;
-        // The first input of a process is always `start`.
+        // The first input of a process is always `start`, so `now` is the time of its first start if none is stored.
         let first_start = *first_starts[self.id.0 as usize - 1].get_or_init(|| now);
         let members = first_starts.len() as u64;
         let outbox =
@@ -334,7 +306,7 @@ impl Protocol for WorldMember {
             Self::Python(process) => process.call("start", now, out, |py, classes| {
                 let records =
                     records.iter().map(|record| show(py, classes, record)).collect::<PyResult<Vec<_>>>()?;
-                let random = Bound::new(py, SimRandom::of(random))?;
+                let random = Bound::new(py, SimRandom(Mutex::new(random)))?;
                 Ok(vec![random.into_any(), PyList::new(py, records)?.into_any()])
             }),
             Self::Absent => {}
@@ -342,17 +314,15 @@ impl Protocol for WorldMember {
     }
 
     fn receive(&mut self, now: Instant, from: NodeId, message: Self::Message, out: &mut Outbox<Self>) {
-        match self {
-            Self::Native(machine) => {
-                // Raft ignores messages that are not Raft's.
-                if let WorldMessage::Native(message) = message {
-                    native(out, |out| machine.receive(now, from, message, out));
-                }
+        match (self, message) {
+            (Self::Native(machine), WorldMessage::Native(message)) => {
+                native(out, |out| machine.receive(now, from, message, out));
             }
-            Self::Python(process) => process.call("receive", now, out, |py, classes| {
+            (Self::Python(process), message) => process.call("receive", now, out, |py, classes| {
                 Ok(vec![from.show(py)?, show(py, classes, &message)?])
             }),
-            Self::Absent => {}
+            // A native member ignores messages that are not Raft's.
+            _ => {}
         }
     }
 
@@ -361,8 +331,10 @@ impl Protocol for WorldMember {
             (Self::Native(machine), AlarmName::Native(timer)) => {
                 native(out, |out| machine.expire(now, timer, out));
             }
-            (Self::Python(process), AlarmName::Named(name)) => process
-                .call("expire", now, out, |py, _| Ok(vec![PyString::new(py, name.as_str()).into_any()])),
+            (Self::Python(process), AlarmName::Named(bytes, length)) => {
+                let name = String::from_utf8_lossy(&bytes[..usize::from(length)]);
+                process.call("expire", now, out, |py, _| Ok(vec![PyString::new(py, &name).into_any()]));
+            }
             _ => {}
         }
     }
@@ -443,25 +415,25 @@ fn of_value(value: &WireValue) -> u64 {
     xxh3_64(&value.to_bytes())
 }
 
-/// The keys of a native member. A process in Python keeps its own state.
-pub(crate) struct NativeKeys(KeyWrites);
+impl SpeaksRaft for WorldMember {
+    fn record(record: &Self::Record) -> Option<&raft::RaftRecord> {
+        record.native()
+    }
 
-impl Application<WorldMember> for NativeKeys {
-    fn hear(&mut self, event: WorldMessage<raft::RaftEvent>) -> Vec<WorldMessage<RaftRequest>> {
-        let Some(event) = event.into_native() else { return Vec::new() };
-        self.0.hear(event).into_iter().map(WorldMessage::Native).collect()
+    fn event(event: &Self::Event) -> Option<&raft::RaftEvent> {
+        event.native()
+    }
+
+    fn machine(&self) -> Option<&Raft> {
+        if let Self::Native(machine) = self { Some(machine) } else { None }
     }
 }
 
-impl SimulatedHost<WorldMember> for NativeKeys {
-    type Disk = KeySnapshots;
-
-    fn open(id: NodeId, disk: KeySnapshots) -> Self {
-        Self(KeyWrites::open(id, disk))
-    }
-
-    fn crash(self, random: &mut Random) -> KeySnapshots {
-        self.0.crash(random)
+/// The application sees only Raft's events. A process in Python keeps its own state.
+impl Application<WorldMember> for KeyWrites {
+    fn hear(&mut self, event: WorldMessage<raft::RaftEvent>) -> Vec<WorldMessage<RaftRequest>> {
+        let Some(event) = event.into_native() else { return Vec::new() };
+        Application::<Raft>::hear(self, event).into_iter().map(WorldMessage::Native).collect()
     }
 }
 
@@ -486,7 +458,7 @@ pub(crate) struct SimOutbox {
     members: u64,
     /// The time on the process's clock when it started for the first time.
     first_start: Instant,
-    /// `None` once the input that this outbox belongs to has been handled.
+    /// `None` after the method that received this outbox has returned.
     effects: Mutex<Option<Vec<Effect<WorldMember>>>>,
 }
 
@@ -506,9 +478,7 @@ impl SimOutbox {
     }
 
     fn push(&self, py: Python<'_>, effect: Effect<WorldMember>) -> PyResult<()> {
-        let pushed = guard::attached(py, &self.effects, |effects| {
-            effects.as_mut().map(|effects| effects.push(effect))
-        })?;
+        let pushed = guard::attached(py, &self.effects, |open| open.as_mut().map(|all| all.push(effect)))?;
         pushed.ok_or_else(|| {
             errors::StoppedError::new_err(
                 "this outbox was for an earlier input; use the one that came with this input",
@@ -590,7 +560,7 @@ impl SimOutbox {
     ///     already passed, the timer expires at once.
     fn set(&self, py: Python<'_>, timer: &Bound<'_, PyAny>, at: f64) -> PyResult<()> {
         let (timer, expires) = (read_alarm(timer)?, instant(at)?);
-        // A timer may be set to a time that has just passed, but not to one before the process's first start.
+        // A past time is allowed, but a time before the process's first start was probably meant as a delay.
         if Instant::ZERO < expires && expires < self.first_start {
             return Err(PyValueError::new_err(format!(
                 "the timer {timer:?} is set to {at} s, but the clock of this process showed {:?} when it first started; \
@@ -702,27 +672,19 @@ pub(crate) fn read_request(
 /// >>> [random.below(6) for _ in range(8)]
 /// [2, 0, 5, 3, 2, 1, 2, 1]
 #[pyclass(frozen, name = "SimRandom", module = "coterie._coterie")]
-pub(crate) struct SimRandom {
-    random: Mutex<Random>,
-}
-
-impl SimRandom {
-    const fn of(random: Random) -> Self {
-        Self { random: Mutex::new(random) }
-    }
-}
+pub(crate) struct SimRandom(Mutex<Random>);
 
 #[shielded]
 #[pymethods]
 impl SimRandom {
     #[new]
     fn new(seed: u64) -> Self {
-        Self::of(Random::new(seed))
+        Self(Mutex::new(Random::new(seed)))
     }
 
     /// Return the next 64 random bits, as an int from 0 to 2**64 - 1.
     fn word(&self, py: Python<'_>) -> PyResult<u64> {
-        guard::attached(py, &self.random, Random::word)
+        guard::attached(py, &self.0, Random::word)
     }
 
     /// Return a random int from 0 up to, but not including, ``bound``.
@@ -737,12 +699,12 @@ impl SimRandom {
                 "bound is 0; it must be at least 1, because nothing is below 0",
             ));
         }
-        guard::attached(py, &self.random, |random| random.below(bound))
+        guard::attached(py, &self.0, |random| random.below(bound))
     }
 
     /// Return a random float from 0 up to, but not including, 1.
     fn unit(&self, py: Python<'_>) -> PyResult<f64> {
-        guard::attached(py, &self.random, Random::unit)
+        guard::attached(py, &self.0, Random::unit)
     }
 
     /// Return a random float between two bounds.
@@ -752,7 +714,7 @@ impl SimRandom {
     /// low, high : float
     ///     The bounds.
     fn uniform(&self, py: Python<'_>, low: f64, high: f64) -> PyResult<f64> {
-        Ok(low + (high - low) * guard::attached(py, &self.random, Random::unit)?)
+        Ok(low + (high - low) * guard::attached(py, &self.0, Random::unit)?)
     }
 
     /// Return a random item of a sequence.
@@ -767,11 +729,11 @@ impl SimRandom {
         if length == 0 {
             return Err(PyValueError::new_err("items is empty; there is nothing to choose from"));
         }
-        items.get_item(guard::attached(py, &self.random, |random| random.below(length))? as usize)
+        items.get_item(guard::attached(py, &self.0, |random| random.below(length))? as usize)
     }
 
     /// Return a new generator, independent of all future draws from this generator.
     fn split(&self, py: Python<'_>) -> PyResult<Self> {
-        guard::attached(py, &self.random, Random::split).map(Self::of)
+        guard::attached(py, &self.0, Random::split).map(Mutex::new).map(Self)
     }
 }

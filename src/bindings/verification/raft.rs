@@ -29,13 +29,8 @@ dataclasses!(RaftAnswer RaftError RaftEvent RaftMessage RaftRecord RaftRequest R
 
 impl PythonValue for Membership {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        let (voters, outgoing) = (self.voters().to_vec(), self.outgoing().to_vec());
-        let learners = self.learners().to_vec();
-        class!(py, MEMBERSHIP, "Membership")?.call1((
-            voters.show(py)?,
-            learners.show(py)?,
-            outgoing.show(py)?,
-        ))
+        let (voters, learners) = (self.voters().to_vec().show(py)?, self.learners().to_vec().show(py)?);
+        class!(py, MEMBERSHIP, "Membership")?.call1((voters, learners, self.outgoing().to_vec().show(py)?))
     }
 
     fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
@@ -94,8 +89,8 @@ impl PythonValue for Entries {
 named!(RaftRole, "role": Follower PreCandidate Candidate Leader);
 named!(RaftTimer, "timer": Election Heartbeat Quorum Transfer Deadline);
 
-/// The reason why a machine has stopped. A Python process may give any string, but reading it yields a fixed
-/// text. The original string appears only in the process's trace.
+/// The reason why a machine has stopped. A `&'static str` cannot hold a string from Python, so `read` returns a fixed
+/// text instead. The original string appears only in the process's trace.
 impl PythonValue for &'static str {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         Ok(PyString::new(py, self).into_any())
@@ -142,10 +137,7 @@ pub(crate) fn raft_begin<'py>(
     changes: &Bound<'py, PyAny>,
 ) -> PyResult<Bound<'py, PyAny>> {
     let changes = Vec::<MembershipChange>::read(changes)?;
-    Membership::read(membership)?
-        .begin(&changes)
-        .map_err(|invalid| errors::ConfigError::new_err(invalid.to_string()))?
-        .show(membership.py())
+    Membership::read(membership)?.begin(&changes).map_err(errors::config)?.show(membership.py())
 }
 
 /// The compiled part of `coterie.raft.Node`: the state machine of Raft, which acts only when it is called.
@@ -188,8 +180,7 @@ impl RaftNode {
             snapshot_log_entries retained_entries chunk_bytes pending_max
         );
         let id = NodeId(id);
-        let machine = Raft::new(id, settings.clone())
-            .map_err(|invalid| errors::ConfigError::new_err(invalid.to_string()))?;
+        let machine = Raft::new(id, settings.clone()).map_err(errors::config)?;
         Ok(Self { machine: Mutex::new(machine), id, settings })
     }
 

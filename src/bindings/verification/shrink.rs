@@ -30,16 +30,10 @@ pub(crate) fn sim_shrink<'py>(
     // The shrinker cannot propagate exceptions. An exception from a trial stops the search, and is re-raised
     // afterwards.
     let mut raised = None;
-    let attempt = |plan: &FaultPlan, length: Duration| {
-        try_plan(trial, plan, length).unwrap_or_else(|error| {
-            if !error.is_instance_of::<PyStopIteration>(py) {
-                raised = Some(error);
-            }
-            ShrinkTrial::Stop
-        })
-    };
-    let shrunk = shrink(&plan, span(seconds)?, attempt);
-    if let Some(error) = raised {
+    let shrunk = shrink(&plan, span(seconds)?, |plan, length| {
+        try_plan(trial, plan, length).map_err(|error| raised = Some(error)).unwrap_or(ShrinkTrial::Stop)
+    });
+    if let Some(error) = raised.filter(|error| !error.is_instance_of::<PyStopIteration>(py)) {
         return Err(error);
     }
     let Some(Shrunk { plan, length, trials, exhausted }) = shrunk else { return Ok(None) };

@@ -10,27 +10,25 @@ use coterie_core::raft::{Membership, Raft, RaftRequest, RaftSettings};
 use coterie_core::replica;
 use coterie_core::verification::check::Violation;
 use coterie_core::verification::sim::standard::replicated::ReplicatedScenario;
-use coterie_core::verification::sim::standard::{KeyWrites, Orders, RaftWatcher};
+use coterie_core::verification::sim::standard::{Orders, RaftWatcher, SpeaksRaft as _};
 use coterie_core::verification::sim::{
-    ByteMedium, ClientOperation, ClientWorkload, Fault, FaultKind, FaultPlan, Latency, Row, Swarm, Trace,
-    World, WorldFailure, WorldSettings,
+    ClientOperation, ClientWorkload, Fault, FaultKind, FaultPlan, Latency, Row, Swarm, Trace, World,
+    WorldFailure, WorldSettings,
 };
 use coterie_macros::shielded;
 use pyo3::PyTraverseError;
 use pyo3::exceptions::{PyException, PyTypeError};
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
-use pyo3::types::PyDict;
+use pyo3::types::{IntoPyDict, PyDict};
 
 use super::process::{
-    NativeKeys, PyProcess, RaisedError, WorldMember, WorldMessage, WorldShared, read_request, show_answer,
+    PyProcess, RaisedError, WorldMember, WorldMessage, WorldShared, read_request, show_answer,
 };
 use super::raft::RaftNode;
-use super::simulation::{PythonMembers as _, Simulation};
+use super::simulation::{Simulation, with_world};
 use crate::words::{PythonValue, class, field, instant, seconds_of, span};
 use crate::{errors, guard};
-
-type BoxedSimulation = Box<dyn Simulation>;
 
 /// The settings of the members that are Raft machines.
 type NativeSettings = BTreeMap<NodeId, RaftSettings>;
@@ -39,10 +37,10 @@ type NativeSettings = BTreeMap<NodeId, RaftSettings>;
 #[pyclass(frozen, subclass, module = "coterie._coterie")]
 pub(crate) struct SimWorld {
     /// `None` while a thread runs the simulation.
-    world: Mutex<Option<BoxedSimulation>>,
+    world: Mutex<Option<Simulation>>,
     shared: Arc<WorldShared>,
-    /// This object and the simulation share a single Python reference, so the garbage collector needs to visit it only
-    /// once, through this object.
+    /// The `Arc` lets the simulation use the factory without a second Python reference, which the garbage collector
+    /// could not visit.
     factory: Arc<Py<PyAny>>,
     members: u64,
     seed: u64,
@@ -51,6 +49,13 @@ pub(crate) struct SimWorld {
 /// The workload of the clients: their number, operations per second, kinds of operations, number of keys,
 /// timeout in seconds, and whether leadership is transferred and the membership changed meanwhile.
 type ClientArguments = (u64, f64, Vec<String>, u64, f64, (bool, bool));
+
+/// Like [`SimWorld::with`], but evaluates `$body` with the `World` inside the simulation.
+macro_rules! locked {
+    ($self:ident, $py:ident, |$world:ident| $body:expr) => {
+        $self.with($py, |simulation| with_world!(simulation, |$world| $body))
+    };
+}
 
 #[shielded]
 #[pymethods]
@@ -82,7 +87,7 @@ impl SimWorld {
         let first: BTreeMap<NodeId, WorldMember> = first.collect::<PyResult<_>>()?;
         let native: NativeSettings = first
             .iter()
-            .filter_map(|(id, member)| Some((*id, member.native()?.settings().clone())))
+            .filter_map(|(id, member)| Some((*id, member.machine()?.settings().clone())))
             .collect();
         // In a simulation with clients, the load generator gives the members their initial membership.
         let bootstraps = !native.is_empty() && clients.is_none();
@@ -94,7 +99,7 @@ impl SimWorld {
                     "fidelity must be \"values\" for processes in Python, whose messages are always encoded",
                 ));
             }
-            None => mixed(world, first, &factory, &shared),
+            None => mixed(world, first, Arc::clone(&factory), Arc::clone(&shared)),
         };
         if bootstraps {
             for node in (1..=members).map(NodeId) {
@@ -120,33 +125,42 @@ impl SimWorld {
 
     /// Raise the violation of an invariant, or the exception of a process, if there is one.
     fn _check(&self, py: Python<'_>) -> PyResult<()> {
-        // During a run, a stall is detected only when progress resumes, so check here for a stall that is still
-        // ongoing.
+        // A run detects a lack of progress only when progress resumes, so check here for an ongoing stall.
         let is_violated = self.with(py, |simulation| {
-            simulation.check_progress();
-            simulation.failure().is_some()
+            let now = with_world!(&*simulation, |world| world.now());
+            let stalled = simulation.progress().map_or(Ok(()), |progress| progress.check(now));
+            with_world!(simulation, |world| world.finish(|_, _| stalled)).is_err()
         })?;
-        // Call `alone` to build the exception, but only after a failure, because it temporarily takes the
-        // simulation out of this object.
+        // `alone` builds the exception. Call it only after a failure, because other threads cannot use the simulation
+        // while `alone` runs.
         if is_violated || self.shared.has_failed() { self.alone(py, |_| Ok(())) } else { Ok(()) }
     }
 
     fn _inject(&self, py: Python<'_>, faults: &Bound<'_, PyAny>) -> PyResult<()> {
         let faults = Vec::<Fault>::read(faults)?;
-        self.with(py, |simulation| faults.into_iter().for_each(|fault| simulation.inject(fault)))
+        locked!(self, py, |world| faults.into_iter().for_each(|fault| world.inject(fault)))
     }
 
     /// Expect progress from ``at`` on, because a quorum is healthy then.
     fn _expect_progress(&self, py: Python<'_>, at: f64) -> PyResult<()> {
         let at = instant(at)?;
-        self.with(py, |simulation| simulation.expect_progress(at))
+        self.with(py, |simulation| {
+            if let Some(progress) = simulation.progress() {
+                progress.expect_from(at);
+            }
+        })
     }
 
     /// Apply a verb to a member: "crash", "restart", "pause" or "resume".
     fn _act(&self, py: Python<'_>, verb: &str, node: u64) -> PyResult<()> {
         // A restart may call Python code.
         self.alone(py, |simulation| {
-            py.detach(|| simulation.act(verb, NodeId(node)));
+            with_world!(simulation, |world| py.detach(|| match verb {
+                "crash" => world.crash(NodeId(node)),
+                "restart" => world.restart(NodeId(node)),
+                "pause" => world.pause(NodeId(node)),
+                _ => world.go_on(NodeId(node)),
+            }));
             Ok(())
         })
     }
@@ -157,17 +171,16 @@ impl SimWorld {
             None => FaultKind::Partition { side: ids(side) },
             Some(other) => FaultKind::Bridge { left: ids(side), right: ids(other) },
         };
-        self.with(py, |simulation| simulation.cut(kind))
+        locked!(self, py, |world| world.cut(kind))
     }
 
     fn _heal(&self, py: Python<'_>) -> PyResult<()> {
-        self.with(py, |simulation| simulation.heal())
+        locked!(self, py, |world| world.heal())
     }
 
     fn _request(&self, py: Python<'_>, node: u64, request: &Bound<'_, PyAny>) -> PyResult<u64> {
-        let node = NodeId(node);
         let message = read_request(&self.shared.classes, request)?;
-        let asked = self.with(py, |simulation| simulation.request(node, message))?;
+        let asked = self.with(py, |simulation| simulation.request(NodeId(node), message))?;
         asked.map(|id| id.0).map_err(PyTypeError::new_err)
     }
 
@@ -178,8 +191,7 @@ impl SimWorld {
         py: Python<'py>,
         id: u64,
     ) -> PyResult<Option<(Bound<'py, PyAny>, Bound<'py, PyAny>)>> {
-        let id = RequestId(id);
-        let answer = self.with(py, |simulation| simulation.answer(id))?;
+        let answer = self.with(py, |simulation| simulation.answer(RequestId(id)))?;
         answer.map(|answer| show_answer(py, &self.shared.classes, &answer)).transpose()
     }
 
@@ -205,44 +217,42 @@ impl SimWorld {
     /// role in an event.
     #[getter]
     fn leader(&self, py: Python<'_>) -> PyResult<Option<u64>> {
-        Ok(self.with(py, |simulation| simulation.leader())?.map(|node| node.0))
+        Ok(locked!(self, py, |world| world.leader())?.map(|node| node.0))
     }
 
     /// Return the time on the clock of a member.
     fn _clock(&self, py: Python<'_>, node: u64) -> PyResult<f64> {
-        Ok(seconds_of(self.with(py, |simulation| simulation.clock(NodeId(node)))?))
+        Ok(seconds_of(locked!(self, py, |world| world.clock(NodeId(node)))?))
     }
 
     /// The world's time: simulated seconds since its beginning.
     #[getter]
     fn now(&self, py: Python<'_>) -> PyResult<f64> {
-        Ok(seconds_of(self.with(py, |simulation| simulation.now())?))
+        Ok(seconds_of(locked!(self, py, |world| world.now())?))
     }
 
     /// A hash of all events so far. It is equal for equal worlds, on every platform and Python version.
     #[getter]
     fn digest(&self, py: Python<'_>) -> PyResult<String> {
-        Ok(format!("{:016x}", self.with(py, |simulation| simulation.digest())?))
+        Ok(format!("{:016x}", locked!(self, py, |world| world.digest())?))
     }
 
     /// The number of inputs handled so far, not counting calls of `flush`.
     #[getter]
     fn steps(&self, py: Python<'_>) -> PyResult<u64> {
-        self.with(py, |simulation| simulation.steps())
+        locked!(self, py, |world| world.steps())
     }
 
     #[getter]
     fn _faults<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        self.with(py, |simulation| simulation.plan().faults.clone())?.show(py)
+        locked!(self, py, |world| world.plan().faults.clone())?.show(py)
     }
 
     /// Counts of steps, messages, records and starts. `faults` counts the faults that have started, by name.
     #[getter]
     fn statistics<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
-        let (counts, steps) =
-            self.with(py, |simulation| (simulation.statistics().clone(), simulation.steps()))?;
-        let table = PyDict::new(py);
-        for (name, count) in [
+        let (counts, steps) = locked!(self, py, |world| (world.statistics().clone(), world.steps()))?;
+        let table = [
             ("steps", steps),
             ("batches", counts.batches),
             ("sent", counts.sent),
@@ -260,14 +270,10 @@ impl SimWorld {
             ("starts", counts.starts),
             ("crashes", counts.crashes),
             ("damaged", counts.damaged),
-        ] {
-            table.set_item(name, count)?;
-        }
-        let faults = PyDict::new(py);
-        for (name, count) in counts.faults_by_name().filter(|(_, count)| *count > 0) {
-            faults.set_item(name, count)?;
-        }
-        table.set_item("faults", faults)?;
+        ]
+        .into_py_dict(py)?;
+        let faults = FaultKind::NAMES.into_iter().zip(counts.faults).filter(|(_, count)| *count > 0);
+        table.set_item("faults", faults.into_py_dict(py)?)?;
         Ok(table)
     }
 
@@ -277,7 +283,7 @@ impl SimWorld {
         // The rows are copied under the lock and converted after it is released, because the conversion runs Python
         // code.
         let (report, failure) =
-            self.with(py, |simulation| (TraceRows::of(simulation.trace()), simulation.failure()))?;
+            locked!(self, py, |world| (TraceRows::of(world.trace()), world.check().err()))?;
         report.show(py, failure.as_ref())
     }
 
@@ -299,12 +305,7 @@ impl SimWorld {
             // While the simulation runs, its processes are not visited. The collector then treats them as
             // reachable, and keeps them.
             let Some(world) = world else { return Ok(()) };
-            for node in (1..=self.members).map(NodeId) {
-                if let Some(object) = world.object(node) {
-                    visit.call(object)?;
-                }
-            }
-            Ok(())
+            (1..=self.members).try_for_each(|node| visit.call(world.object(NodeId(node))))
         })
     }
 }
@@ -312,7 +313,7 @@ impl SimWorld {
 impl SimWorld {
     /// Takes the simulation out of its mutex, runs `body` on it without the lock, and raises any failure of the
     /// simulation. Python processes that use this object meanwhile get an error.
-    fn alone(&self, py: Python<'_>, body: impl FnOnce(&mut BoxedSimulation) -> PyResult<()>) -> PyResult<()> {
+    fn alone(&self, py: Python<'_>, body: impl FnOnce(&mut Simulation) -> PyResult<()>) -> PyResult<()> {
         let mut simulation = guard::attached(py, &self.world, Option::take)?.ok_or_else(running)?;
         // A panic drops the simulation, and later calls raise an error that says so.
         let verdict = body(&mut simulation).and_then(|()| self.verdict(py, &simulation));
@@ -323,14 +324,16 @@ impl SimWorld {
     }
 
     /// Accesses the simulation under the lock. `look` must be short and run no Python code.
-    fn with<R>(&self, py: Python<'_>, look: impl FnOnce(&mut BoxedSimulation) -> R) -> PyResult<R> {
+    fn with<R>(&self, py: Python<'_>, look: impl FnOnce(&mut Simulation) -> R) -> PyResult<R> {
         guard::attached(py, &self.world, |world| world.as_mut().map(look))?.ok_or_else(running)
     }
 
-    fn verdict(&self, py: Python<'_>, simulation: &BoxedSimulation) -> PyResult<()> {
-        // A process's exception takes precedence over a violation, because the process's effects were dropped, which
-        // may have caused the violation.
-        let (failure, cause) = match (self.shared.failure(), simulation.failure()) {
+    fn verdict(&self, py: Python<'_>, simulation: &Simulation) -> PyResult<()> {
+        let (step, at, failure, trace) =
+            with_world!(simulation, |world| (world.steps(), world.now(), world.check().err(), world.trace()));
+        // Report a process's exception before any violation. The exception made the simulation drop the process's
+        // effects, which may have caused the violation.
+        let (failure, cause) = match (self.shared.failure.get(), failure) {
             // An exception that does not derive from `Exception`, such as `KeyboardInterrupt`, should end the program.
             (Some(raised), _) if !raised.error.is_instance_of::<PyException>(py) => {
                 return Err(self.shared.stop(py, raised));
@@ -338,16 +341,13 @@ impl SimWorld {
             (Some(RaisedError { node, verb, error }), _) => {
                 let violation =
                     Violation::new("no process raises", format!("{verb}() of process {node} raised {error}"));
-                let (step, at) = (simulation.steps(), simulation.now());
-                (
-                    WorldFailure { seed: self.seed, step, at, node: *node, violation },
-                    Some(error.clone_ref(py)),
-                )
+                let failure = WorldFailure { seed: self.seed, step, at, node: *node, violation };
+                (failure, Some(error.clone_ref(py)))
             }
             (None, Some(failure)) => (failure, None),
             (None, None) => return Ok(()),
         };
-        let error = violated(py, &failure, simulation.trace())?;
+        let error = violated(py, &failure, trace)?;
         error.set_cause(py, cause);
         Err(error)
     }
@@ -362,9 +362,7 @@ fn running() -> PyErr {
 /// Returns an `InvariantViolated` with its fields.
 fn violated(py: Python<'_>, failure: &WorldFailure, trace: &Trace) -> PyResult<PyErr> {
     let WorldFailure { seed, step, at, violation, .. } = failure;
-    let fields = PyDict::new(py);
-    fields.set_item("seed", seed)?;
-    fields.set_item("step", step)?;
+    let fields = [("seed", seed), ("step", step)].into_py_dict(py)?;
     fields.set_item("invariant", violation.invariant)?;
     fields.set_item("trace", TraceRows::of(trace).show(py, Some(failure))?)?;
     let message = format!("seed {seed}, step {step}, {:.6} s: {violation}", seconds_of(*at));
@@ -393,14 +391,13 @@ fn make(py: Python<'_>, factory: &Py<PyAny>, id: NodeId, shared: &Arc<WorldShare
     )))
 }
 
-fn bare(world: WorldSettings, native: NativeSettings, through_bytes: bool) -> BoxedSimulation {
+fn bare(world: WorldSettings, native: NativeSettings, through_bytes: bool) -> Simulation {
     let factory = move |id| Raft::new(id, native[&id].clone()).expect("the settings of a machine");
     let watch = RaftWatcher::default();
-    // The medium is a type parameter, so that a simulation that passes values pays nothing for byte encoding.
     if through_bytes {
-        return Box::new(World::<Raft, KeyWrites, _, _, ByteMedium>::with(world, factory, watch, ()));
+        return Simulation::RaftBytes(Box::new(World::with(world, factory, watch, ())));
     }
-    Box::new(World::<Raft, KeyWrites, _, _>::with(world, factory, watch, ()))
+    Simulation::Raft(Box::new(World::with(world, factory, watch, ())))
 }
 
 fn standard(
@@ -408,44 +405,39 @@ fn standard(
     native: &NativeSettings,
     arguments: ClientArguments,
     through_bytes: bool,
-) -> PyResult<BoxedSimulation> {
+) -> PyResult<Simulation> {
     // All members must have equal settings, because the scenario makes every replica from one set of settings.
     let all_have = |one: &&RaftSettings| (1..=world.members).all(|id| native.get(&NodeId(id)) == Some(one));
     let Some(raft) = native.values().next().filter(all_have).cloned() else {
-        return Err(errors::ConfigError::new_err(
-            "clients need members that are all raft.Node, with equal settings",
-        ));
+        return Err(errors::config("clients need members that are all raft.Node, with equal settings"));
     };
-    let (count, rate, names, keys, timeout, orders) = arguments;
+    let (count, rate, names, keys, timeout, (transfers, changes)) = arguments;
     let operation = |name: &String| {
         ClientOperation::from_name(name)
-            .ok_or_else(|| errors::ConfigError::new_err(format!("operations: there is no {name:?}")))
+            .ok_or_else(|| errors::config(format!("operations: there is no {name:?}")))
     };
     let operations = names.iter().map(operation).collect::<PyResult<Vec<_>>>()?;
     let timeout = span(timeout)?;
     let clients = ClientWorkload { count, rate, operations, keys, timeout, ..ClientWorkload::default() };
-    let (transfers, changes) = orders;
-    let orders = (transfers || changes).then_some(Orders {
-        transfers,
-        changes,
-        campaigns: false,
-        interval: Duration::from_secs(2),
-    });
+    let orders = Orders { transfers, changes, campaigns: false, interval: Duration::from_secs(2) };
+    let orders = (transfers || changes).then_some(orders);
     let replica = replica::ReplicaSettings { raft, ..replica::ReplicaSettings::default() };
     let scenario = ReplicatedScenario { world, replica, clients, orders };
-    Ok(if through_bytes { Box::new(scenario.build_over::<ByteMedium>()) } else { Box::new(scenario.build()) })
+    if through_bytes {
+        return Ok(Simulation::ReplicaBytes(Box::new(scenario.build_over())));
+    }
+    Ok(Simulation::Replicas(Box::new(scenario.build())))
 }
 
 fn mixed(
     world: WorldSettings,
     mut first: BTreeMap<NodeId, WorldMember>,
-    factory: &Arc<Py<PyAny>>,
-    shared: &Arc<WorldShared>,
-) -> BoxedSimulation {
-    let (again, shared) = (Arc::clone(factory), Arc::clone(shared));
+    factory: Arc<Py<PyAny>>,
+    shared: Arc<WorldShared>,
+) -> Simulation {
     let remake = move |id: NodeId| {
         Python::attach(|py| {
-            make(py, &again, id, &shared).unwrap_or_else(|error| {
+            make(py, &factory, id, &shared).unwrap_or_else(|error| {
                 shared.fail(id, "factory", error);
                 // A simulation's factory cannot return an error, so this placeholder is used until the run ends with
                 // the exception.
@@ -456,7 +448,7 @@ fn mixed(
     // The first instance of each member already exists. Each restart calls the factory again, so no state
     // survives a crash.
     let make = move |id| first.remove(&id).unwrap_or_else(|| remake(id));
-    Box::new(World::<WorldMember, NativeKeys, _, _>::with(world, make, RaftWatcher::default(), ()))
+    Simulation::Mixed(Box::new(World::with(world, make, RaftWatcher::default(), ())))
 }
 
 /// Returns the settings of a simulation: the defaults, overridden by those from Python.
@@ -471,9 +463,7 @@ fn world_settings(seed: u64, members: u64, given: &Bound<'_, PyDict>) -> PyResul
             "latency" => settings.network.latency = latency()?,
             "sync" => settings.disk.sync = latency()?,
             "skew" => settings.clock.skew_max = span(value.extract()?)?,
-            other => {
-                return Err(errors::ConfigError::new_err(format!("no setting of a world is called {other}")));
-            }
+            other => return Err(errors::config(format!("no setting of a world is called {other}"))),
         }
     }
     Ok(settings)
@@ -515,7 +505,7 @@ pub(crate) fn sim_swarm<'py>(
     plan.faults.show(py)
 }
 
-/// The rows of a trace, and the state before the first one.
+/// A copy of a trace: its rows, and the earlier rows that describe the state before them.
 pub(crate) struct TraceRows {
     rows: Vec<Row>,
     before: Vec<Row>,

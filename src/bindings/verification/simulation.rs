@@ -1,19 +1,16 @@
-//! A single interface through which Python controls simulations with any kind of members: Raft alone, replicas with
-//! clients, or Python processes.
+//! The kinds of simulations that Python controls: Raft alone, replicas with clients, or Python processes.
 
 use std::borrow::Cow;
 
 use coterie_core::base::id::{NodeId, RequestId};
 use coterie_core::base::time::Instant;
-use coterie_core::raft::{self, Raft, RaftRequest};
+use coterie_core::raft::{Raft, RaftAnswer, RaftError, RaftRequest};
 use coterie_core::replica::asks::RefusalReason;
-use coterie_core::replica::{self, Replica};
-use coterie_core::verification::check::Violation;
-use coterie_core::verification::sim::standard::{RaftWatcher, replicated};
-use coterie_core::verification::sim::{
-    Fault, FaultKind, FaultPlan, Fingerprint, LEADER, Medium, SimulatedHost, Trace, World, WorldFailure,
-    WorldLoad, WorldStatistics, WorldWatch,
-};
+use coterie_core::replica::{MemberAnswer, Replica, ReplicaError, ReplicaRequest};
+use coterie_core::verification::check::ProgressChecker;
+use coterie_core::verification::sim::standard::replicated::Replicated;
+use coterie_core::verification::sim::standard::{KeyWrites, RaftWatcher, SpeaksRaft};
+use coterie_core::verification::sim::{ByteMedium, ValueMedium, World};
 use pyo3::prelude::*;
 
 use super::process::{WorldMember, WorldMessage, WorldShared};
@@ -24,266 +21,131 @@ const ONLY_CLIENTS_PROPOSE: &str =
 const NOT_OF_RAFT: &str = "a raft.Node takes only the requests of coterie.raft.requests";
 
 /// The result of a request.
-pub(crate) type RequestResult = Result<WorldMessage<raft::RaftAnswer>, WorldMessage<raft::RaftError>>;
+pub(crate) type RequestResult = Result<WorldMessage<RaftAnswer>, WorldMessage<RaftError>>;
 
-/// Members that Python can control.
-pub(crate) trait PythonMembers: Fingerprint {
-    /// The number of steps between two checks for Ctrl-C. A slice takes about 20 ms.
-    const SLICE: u32 = 20_000;
+/// A simulation without clients, in which Raft's invariants are checked.
+type Watched<P, M = ValueMedium> = Box<World<P, KeyWrites, RaftWatcher, (), M>>;
 
-    /// Returns the member's Raft machine, if the member is implemented in Rust.
-    fn native(&self) -> Option<&Raft>;
-
-    /// Returns the member's process object, if the member is implemented in Python.
-    fn object(&self) -> Option<&Py<PyAny>> {
-        None
-    }
-
-    /// Converts a request from Python, or returns why the member does not accept it.
-    fn asked(message: WorldMessage<RaftRequest>) -> Result<Self::Request, &'static str>;
-
-    /// Converts the member's answer to a Raft answer or error.
-    fn answered(answer: &Result<Self::Answer, Self::Error>) -> RequestResult;
+/// A simulation with any kind of members. Each medium has its own variant, so that a simulation that passes values
+/// pays nothing for byte encoding.
+pub(crate) enum Simulation {
+    Raft(Watched<Raft>),
+    RaftBytes(Watched<Raft, ByteMedium>),
+    Replicas(Box<Replicated>),
+    ReplicaBytes(Box<Replicated<ByteMedium>>),
+    /// Python processes, and possibly native Raft members too.
+    Mixed(Watched<WorldMember>),
 }
 
-impl PythonMembers for Raft {
-    fn native(&self) -> Option<&Raft> {
-        Some(self)
-    }
-
-    fn asked(message: WorldMessage<RaftRequest>) -> Result<RaftRequest, &'static str> {
-        message.into_native().ok_or(NOT_OF_RAFT)
-    }
-
-    fn answered(answer: &Result<raft::RaftAnswer, raft::RaftError>) -> RequestResult {
-        answer.clone().map(WorldMessage::Native).map_err(WorldMessage::Native)
-    }
-}
-
-impl PythonMembers for Replica {
-    fn native(&self) -> Option<&Raft> {
-        Some(self.raft())
-    }
-
-    /// Accepts only the requests of an operator.
-    fn asked(message: WorldMessage<RaftRequest>) -> Result<replica::ReplicaRequest, &'static str> {
-        match Raft::asked(message)? {
-            request @ (RaftRequest::Transfer { .. } | RaftRequest::Change { .. } | RaftRequest::Campaign) => {
-                Ok(replica::ReplicaRequest::Raft(request))
-            }
-            _ => Err(ONLY_CLIENTS_PROPOSE),
+/// Evaluates `$body` with the `World` inside a [`Simulation`], whatever its type is.
+macro_rules! with_world {
+    ($simulation:expr, |$world:ident| $body:expr) => {
+        match $simulation {
+            Simulation::Raft($world) => $body,
+            Simulation::RaftBytes($world) => $body,
+            Simulation::Replicas($world) => $body,
+            Simulation::ReplicaBytes($world) => $body,
+            Simulation::Mixed($world) => $body,
         }
-    }
-
-    fn answered(answer: &Result<replica::MemberAnswer, replica::ReplicaError>) -> RequestResult {
-        // Python has classes only for Raft's answers. That is enough, because `asked` accepts only Raft's requests.
-        let answer = match answer.clone() {
-            Ok(replica::MemberAnswer::Changed(index)) => Ok(raft::RaftAnswer::Changed(index)),
-            Ok(replica::MemberAnswer::Transferred { leader, term }) => {
-                Ok(raft::RaftAnswer::Transferred { leader, term })
-            }
-            Ok(_) => Ok(raft::RaftAnswer::Done),
-            Err(replica::ReplicaError::NotLeader { term, leader }) => {
-                Err(raft::RaftError::NotLeader { term, leader })
-            }
-            Err(replica::ReplicaError::Overloaded { limit: Cow::Borrowed(limit) }) => {
-                Err(raft::RaftError::Overloaded { limit })
-            }
-            Err(replica::ReplicaError::TimedOut) => Err(raft::RaftError::TimedOut),
-            Err(replica::ReplicaError::Refused(RefusalReason::Raft(error))) => Err(error),
-            Err(replica::ReplicaError::Stopped(Cow::Borrowed(why))) => Err(raft::RaftError::Halted(why)),
-            Err(_) => Err(raft::RaftError::Unknown),
-        };
-        Raft::answered(&answer)
-    }
+    };
 }
+pub(super) use with_world;
 
-impl PythonMembers for WorldMember {
-    /// This is lower than the default, because steps may run Python code.
-    const SLICE: u32 = 1_000;
-
-    fn native(&self) -> Option<&Raft> {
-        match self {
-            Self::Native(machine) => Some(machine),
-            Self::Python(_) | Self::Absent => None,
-        }
-    }
-
-    fn object(&self) -> Option<&Py<PyAny>> {
-        match self {
-            Self::Python(process) => Some(process.object()),
-            Self::Native(_) | Self::Absent => None,
-        }
-    }
-
-    fn asked(message: WorldMessage<RaftRequest>) -> Result<WorldMessage<RaftRequest>, &'static str> {
-        Ok(message)
-    }
-
-    fn answered(answer: &RequestResult) -> RequestResult {
-        answer.clone()
-    }
-}
-
-/// Watchers that may expect progress.
-pub(crate) trait ExpectsProgress {
-    /// Expects progress from the given instant on, because a quorum is healthy by then.
-    fn expect_progress(&mut self, _from: Instant) {}
-
-    /// Returns a violation if there was no progress although it was expected.
-    fn check_progress(&self, _now: Instant) -> Result<(), Violation> {
-        Ok(())
-    }
-}
-
-impl ExpectsProgress for RaftWatcher {}
-
-impl ExpectsProgress for replicated::ReplicatedChecker {
-    fn expect_progress(&mut self, from: Instant) {
-        self.progress.expect_from(from);
-    }
-
-    fn check_progress(&self, now: Instant) -> Result<(), Violation> {
-        self.progress.check(now)
-    }
-}
-
-/// A simulation with any kind of members.
-pub(crate) trait Simulation: Send {
-    /// Runs a slice of steps, but not beyond `end`. Returns whether more steps may remain. If it returns false, either
+impl Simulation {
+    /// Runs steps for about 20 ms, but not beyond `end`, so that the caller can check for Ctrl-C. Returns false once
     /// the clock has reached `end` or the simulation has failed.
-    fn slice(&mut self, end: Instant, shared: &WorldShared) -> bool;
-    fn failure(&self) -> Option<WorldFailure>;
-    fn trace(&self) -> &Trace;
-    fn statistics(&self) -> &WorldStatistics;
-    fn now(&self) -> Instant;
-    fn steps(&self) -> u64;
-    fn digest(&self) -> u64;
-    fn plan(&self) -> &FaultPlan;
-    fn clock(&mut self, node: NodeId) -> Instant;
-    fn native(&self, node: NodeId) -> Option<&Raft>;
-    fn object(&self, node: NodeId) -> Option<&Py<PyAny>>;
-    fn leader(&self) -> Option<NodeId>;
-    fn expect_progress(&mut self, from: Instant);
-    /// Checks that there was progress if it was expected.
-    fn check_progress(&mut self);
-    fn inject(&mut self, fault: Fault);
-    /// Applies a verb to a member: "crash", "restart", "pause" or "resume".
-    fn act(&mut self, verb: &str, node: NodeId);
-    fn cut(&mut self, kind: FaultKind);
-    fn heal(&mut self);
-    fn request(
-        &mut self,
-        node: NodeId,
-        message: WorldMessage<RaftRequest>,
-    ) -> Result<RequestId, &'static str>;
-    fn answer(&self, id: RequestId) -> Option<RequestResult>;
-}
-
-impl<P, H, W, L, M> Simulation for World<P, H, W, L, M>
-where
-    P: PythonMembers,
-    H: SimulatedHost<P>,
-    W: WorldWatch<P, H> + ExpectsProgress,
-    L: WorldLoad<P>,
-    M: Medium<P>,
-    Self: Send,
-{
-    fn slice(&mut self, end: Instant, shared: &WorldShared) -> bool {
+    pub(crate) fn slice(&mut self, end: Instant, shared: &WorldShared) -> bool {
+        // Steps that may run Python code are slower.
+        let steps = if matches!(self, Self::Mixed(_)) { 1_000 } else { 20_000 };
         let length = end - Instant::ZERO;
-        // The simulator does not know about Python exceptions, so each step checks for one.
-        let more = (0..P::SLICE).all(|_| !shared.has_failed() && self.step_within(length));
-        if !more && !shared.has_failed() {
-            // No step is left before `end`, but the clock still has to advance to `end`. The result is ignored, because
-            // `failure` reports any violation.
-            let _ = self.run(end - self.now());
-        }
-        more
+        with_world!(self, |world| {
+            // The simulator does not know about Python exceptions, so each step checks for one.
+            let more = (0..steps).all(|_| !shared.has_failed() && world.step_within(length));
+            if !more && !shared.has_failed() {
+                // No step is left before `end`, but the clock still has to advance to `end`. The result is ignored,
+                // because the caller asks for any violation afterwards.
+                let _ = world.run(end - world.now());
+            }
+            more
+        })
     }
 
-    fn failure(&self) -> Option<WorldFailure> {
-        self.check().err()
-    }
-
-    fn trace(&self) -> &Trace {
-        Self::trace(self)
-    }
-
-    fn statistics(&self) -> &WorldStatistics {
-        Self::statistics(self)
-    }
-
-    fn now(&self) -> Instant {
-        Self::now(self)
-    }
-
-    fn steps(&self) -> u64 {
-        Self::steps(self)
-    }
-
-    fn digest(&self) -> u64 {
-        Self::digest(self)
-    }
-
-    fn plan(&self) -> &FaultPlan {
-        Self::plan(self)
-    }
-
-    fn clock(&mut self, node: NodeId) -> Instant {
-        Self::clock(self, node)
-    }
-
-    fn native(&self, node: NodeId) -> Option<&Raft> {
-        self.machine(node)?.native()
-    }
-
-    fn object(&self, node: NodeId) -> Option<&Py<PyAny>> {
-        self.machine(node)?.object()
-    }
-
-    fn leader(&self) -> Option<NodeId> {
-        self.watch().target(LEADER)
-    }
-
-    fn expect_progress(&mut self, from: Instant) {
-        self.watch_mut().expect_progress(from);
-    }
-
-    fn check_progress(&mut self) {
-        // The result is ignored, because `failure` reports any violation.
-        let _ = self.finish(ExpectsProgress::check_progress);
-    }
-
-    fn inject(&mut self, fault: Fault) {
-        Self::inject(self, fault);
-    }
-
-    fn act(&mut self, verb: &str, node: NodeId) {
-        match verb {
-            "crash" => self.crash(node),
-            "restart" => self.restart(node),
-            "pause" => self.pause(node),
-            _ => self.go_on(node),
+    /// Returns the Raft machine of a member that is up and implemented in Rust.
+    pub(crate) fn native(&self, node: NodeId) -> Option<&Raft> {
+        match self {
+            Self::Raft(world) => world.machine(node),
+            Self::RaftBytes(world) => world.machine(node),
+            Self::Replicas(world) => world.machine(node).map(Replica::raft),
+            Self::ReplicaBytes(world) => world.machine(node).map(Replica::raft),
+            Self::Mixed(world) => world.machine(node)?.machine(),
         }
     }
 
-    fn cut(&mut self, kind: FaultKind) {
-        Self::cut(self, kind);
+    /// Returns the process object of a member that is up and implemented in Python.
+    pub(crate) fn object(&self, node: NodeId) -> Option<&Py<PyAny>> {
+        let Self::Mixed(world) = self else { return None };
+        let WorldMember::Python(process) = world.machine(node)? else { return None };
+        Some(&process.object)
     }
 
-    fn heal(&mut self) {
-        Self::heal(self);
+    /// Returns the checker of progress. Only a simulation with clients has one.
+    pub(crate) fn progress(&mut self) -> Option<&mut ProgressChecker> {
+        match self {
+            Self::Replicas(world) => Some(&mut world.watch_mut().progress),
+            Self::ReplicaBytes(world) => Some(&mut world.watch_mut().progress),
+            _ => None,
+        }
     }
 
-    fn request(
+    /// Sends a request from Python, or returns why the member does not accept it.
+    pub(crate) fn request(
         &mut self,
         node: NodeId,
         message: WorldMessage<RaftRequest>,
     ) -> Result<RequestId, &'static str> {
-        P::asked(message).map(|request| Self::request(self, node, request))
+        Ok(match self {
+            Self::Raft(world) => world.request(node, message.into_native().ok_or(NOT_OF_RAFT)?),
+            Self::RaftBytes(world) => world.request(node, message.into_native().ok_or(NOT_OF_RAFT)?),
+            Self::Replicas(world) => world.request(node, replica_request(message)?),
+            Self::ReplicaBytes(world) => world.request(node, replica_request(message)?),
+            Self::Mixed(world) => world.request(node, message),
+        })
     }
 
-    fn answer(&self, id: RequestId) -> Option<RequestResult> {
-        Self::answer(self, id).map(P::answered)
+    /// Returns the answer to a request from Python, if there is one yet.
+    pub(crate) fn answer(&self, id: RequestId) -> Option<RequestResult> {
+        let answer = match self {
+            Self::Raft(world) => world.answer(id)?.clone(),
+            Self::RaftBytes(world) => world.answer(id)?.clone(),
+            Self::Replicas(world) => raft_answer(world.answer(id)?.clone()),
+            Self::ReplicaBytes(world) => raft_answer(world.answer(id)?.clone()),
+            Self::Mixed(world) => return world.answer(id).cloned(),
+        };
+        Some(answer.map(WorldMessage::Native).map_err(WorldMessage::Native))
+    }
+}
+
+/// Converts a request from Python for a replica, which accepts only the requests of an operator.
+fn replica_request(message: WorldMessage<RaftRequest>) -> Result<ReplicaRequest, &'static str> {
+    match message.into_native().ok_or(NOT_OF_RAFT)? {
+        request @ (RaftRequest::Transfer { .. } | RaftRequest::Change { .. } | RaftRequest::Campaign) => {
+            Ok(ReplicaRequest::Raft(request))
+        }
+        _ => Err(ONLY_CLIENTS_PROPOSE),
+    }
+}
+
+/// Converts a replica's answer to an operator's request, because Python has classes only for Raft's answers.
+fn raft_answer(answer: Result<MemberAnswer, ReplicaError>) -> Result<RaftAnswer, RaftError> {
+    match answer {
+        Ok(MemberAnswer::Changed(index)) => Ok(RaftAnswer::Changed(index)),
+        Ok(MemberAnswer::Transferred { leader, term }) => Ok(RaftAnswer::Transferred { leader, term }),
+        Ok(_) => Ok(RaftAnswer::Done),
+        Err(ReplicaError::NotLeader { term, leader }) => Err(RaftError::NotLeader { term, leader }),
+        Err(ReplicaError::Overloaded { limit: Cow::Borrowed(limit) }) => Err(RaftError::Overloaded { limit }),
+        Err(ReplicaError::TimedOut) => Err(RaftError::TimedOut),
+        Err(ReplicaError::Refused(RefusalReason::Raft(error))) => Err(error),
+        Err(ReplicaError::Stopped(Cow::Borrowed(why))) => Err(RaftError::Halted(why)),
+        Err(_) => Err(RaftError::Unknown),
     }
 }

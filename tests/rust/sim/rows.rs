@@ -258,9 +258,9 @@ fn a_manual_pause_is_traced_and_does_not_change_the_digest() {
     world.go_on(NodeId(2));
     let rows: VecDeque<_> = (world.trace().rows())
         .filter(|row| matches!(row.verb, TraceVerb::Begin | TraceVerb::End))
-        .map(|row| (row.verb.name(), row.text.as_str()))
+        .map(|row| format!("{} {}", row.verb.name(), row.text))
         .collect();
-    assert_eq!(rows, [("begin", "Pause { node: n2 }"), ("end", "Pause { node: n2 }")]);
+    assert_eq!(rows, ["begin Pause { node: n2 }", "end Pause { node: n2 }"]);
     world.run(ms(50)).expect("nothing is watched");
     assert_eq!(format!("{:016x}", world.digest()), "3dcffdd3d84633b7");
 }

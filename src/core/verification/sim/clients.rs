@@ -16,7 +16,7 @@ pub struct ClientWorkload {
     pub keys: u64,
     /// The deadline of each request. After the deadline, the outcome of a command that was forwarded is
     /// unknown. A client waits for 0.25 to 2 times this duration. Then it turns to another member, and either
-    /// retries the command with the same stamp or starts a new operation. Default 500 ms.
+    /// retries the command within its session or starts a new operation. Default 500 ms.
     pub timeout: Duration,
     /// The maximum number of extra writes that a client sends, without waiting, to a member that timed out.
     /// They make the log of an isolated leader longer than those of the other members. Default 0.
@@ -40,7 +40,7 @@ pub enum ClientOperation {
     Append,
     /// Deletes a key.
     Delete,
-    /// Opens sessions, and stamps most commands with them, which makes the commands exactly-once. A client
+    /// Opens sessions, and sends most commands within a session, so that they take effect at most once. A client
     /// may close its session, or abandon it and perhaps resume it later. Members keep only eight sessions, so
     /// an unused session expires.
     Session,

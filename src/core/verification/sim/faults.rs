@@ -160,11 +160,6 @@ impl Links {
     /// All links.
     pub const ALL: Self = Self { from: None, to: None };
 
-    /// The single link from `from` to `to`.
-    pub const fn between(from: NodeId, to: NodeId) -> Self {
-        Self { from: Some(from), to: Some(to) }
-    }
-
     /// Returns whether the link from `from` to `to` is one of these.
     pub(super) fn contains(self, from: NodeId, to: NodeId) -> bool {
         self.from.is_none_or(|own| own == from) && self.to.is_none_or(|own| own == to)
@@ -254,7 +249,8 @@ impl FaultKind {
     }
 
     /// Returns the same fault, with each process that it names replaced by the result of `at`.
-    pub(super) fn aimed(&self, mut at: impl FnMut(NodeId) -> NodeId) -> Self {
+    pub(super) fn aimed(&self, at: impl Fn(NodeId) -> NodeId) -> Self {
+        let aim = |node: &mut NodeId| *node = at(*node);
         let mut kind = self.clone();
         match &mut kind {
             Self::FalseEvidence { about: node, .. }
@@ -266,26 +262,16 @@ impl FaultKind {
             | Self::FailSync { node }
             | Self::FullDisk { node }
             | Self::StalledDisk { node }
-            | Self::Rot { node } => *node = at(*node),
-            Self::Partition { side: one } | Self::Heal { core: one } => {
-                for node in one {
-                    *node = at(*node);
-                }
-            }
+            | Self::Rot { node } => aim(node),
+            Self::Partition { side: nodes } | Self::Heal { core: nodes } => nodes.iter_mut().for_each(aim),
             Self::OneWay { from: one, to: two } | Self::Bridge { left: one, right: two } => {
-                for node in one.iter_mut().chain(two) {
-                    *node = at(*node);
-                }
+                one.iter_mut().chain(two).for_each(aim);
             }
             Self::Drop { on, .. }
             | Self::Duplicate { on, .. }
             | Self::Reorder { on, .. }
             | Self::Corrupt { on, .. }
-            | Self::SlowLink { on, .. } => {
-                for node in [&mut on.from, &mut on.to].into_iter().flatten() {
-                    *node = at(*node);
-                }
-            }
+            | Self::SlowLink { on, .. } => on.from.iter_mut().chain(&mut on.to).for_each(aim),
         }
         kind
     }
@@ -326,8 +312,8 @@ impl Fault {
     }
 }
 
-/// The faults that a [`FaultKind::Heal`] has ended. Later faults, such as those that a user adds, are not
-/// affected by the heal.
+/// Describes which faults a [`FaultKind::Heal`] has ended. A heal does not affect later faults, such as those that a
+/// user adds.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(super) struct HealedFaults {
     /// The index of the heal in the plan. All faults with a lower index end permanently, even those that have not
@@ -375,14 +361,6 @@ impl FaultPlan {
         }
         self.faults.push(fault);
     }
-
-    /// Returns the plan without the fault at index `fault_index`.
-    #[must_use]
-    pub fn without(&self, fault_index: usize) -> Self {
-        let mut plan = self.clone();
-        plan.faults.remove(fault_index);
-        plan
-    }
 }
 
 /// Draws plans in which each kind of fault is on or off (swarm testing: Groce et al., "Swarm testing", ISSTA
@@ -408,8 +386,8 @@ pub struct Swarm {
     pub jump_max: Duration,
     /// The share of the faults that are aimed at the current leader or the last voter, in thousandths.
     pub aimed: u64,
-    /// The share of partitions and pauses that also end connections, in thousandths. The other processes soon notice
-    /// such a fault.
+    /// The share of partitions and pauses that also close connections, in thousandths. The closed connections let the
+    /// other processes notice the fault quickly.
     pub evident: u64,
     /// The longest time between the first and the last crash of processes that crash together.
     pub stagger: Duration,
@@ -480,7 +458,7 @@ impl Swarm {
             let key = random.word() | 1;
             let drawn = self.aim(drawn, random);
             let evident = random.below(1_000) < self.evident;
-            // Draw these values even if they are unused, so that `evident` does not change the draws of later faults.
+            // Draw these values even if they are unused, so that `self.evident` does not affect later draws.
             let (after, refused) = (share(Duration::from_millis(20), 0, 1_000, random), random.below(2) == 0);
             if let (true, Some(about)) = (evident, drawn.cut_off()) {
                 let evidence = FaultKind::FalseEvidence { about, refused };
@@ -602,35 +580,27 @@ impl Swarm {
             (true, 0) => VOTER,
             (true, _) => LEADER,
         };
-        // The isolated side consists of the target and at most one other process, so it is a minority in a cluster of
-        // five.
-        let first = |mut nodes: Vec<NodeId>| {
-            nodes.truncate(2);
-            nodes[0] = whom;
-            nodes
-        };
         let alone = random.below(2) == 0;
+        let on = Links { from: (!alone).then_some(whom), to: alone.then_some(whom) };
         match kind {
             FaultKind::Partition { .. } if alone => FaultKind::Partition { side: vec![whom] },
-            FaultKind::Partition { side } => FaultKind::Partition { side: first(side) },
+            // At most one other process is isolated with the target, so they are a minority in a cluster of five.
+            FaultKind::Partition { side } => {
+                FaultKind::Partition { side: [whom].into_iter().chain(side.get(1).copied()).collect() }
+            }
             FaultKind::OneWay { .. } if alone => FaultKind::OneWay { from: Vec::new(), to: vec![whom] },
             FaultKind::OneWay { to, .. } => FaultKind::OneWay { from: vec![whom], to },
             FaultKind::Bridge { mut left, right } => {
                 left[0] = whom;
                 FaultKind::Bridge { left, right }
             }
-            FaultKind::Drop { rate, .. } => FaultKind::Drop { on: links_of(whom, alone), rate },
-            FaultKind::SlowLink { by, .. } => FaultKind::SlowLink { on: links_of(whom, alone), by },
-            FaultKind::Reorder { rate, by, .. } => FaultKind::Reorder { on: links_of(whom, alone), rate, by },
+            FaultKind::Drop { rate, .. } => FaultKind::Drop { on, rate },
+            FaultKind::SlowLink { by, .. } => FaultKind::SlowLink { on, by },
+            FaultKind::Reorder { rate, by, .. } => FaultKind::Reorder { on, rate, by },
             one if one.node().is_some() => one.aimed(|_| whom),
             other => other,
         }
     }
-}
-
-/// Returns the links to a process if `to` is set, otherwise the links from it.
-const fn links_of(node: NodeId, to: bool) -> Links {
-    if to { Links { from: None, to: Some(node) } } else { Links { from: Some(node), to: None } }
 }
 
 /// Returns a random fraction of a duration, between `from` and `to` thousandths. Integer arithmetic makes the result

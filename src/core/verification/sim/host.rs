@@ -145,7 +145,7 @@ pub struct LoadRequests<'a, P: Protocol> {
 }
 
 pub(super) enum LoadAction<P: Protocol> {
-    Request(usize, RequestId, P::Request),
+    Request(NodeId, RequestId, P::Request),
     Wake(Instant, u64),
 }
 
@@ -169,13 +169,13 @@ impl<P: Protocol> LoadRequests<'_, P> {
 
     /// Sends a request to `node` and returns its id.
     pub fn request(&mut self, node: NodeId, request: P::Request) -> RequestId {
-        // The id is the index of the request's flags in `requests`. The `DIRECT` flag is not set, so the answer goes to
-        // the load generator.
+        // `requests` holds one byte of flags per request, indexed by id. With no flag set, the answer goes to the load
+        // generator.
         self.requests.push(0);
         let id = RequestId(self.requests.len() as u64 - 1);
         // Queue the request for the simulation to send later, because the simulation is borrowed while the load
         // generator runs.
-        self.actions.push(LoadAction::Request(node.0.wrapping_sub(1) as usize, id, request));
+        self.actions.push(LoadAction::Request(node, id, request));
         id
     }
 

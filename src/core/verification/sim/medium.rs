@@ -10,7 +10,7 @@ use crate::verification::check::Violation;
 pub trait Medium<P: Protocol> {
     /// A message in flight.
     type Parcel: Clone;
-    /// The write-ahead log of a process; it outlives the process.
+    /// The write-ahead log of a process. It survives a crash of the process.
     type Journal: SimulatedJournal<P>;
 
     /// Creates an empty write-ahead log. Its randomized properties are derived from `word`.
@@ -114,7 +114,7 @@ pub struct ValueJournal<R> {
     pub(super) durable: Vec<R>,
     /// Records that are not durable yet; `true` marks a checkpoint.
     pub(super) queued: VecDeque<(R, bool)>,
-    /// The number of appends of this incarnation that are durable.
+    /// How many of the records that were appended since the process last started are durable.
     synced: u64,
 }
 
@@ -125,7 +125,7 @@ impl<R> Default for ValueJournal<R> {
 }
 
 impl<R> ValueJournal<R> {
-    /// Makes the first `count` appends of this incarnation durable. Returns how many are durable.
+    /// Makes the first `count` appends since the process last started durable. Returns how many are durable.
     #[inline]
     pub(super) fn confirm(&mut self, count: u64) -> u64 {
         let fresh = count.saturating_sub(self.synced);
@@ -134,7 +134,7 @@ impl<R> ValueJournal<R> {
         self.synced
     }
 
-    /// Ends an incarnation: the records that are not durable are lost.
+    /// Drops the records that are not durable, and restarts the count of appends.
     pub(super) fn reset(&mut self) {
         self.queued.clear();
         self.synced = 0;

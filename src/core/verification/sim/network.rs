@@ -7,7 +7,7 @@ use smallvec::SmallVec;
 use super::faults::{FaultKind, HealedFaults, Links};
 use super::latency::{Draw, Latency, Quantiles, nanos};
 use crate::base::id::NodeId;
-use crate::base::random::{Random, mix};
+use crate::base::random::{Random, mix, scale};
 use crate::base::time::Instant;
 
 /// The properties of a network without faults.
@@ -19,8 +19,6 @@ pub struct NetworkSettings {
     pub fifo: bool,
     /// The share of messages that are lost.
     pub drop: f64,
-    /// The share of messages that arrive twice.
-    pub duplicate: f64,
     /// Whether processes get a hint when the connection to a peer ends or is up again.
     pub hints: bool,
     /// How many bytes per second each link carries; with `None`, size adds no delay. Messages queue for the
@@ -32,14 +30,8 @@ pub struct NetworkSettings {
 impl Default for NetworkSettings {
     /// A latency of 50 µs plus an exponential tail with a mean of 50 µs; messages arrive in order, and none is lost.
     fn default() -> Self {
-        Self {
-            latency: Latency::new(Duration::from_micros(50), Duration::from_micros(50)),
-            fifo: true,
-            drop: 0.0,
-            duplicate: 0.0,
-            hints: true,
-            bandwidth: None,
-        }
+        let latency = Latency::new(Duration::from_micros(50), Duration::from_micros(50));
+        Self { latency, fifo: true, drop: 0.0, hints: true, bandwidth: None }
     }
 }
 
@@ -59,7 +51,7 @@ pub(super) struct Route {
 /// One direction of the connection between two processes.
 struct LinkState {
     random: Random,
-    /// When the last message arrives, if messages stay in order.
+    /// The arrival time of the latest message. Used only if messages stay in order.
     last: u64,
     /// `(sent, arrived)`: when the link finishes sending the queued in-order messages, and when the last of
     /// them arrives.
@@ -95,7 +87,6 @@ pub(super) struct LinkTable {
     quantiles: Quantiles,
     latency: Draw,
     drop: u64,
-    duplicate: u64,
     fifo: bool,
     bandwidth: Option<u64>,
 }
@@ -117,7 +108,6 @@ impl LinkTable {
             quantiles: Quantiles::new(),
             latency: network.latency.into(),
             drop: threshold(network.drop),
-            duplicate: threshold(network.duplicate),
             fifo: network.fifo,
             bandwidth: network.bandwidth,
         }
@@ -132,11 +122,7 @@ impl LinkTable {
         let word = link.random.word();
         let after = self.quantiles.draw(self.latency, word);
         let mut route = Route { after, again: None, damage: None, disturbed: false };
-        // All further random choices mix that word with a different constant, so they need no extra draw.
-        if self.duplicate > 0 && mix(word ^ 1) < self.duplicate {
-            route.again = Some(self.quantiles.draw(self.latency, mix(word ^ 2)));
-        }
-        // A heal ends the network's background message loss too, just as it ends faults.
+        // The network's background loss is derived from the same word, so it needs no extra draw. A heal ends it.
         if self.drop > 0 && mix(word ^ 3) < self.drop && link.healed == HealedFaults::default() {
             return None;
         }
@@ -163,7 +149,8 @@ impl LinkTable {
         Some(route)
     }
 
-    /// Returns the delay of a message of `bytes` bytes, given that an empty message takes `after`.
+    /// Returns the delay of a message of `bytes` bytes, given that an empty message takes `after`. If `passes` is set,
+    /// the message does not queue behind earlier ones.
     #[inline]
     pub(super) fn carry(
         &mut self,
@@ -287,7 +274,7 @@ impl ActiveLinkFault {
                 route.again = Some(route.after + quantiles.draw(latency, mix(word)));
             }
             LinkFault::Reorder(rate, by) if word < rate => {
-                route.after += crate::base::random::scale(mix(word), by);
+                route.after += scale(mix(word), by);
                 return Some(true);
             }
             LinkFault::Corrupt(rate) if word < rate => route.damage = Some(mix(word)),
@@ -299,7 +286,7 @@ impl ActiveLinkFault {
 }
 
 /// Converts a probability to a threshold: the event happens if a random word is below it.
-pub(super) fn threshold(rate: f64) -> u64 {
+fn threshold(rate: f64) -> u64 {
     // The cast saturates at `u64::MAX`, so even a probability of 1 fails for one word in 2^64.
     (rate.clamp(0.0, 1.0) * 18_446_744_073_709_551_616.0) as u64
 }

@@ -27,8 +27,10 @@ pub(super) struct SimulatedProcess<P: Protocol, H: SimulatedHost<P>, M: Medium<P
     pub(super) promises: VecDeque<(u64, NodeId, P::Message)>,
     /// The time of the application's latest scheduled request. Later requests come no earlier.
     pub(super) applied: u64,
+    /// The random streams for the sizes of batches, the latencies of connection hints, and the lengths of syncs.
     pub(super) batches: Random,
     pub(super) hints: Random,
+    pub(super) syncs: Random,
     /// The number of active pauses.
     pub(super) pauses: u32,
     /// The inputs that arrived during a pause.
@@ -47,8 +49,8 @@ pub(super) struct SimulatedProcess<P: Protocol, H: SimulatedHost<P>, M: Medium<P
 }
 
 /// The state of a disk. Records are counted from the start of the current incarnation.
+#[derive(Default)]
 pub(super) struct DiskState {
-    pub(super) random: Random,
     pub(super) appended: u64,
     pub(super) durable: u64,
     pub(super) syncing: bool,
@@ -64,29 +66,16 @@ pub(super) struct DiskState {
 }
 
 impl DiskState {
-    pub(super) const fn new(random: Random) -> Self {
-        Self {
-            random,
-            appended: 0,
-            durable: 0,
-            syncing: false,
-            slow: 0,
-            full: 0,
-            stalled: 0,
-            held: None,
-            failing: false,
-        }
-    }
-
     /// Resets the disk after a crash, which also ends a sync that is in progress.
     pub(super) const fn reset(&mut self) {
         (self.appended, self.durable, self.syncing, self.held) = (0, 0, false, None);
     }
 }
 
-/// The timers of one incarnation, sorted by name. A timer that is reset to a later time keeps its event in the queue,
-/// and the new time is noticed when that event is handled. Most timers are reset long before they expire, so most
-/// resets push no new event.
+/// The timers of one incarnation, sorted by name.
+///
+/// Postponing a timer pushes no new event to the simulation's queue. Instead, the old event finds the new time when it
+/// is handled. This saves most events, because most timers are postponed many times before they expire.
 pub(super) struct ProcessAlarms<T> {
     alarms: Vec<ProcessAlarm<T>>,
     generation: u32,
@@ -123,13 +112,11 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
     /// must push for `due`. Returns `None` if an earlier event already checks the timer.
     #[inline]
     pub(super) fn set(&mut self, timer: T, at: Instant, due: u64) -> Option<u32> {
-        let position = match self.alarms.binary_search_by(|alarm| alarm.timer.cmp(&timer)) {
-            Ok(position) => position,
-            Err(position) => {
+        let position =
+            self.alarms.binary_search_by(|alarm| alarm.timer.cmp(&timer)).unwrap_or_else(|position| {
                 self.alarms.insert(position, ProcessAlarm { timer, at: None, event: None });
                 position
-            }
-        };
+            });
         let alarm = &mut self.alarms[position];
         alarm.at = Some(at);
         if alarm.event.is_some_and(|(_, comes)| comes <= due) {
@@ -177,7 +164,7 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
         }
     }
 
-    /// Returns the timers that are set. After the clock changes, their queued events are due at the wrong time.
+    /// Returns the timers that are set, each with its time on the process's clock.
     pub(super) fn pending(&self) -> impl Iterator<Item = (T, Instant)> + '_ {
         self.alarms.iter().filter_map(|alarm| Some((alarm.timer, alarm.at?)))
     }

@@ -27,7 +27,7 @@ impl<T> EventQueue<T> {
         Self { soon: Vec::new(), later: BinaryHeap::new(), slots: Vec::new(), free: Vec::new(), pushed: 0 }
     }
 
-    /// Adds `item` after all items that are due at `at`.
+    /// Adds `item` for the time `at`, behind the other items with that time.
     #[inline]
     pub(super) fn push(&mut self, at: u64, item: T) {
         let slot = self.free.pop().unwrap_or_else(|| {

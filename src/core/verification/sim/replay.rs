@@ -44,7 +44,7 @@ where
     loop {
         let before = one.steps();
         let (more, also) = (one.step_within(length), two.step_within(length));
-        // Compared after each event, while the traces still have the rows that differ.
+        // Compare after each event, while the traces still hold the rows that differ.
         if one.digest() != two.digest() || more != also {
             return Err(part(before, one.trace(), two.trace()));
         }

@@ -9,6 +9,8 @@ use crate::base::random::Random;
 
 /// The probability that a process outside the healed core gets a bit flip.
 const SHARE: f64 = 0.5;
+/// How long a crashed process stays down before it restarts and detects the damage.
+const DOWN: Duration = Duration::from_millis(300);
 
 impl FaultPlan {
     /// Adds bit rot to a plan for `members` processes. The *core* is the set of processes that the plan heals.
@@ -18,35 +20,23 @@ impl FaultPlan {
     /// soon, because only a restart detects the damage. A plan stays unchanged if it heals no core, or if it heals all
     /// processes.
     pub fn add_rot(&mut self, members: u64, horizon: Duration, seed: u64) {
-        let mut random = Random::new(seed);
-        for node in self.spared(members) {
-            // Each process has its own random stream, so that its draws do not affect the other processes.
-            let mut random = random.split();
-            if random.unit() < SHARE {
-                self.rot_one(node, horizon, &mut random);
-            }
-        }
-    }
-
-    /// Returns the processes outside the healed core.
-    fn spared(&self, members: u64) -> Vec<NodeId> {
         let core = self.faults.iter().find_map(|fault| match &fault.kind {
-            FaultKind::Heal { core } if !core.is_empty() => Some(core),
+            FaultKind::Heal { core } if !core.is_empty() => Some(core.clone()),
             _ => None,
         });
-        core.map_or_else(Vec::new, |core| {
-            (1..=members).map(NodeId).filter(|node| !core.contains(node)).collect()
-        })
-    }
-
-    fn rot_one(&mut self, node: NodeId, horizon: Duration, random: &mut Random) {
-        /// How long the process stays down before it restarts and detects the damage.
-        const DOWN: Duration = Duration::from_millis(300);
-        let at = Duration::from_nanos(random.below(horizon.as_nanos() as u64));
-        self.push(Fault::new(at, Duration::ZERO, FaultKind::Rot { node }).keyed(random.word()));
-        if random.below(2) == 0 {
-            let soon = at + Duration::from_nanos(random.below(1_000_000_000));
-            self.push(Fault::new(soon, DOWN, FaultKind::Crash { node }).keyed(random.word()));
+        let Some(core) = core else { return };
+        let mut root = Random::new(seed);
+        for node in (1..=members).map(NodeId).filter(|node| !core.contains(node)) {
+            // Each process has its own random stream, so that its draws do not affect the other processes.
+            let mut random = root.split();
+            if random.unit() < SHARE {
+                let at = Duration::from_nanos(random.below(horizon.as_nanos() as u64));
+                self.push(Fault::new(at, Duration::ZERO, FaultKind::Rot { node }).keyed(random.word()));
+                if random.below(2) == 0 {
+                    let soon = at + Duration::from_nanos(random.below(1_000_000_000));
+                    self.push(Fault::new(soon, DOWN, FaultKind::Crash { node }).keyed(random.word()));
+                }
+            }
         }
     }
 }

@@ -24,9 +24,6 @@ pub struct WorldSettings {
     /// The interval at which a process polls for inputs, rounded up to a power of two in nanoseconds. Polling lets
     /// several inputs be due at the same time. If zero, each input is handled immediately. Default 16 µs.
     pub poll: Duration,
-    /// The maximum number of inputs that a process handles before `flush`. Each batch draws its limit from 1
-    /// to this number. Default 8.
-    pub batch_max: u64,
     /// The planned faults.
     pub faults: FaultPlan,
     /// The number of recent events that the trace keeps. Default 256.
@@ -74,7 +71,6 @@ impl WorldSettings {
             clock: ClockSettings::default(),
             apply: Latency::fixed(Duration::ZERO),
             poll: Duration::from_micros(16),
-            batch_max: 8,
             faults: FaultPlan::none(),
             trace_rows: 256,
             record: false,

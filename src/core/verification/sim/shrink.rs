@@ -1,8 +1,8 @@
 //! Shrinks a failing run: fewer faults, a shorter time and rounder numbers, but still the *same* failure.
 //!
-//! A plan is a list of choices, and a run is a function of its plan. So this module knows no protocol: the
-//! caller's `trial` says whether a plan still fails in the same way, and when. The order of the passes is
-//! Hypothesis's (`MacIver` and Donaldson, "Test-case reduction via test-case generation", ECOOP 2020): delete
+//! A run depends only on its fault plan, so this module needs to know no protocol. The caller's `trial` says whether a
+//! plan still fails in the same way, and when. The passes come in the same order as in the Hypothesis
+//! library (`MacIver` and Donaldson, "Test-case reduction via test-case generation", ECOOP 2020): delete
 //! first, by halves (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002), then
 //! reduce the remaining values.
 //!
@@ -44,14 +44,16 @@ pub struct Shrunk {
 }
 
 /// Shrinks a run that fails `length` after its beginning under `plan`. `trial` runs a plan for at most the
-/// given time. Returns `None` if the run does not fail again when it is repeated: the cause of the failure is
-/// then outside the run.
+/// given time. Returns `None` if the unchanged plan does not fail again, which means that the run is not
+/// deterministic.
 pub fn shrink(
     plan: &FaultPlan,
     length: Duration,
     trial: impl FnMut(&FaultPlan, Duration) -> ShrinkTrial,
 ) -> Option<Shrunk> {
-    let original = keyed(plan);
+    // Give each fault a key, so that removing a fault does not change the random draws of the others.
+    let mut original = FaultPlan::new(plan.faults.iter().cloned());
+    original.faults.sort_by_key(|fault| fault.start);
     let mut shrinker = Shrinker {
         plan: original.clone(),
         original,
@@ -94,10 +96,12 @@ const DRAWN: u64 = 8;
 
 impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     fn run(&mut self) {
+        // One pass may enable another, so all are repeated until none changes anything.
         loop {
             let before = (self.plan.clone(), self.length);
-            // One pass may enable another, so all are repeated until none changes anything.
-            self.cut_off();
+            let end = Instant::ZERO + self.length;
+            // Faults that begin after the failure cannot have caused it.
+            self.tries(|faults| faults.retain(|fault| fault.start <= end));
             self.delete();
             self.bisect();
             self.close_gaps();
@@ -143,36 +147,25 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         }
     }
 
-    fn tries(&mut self, plan: FaultPlan) -> bool {
+    /// Tries the current plan with a `change`. Keeps the change and returns true if the failure stays the same.
+    fn tries(&mut self, change: impl FnOnce(&mut Vec<Fault>)) -> bool {
+        if self.stopped {
+            return false;
+        }
+        let mut plan = self.plan.clone();
+        change(&mut plan.faults);
         plan != self.plan && self.try_plan(plan, self.length)
-    }
-
-    /// Tries a change of the fault at `index`.
-    fn changes(&mut self, index: usize, change: impl FnOnce(&mut Fault)) -> bool {
-        let mut plan = self.plan.clone();
-        change(&mut plan.faults[index]);
-        self.tries(plan)
-    }
-
-    /// Removes faults that begin after the failure, since they cannot have caused it.
-    fn cut_off(&mut self) {
-        let end = Instant::ZERO + self.length;
-        let mut plan = self.plan.clone();
-        plan.faults.retain(|fault| fault.start <= end);
-        self.tries(plan);
     }
 
     /// Removes faults, in large blocks at first. The last faults are tried first, since late faults are
     /// needed less often.
     fn delete(&mut self) {
         let mut size = self.plan.faults.len().div_ceil(2);
-        while size > 0 && !self.stopped {
+        while size > 0 {
             let mut end = self.plan.faults.len();
-            while end > 0 && !self.stopped {
+            while end > 0 {
                 let start = end.saturating_sub(size);
-                let mut plan = self.plan.clone();
-                plan.faults.drain(start..end);
-                self.tries(plan);
+                self.tries(|faults| drop(faults.drain(start..end)));
                 // Blocks are tried from the back, so that a removal does not shift the remaining ones.
                 end = start.min(self.plan.faults.len());
             }
@@ -182,7 +175,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
 
     /// Moves all faults earlier by the same factor, so that the run takes only a fraction of its time.
     fn bisect(&mut self) {
-        for eighths in [1, 2, 3, 4, 5, 6, 7] {
+        for eighths in 1..8 {
             if self.stopped || self.length < AT_ONCE {
                 return;
             }
@@ -201,27 +194,19 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     fn close_gaps(&mut self) {
         // `shuffle` leaves the starts in any order, and the gaps below must not be negative.
         self.plan.faults.sort_by_key(|fault| fault.start);
-        let mut index = 0;
-        while index < self.plan.faults.len() && !self.stopped {
+        for index in 0..self.plan.faults.len() {
             let before = index.checked_sub(1).map_or(0, |last| self.plan.faults[last].start.as_nanos());
             let gap = self.plan.faults[index].start.as_nanos() - before;
             // Try the largest reduction first. Gaps below a millisecond are not worth a trial.
             for eighths in [8, 7, 6, 4, 2] {
-                if gap < 1_000_000 || self.moves(index, part(gap, eighths)) {
+                let advance = |fault: &mut Fault| {
+                    fault.start = Instant::from_nanos(fault.start.as_nanos() - part(gap, eighths));
+                };
+                if gap < 1_000_000 || self.tries(|faults| faults[index..].iter_mut().for_each(advance)) {
                     break;
                 }
             }
-            index += 1;
         }
-    }
-
-    /// Moves the faults from `index` on earlier by `by` nanoseconds.
-    fn moves(&mut self, index: usize, by: u64) -> bool {
-        let mut plan = self.plan.clone();
-        for fault in &mut plan.faults[index..] {
-            fault.start = Instant::from_nanos(fault.start.as_nanos() - by);
-        }
-        self.tries(plan)
     }
 
     /// Removes many random faults at once. This helps when the failure depends on timing: removing any single
@@ -233,9 +218,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
             }
             // Alternately keeps about a half and three quarters of the faults.
             let kept = if attempt % 2 == 0 { 2 } else { 3 };
-            let mut plan = self.plan.clone();
-            plan.faults.retain(|_| self.random.below(4) < kept);
-            self.tries(plan);
+            let faults = self.plan.faults.iter().filter(|_| self.random.below(4) < kept).cloned().collect();
+            self.tries(|all| *all = faults);
         }
     }
 
@@ -250,8 +234,8 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
             // More faults make unlucky timing more likely, so some attempts draw new faults from the current plan or
             // from the original one.
             match attempt % 4 {
-                1 => plan.faults = self.draw(&plan.faults),
-                3 => plan.faults = self.draw(&self.original.faults.clone()),
+                1 => plan.faults = draw(&plan.faults, &mut self.random),
+                3 => plan.faults = draw(&self.original.faults, &mut self.random),
                 _ => {}
             }
             let within = self.length / 4 * 3;
@@ -269,15 +253,6 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
         }
     }
 
-    /// Draws `DRAWN` faults from the list, with replacement, and gives each its own key.
-    fn draw(&mut self, from: &[Fault]) -> Vec<Fault> {
-        if from.is_empty() {
-            return Vec::new();
-        }
-        let one = |key| Fault { key, ..from[self.random.below(from.len() as u64) as usize].clone() };
-        (1..=DRAWN).map(one).collect()
-    }
-
     /// Halves the length of each fault for as long as the failure stays the same.
     fn shorten(&mut self) {
         for index in 0..self.plan.faults.len() {
@@ -287,9 +262,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
                 // fault is short after one step.
                 let left = (Instant::ZERO + self.length).since(fault.start);
                 let shorter = fault.length.min(left) / 2;
-                if self.stopped
-                    || shorter < Duration::from_millis(1)
-                    || !self.changes(index, |fault| fault.length = shorter)
+                if shorter < Duration::from_millis(1) || !self.tries(|faults| faults[index].length = shorter)
                 {
                     break;
                 }
@@ -301,7 +274,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     fn simplify(&mut self) {
         for index in 0..self.plan.faults.len() {
             for kind in simpler_kinds(&self.plan.faults[index].kind) {
-                self.changes(index, |fault| fault.kind = kind);
+                self.tries(|faults| faults[index].kind = kind);
             }
         }
     }
@@ -314,7 +287,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
             for step in STEPS {
                 let start = self.plan.faults[index].start.as_nanos();
                 let (below, above) = (start / step * step, start.div_ceil(step) * step);
-                let mut at = |start| self.changes(index, |fault| fault.start = Instant::from_nanos(start));
+                let mut at = |start| self.tries(|faults| faults[index].start = Instant::from_nanos(start));
                 if at(below) || at(above) {
                     break;
                 }
@@ -325,7 +298,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
                     break;
                 }
                 let length = Duration::from_nanos(nanos(length).div_ceil(step) * step);
-                if self.changes(index, |fault| fault.length = length) {
+                if self.tries(|faults| faults[index].length = length) {
                     break;
                 }
             }
@@ -334,27 +307,20 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
 
     /// Resets each fault's key to the default, its position in the plan, so that a printed plan can omit the keys.
     fn rename(&mut self) {
-        let mut plan = self.plan.clone();
-        for (fault, key) in plan.faults.iter_mut().zip(1..) {
-            fault.key = key;
-        }
         // A new key changes a fault's random draws, so the failure may disappear. Try all keys at once, and
         // fall back to one key at a time.
-        if self.tries(plan) {
-            return;
-        }
-        for index in 0..self.plan.faults.len() {
-            self.changes(index, |fault| fault.key = index as u64 + 1);
+        if !self.tries(|faults| faults.iter_mut().zip(1..).for_each(|(fault, key)| fault.key = key)) {
+            for index in 0..self.plan.faults.len() {
+                self.tries(|faults| faults[index].key = index as u64 + 1);
+            }
         }
     }
 }
 
-/// Returns the plan sorted by start, with a key for each fault, so that removing a fault does not change the
-/// draws of the others.
-fn keyed(plan: &FaultPlan) -> FaultPlan {
-    let mut plan = FaultPlan::new(plan.faults.iter().cloned());
-    plan.faults.sort_by_key(|fault| fault.start);
-    plan
+/// Draws `DRAWN` faults from the list, with replacement, and gives each its own key. An empty list gives no faults.
+fn draw(from: &[Fault], random: &mut Random) -> Vec<Fault> {
+    let count = if from.is_empty() { 0 } else { DRAWN };
+    (1..=count).map(|key| Fault { key, ..from[random.below(from.len() as u64) as usize].clone() }).collect()
 }
 
 /// Returns `eighths` eighths of `of`.
@@ -365,23 +331,19 @@ const fn part(of: u64, eighths: u64) -> u64 {
 /// Returns simpler versions of a kind: one process instead of several, all messages instead of some, all
 /// links instead of one.
 fn simpler_kinds(kind: &FaultKind) -> Vec<FaultKind> {
-    let one_of = |nodes: &[NodeId]| -> Vec<Vec<NodeId>> {
-        if nodes.len() > 1 { nodes.iter().map(|&node| vec![node]).collect() } else { Vec::new() }
+    let singles = |nodes: &[NodeId]| {
+        let several = if nodes.len() > 1 { nodes.to_vec() } else { Vec::new() };
+        several.into_iter().map(|node| vec![node])
     };
     match kind {
-        FaultKind::Partition { side } => {
-            one_of(side).into_iter().map(|side| FaultKind::Partition { side }).collect()
-        }
+        FaultKind::Partition { side } => singles(side).map(|side| FaultKind::Partition { side }).collect(),
         FaultKind::OneWay { from, to } => {
-            let senders = one_of(from).into_iter().map(|from| FaultKind::OneWay { from, to: to.clone() });
-            let receivers = one_of(to).into_iter().map(|to| FaultKind::OneWay { from: from.clone(), to });
-            senders.chain(receivers).collect()
+            let senders = singles(from).map(|from| FaultKind::OneWay { from, to: to.clone() });
+            senders.chain(singles(to).map(|to| FaultKind::OneWay { from: from.clone(), to })).collect()
         }
         FaultKind::Bridge { left, right } => {
-            let one = one_of(left).into_iter().map(|left| FaultKind::Bridge { left, right: right.clone() });
-            let other =
-                one_of(right).into_iter().map(|right| FaultKind::Bridge { left: left.clone(), right });
-            one.chain(other).collect()
+            let lefts = singles(left).map(|left| FaultKind::Bridge { left, right: right.clone() });
+            lefts.chain(singles(right).map(|right| FaultKind::Bridge { left: left.clone(), right })).collect()
         }
         FaultKind::Drop { on, rate } if *rate < 1.0 || *on != Links::ALL => {
             vec![FaultKind::Drop { on: *on, rate: 1.0 }]

@@ -5,7 +5,6 @@
 //! each kind of fault and each kind of operation on or off. At the horizon a random quorum heals permanently while the
 //! other members stay broken, and the quorum must make progress. `tests/scenarios` draws the settings from a seed.
 
-mod fingerprint;
 mod keys;
 mod load;
 mod operator;
@@ -15,12 +14,13 @@ mod watcher;
 
 use std::time::Duration;
 
-pub use keys::{KeySnapshots, KeyWrites, PutKey};
+pub use keys::{KeyWrites, PutKey};
 pub use load::{LoadGenerator, PendingRequest, Serves, SimulatedClient, own_alarm};
 pub use operator::{Operator, Orders};
-pub use raft::{LogEvent, RaftChecker, RaftInside};
+pub use raft::{RaftChecker, RaftInside};
 pub use watcher::{RaftWatcher, SpeaksRaft};
 
+use super::trace::Fingerprint;
 use crate::base::id::NodeId;
 
 /// The time after which no more faults begin.
@@ -29,6 +29,13 @@ pub const HORIZON: Duration = Duration::from_secs(50);
 pub const EPILOGUE: Duration = Duration::from_secs(10);
 /// The longest time for which the healed quorum may go without an acknowledged write.
 pub const PROGRESS_BOUND: Duration = Duration::from_secs(6);
+
+impl Fingerprint for crate::textbook::paxos::Paxos {}
+impl Fingerprint for crate::textbook::commit::Commit {}
+impl Fingerprint for crate::textbook::election::Election {}
+impl Fingerprint for crate::textbook::gossip::Gossip {}
+impl Fingerprint for crate::textbook::ledger::LedgerMember {}
+impl Fingerprint for crate::textbook::replication::Replication {}
 
 /// A map from process ids to values, stored as a vector indexed by id. Watchers look up a value after each batch of
 /// inputs, and a simulation's ids are small enough to serve as indexes.

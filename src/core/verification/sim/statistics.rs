@@ -30,7 +30,7 @@ pub struct WorldStatistics {
     pub requests: u64,
     /// Requests that were answered.
     pub answers: u64,
-    /// Events of which applications were notified.
+    /// Events that were passed to applications.
     pub events: u64,
     /// Starts of processes.
     pub starts: u64,
@@ -42,11 +42,4 @@ pub struct WorldStatistics {
     pub damaged: u64,
     /// Faults that began, by [`FaultKind::number`].
     pub faults: [u64; FaultKind::NAMES.len()],
-}
-
-impl WorldStatistics {
-    /// Faults that began, by name.
-    pub fn faults_by_name(&self) -> impl Iterator<Item = (&'static str, u64)> + '_ {
-        FaultKind::NAMES.into_iter().zip(self.faults)
-    }
 }

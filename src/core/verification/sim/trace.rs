@@ -9,6 +9,7 @@ use std::hash::{Hash, Hasher};
 
 use xxhash_rust::xxh3::xxh3_64;
 
+use super::faults::FaultKind;
 use crate::base::id::NodeId;
 use crate::base::protocol::Protocol;
 use crate::base::random::mix;
@@ -199,51 +200,45 @@ pub enum TraceVerb {
     Become,
 }
 
+use TraceVerb::{Become, Begin, Crash, End, Expire, Link, Lost, Receive, Request, Start, Synced};
+
 impl TraceVerb {
-    /// Returns the name of this kind.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Start => "start",
-            Self::Receive => "receive",
-            Self::Expire => "expire",
-            Self::Request => "request",
-            Self::Link => "link",
-            Self::Synced => "synced",
-            Self::Send => "send",
-            Self::Promise => "promise",
-            Self::Persist => "persist",
-            Self::Checkpoint => "checkpoint",
-            Self::Set => "set",
-            Self::Cancel => "cancel",
-            Self::Answer => "answer",
-            Self::Notify => "notify",
-            Self::Lost => "lost",
-            Self::Crash => "crash",
-            Self::Begin => "begin",
-            Self::End => "end",
-            Self::Become => "become",
+    /// Returns the name of this kind, in lower case.
+    pub fn name(self) -> String {
+        format!("{self:?}").to_lowercase()
+    }
+
+    /// Returns an event of this kind at the process with the index `node`.
+    #[inline]
+    pub(super) const fn at(self, node: usize, peer: Option<NodeId>, fingerprint: u64) -> TraceEvent {
+        TraceEvent { verb: self, node: Some(NodeId(node as u64 + 1)), peer, fingerprint, sent: None }
+    }
+
+    /// Returns an event of this kind about a fault.
+    pub(super) const fn of_fault(self, kind: &FaultKind) -> TraceEvent {
+        TraceEvent {
+            verb: self,
+            node: None,
+            peer: kind.node(),
+            fingerprint: kind.number() as u64,
+            sent: None,
         }
     }
 
     /// Returns whether the event is an input to a process, as opposed to an effect that the process produces.
     pub const fn is_input(self) -> bool {
-        matches!(
-            self,
-            Self::Start
-                | Self::Receive
-                | Self::Expire
-                | Self::Request
-                | Self::Link
-                | Self::Synced
-                | Self::Crash
-        )
+        matches!(self, Start | Receive | Expire | Request | Link | Synced | Crash)
     }
+}
 
-    /// Returns whether the event changes a lasting state (of a process, a fault or a role), which later rows
-    /// do not repeat.
-    const fn lasts(self) -> bool {
-        matches!(self, Self::Start | Self::Crash | Self::Begin | Self::End | Self::Become)
-    }
+/// An event as the simulation reports it to the digest and the trace. The fields are those of [`Row`].
+#[derive(Clone, Copy)]
+pub(super) struct TraceEvent {
+    pub(super) verb: TraceVerb,
+    pub(super) node: Option<NodeId>,
+    pub(super) peer: Option<NodeId>,
+    pub(super) fingerprint: u64,
+    pub(super) sent: Option<Instant>,
 }
 
 /// One event in the trace.
@@ -300,7 +295,7 @@ pub struct Trace {
     oldest: usize,
     kept: usize,
     recording: bool,
-    /// Whether effects are kept, too.
+    /// Whether the effects of processes get rows too, and not only their inputs.
     effects: bool,
     /// Rows that were dropped from `rows` but still describe the state of a process or a fault.
     before: Vec<Row>,
@@ -308,16 +303,9 @@ pub struct Trace {
 
 impl Trace {
     pub(super) fn new(kept: usize, recording: bool) -> Self {
-        Self {
-            // Cap the initial capacity, because the limit may be millions of rows, which a short simulation never
-            // reaches.
-            rows: Vec::with_capacity(if recording { 0 } else { kept.min(1024) }),
-            oldest: 0,
-            kept,
-            recording,
-            effects: recording,
-            before: Vec::new(),
-        }
+        // Cap the initial capacity: the limit may be millions of rows, which a short simulation never reaches.
+        let rows = Vec::with_capacity(if recording { 0 } else { kept.min(1024) });
+        Self { rows, kept, recording, effects: recording, ..Self::default() }
     }
 
     pub(super) const fn is_recording(&self) -> bool {
@@ -331,15 +319,13 @@ impl Trace {
 
     #[inline]
     pub(super) const fn keeps(&self, verb: TraceVerb) -> bool {
-        self.effects
-            || verb.is_input()
-            || matches!(verb, TraceVerb::Lost | TraceVerb::Begin | TraceVerb::End | TraceVerb::Become)
+        self.effects || verb.is_input() || matches!(verb, Lost | Begin | End | Become)
     }
 
     /// Returns whether rows of this kind get a text.
     #[inline]
     pub(super) const fn words(&self, verb: TraceVerb) -> bool {
-        self.recording || matches!(verb, TraceVerb::Begin | TraceVerb::End)
+        self.recording || matches!(verb, Begin | End)
     }
 
     #[inline]
@@ -349,7 +335,8 @@ impl Trace {
         }
         // There is no oldest row if the trace keeps no rows at all.
         if let Some(old) = self.rows.get(self.oldest) {
-            if old.verb.lasts() {
+            // These rows describe a lasting state of a process, a fault or a role, which later rows do not repeat.
+            if matches!(old.verb, Start | Crash | Begin | End | Become) {
                 self.retain_state(old.clone());
             }
             self.rows[self.oldest] = row;
@@ -360,26 +347,21 @@ impl Trace {
     /// Moves a dropped row to `before`, where it replaces the rows that it makes obsolete.
     #[cold]
     fn retain_state(&mut self, row: Row) {
-        let same = |other: &Row| {
-            (other.peer, other.fingerprint, &other.text) == (row.peer, row.fingerprint, &row.text)
+        let is_its_beginning = |other: &Row| {
+            (other.verb, other.peer, other.fingerprint, &other.text)
+                == (Begin, row.peer, row.fingerprint, &row.text)
         };
         match row.verb {
             // The fault has ended before the oldest kept row, so drop its `Begin` row too.
-            TraceVerb::End => {
-                let begun =
-                    self.before.iter().position(|other| other.verb == TraceVerb::Begin && same(other));
-                if let Some(position) = begun {
+            End => {
+                if let Some(position) = self.before.iter().position(is_its_beginning) {
                     self.before.remove(position);
                 }
                 return;
             }
             // A start or a crash makes the process's earlier rows obsolete, including the row with its role.
-            TraceVerb::Start | TraceVerb::Crash => {
-                self.before.retain(|other| other.node.is_none() || other.node != row.node);
-            }
-            TraceVerb::Become => {
-                self.before.retain(|other| other.verb != TraceVerb::Become || other.node != row.node);
-            }
+            Start | Crash => self.before.retain(|other| other.node != row.node),
+            Become => self.before.retain(|other| other.verb != Become || other.node != row.node),
             _ => {}
         }
         self.before.push(row);

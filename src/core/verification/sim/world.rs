@@ -9,7 +9,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use super::clock::Clock;
-use super::faults::{Fault, FaultKind, FaultPlan, HealedFaults};
+use super::faults::{Fault, FaultKind, FaultPlan, HealedFaults, LEADER};
 use super::host::{LoadAction, NoApplication, SimulatedHost, WorldLoad, WorldWatch};
 use super::latency::{Draw, nanos};
 use super::medium::{Medium, ValueMedium};
@@ -52,7 +52,6 @@ pub struct World<
     /// The poll interval minus one. A process polls at each time `t` with `t & poll_mask == phases[node] & poll_mask`.
     poll_mask: u64,
     phases: Vec<u64>,
-    batch_max: u64,
     hints: bool,
     factory: Box<dyn FnMut(NodeId) -> P + Send>,
     watch: W,
@@ -86,7 +85,7 @@ pub struct WorldFailure {
     pub violation: Violation,
 }
 
-/// An event in the queue, with the index of the process that it affects, or `WORLD`.
+/// An event in the queue. `node` is the index of the affected process, or `WORLD`.
 struct PlannedEvent<P: Protocol, M: Medium<P>> {
     node: u32,
     pending: WorldEvent<P, M>,
@@ -110,6 +109,8 @@ enum WorldEvent<P: Protocol, M: Medium<P>> {
     Wake(u64),
 }
 
+/// The most inputs that a process handles before `flush`. Each batch draws its limit from 1 to this number.
+const BATCH_MAX: u64 = 8;
 /// Request ids from this value on belong to requests of the applications.
 const HOST: u64 = 1 << 63;
 /// The flags in a byte of `requests`. `DIRECT` means that the request was made by [`World::request`], and `ANSWERED`
@@ -138,8 +139,8 @@ enum RandomStream {
 
 fn stream(seed: u64, stream: RandomStream, key: u64) -> Random {
     let word = mix(seed ^ (stream as u64).wrapping_mul(GOLDEN));
-    // Each stream is derived from its key, not from another stream, so no draw depends on how many draws were made for
-    // another purpose.
+    // Derive each stream from its key, not from another stream. Then the number of draws from one stream never changes
+    // the values in another.
     Random::new(mix(word ^ key.wrapping_mul(0xd6e8_feb8_6659_fd93))).split()
 }
 
@@ -154,7 +155,8 @@ fn process<P: Protocol, H: SimulatedHost<P>, M: Medium<P>, I>(
         host_disk: H::Disk::default(),
         alarms: ProcessAlarms::new(),
         journal: M::journal(stream(seed, RandomStream::Journal, index).word()),
-        disk: DiskState::new(stream(seed, RandomStream::Disk, index)),
+        disk: DiskState::default(),
+        syncs: stream(seed, RandomStream::Disk, index),
         promises: VecDeque::new(),
         applied: 0,
         batches: stream(seed, RandomStream::Batches, index),
@@ -199,8 +201,7 @@ where
         watch: W,
         load: L,
     ) -> Self {
-        let seed = settings.seed;
-        let members = settings.members;
+        let WorldSettings { seed, members, .. } = settings;
         // Round the interval up to a power of two, so that finding the next poll needs only a mask and no division.
         let poll_mask = nanos(settings.poll).checked_next_power_of_two().unwrap_or(1) - 1;
         let mut world = Self {
@@ -219,7 +220,6 @@ where
             // Each process has its own phase, so that they do not all handle their inputs at the same
             // instants.
             phases: (0..members).map(|index| stream(seed, RandomStream::Phase, index).word()).collect(),
-            batch_max: settings.batch_max.max(1),
             hints: settings.network.hints,
             factory: Box::new(factory),
             watch,
@@ -295,7 +295,7 @@ where
         &mut self,
         last: impl FnOnce(&W, Instant) -> Result<(), Violation>,
     ) -> Result<(), WorldFailure> {
-        let verdict = last(&self.watch, Instant::from_nanos(self.now));
+        let verdict = last(&self.watch, self.now());
         // A final check belongs to no process, so the failure names the first process.
         self.judge(0, verdict);
         self.check()
@@ -305,9 +305,7 @@ where
     pub fn request(&mut self, node: NodeId, request: P::Request) -> RequestId {
         self.requests.push(DIRECT);
         let id = RequestId(self.requests.len() as u64 - 1);
-        if let Some(index) = self.index(node) {
-            self.asked(index, id, request);
-        }
+        self.asked(node, id, request);
         id
     }
 
@@ -328,7 +326,7 @@ where
 
     /// Starts a fault of this kind now, for `length`.
     pub fn strike(&mut self, length: Duration, kind: FaultKind) {
-        self.inject(Fault::new(Instant::from_nanos(self.now) - Instant::ZERO, length, kind));
+        self.inject(Fault::new(Duration::from_nanos(self.now), length, kind));
     }
 
     /// Crashes `node` now, between two inputs.
@@ -352,8 +350,8 @@ where
             let kind = FaultKind::Pause { node };
             // The row goes only into the trace, for diagrams. The digest reflects the pause through the inputs that the
             // pause delays.
-            self.record_row(TraceVerb::Begin, None, Some(node), kind.number() as u64, None, &kind);
-            self.apply_fault(index, &kind);
+            self.record_row(TraceVerb::Begin.of_fault(&kind), &kind);
+            self.processes[index].pauses += 1;
         }
     }
 
@@ -362,7 +360,7 @@ where
         if let Some(index) = self.index(node) {
             let kind = FaultKind::Pause { node };
             if self.processes[index].pauses > 0 {
-                self.record_row(TraceVerb::End, None, Some(node), kind.number() as u64, None, &kind);
+                self.record_row(TraceVerb::End.of_fault(&kind), &kind);
             }
             // The waiting inputs are normally shuffled with the fault's key as the seed. A manual pause has
             // no key, so use the step number.
@@ -373,7 +371,7 @@ where
     /// Starts a fault now that lasts indefinitely. If it is a partition of any kind, [`World::heal`] ends it.
     pub fn cut(&mut self, kind: FaultKind) {
         let fault_index = self.plan.faults.len();
-        self.plan.push(Fault::new(Instant::from_nanos(self.now) - Instant::ZERO, Fault::FOR_EVER, kind));
+        self.plan.push(Fault::new(Duration::from_nanos(self.now), Fault::FOR_EVER, kind));
         // The fault begins directly, not through the queue, so that it affects the events due now.
         self.begin_fault(fault_index);
     }
@@ -444,6 +442,11 @@ where
     /// Returns the watcher, so that its expectations can be changed.
     pub const fn watch_mut(&mut self) -> &mut W {
         &mut self.watch
+    }
+
+    /// Returns the process that the watcher regards as the leader, if there is one.
+    pub fn leader(&self) -> Option<NodeId> {
+        self.watch.target(LEADER)
     }
 
     /// The load generator.

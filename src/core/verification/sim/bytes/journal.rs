@@ -45,7 +45,7 @@ enum EndFault {
     Lost,
 }
 
-/// One in this many crashes kills only the process: what it wrote to its files survives until the power fails.
+/// One in this many crashes kills only the process, so its unsynced writes survive. The others are power failures.
 const KILL_ONE_IN: u64 = 4;
 /// One in this many recoveries is interrupted by another crash.
 const INTERRUPT_ONE_IN: u64 = 8;
@@ -82,8 +82,8 @@ impl<R> ByteJournal<R> {
     }
 
     /// Makes a `Rot` fault [destroy the end of the log](MemoryFiles::lose_end) at the next crash, instead of
-    /// flipping a bit. That crash kills only the process, because after a power failure the high-water mark
-    /// may lag behind.
+    /// flipping a bit. That crash kills only the process. If the power failed instead, the log's
+    /// high-water mark might lag behind, so the loss could go unnoticed.
     pub const fn rot_at_the_end(&mut self) {
         self.end = EndFault::AfterRot;
     }
@@ -118,12 +118,8 @@ impl<R> ByteJournal<R> {
 impl<R: Encode> ByteJournal<R> {
     /// Appends a record to the log. The log refuses a record only after its disk has failed, and a refused
     /// record never becomes durable.
-    fn write(
-        &mut self,
-        record: &R,
-        is_checkpoint: bool,
-        write: impl FnOnce(&mut Wal, &[u8]) -> Result<u64, WalError>,
-    ) {
+    fn write(&mut self, record: &R, is_checkpoint: bool) {
+        let write = if is_checkpoint { Wal::checkpoint } else { Wal::append };
         self.scratch.clear();
         record.encode(&mut self.scratch);
         if self.wal.as_mut().is_some_and(|wal| write(wal, &self.scratch).is_ok())
@@ -139,11 +135,11 @@ where
     P::Record: Encode + Decode,
 {
     fn append(&mut self, record: P::Record) {
-        self.write(&record, false, Wal::append);
+        self.write(&record, false);
     }
 
     fn checkpoint(&mut self, record: P::Record) {
-        self.write(&record, true, Wal::checkpoint);
+        self.write(&record, true);
     }
 
     fn begin_sync(&mut self) {
@@ -170,11 +166,7 @@ where
             // Run a random number of the operations, from none to all. A crash may also come after the last operation,
             // before its completion is reported.
             let done = random.below(sync.operations().len() as u64 + 1);
-            for _ in 0..done {
-                if sync.step(&mut self.files).is_err() {
-                    break;
-                }
-            }
+            let _ = (0..done).try_for_each(|_| sync.step(&mut self.files).map(drop));
         }
         self.wal = None;
         if self.end == EndFault::AtNextCrash {
@@ -217,8 +209,14 @@ fn fail(mut sync: SyncPlan, files: &mut MemoryFiles, word: u64) -> Result<(), Fi
     for _ in 0..successful {
         sync.step(files)?;
     }
-    let Some(next) = sync.operations().next() else { return Ok(()) };
-    let action = action(next);
+    let action = match sync.operations().next() {
+        Some(FileOperation::Create { .. }) => FileAction::Create,
+        Some(FileOperation::Write { .. } | FileOperation::Mark { .. }) => FileAction::Write,
+        Some(FileOperation::Sync { .. }) => FileAction::Sync,
+        Some(FileOperation::SyncDirectory) => FileAction::SyncDirectory,
+        Some(FileOperation::Remove { .. }) => FileAction::Remove,
+        None => return Ok(()),
+    };
     if matches!(action, FileAction::Write | FileAction::Create) && mix(word) & 1 == 0 {
         files.set_capacity(Some(files.used()));
         // Writes into preallocated space succeed even on a full disk.
@@ -228,16 +226,6 @@ fn fail(mut sync: SyncPlan, files: &mut MemoryFiles, word: u64) -> Result<(), Fi
     }
     files.fail_next(action);
     sync.run(files)
-}
-
-const fn action(operation: &FileOperation) -> FileAction {
-    match operation {
-        FileOperation::Create { .. } => FileAction::Create,
-        FileOperation::Write { .. } | FileOperation::Mark { .. } => FileAction::Write,
-        FileOperation::Sync { .. } => FileAction::Sync,
-        FileOperation::SyncDirectory => FileAction::SyncDirectory,
-        FileOperation::Remove { .. } => FileAction::Remove,
-    }
 }
 
 /// Checks that the recovered records are the durable records, followed by a prefix of the other written records. After

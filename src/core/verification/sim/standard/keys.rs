@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use super::super::host::SimulatedHost;
 use crate::base::id::NodeId;
-use crate::base::protocol::Application;
+use crate::base::protocol::{Application, Protocol};
 use crate::base::random::Random;
 use crate::raft::{Entries, Position, Raft, RaftEvent, RaftRequest, RunPayload, Snapshot, SnapshotId};
 
@@ -46,7 +46,7 @@ pub struct KeyWrites {
 }
 
 /// The disk of a [`KeyWrites`]: complete and partial snapshots.
-pub type KeySnapshots = BTreeMap<SnapshotId, Vec<u8>>;
+type KeySnapshots = BTreeMap<SnapshotId, Vec<u8>>;
 
 impl KeyWrites {
     fn apply(&mut self, entries: &Entries) {
@@ -61,11 +61,8 @@ impl KeyWrites {
 
     fn restore(&mut self, snapshot: &Snapshot) {
         let bytes = self.snapshots.get(&snapshot.id).map_or(&[][..], Vec::as_slice);
-        self.values = bytes
-            .chunks_exact(16)
-            .filter_map(PutKey::from_bytes)
-            .map(|put| (put.key, put.operation))
-            .collect();
+        let puts = bytes.chunks_exact(16).filter_map(PutKey::from_bytes);
+        self.values = puts.map(|put| (put.key, put.operation)).collect();
         self.applied = snapshot.id.last;
     }
 
@@ -116,7 +113,10 @@ impl Application<Raft> for KeyWrites {
     }
 }
 
-impl SimulatedHost<Raft> for KeyWrites {
+impl<P: Protocol> SimulatedHost<P> for KeyWrites
+where
+    Self: Application<P>,
+{
     type Disk = KeySnapshots;
 
     fn open(id: NodeId, snapshots: KeySnapshots) -> Self {

@@ -113,8 +113,8 @@ pub struct LoadGenerator<C: SimulatedClient> {
     operator: Option<Operator>,
 }
 
-// The tokens of wake-ups. The token for a client's next request is the client's number. The token of a
-// timeout or of a client's own alarm consists of a marking bit, the client's number and the request's id.
+// Each wake-up carries a token that says why it was requested. For a client's next request, the token is the client's
+// number. For a timeout or a client's own alarm, it packs a marker bit, the client's number and the request's id.
 const OPERATOR: u64 = 1 << 32;
 const TIMEOUT: u64 = 1 << 63;
 const OWN: u64 = 1 << 62;
@@ -154,7 +154,7 @@ impl<P: RaftInside + Serves<C>, C: SimulatedClient> WorldLoad<P> for LoadGenerat
     fn begin(&mut self, asks: &mut LoadRequests<'_, P>) {
         let membership = Membership::of((1..=self.members).map(NodeId));
         for node in (1..=self.members).map(NodeId) {
-            // Nobody waits for these answers: `answered` finds no client for them.
+            // These requests belong to no client, so `answered` ignores their answers.
             asks.request(node, P::raft_request(RaftRequest::Bootstrap(membership.clone())));
         }
         for number in 0..self.each.len() {

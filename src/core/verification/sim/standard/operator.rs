@@ -87,19 +87,11 @@ impl Operator {
         asks: &mut LoadRequests<'_, P>,
     ) {
         let Some(sent) = self.latest.take_if(|sent| sent.id == id) else { return };
-        match (answer, P::named_leader(answer)) {
-            (Err(_), Some(leader)) => {
-                self.leader = Some(leader);
-                // An order is redirected only once: members with stale views may name each other as the
-                // leader.
-                if !sent.was_redirected {
-                    self.send(leader, sent.order, true, asks);
-                }
-            }
-            (Ok(_), Some(leader)) => self.leader = Some(leader),
-            (Ok(_), None) => {}
-            // The next order goes to a random member.
-            (Err(_), None) => self.leader = None,
+        // After an error that names no leader, the next order goes to a random member.
+        self.leader = P::named_leader(answer).or(self.leader.filter(|_| answer.is_ok()));
+        // An order is redirected only once, because members with stale views may name each other as the leader.
+        if let Some(leader) = self.leader.filter(|_| answer.is_err() && !sent.was_redirected) {
+            self.send(leader, sent.order, true, asks);
         }
     }
 

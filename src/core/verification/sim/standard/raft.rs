@@ -7,26 +7,23 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::super::faults::VOTER;
 use super::super::host::ProcessView;
-use super::super::trace::of_hash;
+use super::super::trace::{Fingerprint, ProcessRole, of_hash};
 use super::ByProcess;
 use crate::base::id::NodeId;
 use crate::base::protocol::{Effect, Protocol};
 use crate::base::time::Instant;
 use crate::raft::{
-    Entries, HardState, Index, Membership, Position, Raft, RaftAnswer, RaftError, RaftEvent, RaftMessage,
-    RaftRecord, RaftRequest, RaftRole, Run, RunPayload, Snapshot, Term,
+    Entries, HardState, Index, Position, Raft, RaftAnswer, RaftError, RaftEvent, RaftMessage, RaftRecord,
+    RaftRequest, RaftRole, Run, RunPayload, Term,
 };
 use crate::verification::check::{ConsensusChecker, LeaseChecker, LogEntryDigest, Violation, VoteChecker};
 
 /// Reports the actions of each member's Raft to the checkers in `check`, as plain values.
 #[derive(Clone, Debug, Default)]
 pub struct RaftChecker {
-    /// Checks the properties that Raft guarantees.
-    pub consensus: ConsensusChecker,
-    /// Checks the votes of the members.
-    pub votes: VoteChecker,
-    /// Checks the leases that members grant and that leaders rely on.
-    pub leases: LeaseChecker,
+    consensus: ConsensusChecker,
+    votes: VoteChecker,
+    leases: LeaseChecker,
     roles: ByProcess<LastSeen>,
     /// By member: the index of the entry that set its membership.
     changed: BTreeMap<NodeId, Index>,
@@ -48,14 +45,32 @@ pub trait RaftInside: Protocol<Record = RaftRecord> {
     /// Returns the Raft message within a message, if there is one.
     fn inner_message(message: &Self::Message) -> Option<&RaftMessage>;
 
-    /// Returns what an event means for the log.
-    fn log_event(event: &Self::Event) -> LogEvent<'_>;
+    /// Returns the Raft event within an event, if there is one.
+    fn inner_event(event: &Self::Event) -> Option<&RaftEvent>;
+
+    /// Returns the entries that an event applies, if the protocol has its own event for that.
+    fn applied_entries(_event: &Self::Event) -> Option<&Entries> {
+        None
+    }
 
     /// Wraps a request to the Raft machine.
     fn raft_request(request: RaftRequest) -> Self::Request;
 
     /// Returns the leader that an answer names.
     fn named_leader(answer: &Result<Self::Answer, Self::Error>) -> Option<NodeId>;
+}
+
+impl Fingerprint for Raft {
+    fn part(event: &RaftEvent) -> Option<ProcessRole> {
+        let RaftEvent::Role { role, term, .. } = *event else { return None };
+        let role = match role {
+            RaftRole::Follower => "Follower",
+            RaftRole::PreCandidate => "PreCandidate",
+            RaftRole::Candidate => "Candidate",
+            RaftRole::Leader => "Leader",
+        };
+        Some(ProcessRole { role, term })
+    }
 }
 
 impl RaftInside for Raft {
@@ -79,33 +94,9 @@ impl RaftInside for Raft {
         Some(message)
     }
 
-    fn log_event(event: &RaftEvent) -> LogEvent<'_> {
-        match event {
-            RaftEvent::Committed(entries) => LogEvent::Applies(entries),
-            RaftEvent::Restore(snapshot) => LogEvent::Restores(snapshot),
-            RaftEvent::Install(snapshot) => LogEvent::Installs(snapshot),
-            RaftEvent::Membership(index, membership) => LogEvent::Changes(*index, membership),
-            RaftEvent::Halted(why) => LogEvent::Halts(why),
-            _ => LogEvent::Nothing,
-        }
+    fn inner_event(event: &RaftEvent) -> Option<&RaftEvent> {
+        Some(event)
     }
-}
-
-/// What an event means for the log.
-#[derive(Clone, Copy, Debug)]
-pub enum LogEvent<'a> {
-    /// These entries are applied.
-    Applies(&'a Entries),
-    /// The process starts with the state of this snapshot.
-    Restores(&'a Snapshot),
-    /// This snapshot replaces the state.
-    Installs(&'a Snapshot),
-    /// This membership takes effect at this index, though it may not be committed.
-    Changes(Index, &'a Membership),
-    /// The member has halted, for this reason.
-    Halts(&'static str),
-    /// The event does not concern the log.
-    Nothing,
 }
 
 impl RaftChecker {
@@ -115,11 +106,6 @@ impl RaftChecker {
         let hard = hard_state(records);
         self.votes.recovered(node, hard.term, hard.vote)?;
         self.consensus.recovered(node, base.index, base.term, entries)
-    }
-
-    /// Called after a batch of inputs.
-    pub fn handled<P: RaftInside, H>(&mut self, seen: &ProcessView<'_, P, H>) -> Result<(), Violation> {
-        self.role_seen(seen.at, seen.node, seen.machine.raft())
     }
 
     /// Called for each effect when it happens.
@@ -143,28 +129,50 @@ impl RaftChecker {
             // A vote is checked against leases as soon as it is decided. The vote itself is recorded later, in
             // `promised`, because a crash may still drop the message, and an unsent vote binds nobody.
             Effect::SendAfterSync(_, message) => self.gives(at, node, P::inner_message(message)),
-            Effect::Notify(event) => {
-                let event = P::log_event(event);
-                if let LogEvent::Changes(index, _) = event {
-                    self.changed.insert(node, index);
+            Effect::Notify(event) => match (P::inner_event(event), P::applied_entries(event)) {
+                (Some(RaftEvent::Membership(index, _)), _) => {
+                    self.changed.insert(node, *index);
+                    Ok(())
                 }
-                check_event(&mut self.consensus, node, event)
-            }
+                (Some(event), _) => check_event(&mut self.consensus, node, event),
+                (None, entries) => {
+                    entries.map_or(Ok(()), |entries| applied(&mut self.consensus, node, entries))
+                }
+            },
             _ => Ok(()),
         }
     }
 
-    /// Called when a promise or another message is sent.
+    /// Called when any message is sent. Records what the message promises, because no restart may forget it.
     pub fn promised<P: RaftInside, H>(
         &mut self,
         seen: &ProcessView<'_, P, H>,
         to: NodeId,
         message: &P::Message,
     ) -> Result<(), Violation> {
-        match P::inner_message(message) {
-            Some(message) => self.message_sent(seen.at, seen.node, seen.machine.raft(), to, message),
-            None => Ok(()),
+        let (at, node, machine) = (seen.at, seen.node, seen.machine.raft());
+        let Some(message) = P::inner_message(message) else { return Ok(()) };
+        match *message {
+            RaftMessage::Vote { term, granted: true } => self.votes.voted(node, term, to)?,
+            RaftMessage::RequestVote { term, .. } => self.votes.voted(node, term, node)?,
+            // An acknowledgement from an older term means nothing, because a later leader may have replaced the
+            // entries.
+            RaftMessage::Appended { term, matched: index, .. }
+            | RaftMessage::Stored { term, last: index }
+                if term == machine.term() =>
+            {
+                self.consensus.acknowledged(node, index);
+            }
+            RaftMessage::HeartbeatResponse { term, beat, lease: true } => {
+                if let Some(lease) = machine.settings().lease {
+                    self.leases.granted(node, at, (term, beat.round), lease.length, lease.drift);
+                }
+            }
+            // A leader gives up its leases when it transfers leadership, so that members can vote for its successor.
+            RaftMessage::TimeoutNow { term, round } => self.leases.given_back(term, round),
+            _ => {}
         }
+        Ok(())
     }
 
     /// Returns the last voter for `VOTER`, and otherwise the leader of the latest term that has a leader.
@@ -182,7 +190,9 @@ impl RaftChecker {
         self.consensus.crashed(node);
     }
 
-    fn role_seen(&mut self, at: Instant, node: NodeId, machine: &Raft) -> Result<(), Violation> {
+    /// Called after a batch of inputs.
+    pub fn handled<P: RaftInside, H>(&mut self, seen: &ProcessView<'_, P, H>) -> Result<(), Violation> {
+        let (at, node, machine) = (seen.at, seen.node, seen.machine.raft());
         let (role, term, commit) = (machine.role(), machine.term(), machine.commit());
         let (before, now) = (self.roles.get(node).copied(), LastSeen { role, term, commit });
         if before != Some(now) {
@@ -222,43 +232,6 @@ impl RaftChecker {
         let until = |voter| if voter == node { Instant::NEVER } else { self.leases.promised_until(voter) };
         let promised = machine.membership().reached(until).unwrap_or(Instant::NEVER);
         self.leases.counts(node, machine.term(), at, left, promised)
-    }
-
-    /// Reports a sent message to the checkers, because no restart may forget what the message promises.
-    fn message_sent(
-        &mut self,
-        at: Instant,
-        node: NodeId,
-        machine: &Raft,
-        to: NodeId,
-        message: &RaftMessage,
-    ) -> Result<(), Violation> {
-        match *message {
-            RaftMessage::Vote { term, granted: true } => self.votes.voted(node, term, to),
-            RaftMessage::RequestVote { term, .. } => self.votes.voted(node, term, node),
-            // An acknowledgement from an older term means nothing, because a later leader may have replaced the
-            // entries.
-            RaftMessage::Appended { term, matched: index, .. }
-            | RaftMessage::Stored { term, last: index }
-                if term == machine.term() =>
-            {
-                self.consensus.acknowledged(node, index);
-                Ok(())
-            }
-            RaftMessage::HeartbeatResponse { term, beat, lease: true } => {
-                if let Some(lease) = machine.settings().lease {
-                    self.leases.granted(node, at, (term, beat.round), lease.length, lease.drift);
-                }
-                Ok(())
-            }
-            // A leader that transfers its leadership relinquishes its leases, or nobody could vote for its
-            // successor.
-            RaftMessage::TimeoutNow { term, round } => {
-                self.leases.given_back(term, round);
-                Ok(())
-            }
-            _ => Ok(()),
-        }
     }
 
     /// Checks a vote against the leases as soon as the vote is decided, even if its message has not been sent yet.
@@ -310,17 +283,23 @@ pub(super) fn wrote(
 pub(super) fn check_event(
     consensus: &mut ConsensusChecker,
     node: NodeId,
-    event: LogEvent<'_>,
+    event: &RaftEvent,
 ) -> Result<(), Violation> {
     match event {
-        LogEvent::Applies(entries) => {
-            entries.first().map_or(Ok(()), |first| consensus.committed(node, first, plain(entries)))
+        RaftEvent::Committed(entries) => applied(consensus, node, entries),
+        RaftEvent::Restore(snapshot) => {
+            consensus.restored(node, snapshot.id.last.index, snapshot.id.last.term)
         }
-        LogEvent::Restores(Snapshot { id, .. }) => consensus.restored(node, id.last.index, id.last.term),
-        LogEvent::Installs(Snapshot { id, .. }) => consensus.installed(node, id.last.index, id.last.term),
-        LogEvent::Halts(why) => Err(Violation::new("no member halts", format!("{node:?}: {why}"))),
-        LogEvent::Changes(..) | LogEvent::Nothing => Ok(()),
+        RaftEvent::Install(snapshot) => {
+            consensus.installed(node, snapshot.id.last.index, snapshot.id.last.term)
+        }
+        RaftEvent::Halted(why) => Err(Violation::new("no member halts", format!("{node:?}: {why}"))),
+        _ => Ok(()),
     }
+}
+
+fn applied(consensus: &mut ConsensusChecker, node: NodeId, entries: &Entries) -> Result<(), Violation> {
+    entries.first().map_or(Ok(()), |first| consensus.committed(node, first, plain(entries)))
 }
 
 /// Returns the last term and vote in these records.

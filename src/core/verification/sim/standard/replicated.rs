@@ -13,14 +13,14 @@ use super::super::faults::FaultKind;
 use super::super::host::SimulatedHost;
 use super::super::medium::{Medium, ValueMedium};
 use super::super::settings::WorldSettings;
-use super::super::trace::Fingerprint;
+use super::super::trace::{Fingerprint, ProcessRole};
 use super::super::world::{World, WorldFailure};
-use super::{EPILOGUE, HORIZON, LoadGenerator, LogEvent, Operator, Orders, PROGRESS_BOUND, RaftInside};
+use super::{EPILOGUE, HORIZON, LoadGenerator, Operator, Orders, PROGRESS_BOUND, RaftInside};
 use crate::base::id::NodeId;
 use crate::base::protocol::Protocol;
 use crate::base::random::Random;
 use crate::base::time::Instant;
-use crate::raft::{self, InvalidSetting, Raft};
+use crate::raft::{self, Raft};
 use crate::replica::{
     self, Machine, MemberAnswer, Replica, ReplicaError, ReplicaEvent, ReplicaMessage, ReplicaRequest,
     SessionLimits, SnapshotStore, StateMachine,
@@ -53,12 +53,8 @@ pub struct ReplicatedScenario {
 }
 
 impl ReplicatedScenario {
-    /// Returns whether the settings guarantee progress once a quorum is healthy.
-    const fn is_live(&self) -> bool {
-        self.replica.raft.pre_vote && self.replica.raft.check_quorum
-    }
-
-    /// Builds the simulation.
+    /// Builds the simulation. If the faults include a heal, progress is required from the heal on. If there are no
+    /// faults at all, it is required from the start.
     ///
     /// # Panics
     ///
@@ -91,12 +87,8 @@ impl ReplicatedScenario {
         // Floating-point division gives the same result on every platform. A rate that is negative or not a
         // number counts as 0.
         let interval = (self.clients.count as f64 * 1e9 / self.clients.rate.max(0.0)) as u64;
-        let script = StoreClientScript {
-            clients: self.clients.clone(),
-            members,
-            abandons: operator.is_some(),
-            tags: 0,
-        };
+        let script =
+            StoreClientScript { clients: self.clients.clone(), abandons: operator.is_some(), tags: 0 };
         let each = client::clients(seed, self.clients.count);
         let callers = StoreClients::new(each, script, Duration::from_nanos(interval), members, operator);
         // Elections and client timeouts delay progress, so raise the bound when the timeouts are long.
@@ -104,31 +96,19 @@ impl ReplicatedScenario {
         let bound = PROGRESS_BOUND.max(longest_wait);
         let (from, core) = heals(&self.world.faults);
         let mut progress = ProgressChecker::new(bound);
-        // Progress means an acknowledged command, so expect no progress if there are no clients.
-        if let Some(from) =
-            from.filter(|_| self.is_live() && self.clients.rate > 0.0 && self.clients.count > 0)
-        {
+        // Raft guarantees progress only with both settings. Progress is an acknowledged command, so it needs clients.
+        let is_live = self.replica.raft.pre_vote && self.replica.raft.check_quorum;
+        if let Some(from) = from.filter(|_| is_live && self.clients.rate > 0.0 && self.clients.count > 0) {
             progress.expect_from(Instant::ZERO + from);
         }
         let answer = self.clients.timeout * 2 + Duration::from_secs(4);
         let judge = ReplicatedChecker::new(StoreLimits::default(), progress, core, answer);
-        // Cap the semantics version at `CALLERS_FROM`. A single-member cluster writes the version to its log,
-        // so a newer one would change the simulation digests that users have stored.
+        // Cap the version of the store's semantics at `CALLERS_FROM`. A single-member cluster writes this version to
+        // its log, so a newer version would change the simulation digests that users have stored.
         let settings =
             replica::ReplicaSettings { semantics: self.replica.semantics.min(CALLERS_FROM), ..self.replica };
         World::with(self.world, move |id| make(id, settings.clone()), judge, callers)
     }
-}
-
-/// Builds the simulation of a replicated store with these clients. `settings` contains the faults. If they include a
-/// heal, progress is required from the heal on. If there are no faults at all, it is required from the start.
-pub fn world(
-    settings: WorldSettings,
-    replica: replica::ReplicaSettings,
-    clients: ClientWorkload,
-) -> Result<Replicated, InvalidSetting> {
-    replica.check()?;
-    Ok(ReplicatedScenario { world: settings, replica, clients, orders: None }.build())
 }
 
 /// Runs a standard simulation to its end, then makes the final checks: there was progress, and every request to a
@@ -188,18 +168,21 @@ impl RaftInside for Replica {
     }
 
     fn inner_message(message: &ReplicaMessage) -> Option<&raft::RaftMessage> {
-        match message {
-            ReplicaMessage::Raft(message) => Some(message),
-            _ => None,
-        }
+        if let ReplicaMessage::Raft(message) = message { Some(message) } else { None }
     }
 
-    fn log_event(event: &ReplicaEvent) -> LogEvent<'_> {
-        match event {
-            ReplicaEvent::Apply { entries, .. } => LogEvent::Applies(entries),
-            ReplicaEvent::Raft(event) => Raft::log_event(event),
-            _ => LogEvent::Nothing,
-        }
+    fn inner_event(event: &ReplicaEvent) -> Option<&raft::RaftEvent> {
+        if let ReplicaEvent::Raft(event) = event { Some(event) } else { None }
+    }
+
+    fn applied_entries(event: &ReplicaEvent) -> Option<&raft::Entries> {
+        if let ReplicaEvent::Apply { entries, .. } = event { Some(entries) } else { None }
+    }
+}
+
+impl Fingerprint for Replica {
+    fn part(event: &ReplicaEvent) -> Option<ProcessRole> {
+        Self::inner_event(event).and_then(Raft::part)
     }
 }
 
@@ -231,12 +214,8 @@ where
 /// must make progress (all members if the list is empty).
 pub fn heals(plan: &super::super::faults::FaultPlan) -> (Option<Duration>, Vec<NodeId>) {
     let heal = plan.faults.iter().find_map(|fault| match &fault.kind {
-        FaultKind::Heal { core } => Some((fault.start.since(Instant::ZERO), core.clone())),
+        FaultKind::Heal { core } => Some((Some(fault.start.since(Instant::ZERO)), core.clone())),
         _ => None,
     });
-    match heal {
-        Some((start, core)) => (Some(start), core),
-        None if plan.faults.is_empty() => (Some(Duration::ZERO), Vec::new()),
-        None => (None, Vec::new()),
-    }
+    heal.unwrap_or((plan.faults.is_empty().then_some(Duration::ZERO), Vec::new()))
 }

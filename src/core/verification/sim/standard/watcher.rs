@@ -6,7 +6,7 @@ use crate::base::protocol::{Effect, Protocol};
 use crate::base::time::Instant;
 use crate::raft::{Raft, RaftEvent, RaftRecord, RaftRole, Term};
 use crate::verification::check::{ConsensusChecker, Violation};
-use crate::verification::sim::standard::raft::{RaftInside as _, check_event, recall, wrote};
+use crate::verification::sim::standard::raft::{check_event, recall, wrote};
 use crate::verification::sim::{LEADER, ProcessView, WorldWatch};
 
 /// A protocol that may contain records, events and machines of Raft.
@@ -76,7 +76,7 @@ impl<P: SpeaksRaft, H> WorldWatch<P, H> for RaftWatcher {
                 Some(RaftEvent::Role { role, term, .. }) if seen.machine.machine().is_none() => {
                     self.plays(seen.node, *role, *term)
                 }
-                Some(event) => check_event(&mut self.consensus, seen.node, Raft::log_event(event)),
+                Some(event) => check_event(&mut self.consensus, seen.node, event),
                 None => Ok(()),
             },
             _ => Ok(()),

@@ -1,18 +1,15 @@
 //! The effects of processes on the simulation.
 
-use std::fmt::Debug;
-
-use super::{ANSWERED, DIRECT, HOST, PlannedEvent, World, WorldEvent, WorldFailure};
+use super::{ANSWERED, DIRECT, HOST, World, WorldEvent, WorldFailure};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Effect, Outbox};
 use crate::base::random::{mix, scale};
-use crate::base::time::Instant;
 use crate::verification::check::Violation;
 use crate::verification::sim::host::{
     LoadAction, LoadRequests, ProcessView, SimulatedHost, WorldLoad, WorldWatch,
 };
 use crate::verification::sim::medium::{Medium, SimulatedJournal};
-use crate::verification::sim::trace::{Fingerprint, ProcessRole, Row, TraceVerb};
+use crate::verification::sim::trace::{Fingerprint, Row, TraceVerb};
 
 impl<P, H, W, L, M> World<P, H, W, L, M>
 where
@@ -57,25 +54,25 @@ where
             Effect::Send(to, message) => {
                 // The content of a message is added to the digest on arrival rather than here, so that it is hashed
                 // only once.
-                self.record_effect(TraceVerb::Send, node, Some(to), 0, &message);
+                self.note(TraceVerb::Send.at(node, Some(to), 0), &message);
                 self.send(node, to, message);
             }
             Effect::Persist(record) => {
-                self.record_effect(TraceVerb::Persist, node, None, P::of_record(&record), &record);
+                self.note(TraceVerb::Persist.at(node, None, P::of_record(&record)), &record);
                 self.statistics.records += 1;
                 let process = &mut self.processes[node];
                 process.journal.append(record);
                 process.disk.appended += 1;
             }
             Effect::Checkpoint(record) => {
-                self.record_effect(TraceVerb::Checkpoint, node, None, P::of_record(&record), &record);
+                self.note(TraceVerb::Checkpoint.at(node, None, P::of_record(&record)), &record);
                 self.statistics.records += 1;
                 let process = &mut self.processes[node];
                 process.journal.checkpoint(record);
                 process.disk.appended += 1;
             }
             Effect::SendAfterSync(to, message) => {
-                self.record_effect(TraceVerb::Promise, node, Some(to), 0, &message);
+                self.note(TraceVerb::Promise.at(node, Some(to), 0), &message);
                 let process = &mut self.processes[node];
                 // The promise is sent once every record that was appended before it is durable.
                 let after = process.disk.appended;
@@ -87,36 +84,23 @@ where
             }
             Effect::Set(timer, at) => {
                 let word = P::of_timer(timer) ^ at.as_nanos();
-                self.record_effect(TraceVerb::Set, node, None, word, &format_args!("{timer:?} at {at:?}"));
+                self.note(TraceVerb::Set.at(node, None, word), &format_args!("{timer:?} at {at:?}"));
                 self.set(node, timer, at);
             }
             Effect::Cancel(timer) => {
-                self.record_effect(TraceVerb::Cancel, node, None, P::of_timer(timer), &timer);
+                self.note(TraceVerb::Cancel.at(node, None, P::of_timer(timer)), &timer);
                 self.processes[node].alarms.cancel(timer);
             }
             Effect::Answer(id, answer) => {
                 let word = P::of_answer(&answer) ^ mix(id.0);
-                self.record_effect(TraceVerb::Answer, node, None, word, &format_args!("{id:?} {answer:?}"));
+                self.note(TraceVerb::Answer.at(node, None, word), &format_args!("{id:?} {answer:?}"));
                 self.answered(node, id, answer);
             }
             Effect::Notify(event) => {
-                self.record_effect(TraceVerb::Notify, node, None, P::of_event(&event), &event);
+                self.note(TraceVerb::Notify.at(node, None, P::of_event(&event)), &event);
                 self.notify(node, event);
             }
         }
-    }
-
-    /// Adds an effect of a process to the digest and the trace.
-    #[inline]
-    fn record_effect(
-        &mut self,
-        verb: TraceVerb,
-        node: usize,
-        peer: Option<NodeId>,
-        fingerprint: u64,
-        subject: &dyn Debug,
-    ) {
-        self.note(verb, Some(self.processes[node].id), peer, fingerprint, None, subject);
     }
 
     /// Sends a message over the simulated network.
@@ -137,13 +121,13 @@ where
         let Some(mut route) = self.links.route(self.now, node, to) else {
             self.statistics.disturbed += 1;
             self.statistics.lost += 1;
-            self.record_effect(TraceVerb::Lost, node, Some(self.processes[to].id), 0, &message);
+            self.note(TraceVerb::Lost.at(node, Some(self.processes[to].id), 0), &message);
             return;
         };
         self.statistics.disturbed += u64::from(route.disturbed);
         let (from, sent) = (node as u32, self.now);
         // Format the text now, because the message may be unreadable once it is damaged.
-        let words = if route.damage.is_some() && self.trace.is_recording() {
+        let text = if route.damage.is_some() && self.trace.is_recording() {
             format!("damaged: {message:?}")
         } else {
             String::new()
@@ -160,8 +144,8 @@ where
         if let Some(word) = route.damage {
             let Some(damaged) = M::damage(parcel, word) else {
                 self.statistics.corrupted += 1;
-                let (from, to) = (self.processes[node].id, self.processes[to].id);
-                self.record_row(TraceVerb::Lost, Some(from), Some(to), 1, None, &format_args!("{words}"));
+                let lost = TraceVerb::Lost.at(node, Some(self.processes[to].id), 1);
+                self.record_row(lost, &format_args!("{text}"));
                 return;
             };
             parcel = damaged;
@@ -169,7 +153,7 @@ where
         self.push(self.now.saturating_add(route.after), to, WorldEvent::Message { from, sent, parcel });
     }
 
-    /// Sends a promise, now that the records before it are durable.
+    /// Sends a promise (an [`Effect::SendAfterSync`]), now that the records before it are durable.
     #[inline]
     fn release(&mut self, node: usize, to: NodeId, message: P::Message) {
         self.watched(node, |watch, seen| watch.promised(seen, to, &message));
@@ -189,7 +173,7 @@ where
             return;
         }
         self.statistics.syncs += 1;
-        self.record_effect(TraceVerb::Synced, node, None, count, &count);
+        self.note(TraceVerb::Synced.at(node, None, count), &count);
         let process = &mut self.processes[node];
         process.disk.syncing = false;
         // Derive the random word instead of drawing it, so that the fault does not advance the disk's random stream.
@@ -223,28 +207,19 @@ where
         disk.syncing = true;
         process.journal.begin_sync();
         let (incarnation, count) = (process.incarnation, disk.appended);
-        let takes = self.links.quantiles().draw(self.sync, disk.random.word()).saturating_add(disk.slow);
-        let at = self.now.saturating_add(takes);
-        // Bypass `push`, because the end of a sync is not an input of the machine and does not wait for a poll.
-        self.queue
-            .push(at, PlannedEvent { node: node as u32, pending: WorldEvent::Synced { incarnation, count } });
-    }
-
-    /// Records a change of a process's role in the trace.
-    fn play(&mut self, node: usize, part: ProcessRole) {
-        let process = &mut self.processes[node];
-        if process.part.replace(part) == Some(part) {
-            return;
-        }
-        let node = Some(process.id);
-        // The row is not part of the digest, which already covers the event that announced the role.
-        self.trace.push(Row { part: Some(part), ..self.row(TraceVerb::Become, node, None, part.term) });
+        let takes = self.links.quantiles().draw(self.sync, process.syncs.word()).saturating_add(disk.slow);
+        // The end of a sync is not an input of the machine, so it does not wait for a poll.
+        self.push_at(self.now.saturating_add(takes), node, WorldEvent::Synced { incarnation, count });
     }
 
     fn notify(&mut self, node: usize, event: P::Event) {
         self.statistics.events += 1;
-        if let Some(part) = P::part(&event) {
-            self.play(node, part);
+        if let Some(part) = P::part(&event)
+            && self.processes[node].part.replace(part) != Some(part)
+        {
+            // The row is not part of the digest, which already covers the event that announced the new role.
+            let row = self.row(TraceVerb::Become.at(node, None, part.term));
+            self.trace.push(Row { part: Some(part), ..row });
         }
         let process = &mut self.processes[node];
         let incarnation = process.incarnation;
@@ -254,7 +229,7 @@ where
             self.host_requests += 1;
             let takes = self.links.quantiles().draw(self.apply, mix(id.0 ^ self.seed));
             let process = &mut self.processes[node];
-            // An application handles events in order, so a fast request does not overtake a slow one.
+            // An application handles events in order, so this request must not arrive before its earlier requests.
             process.applied = process.applied.max(self.now.saturating_add(takes));
             let at = process.applied;
             self.push(at, node, WorldEvent::Applied { incarnation, id, request });
@@ -297,19 +272,17 @@ where
         speak(&mut self.load, &mut asks);
         for action in actions.drain(..) {
             match action {
-                LoadAction::Request(node, id, request) if node < self.processes.len() => {
-                    self.asked(node, id, request);
-                }
-                LoadAction::Request(..) => {}
+                LoadAction::Request(node, id, request) => self.asked(node, id, request),
                 LoadAction::Wake(at, token) => self.schedule(at, WorldEvent::Wake(token)),
             }
         }
         self.load_actions = actions;
     }
 
-    /// Shows a request from outside to the watcher, and schedules it as an input of `node`.
-    pub(super) fn asked(&mut self, node: usize, id: RequestId, request: P::Request) {
-        let verdict = self.watch.asked(Instant::from_nanos(self.now), self.processes[node].id, id, &request);
+    /// Shows a request from outside to the watcher, and schedules it as an input of `to`, if that process exists.
+    pub(super) fn asked(&mut self, to: NodeId, id: RequestId, request: P::Request) {
+        let Some(node) = self.index(to) else { return };
+        let verdict = self.watch.asked(self.now(), to, id, &request);
         self.judge(node, verdict);
         self.push(self.now, node, WorldEvent::Request { id, request });
     }

@@ -1,11 +1,10 @@
 //! How faults begin and end in a simulation.
 
-use super::{PlannedEvent, RandomStream, World, WorldEvent, stream};
+use super::{RandomStream, World, WorldEvent, stream};
 use crate::base::id::NodeId;
 use crate::base::protocol::{PeerLink, Protocol};
-use crate::base::random::mix;
-use crate::base::time::Instant;
-use crate::verification::sim::faults::{FaultKind, HealedFaults, LEADER, VOTER};
+use crate::base::random::{Random, mix};
+use crate::verification::sim::faults::{Fault, FaultKind, HealedFaults, LEADER, VOTER};
 use crate::verification::sim::host::{SimulatedHost, WorldLoad, WorldWatch};
 use crate::verification::sim::latency::nanos;
 use crate::verification::sim::medium::{Medium, SimulatedJournal};
@@ -25,34 +24,24 @@ where
         // Store the resolved target. Another process may be the leader when the fault ends, and the fault must end on
         // the process where it began.
         self.active.insert(index, kind.clone());
-        let node = kind.node().and_then(|node| self.index(node));
-        // The process does not exist, or a heal has ended this fault before it began.
-        if kind.node().is_some() && node.is_none_or(|node| self.processes[node].healed.has(index, start)) {
+        if self.is_void(index, &kind) {
             return;
         }
         self.statistics.faults[kind.number()] += 1;
-        self.note(TraceVerb::Begin, None, kind.node(), kind.number() as u64, None, &kind);
-        let mut random = stream(self.seed, RandomStream::Fault, self.plan.faults[index].key);
-        match (&kind, node) {
-            (FaultKind::Heal { core }, _) => {
-                let core: Vec<usize> = core.iter().filter_map(|&node| self.index(node)).collect();
-                self.heal_processes(&core, index);
-            }
-            (FaultKind::FalseEvidence { refused, .. }, Some(node)) => {
-                self.hint_peers(node, if *refused { PeerLink::Refused } else { PeerLink::Down });
-            }
-            (FaultKind::Crash { .. }, Some(node)) => self.schedule_crash(node, random.word()),
-            (FaultKind::Jump { by, .. }, Some(node)) => {
-                self.clocks[node].jump(self.now, nanos(*by));
-                self.reset_alarms(node);
-            }
-            (FaultKind::Drift { ppm, .. }, Some(node)) => self.drift(node, *ppm),
-            (FaultKind::Rot { .. }, Some(node)) => {
-                self.statistics.rotted += u64::from(self.processes[node].journal.rot(&mut random));
-            }
-            (_, Some(node)) => self.apply_fault(node, &kind),
+        self.note(TraceVerb::Begin.of_fault(&kind), &kind);
+        let random = stream(self.seed, RandomStream::Fault, self.plan.faults[index].key);
+        match (&kind, kind.node().and_then(|node| self.index(node))) {
+            (FaultKind::Heal { core }, _) => self.heal_processes(core, index),
+            (_, Some(node)) => self.begin_process_fault(node, &kind, random),
             (_, None) => self.links.begin(index, start, &kind, random),
         }
+    }
+
+    /// Returns whether the fault at this index of the plan concerns a process that does not exist, or a process at
+    /// which a heal has already ended the fault.
+    fn is_void(&self, index: usize, kind: &FaultKind) -> bool {
+        let is_healed = |node: usize| self.processes[node].healed.has(index, self.plan.faults[index].start);
+        kind.node().is_some_and(|node| self.index(node).is_none_or(is_healed))
     }
 
     /// Returns the fault at this index of the plan, with `LEADER` and `VOTER` replaced by the processes for
@@ -70,28 +59,30 @@ where
     /// Ends the fault at this index of the plan.
     pub(super) fn end_fault(&mut self, index: usize) {
         let Some(kind) = self.active.remove(&index) else { return };
-        let start = self.plan.faults[index].start;
-        let node = kind.node().and_then(|node| self.index(node));
-        // Skip a fault that a heal has already ended. The heal reset the fault counts, so decrementing them here would
-        // wrongly end a later fault.
-        if kind.node().is_some() && node.is_none_or(|node| self.processes[node].healed.has(index, start)) {
+        // A heal resets the fault counts. Decrementing them again here would wrongly end a later fault.
+        if self.is_void(index, &kind) {
             return;
         }
-        self.note(TraceVerb::End, None, kind.node(), kind.number() as u64, None, &kind);
-        match (&kind, node) {
-            (FaultKind::Heal { .. } | FaultKind::Jump { .. }, _) => {}
-            (FaultKind::FalseEvidence { .. }, Some(node)) => self.hint_peers(node, PeerLink::Up),
-            // The drift is subtracted, not reset, because the clock has a drift of its own and other faults
-            // may add theirs.
-            (FaultKind::Drift { ppm, .. }, Some(node)) => self.drift(node, -ppm),
-            (_, Some(node)) => self.end_process_fault(node, &kind, self.plan.faults[index].key),
-            (_, None) => self.links.end(index, start, &kind),
+        self.note(TraceVerb::End.of_fault(&kind), &kind);
+        let Fault { start, key, .. } = self.plan.faults[index];
+        match kind.node().and_then(|node| self.index(node)) {
+            Some(node) => self.end_process_fault(node, &kind, key),
+            None => self.links.end(index, start, &kind),
         }
     }
 
-    pub(super) fn apply_fault(&mut self, node: usize, kind: &FaultKind) {
+    fn begin_process_fault(&mut self, node: usize, kind: &FaultKind, mut random: Random) {
         let process = &mut self.processes[node];
         match kind {
+            FaultKind::FalseEvidence { refused: true, .. } => self.hint_peers(node, PeerLink::Refused),
+            FaultKind::FalseEvidence { refused: false, .. } => self.hint_peers(node, PeerLink::Down),
+            FaultKind::Crash { .. } => self.schedule_crash(node, random.word()),
+            FaultKind::Jump { by, .. } => {
+                self.clocks[node].jump(self.now, nanos(*by));
+                self.reset_alarms(node);
+            }
+            FaultKind::Drift { ppm, .. } => self.drift(node, *ppm),
+            FaultKind::Rot { .. } => self.statistics.rotted += u64::from(process.journal.rot(&mut random)),
             FaultKind::Pause { .. } => process.pauses += 1,
             FaultKind::SlowDisk { by, .. } => {
                 process.disk.slow = process.disk.slow.saturating_add(nanos(*by));
@@ -110,6 +101,9 @@ where
     pub(super) fn end_process_fault(&mut self, node: usize, kind: &FaultKind, key: u64) {
         let process = &mut self.processes[node];
         match kind {
+            FaultKind::FalseEvidence { .. } => self.hint_peers(node, PeerLink::Up),
+            // Subtract the drift instead of resetting it: the clock has its own drift, and other faults may add more.
+            FaultKind::Drift { ppm, .. } => self.drift(node, -ppm),
             FaultKind::Crash { .. } => {
                 process.outages = process.outages.saturating_sub(1);
                 // The fault was so short that the process has not crashed yet.
@@ -144,9 +138,9 @@ where
         }
     }
 
-    /// Dooms a process: it crashes during its next batch of effects, or after `IDLE` if it produces no effects.
+    /// Makes a process crash during its next batch of effects, or after `IDLE` if it produces no effects.
     fn schedule_crash(&mut self, node: usize, word: u64) {
-        /// The longest time in nanoseconds that a doomed process stays up without an effect.
+        /// The longest time in nanoseconds that the crash waits for an effect.
         const IDLE: u64 = 20_000_000;
         let process = &mut self.processes[node];
         process.outages += 1;
@@ -155,7 +149,7 @@ where
             // message that follows it being sent. A crash between two inputs would never test that.
             process.doomed = Some(word);
             let pending = WorldEvent::Crash { incarnation: process.incarnation };
-            self.queue.push(self.now.saturating_add(IDLE), PlannedEvent { node: node as u32, pending });
+            self.push_at(self.now.saturating_add(IDLE), node, pending);
         }
     }
 
@@ -177,14 +171,12 @@ where
         self.processes[node].inbox = inbox;
     }
 
+    /// Completes the sync that a stalled disk has delayed, unless the disk is still stalled.
     fn end_stall(&mut self, node: usize) {
         let process = &mut self.processes[node];
-        if process.disk.stalled > 0 {
-            return;
-        }
-        if let Some(count) = process.disk.held.take() {
+        if let Some(count) = process.disk.held.take_if(|_| process.disk.stalled == 0) {
             let pending = WorldEvent::Synced { incarnation: process.incarnation, count };
-            self.queue.push(self.now, PlannedEvent { node: node as u32, pending });
+            self.push_at(self.now, node, pending);
         }
     }
 
@@ -211,9 +203,10 @@ where
 
     /// Heals the processes in `core` and the links among them. `index` is the index of the heal in the plan. An empty
     /// `core` means all processes.
-    fn heal_processes(&mut self, core: &[usize], index: usize) {
+    fn heal_processes(&mut self, core: &[NodeId], index: usize) {
+        let core: Vec<usize> = core.iter().filter_map(|&node| self.index(node)).collect();
         let key = self.plan.faults[index].key;
-        let healed = HealedFaults { before: index, began_before: Instant::from_nanos(self.now) };
+        let healed = HealedFaults { before: index, began_before: self.now() };
         let members: Vec<bool> =
             (0..self.processes.len()).map(|node| core.is_empty() || core.contains(&node)).collect();
         // Heal the links first, because a process that is started in the loop below notifies only the peers that it can
@@ -228,7 +221,7 @@ where
             // This also removes the drift that the clock had from the beginning.
             let drift = -self.clocks[node].drift();
             self.drift(node, drift);
-            // The end events of the healed faults will be ignored, so do their work here.
+            // `end_fault` ignores healed faults, so resume the process and its disk here.
             self.resume(node, key);
             self.end_stall(node);
             self.begin_sync(node);

@@ -2,7 +2,6 @@
 
 use super::{RandomStream, World, WorldEvent, stream};
 use crate::base::protocol::PeerLink;
-use crate::base::time::Instant;
 use crate::verification::sim::host::{SimulatedHost, WorldLoad, WorldWatch};
 use crate::verification::sim::medium::{Damage, Medium, SimulatedJournal};
 use crate::verification::sim::trace::{Fingerprint, TraceVerb};
@@ -34,17 +33,13 @@ where
         let (id, incarnation, count) = (process.id, u64::from(process.incarnation), records.len());
         let random = stream(self.seed, RandomStream::Machine, (id.0 << 32) | incarnation);
         self.take(
-            TraceVerb::Start,
-            node,
-            None,
-            incarnation,
-            None,
+            TraceVerb::Start.at(node, None, incarnation),
             &format_args!("life {incarnation}, {count} records"),
         );
         self.statistics.starts += 1;
         // Call the watcher before the machine starts, so that it knows the log to which the machine's first effects
         // refer.
-        let verdict = self.watch.recovered(Instant::from_nanos(self.now), id, &records);
+        let verdict = self.watch.recovered(self.now(), id, &records);
         self.judge(node, verdict);
         let process = &mut self.processes[node];
         // A new machine for each incarnation: only the write-ahead log and the application's disk outlive a
@@ -59,20 +54,20 @@ where
         });
         self.perform(node, &mut out);
         self.outbox = out;
-        self.announce_up(node);
+        for peer in self.peers(node) {
+            self.hint(peer, node, PeerLink::Up, 0);
+            self.hint(node, peer, PeerLink::Up, 0);
+        }
     }
 
-    /// Keeps a process down permanently because its write-ahead log is unreadable. If it restarted, it would forget its
-    /// promises.
+    /// Keeps a process down permanently because its write-ahead log is unreadable. Without its log, the process could
+    /// break the promises that it has sent.
     fn keep_down(&mut self, node: usize, damage: Damage) {
         let process = &mut self.processes[node];
         process.damaged = true;
-        let (id, incarnation) = (process.id, u64::from(process.incarnation));
         self.statistics.damaged += 1;
-        self.note(TraceVerb::Start, Some(id), None, incarnation, None, &format_args!("{damage}"));
-        if let Damage::Missed(violation) = damage {
-            self.judge(node, Err(violation));
-        }
+        let start = TraceVerb::Start.at(node, None, u64::from(process.incarnation));
+        self.note_damage(node, start, damage);
     }
 
     /// Crashes a process. Promises that wait for a sync are dropped, and records that are not durable may be lost.
@@ -91,31 +86,17 @@ where
         process.disk.reset();
         process.doomed = None;
         self.statistics.crashes += 1;
-        self.note(TraceVerb::Crash, Some(id), None, incarnation, None, &format_args!(""));
+        self.note(TraceVerb::Crash.at(node, None, incarnation), &format_args!(""));
         // Inputs that waited during a pause are lost with the process.
         for cell in inbox {
             if let WorldEvent::Message { from, sent, parcel } = cell.pending {
                 self.record_lost(node, from, sent, parcel);
             }
         }
-        let verdict = self.watch.crashed(Instant::from_nanos(self.now), id);
+        let verdict = self.watch.crashed(self.now(), id);
         self.judge(node, verdict);
-        // The peers are notified, as when the operating system closes the connections of a real process that
-        // has died.
-        self.announce_down(node);
-    }
-
-    /// Tells `node` and its reachable peers that the connections between them are up.
-    fn announce_up(&mut self, node: usize) {
-        for peer in self.peers(node) {
-            self.hint(peer, node, PeerLink::Up, 0);
-            self.hint(node, peer, PeerLink::Up, 0);
-        }
-    }
-
-    /// Tells the reachable peers that their connection to `node` has ended, and about 1 ms later that
-    /// reconnecting is refused.
-    fn announce_down(&mut self, node: usize) {
+        // The operating system closes the connections of a process that has died. About 1 ms later, the peers find
+        // that reconnecting is refused.
         for peer in self.peers(node) {
             self.hint(peer, node, PeerLink::Down, 0);
             self.hint(peer, node, PeerLink::Refused, 1_000_000);

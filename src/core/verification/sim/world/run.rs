@@ -2,14 +2,14 @@
 
 use std::fmt::Debug;
 
-use super::{PlannedEvent, World, WorldEvent};
+use super::{BATCH_MAX, PlannedEvent, World, WorldEvent};
 use crate::base::id::NodeId;
 use crate::base::protocol::Outbox;
 use crate::base::time::Instant;
 use crate::verification::sim::host::{SimulatedHost, WorldLoad, WorldWatch};
 use crate::verification::sim::medium::{Damage, Medium};
 use crate::verification::sim::process::TimerState;
-use crate::verification::sim::trace::{Fingerprint, Row, TraceVerb};
+use crate::verification::sim::trace::{Fingerprint, Row, TraceEvent, TraceVerb};
 
 impl<P, H, W, L, M> World<P, H, W, L, M>
 where
@@ -59,7 +59,7 @@ where
                 self.record_lost(node, from, sent, parcel);
             }
             _ if process.alive.is_none() => self.statistics.astray += 1,
-            // Completed syncs are deferred too, because a paused process must not send its promises.
+            // The end of a sync waits too, because it would make the paused process send its promises.
             _ if process.pauses > 0 => {
                 self.statistics.disturbed += u64::from(matches!(cell.pending, WorldEvent::Message { .. }));
                 process.inbox.push(cell);
@@ -79,10 +79,10 @@ where
         let now = self.clocks[node].read(self.now);
         let before = self.step;
         self.deliver(node, now, first, &mut out);
-        if self.batch_max > 1 && self.is_next(node) {
+        if self.is_next(node) {
             // A real driver ends a batch wherever its queue happens to be empty, so a protocol must not rely
             // on any batch size.
-            let mut left = self.processes[node].batches.below(self.batch_max);
+            let mut left = self.processes[node].batches.below(BATCH_MAX);
             while left > 0 && self.is_next(node) {
                 let Some((_, cell)) = self.queue.pop() else { break };
                 self.deliver(node, now, cell.pending, &mut out);
@@ -121,25 +121,25 @@ where
             // The incarnation is not checked: the network may deliver a message that was sent before the
             // receiver's last crash.
             WorldEvent::Message { from, sent, parcel } => {
-                let (from, sent) = (NodeId(u64::from(from) + 1), Instant::from_nanos(sent));
+                let (from, sent) = (NodeId(u64::from(from) + 1), Some(Instant::from_nanos(sent)));
                 let message = match M::open(parcel) {
                     Ok(message) => message,
                     Err(damage) => return self.refused(node, from, sent, damage),
                 };
                 self.statistics.delivered += 1;
-                let word = P::of_message(&message);
-                self.take(TraceVerb::Receive, node, Some(from), word, Some(sent), &message);
+                let input = TraceVerb::Receive.at(node, Some(from), P::of_message(&message));
+                self.take(TraceEvent { sent, ..input }, &message);
                 self.machine_of(node, |machine| machine.receive(now, from, message, out));
             }
             WorldEvent::Own { incarnation, message } if incarnation == current => {
                 let id = self.processes[node].id;
-                self.take(TraceVerb::Receive, node, Some(id), P::of_message(&message), None, &message);
+                self.take(TraceVerb::Receive.at(node, Some(id), P::of_message(&message)), &message);
                 self.machine_of(node, |machine| machine.receive(now, id, message, out));
             }
             WorldEvent::Expire { incarnation, timer, generation } if incarnation == current => {
                 match self.processes[node].alarms.ring(timer, generation, now) {
                     TimerState::Now => {
-                        self.take(TraceVerb::Expire, node, None, P::of_timer(timer), None, &timer);
+                        self.take(TraceVerb::Expire.at(node, None, P::of_timer(timer)), &timer);
                         self.machine_of(node, |machine| machine.expire(now, timer, out));
                     }
                     // The timer was postponed after this event was pushed, or the clock has slowed down.
@@ -149,18 +149,18 @@ where
             }
             WorldEvent::Request { id, request } => {
                 let word = P::of_request(&request);
-                self.take(TraceVerb::Request, node, None, word, None, &format_args!("{id:?} {request:?}"));
+                self.take(TraceVerb::Request.at(node, None, word), &format_args!("{id:?} {request:?}"));
                 self.statistics.requests += 1;
                 self.machine_of(node, |machine| machine.request(now, id, request, out));
             }
             WorldEvent::Applied { incarnation, id, request } if incarnation == current => {
                 let host = Some(self.processes[node].id);
-                self.take(TraceVerb::Request, node, host, P::of_request(&request), None, &request);
+                self.take(TraceVerb::Request.at(node, host, P::of_request(&request)), &request);
                 self.machine_of(node, |machine| machine.request(now, id, request, out));
             }
             WorldEvent::Hint { peer, link } => {
                 let peer = NodeId(u64::from(peer) + 1);
-                self.take(TraceVerb::Link, node, Some(peer), link as u64, None, &link);
+                self.take(TraceVerb::Link.at(node, Some(peer), link as u64), &link);
                 self.machine_of(node, |machine| machine.link(now, peer, link, out));
             }
             // Inputs that were meant for an earlier incarnation, and events that are not inputs.
@@ -170,10 +170,14 @@ where
 
     /// Records a message that arrived damaged.
     #[cold]
-    fn refused(&mut self, node: usize, from: NodeId, sent: Instant, damage: Damage) {
+    fn refused(&mut self, node: usize, from: NodeId, sent: Option<Instant>, damage: Damage) {
         self.statistics.corrupted += 1;
-        let id = self.processes[node].id;
-        self.note(TraceVerb::Lost, Some(id), Some(from), 1, Some(sent), &format_args!("{damage}"));
+        self.note_damage(node, TraceEvent { sent, ..TraceVerb::Lost.at(node, Some(from), 1) }, damage);
+    }
+
+    /// Adds the damage of a message or a log to the digest and the trace. A bug of the medium is a violation.
+    pub(super) fn note_damage(&mut self, node: usize, event: TraceEvent, damage: Damage) {
+        self.note(event, &format_args!("{damage}"));
         if let Damage::Missed(violation) = damage {
             self.judge(node, Err(violation));
         }
@@ -183,7 +187,7 @@ where
     /// already includes the crash that caused the loss.
     #[cold]
     pub(super) fn record_lost(&mut self, node: usize, from: u32, sent: u64, parcel: M::Parcel) {
-        let (id, from) = (self.processes[node].id, NodeId(u64::from(from) + 1));
+        let event = TraceVerb::Lost.at(node, Some(NodeId(u64::from(from) + 1)), 0);
         let sent = Some(Instant::from_nanos(sent));
         // Decode the parcel only when recording, because it is needed only for the row's text.
         let text = match self.trace.is_recording().then(|| M::open(parcel)) {
@@ -191,7 +195,7 @@ where
             Some(Err(damage)) => damage.to_string(),
             None => String::new(),
         };
-        self.record_row(TraceVerb::Lost, Some(id), Some(from), 0, sent, &format_args!("{text}"));
+        self.record_row(TraceEvent { sent, ..event }, &format_args!("{text}"));
     }
 
     #[inline]
@@ -203,73 +207,49 @@ where
 
     /// Counts an input as a step, and adds it to the digest and the trace.
     #[inline]
-    pub(super) fn take(
-        &mut self,
-        verb: TraceVerb,
-        node: usize,
-        peer: Option<NodeId>,
-        fingerprint: u64,
-        sent: Option<Instant>,
-        subject: &dyn Debug,
-    ) {
+    pub(super) fn take(&mut self, input: TraceEvent, subject: &dyn Debug) {
         self.step += 1;
-        self.note(verb, Some(self.processes[node].id), peer, fingerprint, sent, subject);
+        self.note(input, subject);
     }
 
     /// Adds an event to the digest and the trace.
     #[inline]
-    pub(super) fn note(
-        &mut self,
-        verb: TraceVerb,
-        node: Option<NodeId>,
-        peer: Option<NodeId>,
-        fingerprint: u64,
-        sent: Option<Instant>,
-        subject: &dyn Debug,
-    ) {
+    pub(super) fn note(&mut self, event: TraceEvent, subject: &dyn Debug) {
         let id = |node: Option<NodeId>| node.map_or(0, |node| node.0);
         self.digest.fold(self.now);
         // The verb's discriminant is part of the digest, so add new variants only at the end of `TraceVerb`.
-        self.digest.fold((verb as u64) << 56 | id(node) << 28 | id(peer));
-        self.digest.fold(fingerprint);
-        self.record_row(verb, node, peer, fingerprint, sent, subject);
+        self.digest.fold((event.verb as u64) << 56 | id(event.node) << 28 | id(event.peer));
+        self.digest.fold(event.fingerprint);
+        self.record_row(event, subject);
     }
 
     /// Adds an event to the trace but not to the digest, so that digests do not depend on rows that only
     /// diagrams need. The `subject` is formatted only if the row gets a text.
     #[inline]
-    pub(super) fn record_row(
-        &mut self,
-        verb: TraceVerb,
-        node: Option<NodeId>,
-        peer: Option<NodeId>,
-        fingerprint: u64,
-        sent: Option<Instant>,
-        subject: &dyn Debug,
-    ) {
-        if self.trace.keeps(verb) {
-            let text = if self.trace.words(verb) { format!("{subject:?}") } else { String::new() };
-            self.trace.push(Row { sent, text, ..self.row(verb, node, peer, fingerprint) });
+    pub(super) fn record_row(&mut self, event: TraceEvent, subject: &dyn Debug) {
+        if self.trace.keeps(event.verb) {
+            let text = if self.trace.words(event.verb) { format!("{subject:?}") } else { String::new() };
+            self.trace.push(Row { text, ..self.row(event) });
         }
     }
 
     /// Returns a trace row for the current time and step.
     #[inline]
-    pub(super) const fn row(
-        &self,
-        verb: TraceVerb,
-        node: Option<NodeId>,
-        peer: Option<NodeId>,
-        fingerprint: u64,
-    ) -> Row {
-        let (at, step) = (Instant::from_nanos(self.now), self.step);
-        Row { at, step, node, verb, peer, fingerprint, sent: None, part: None, text: String::new() }
+    pub(super) const fn row(&self, TraceEvent { verb, node, peer, fingerprint, sent }: TraceEvent) -> Row {
+        let (at, step) = (self.now(), self.step);
+        Row { at, step, node, verb, peer, fingerprint, sent, part: None, text: String::new() }
     }
 
     /// Schedules an input of `node` for the process's first poll at or after `at`.
     #[inline]
     pub(super) fn push(&mut self, at: u64, node: usize, pending: WorldEvent<P, M>) {
-        self.queue.push(self.due(node, at), PlannedEvent { node: node as u32, pending });
+        self.push_at(self.due(node, at), node, pending);
+    }
+
+    /// Schedules an event of `node` for exactly the time `at`.
+    #[inline]
+    pub(super) fn push_at(&mut self, at: u64, node: usize, pending: WorldEvent<P, M>) {
+        self.queue.push(at, PlannedEvent { node: node as u32, pending });
     }
 
     /// Returns the time of the first poll of `node` at or after `at`.
@@ -286,7 +266,7 @@ where
         let process = &mut self.processes[node];
         if let Some(generation) = process.alarms.set(timer, at, due) {
             let pending = WorldEvent::Expire { incarnation: process.incarnation, timer, generation };
-            self.queue.push(due, PlannedEvent { node: node as u32, pending });
+            self.push_at(due, node, pending);
         }
     }
 }

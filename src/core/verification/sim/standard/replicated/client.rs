@@ -31,7 +31,7 @@ pub struct StoreClient {
     sequence: u64,
     /// Sessions that the client left without closing them, with their next sequence numbers. It may use them again.
     left: Vec<(SessionId, u64)>,
-    /// A stamped command that is to be retried, because its outcome is unknown.
+    /// A command with its session stamp. The client retries it next, because its outcome is unknown.
     again: Option<(SessionStamp, StoreCommand)>,
     /// By key: the value that the client last saw.
     seen: BTreeMap<Bytes, Option<Bytes>>,
@@ -42,8 +42,6 @@ pub struct StoreClient {
 pub struct StoreClientScript {
     /// The operations, keys and timeouts of the clients.
     pub clients: ClientWorkload,
-    /// The number of members.
-    pub members: u64,
     /// Whether some clients tell the member when they stop waiting. Never set in users' own simulations.
     pub abandons: bool,
     /// The number of values written so far. Each value is a unique number.
@@ -93,7 +91,7 @@ impl SimulatedClient for StoreClient {
         script: &mut StoreClientScript,
         asks: &mut LoadRequests<'_, P>,
     ) -> Option<PendingRequest<StoreIntent>> {
-        let drawn = NodeId(1 + self.random.below(script.members));
+        let drawn = NodeId(1 + self.random.below(asks.processes()));
         // Half of the requests go to a random member, so that followers get requests, too.
         let node = self.favourite.filter(|_| self.random.below(2) == 0).unwrap_or(drawn);
         // Clocks are offset from each other, so a deadline must be on the clock of the member that is asked.
@@ -120,19 +118,8 @@ impl SimulatedClient for StoreClient {
         }
         self.favourite = None;
         self.learn(request.intent, Err(ReplicaError::Unknown));
-        self.send_unanswered(request.node, script, asks);
-    }
-}
-
-impl StoreClient {
-    /// Sends up to `insistence` more writes to a member that did not answer, without waiting for answers.
-    fn send_unanswered<P: Serves<Self>>(
-        &mut self,
-        node: NodeId,
-        script: &mut StoreClientScript,
-        asks: &mut LoadRequests<'_, P>,
-    ) {
-        let insistence = script.clients.insistence;
+        // Send up to `insistence` more writes to the silent member, without waiting for answers.
+        let (node, insistence) = (request.node, script.clients.insistence);
         if insistence == 0 {
             return;
         }
@@ -140,20 +127,20 @@ impl StoreClient {
         for _ in 0..self.random.below(insistence + 1) {
             let key = self.draw_key(&script.clients);
             let put = self.write(ClientOperation::Put, key, &mut script.tags);
-            asks.request(node, request(None, put, deadline).0);
+            asks.request(node, command_request(None, put, deadline).0);
         }
     }
+}
 
+/// A request, and the purpose that the client remembers until the answer arrives.
+type Drawn = (ReplicaRequest, StoreIntent);
+
+impl StoreClient {
     /// Draws the next request.
-    fn draw(
-        &mut self,
-        clients: &ClientWorkload,
-        tags: &mut u64,
-        deadline: Instant,
-    ) -> (ReplicaRequest, StoreIntent) {
+    fn draw(&mut self, clients: &ClientWorkload, tags: &mut u64, deadline: Instant) -> Drawn {
         // The retry has the same stamp, so that the command takes effect at most once.
         if let Some((stamp, command)) = self.again.take() {
-            return request(Some(stamp), command, deadline);
+            return command_request(Some(stamp), command, deadline);
         }
         if clients.operations.contains(&ClientOperation::Session)
             && let Some(drawn) = self.draw_session(deadline)
@@ -178,7 +165,7 @@ impl StoreClient {
         // Omit some stamps even within a session, so that one log mixes stamped and unstamped commands.
         let stamped = self.random.below(8) > 0;
         let stamp = self.session.filter(|_| stamped).map(|session| self.stamp(session));
-        request(stamp, command, deadline)
+        command_request(stamp, command, deadline)
     }
 
     fn draw_key(&mut self, clients: &ClientWorkload) -> Bytes {
@@ -186,7 +173,7 @@ impl StoreClient {
     }
 
     /// Randomly opens, closes, abandons or resumes a session. Returns a request only for opening and closing.
-    fn draw_session(&mut self, deadline: Instant) -> Option<(ReplicaRequest, StoreIntent)> {
+    fn draw_session(&mut self, deadline: Instant) -> Option<Drawn> {
         match self.session {
             Some(session) if self.random.below(80) == 0 => {
                 return Some((ReplicaRequest::CloseSession { session, deadline }, StoreIntent::Closing));
@@ -244,7 +231,7 @@ impl StoreClient {
     fn stamp(&mut self, session: SessionId) -> SessionStamp {
         let sequence = self.sequence;
         self.sequence += 1;
-        // The client may lag in acknowledging the answers that it has received.
+        // The stamp acknowledges earlier answers. Leave up to three of the latest ones unacknowledged.
         let answered_below = sequence.saturating_sub(self.random.below(4));
         SessionStamp { session, sequence, answered_below }
     }
@@ -279,22 +266,16 @@ impl StoreClient {
     }
 
     fn wrote(&mut self, command: StoreCommand, reply: Option<CommandOutcome>) {
-        match (command, reply) {
-            (StoreCommand::Put(Put { key, value, .. }), _) => {
-                self.seen.insert(key, value);
-            }
+        let (key, value) = match (command, reply) {
+            (StoreCommand::Put(Put { key, value, .. }), _) => (key, value),
             (
                 StoreCommand::CompareAndSwap { key, value, .. },
                 Some(CommandOutcome::Swapped { swapped, previous }),
-            ) => {
-                let there = if swapped { value } else { previous.map(|entry| entry.value) };
-                self.seen.insert(key, there);
-            }
-            (StoreCommand::Delete { keys: KeyRange::One(key), .. }, _) => {
-                self.seen.insert(key, None);
-            }
-            _ => {}
-        }
+            ) => (key, if swapped { value } else { previous.map(|entry| entry.value) }),
+            (StoreCommand::Delete { keys: KeyRange::One(key), .. }, _) => (key, None),
+            _ => return,
+        };
+        self.seen.insert(key, value);
     }
 }
 
@@ -302,11 +283,7 @@ fn reply(result: Bytes) -> Option<CommandOutcome> {
     Some(StoreAnswer::from_bytes(result, VERSION).ok()?.reply)
 }
 
-fn request(
-    stamp: Option<SessionStamp>,
-    command: StoreCommand,
-    deadline: Instant,
-) -> (ReplicaRequest, StoreIntent) {
+fn command_request(stamp: Option<SessionStamp>, command: StoreCommand, deadline: Instant) -> Drawn {
     let request = ReplicaRequest::Command { session: stamp, command: command.to_bytes(), deadline };
     (request, StoreIntent::Command(stamp, command))
 }

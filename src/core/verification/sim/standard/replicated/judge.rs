@@ -44,7 +44,7 @@ pub struct ReplicatedChecker {
     members: ByProcess<(Index, Revision)>,
     /// By index: the digest of the sessions in a snapshot at that index.
     sessions: BTreeMap<Index, u64>,
-    /// Sessions that were opened, but that no client has received yet.
+    /// Sessions that the log has opened, but whose ids no client has received yet.
     ungiven: BTreeSet<SessionId>,
     counts: JudgedCounts,
 }
@@ -171,9 +171,9 @@ impl ReplicatedChecker {
             }
         };
         if let Some((stamp, command)) = command {
+            // The outcome of a retry repeats the result and the index of the original entry. So this entry has taken
+            // effect only if the outcome's index equals `index`.
             match &outcome {
-                // The outcome of a retry repeats the result and the index of the original entry. So this
-                // entry has taken effect only if the outcome's index equals `index`.
                 EntryOutcome::Result { index: first, result } if *first == index => {
                     self.results.insert(index, result.clone());
                     self.requests.applied(name_of(stamp, command), index)?;
@@ -190,7 +190,7 @@ impl ReplicatedChecker {
     /// Checks that a member's state equals the state that the log produces at the same index.
     fn state_agrees(&mut self, node: NodeId, host: &Machine<Store>) -> Result<(), Violation> {
         let (index, revision) = (host.applied().index, host.state().revision());
-        // This runs after each batch, and most batches apply nothing.
+        // Skip the comparison if the member has applied nothing since the last batch, which is the usual case.
         let Some(known) = self.members.get(node).filter(|known| known.0 != index) else { return Ok(()) };
         // An installed snapshot may replace a member's whole state, but never with an older one.
         if known.1 > revision {
@@ -221,7 +221,7 @@ impl ReplicatedChecker {
 
 /// The requests of the clients, and their answers.
 impl ReplicatedChecker {
-    /// Records a request. A command to a member that is down may have any outcome.
+    /// Records a request. A member that is down need not answer, so a command sent to it may have any outcome.
     pub fn asked(&mut self, at: Instant, node: NodeId, id: RequestId, request: &ReplicaRequest) {
         let there = self.members.get(node);
         let since = match request {
