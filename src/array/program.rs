@@ -284,7 +284,7 @@ impl ProgramPiece {
             None => vec![program],
         };
         let site_index = BoxIndex::new(&sites.iter().map(|site| &site.within[..]).collect::<Vec<_>>());
-        Ok(Self { shape: shape.to_vec(), programs, sites, site_index })
+        Ok(Self { shape: shape.clone(), programs, sites, site_index })
     }
 }
 

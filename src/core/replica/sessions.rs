@@ -360,14 +360,12 @@ mod tests {
     }
 
     fn apply(sessions: &mut SessionTable, index: Index, stamp: SessionStamp) -> EntryOutcome {
-        match sessions.admit(index, stamp) {
-            Err(outcome) => outcome,
-            Ok(()) => {
-                let result = Bytes::from(format!("at {index}"));
-                sessions.keep(index, stamp, result.clone());
-                EntryOutcome::Result { index, result }
-            }
+        if let Err(outcome) = sessions.admit(index, stamp) {
+            return outcome;
         }
+        let result = Bytes::from(format!("at {index}"));
+        sessions.keep(index, stamp, result.clone());
+        EntryOutcome::Result { index, result }
     }
 
     fn result(index: Index) -> EntryOutcome {
