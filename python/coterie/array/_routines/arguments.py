@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from numbers import Integral
 from typing import Any, SupportsIndex, TypeAlias, TypedDict, TypeVar
 
 import numpy as np
 
 from coterie.array._core.base import Array, assign, known_shape
-from coterie.array._core.types import ArrayLike, Axes, Casting, NDArray, Shape
+from coterie.array._core.types import ArrayLike, Axes, Casting, NDArray, Shape, Span
 from coterie.array._routines import elementwise
 
 _Part = TypeVar("_Part")
@@ -65,6 +65,16 @@ def axes_of(axis: Axes, ndim: int) -> tuple[int, ...]:
 def key_along(axis: int, part: _Part) -> tuple[slice | _Part, ...]:
     """Return an index that applies `part` to one axis, counted from 0, and keeps all other axes."""
     return (*(slice(None),) * axis, part)
+
+
+def spans_along(x: Array, axis: int, ranges: list[tuple[int, int]]) -> list[Span]:
+    """Return the spans with which each block reads its entry of `ranges` along `axis`, and its own region elsewhere."""
+    return [(axis, ranges) if one == axis else one for one in range(x.ndim)]
+
+
+def of_block(by_axis: Sequence[Sequence[_Part]], block: Sequence[int]) -> tuple[_Part, ...]:
+    """Pick a block's entry for each axis. For example, ``of_block(chunks, block)`` is the shape of the block."""
+    return tuple(entries[index] for entries, index in zip(by_axis, block, strict=True))
 
 
 def check_split(split_every: SplitEvery) -> None:

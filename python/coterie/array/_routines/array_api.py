@@ -91,23 +91,22 @@ def unstack(x: ArrayLike, /, *, axis: int = 0) -> tuple[Array, ...]:
 
 
 def _ordered(
-    function: Callable[..., NDArray],
-    x: ArrayLike,
-    axis: int | None,
-    descending: bool,
-    stable: bool,
-    dtype: DTypeLike | None = None,
+    x: ArrayLike, axis: int | None, descending: bool, stable: bool, kind: Any, as_indices: bool
 ) -> Array:
+    np.empty(0).sort(kind=kind)  # raises NumPy's error for an unknown kind
+    stable = stable or kind is not None  # a stable sort is a valid result for every kind
     x, one = shapes.with_axis(x, axis)
     if math.isnan(x.size):
-        return dispatch(_ordered, function, x, one, descending, stable, dtype)
+        return dispatch(_ordered, x, one, descending, stable, kind, as_indices)
+    function: Callable[..., NDArray] = np.argsort if as_indices else np.sort
+    dtype = np.dtype(np.int64 if as_indices else x.dtype)
     # Stability matters only for indices, so values can use the quick, unstable sort.
-    is_quick = dtype is None and ranking.sorts(x.dtype)
+    is_quick = not as_indices and ranking.sorts(x.dtype)
     if x.ndim == 1 and x.size > calls.PIECE and is_quick:
-        # As in NumPy, nan comes last in both directions.
+        # To sort floats in descending order, negate them. Reversing would put nan first, but NumPy puts it last.
         is_negated = descending and x.dtype.kind == "f"
         ordered = calls.whole(
-            ranking.sort, "sort", [-x if is_negated else x], x.chunks, x.dtype, overwrites=True
+            ranking.sort, "sort", [-x if is_negated else x], x.chunks, dtype, overwrites=True
         )
         return -ordered if is_negated else ordered[::-1] if descending else ordered
 
@@ -119,24 +118,19 @@ def _ordered(
             return ordered
         ordered = np.flip(ordered, one)
         if block.dtype.kind in "fcmM" and np.isnan(block).any():
-            values = ordered if dtype is None else np.take_along_axis(block, ordered, one)
-            # Among complex nans, those with nan only in the imaginary part come first, and nan + nanj comes last.
+            values = np.take_along_axis(block, ordered, one) if as_indices else ordered
+            # Move nan back to the end. Complex values with nan only in the imaginary part come before the other nans,
+            # and nan + nanj comes last.
             rank = np.isnan(values)
             if block.dtype.kind == "c":
                 rank = 2 * np.isnan(values.real) + np.isnan(values.imag)
             ordered = np.take_along_axis(ordered, np.argsort(rank, axis=one, stable=True), one)
         # The indices refer to the reversed line, so convert them back.
-        return ordered if dtype is None else block.shape[one] - 1 - ordered
+        return block.shape[one] - 1 - ordered if as_indices else ordered
 
     if x.dtype.hasobject:
         return dispatch(order, x)
-    return calls.along(order, function.__name__, x, [one], [known_shape(x)[one]], dtype or x.dtype)
-
-
-def _is_stable(stable: bool, kind: Any) -> bool:
-    """Whether to sort stably. A stable sort is a valid result for every `kind`."""
-    np.empty(0).sort(kind=kind)  # raises NumPy's error for other kinds
-    return stable or kind is not None
+    return calls.along(order, function.__name__, x, [one], [x.shape[one]], dtype)
 
 
 def sort(
@@ -147,7 +141,7 @@ def sort(
     >>> da.sort(da.asarray([3, 1, 2]), descending=True).compute()
     array([3, 2, 1])
     """
-    return _ordered(np.sort, x, axis, descending, _is_stable(stable, kind))
+    return _ordered(x, axis, descending, stable, kind, as_indices=False)
 
 
 def argsort(
@@ -158,7 +152,7 @@ def argsort(
     >>> da.argsort(da.asarray([3, 1, 2])).compute()
     array([1, 2, 0])
     """
-    return _ordered(np.argsort, x, axis, descending, _is_stable(stable, kind), np.int64)
+    return _ordered(x, axis, descending, stable, kind, as_indices=True)
 
 
 def take_along_axis(x: ArrayLike, indices: ArrayLike, /, axis: int | None = -1) -> Array:
@@ -258,24 +252,18 @@ def unique_values(x: ArrayLike, /) -> Array:
 
 
 def _scanned(
-    scan: Callable[..., Array],
-    start: int,
-    x: ArrayLike,
-    axis: int | None,
-    dtype: DTypeLike | None,
-    include_initial: bool,
+    scan: Callable[..., Array], x: ArrayLike, axis: int | None, dtype: DTypeLike | None, initial: int | None
 ) -> Array:
+    """Apply a cumulative function, and put `initial` before the results unless it is None."""
     x = elementwise.asarray(x)
-    if axis is None:
-        if x.ndim != 1:
-            raise ValueError("For arrays which have more than one dimension ``axis`` argument is required.")
-        axis = 0
+    if axis is None and x.ndim != 1:
+        raise ValueError("For arrays which have more than one dimension ``axis`` argument is required.")
     (axis,) = axes_of(axis, x.ndim)
     scanned = scan(x, axis, dtype)
-    if not include_initial:
+    if initial is None:
         return scanned
     shape = [1 if one == axis else length for one, length in enumerate(x.shape)]
-    return shapes.concatenate([creation.full(shape, start, scanned.dtype), scanned], axis)
+    return shapes.concatenate([creation.full(shape, initial, scanned.dtype), scanned], axis)
 
 
 def cumulative_sum(
@@ -286,7 +274,7 @@ def cumulative_sum(
     >>> da.cumulative_sum(da.arange(4), include_initial=True).compute()
     array([0, 0, 1, 3, 6])
     """
-    return _scanned(reductions.cumsum, 0, x, axis, dtype, include_initial)
+    return _scanned(reductions.cumsum, x, axis, dtype, 0 if include_initial else None)
 
 
 def cumulative_prod(
@@ -297,4 +285,4 @@ def cumulative_prod(
     >>> da.cumulative_prod(da.arange(1, 4)).compute()
     array([1, 2, 6])
     """
-    return _scanned(reductions.cumprod, 1, x, axis, dtype, include_initial)
+    return _scanned(reductions.cumprod, x, axis, dtype, 1 if include_initial else None)

@@ -8,14 +8,14 @@ import operator
 import sys
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import pairwise
-from typing import Any, NamedTuple, SupportsIndex
+from itertools import count, pairwise
+from typing import Any, SupportsIndex
 
 import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, running, tracing
-from coterie.array._core.base import Array, from_node, is_unresolved, known_shape, map_arrays
+from coterie.array._core.base import Array, arrays_in, from_node, is_unresolved, known_shape, map_arrays
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import Block, BlockSpan, Region
 from coterie.array._core.homes import Home
@@ -26,7 +26,7 @@ from coterie.array._core.threads import inside
 from coterie.array._core.types import ArrayLike, Chunks, DType, DTypeLike, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsBlocks, promise
 from coterie.array._routines import elementwise, shapes
-from coterie.array._routines.arguments import axis_of
+from coterie.array._routines.arguments import axis_of, of_block
 from coterie.array._routines.masking import data_of, make, mask_of
 
 __all__ = ["apply_along_axis", "apply_over_axes", "blockwise", "map_blocks"]
@@ -35,11 +35,13 @@ __all__ = ["apply_along_axis", "apply_over_axes", "blockwise", "map_blocks"]
 Letters = Sequence[Hashable]
 #: The arguments of a function on blocks: an `Array` or `Blocks` with its letters, or any other value with None.
 Pairs = Sequence[tuple[Any, Letters | None]]
+#: The keyword arguments of a function on blocks.
+_Named = Mapping[str, object]
 
 
 @dataclass(frozen=True)
 class Blocks:
-    """An array as an argument of a function on blocks, where the blocks are not its chunks: they may overlap."""
+    """An array that is passed to a function in blocks that may overlap, instead of in its chunks."""
 
     array: Array
     ranges: tuple[tuple[tuple[int, int], ...], ...]  # the start and end of each block, for each axis
@@ -48,11 +50,6 @@ class Blocks:
     def chunks(self) -> Chunks:
         """The lengths of the blocks."""
         return tuple(tuple(end - start for start, end in parts) for parts in self.ranges)
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        """The shape of all blocks together."""
-        return tuple(map(sum, self.chunks))
 
     @property
     def ndim(self) -> int:
@@ -65,15 +62,13 @@ class Blocks:
         return self.array.dtype
 
 
-def infer(
-    function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object], name: str
-) -> DType:
+def _infer(func: Callable[..., object], args: Sequence[object], kwargs: _Named, name: str) -> DType:
     """Find out the dtype of a function's result by calling it with arrays of one element."""
     try:
-        result = trial(function, args, kwargs)
+        result = _trial(func, args, kwargs)
     except Exception as error:
         raise ValueError(
-            f"{name}: the dtype that {name_of(function)} returns could not be found by calling it with an "
+            f"{name}: the dtype that {name_of(func)} returns could not be found by calling it with an "
             f"array of one element; say it with dtype=. The call raised {type(error).__name__}: {error}"
         ) from error
     return promised(getattr(result, "dtype", type(result)), [result])
@@ -88,11 +83,10 @@ def promised(dtype: DTypeLike | None, things: Sequence[object]) -> DType:
 
 
 def _any_has_mask(things: Sequence[object]) -> bool:
-    held = [one.array if isinstance(one, Blocks) else one for one in things]
-    return any(map(has_mask, held))
+    return any(has_mask(one.array if isinstance(one, Blocks) else one) for one in things)
 
 
-def trial(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
+def _trial(function: Callable[..., object], args: Sequence[object], kwargs: _Named) -> Any:
     """Call a function with arrays of one element."""
 
     def small(array: Array | Blocks) -> NDArray:
@@ -102,7 +96,7 @@ def trial(function: Callable[..., object], args: Sequence[object], kwargs: Mappi
 
     plain = [small(arg) if isinstance(arg, Blocks) else arg for arg in args]
     plain, named = map_arrays(small, [plain, kwargs])
-    # The elements are zeros, so a division or a logarithm would warn of data that the user never had.
+    # Suppress warnings: the samples are zeros, so a division or a logarithm would warn even if the real data is fine.
     with np.errstate(all="ignore"):
         return function(*plain, **named)
 
@@ -157,8 +151,7 @@ def blockwise(
     pairs = [(elementwise.asarray(arg) if letters is not None else arg, letters) for arg, letters in pairs]
     lengths = lengths_of(pairs, align_arrays)
     lengths |= {letter: _parts(length) for letter, length in (new_axes or {}).items()}
-    unknown = [letter for letter in out_ind if letter not in lengths]
-    if unknown:
+    if unknown := [letter for letter in out_ind if letter not in lengths]:
         raise ValueError(
             f"unknown dimension: no array has the axis {unknown[0]!r}; give its length in new_axes="
         )
@@ -167,19 +160,14 @@ def blockwise(
     if align_arrays:
         pairs = [(aligned(arg, letters, lengths), letters) for arg, letters in pairs]
     chunks = [_adjusted(lengths[letter], (adjust_chunks or {}).get(letter)) for letter in out_ind]
-    dtype = meta.dtype if dtype is None and meta is not None else dtype
     given = [arg for arg, _ in pairs]
-    dtype = infer(func, given, kwargs, "blockwise") if dtype is None else promised(dtype, [meta, *given])
-    return call_blocks(
-        lambda _block, blocks, /, **named: func(*blocks, **named),
-        name_of(func),
-        pairs,
-        out_ind,
-        chunks,
-        np.dtype(dtype),
-        as_lists=not concatenate,
-        kwargs=kwargs,
-    )
+    dtype = meta.dtype if dtype is None and meta is not None else dtype
+    kind = _infer(func, given, kwargs, "blockwise") if dtype is None else promised(dtype, [meta, *given])
+
+    def call(_block: Block, blocks: list[object], /, **named: object) -> object:
+        return func(*blocks, **named)
+
+    return call_blocks(call, name_of(func), pairs, out_ind, chunks, kind, not concatenate, kwargs)
 
 
 def lengths_of(pairs: Pairs, align: bool) -> dict[Any, Shape]:
@@ -234,7 +222,7 @@ def call_blocks(
     chunks: Sequence[Shape],
     dtype: DType,
     as_lists: bool = False,
-    kwargs: Mapping[str, object] | None = None,
+    kwargs: _Named | None = None,
     *,
     traced: object = None,
     stays_here: bool = False,
@@ -255,47 +243,35 @@ def call_blocks(
         stays_here=stays_here,
         home=home,
     )
+    chunked = [(array, letters) for array, letters in pairs if letters is not None]
     # The engine does not support masks. Input masks are passed as separate arrays, and the output mask is returned as a
     # field of a structured array, so that the function still runs only once for each block.
-    if dtype.names == MASKED or _any_has_mask([arg for arg, letters in pairs if letters is not None]):
+    if dtype.names == MASKED or _any_has_mask([array for array, _ in chunked]):
         on_parts, parts, record = _without_masks(function, pairs, dtype)
         result = call_with(on_parts, pairs=parts, dtype=record, kwargs=kwargs)
         return make(result["data"], result["mask"]) if dtype.names == MASKED else result
-    if any(letters is not None and is_unresolved(array) for array, letters in pairs):
+    if any(is_unresolved(array) for array, _ in chunked):
         # Copy the arrays, because later assignments to the caller's arrays must not change the result.
-        held, settings = map_arrays(
-            lambda array: array.copy(), [[_copied(array) for array, _ in pairs], kwargs]
-        )
-        pairs = [(array, letters) for array, (_, letters) in zip(held, pairs, strict=True)]
-        compute = functools.partial(
-            _after_inputs, function, pairs, functools.partial(call_with, dtype=dtype, kwargs=settings)
-        )
+        pairs, kwargs = map_arrays(lambda array: array.copy(), [pairs, kwargs])
+        call_with = functools.partial(call_with, dtype=dtype, kwargs=kwargs)
+        compute = functools.partial(_after_inputs, function, pairs, call_with)
         return promise(AwaitsBlocks(compute), chunks, dtype)
-    inputs: list[tuple[ArrayNode, Sequence[BlockSpan]]] = []
-    dtypes = [array.dtype for array, letters in pairs if letters is not None]
-    for array, letters in pairs:
-        if letters is not None:
-            held = array.array if isinstance(array, Blocks) else array
-            spans = [_span(array, axis, letters[axis], out_ind) for axis in range(array.ndim)]
-            inputs.append((node(held), spans))
-    # Make inputs of the arrays among the other arguments too, so that they are computed once, not once per
-    # block. They must come after the inputs that have letters, because `call` relies on that order.
-    whole: list[Array] = []
-
-    def position(array: Array) -> _Input:
-        whole.append(array)
-        return _Input(len(inputs) + len(whole) - 1)
-
-    # `call` may be sent to workers, so it must not refer to arrays: pickling would compute them.
-    plain = map_arrays(
-        position, [[None if letters is not None else arg for arg, letters in pairs], kwargs or {}]
-    )
+    inputs: list[tuple[ArrayNode, Sequence[BlockSpan]]] = [
+        (node(array.array if isinstance(array, Blocks) else array), _spans(array, letters, out_ind))
+        for array, letters in chunked
+    ]
     lists = [
         None if letters is None else _list_cuts(arg, letters, out_ind) if as_lists else []
         for arg, letters in pairs
     ]
+    # Arrays among the other arguments become inputs too, so that they are computed once, not once per block. They
+    # must follow the inputs that have letters, because `call` relies on that order.
+    constants = [[arg if letters is None else None for arg, letters in pairs], kwargs or {}]
+    whole, positions = arrays_in(constants), count(len(inputs))
     inputs += [(node(array), [None] * array.ndim) for array in whole]
-    dtypes += [array.dtype for array in whole]
+    dtypes = [array.dtype for array, _ in chunked] + [array.dtype for array in whole]
+    # `call` may be sent to workers, so it gets placeholders instead of these arrays: pickling would compute them.
+    plain = map_arrays(lambda _: _Input(next(positions)), constants)
 
     def call(block: Block, blocks: Sequence[NDArray | Array]) -> object:
         remaining = iter(blocks)
@@ -308,7 +284,7 @@ def call_blocks(
         with inside(deep=True):
             return function(block, given, **named)
 
-    # The engine has to know the size of the result in bytes before it calls the function.
+    # The engine can hold the results only if their size in bytes is known in advance. Otherwise Python collects them.
     is_unknown = any(math.isnan(length) for parts in chunks for length in parts)
     if is_unknown or dtype.hasobject or calls.is_open(dtype):
         return _collected(call, name, dtypes, inputs, chunks, dtype, stays_here)
@@ -333,10 +309,6 @@ def call_blocks(
     return from_node(expression, list(chunks), dtype)
 
 
-def _copied(thing: object) -> object:
-    return replace(thing, array=thing.array.copy()) if isinstance(thing, Blocks) else thing
-
-
 def _after_inputs(
     function: Callable[..., object], pairs: Pairs, call_with: Callable[..., Array]
 ) -> tuple[NDArray, Chunks]:
@@ -349,7 +321,7 @@ def _after_inputs(
     for position, (array, letters) in enumerate(pairs):
         if letters is None or not is_unresolved(array):
             continue
-        # Work on a copy, because `count()` stores the lengths in the array, and a later computation has to count again.
+        # Work on a copy: `count()` stores the lengths in its argument, but they may differ in a later computation.
         counted = array.copy()
         if selection_of(array):
             running.count(counted)
@@ -367,13 +339,11 @@ def _after_inputs(
         known[position] = counted, letters
 
     def call(block: Block, blocks: list[object], /, **named: object) -> object:
-        given = [
-            _deep(functools.partial(_taken, objects[position]), one) if position in objects else one
-            for position, one in enumerate(blocks)
-        ]
-        return function(block, given, **named)
+        for position, elements in objects.items():
+            blocks[position] = map_arrays(functools.partial(_taken, elements), blocks[position], np.ndarray)
+        return function(block, blocks, **named)
 
-    # All inputs are arrays of the engine by now, so this call takes the ordinary path.
+    # No input is unresolved any more, so `call_blocks` does not come back to this function.
     result = call_with(call, pairs=known)
     running.count(result)
     return np.asarray(result), result.chunks
@@ -392,13 +362,15 @@ def _completed(parts: Shape, length: int) -> tuple[int, ...]:
     return tuple(next(shares) if math.isnan(part) else part for part in parts)
 
 
-def _span(array: Array | Blocks, axis: int, letter: Hashable, out_ind: Letters) -> BlockSpan:
-    """Return which part of an axis each block of the result gets; None stands for the whole axis."""
-    # An axis with a single chunk is broadcast: every block of the result gets that chunk.
-    if letter not in out_ind or len(array.chunks[axis]) == 1:
-        return None
-    ranges = array.ranges[axis] if isinstance(array, Blocks) else pairwise(chunking.cuts(array.chunks[axis]))
-    return list(out_ind).index(letter), list(ranges)
+def _spans(array: Array | Blocks, letters: Letters, out_ind: Letters) -> list[BlockSpan]:
+    """Return, for each axis of an input, the part that each block of the result gets; None is the whole axis."""
+    spans: list[BlockSpan] = [None] * array.ndim
+    for axis, (letter, parts) in enumerate(zip(letters, array.chunks, strict=True)):
+        # An axis with a single chunk is broadcast: every block of the result gets that chunk.
+        if letter in out_ind and len(parts) != 1:
+            ranges = array.ranges[axis] if isinstance(array, Blocks) else pairwise(chunking.cuts(parts))
+            spans[axis] = list(out_ind).index(letter), list(ranges)
+    return spans
 
 
 # The advice in the error for a block of the wrong shape.
@@ -434,15 +406,12 @@ def _list_cuts(array: Array, letters: Letters, out_ind: Letters) -> list[tuple[i
     return [(axis, chunking.cuts(array.chunks[axis])[1:-1]) for axis in reversed(axes)]
 
 
-def _listed(block: object, cuts: list[tuple[int, list[int]]]) -> object:
+def _listed(block: NDArray | Array, cuts: list[tuple[int, list[int]]]) -> object:
     """Split a block into nested lists along the axes that the result lacks, as Dask does."""
-    for axis, bounds in cuts:
-        block = _deep(functools.partial(np.split, indices_or_sections=bounds, axis=axis), block)
-    return block
-
-
-def _deep(cut: Callable[..., object], block: object) -> object:
-    return [_deep(cut, one) for one in block] if isinstance(block, list) else cut(block)
+    if not cuts:
+        return block
+    (axis, bounds), *inner = cuts
+    return [_listed(part, inner) for part in np.split(block, bounds, axis)]
 
 
 def _collected(
@@ -454,10 +423,7 @@ def _collected(
     dtype: DType,
     stays_here: bool,
 ) -> Array:
-    """Return an array whose blocks are joined only after all of them are computed.
-
-    The shapes or sizes of the blocks are not known in advance.
-    """
+    """Return an array whose blocks have unknown shapes or sizes, and are joined only after all are computed."""
     blocks = tuple(map(len, chunks))
 
     def compute() -> tuple[NDArray, Chunks | int]:
@@ -469,9 +435,9 @@ def _collected(
             return np.zeros((1,) * len(block), bool)
 
         adapted = calls.wrap(keep, name, dtypes, np.dtype(bool))
-        cuts = [list(range(count + 1)) for count in blocks]
+        cuts = [list(range(length + 1)) for length in blocks]
         made = ArrayNode.call(adapted, name, inputs, list(blocks), "|b1", cuts, elastic=False, borrows=False)
-        dummies = from_node(made, [(1,) * count for count in blocks], bool)
+        dummies = from_node(made, [(1,) * length for length in blocks], bool)
         if stays_here or (engine := running.engine_for([dummies])) is None:
             adapted.stays_here = True
             dummies.compute()
@@ -482,9 +448,10 @@ def _collected(
                 results[block] = result
         joined: NDArray = np.block(results.tolist())
         # Only fixed-width text needs the check in `exact`, because `astype` would silently truncate it.
-        if dtype.kind not in "SU" or calls.is_open(dtype):
-            return joined.astype(dtype, copy=False), _chunks_of(results)
-        return exact(joined, dtype, name), _chunks_of(results)
+        is_text = dtype.kind in "SU" and not calls.is_open(dtype)
+        return exact(joined, dtype, name) if is_text else joined.astype(dtype, copy=False), _chunks_of(
+            results
+        )
 
     return promise(AwaitsBlocks(compute), chunks, dtype)
 
@@ -562,10 +529,6 @@ def _fetched(arguments: object) -> Any:
     return arguments
 
 
-class _Chunked(NamedTuple):
-    chunks: Chunks
-
-
 class Plan:
     """How :func:`map_blocks` calls a function, and which blocks result. Takes the same arguments as `map_blocks`."""
 
@@ -597,52 +560,49 @@ class Plan:
         self.pairs = [
             (arg, tuple(range(arg.ndim))[::-1] if isinstance(arg, (Array, Blocks)) else None) for arg in args
         ]
-        ndim = max((arg.ndim for arg, letters in self.pairs if letters is not None), default=0)
-        if dtype is None and meta is not None:
-            dtype = meta.dtype
+        self._chunks_by_position = {
+            position: arg.chunks for position, (arg, letters) in enumerate(self.pairs) if letters is not None
+        }
+        ndim = max(map(len, self._chunks_by_position.values()), default=0)
+        dtype = meta.dtype if dtype is None and meta is not None else dtype
+        named = self._extra | kwargs
         self.dtype = (
-            infer(func, args, {**self._extra, **kwargs}, "map_blocks")
-            if dtype is None
-            else promised(dtype, [meta, *args])
+            _infer(func, args, named, "map_blocks") if dtype is None else promised(dtype, [meta, *args])
         )
         dropped, made = _axes(drop_axis), _axes(new_axis)
         if any(not -ndim <= axis < ndim for axis in dropped):
             raise ValueError(f"drop_axis={drop_axis!s} is out of range for {ndim} axes")
-        kept = [axis for axis in range(ndim) if axis not in [one % ndim for one in dropped]]
-        self.letters: list[int] = [ndim - 1 - axis for axis in kept]
+        dropped = [axis % ndim for axis in dropped]
+        self.letters = [ndim - 1 - axis for axis in range(ndim) if axis not in dropped]
         lengths = lengths_of(self.pairs, align=False)
         # As in Dask, extra entries in `chunks=` stand for new leading axes.
         if new_axis is None and chunks is not None and len(self.letters) < len(chunks):
             made = list(range(len(chunks) - len(self.letters)))
         made = [axis_of(axis, len(self.letters) + len(made)) for axis in made]
-        added = self._added(args, kwargs, made, len(self.letters)) if made and chunks is None else {}
+        added = self._new_lengths(args, made) if made and chunks is None else {}
         # Insert the new axes in ascending order, so that no insertion shifts one that was inserted earlier.
         for axis in sorted(made):
-            # No input has this letter, because the inputs' letters are below `ndim` and this one is at least `ndim`.
+            # The new letter is at least `ndim`, so it differs from the letters of all inputs.
             letter = len(self.letters) + len(dropped)
             self.letters.insert(axis, letter)
             lengths[letter] = (added.get(axis, 1),) if chunks is None else _parts(chunks[axis])
-        if chunks is not None and len(chunks) != len(self.letters):
-            raise ValueError(f"chunks= is for {len(chunks)} axes, but the blocks have {len(self.letters)}")
-        given = [None] * len(self.letters) if chunks is None else list(chunks)
-        self.chunks = [
-            _adjusted(lengths[letter], change) for letter, change in zip(self.letters, given, strict=True)
-        ]
+        self.chunks = [lengths[letter] for letter in self.letters]
+        if chunks is not None:
+            if len(chunks) != len(self.chunks):
+                raise ValueError(f"chunks= is for {len(chunks)} axes, but the blocks have {len(self.chunks)}")
+            self.chunks = list(map(_adjusted, self.chunks, chunks))
 
     def __getstate__(self) -> dict[str, object]:
-        # Replace the arrays by their chunk lengths, which are all that `call` needs. Pickling would compute the arrays.
-        pairs = [(None if letters is None else _Chunked(arg.chunks), letters) for arg, letters in self.pairs]
-        return vars(self) | {"pairs": pairs, "kwargs": {}}
+        # Leave out the arguments, because pickling would compute the arrays among them. `call` does not need them.
+        return vars(self) | {"pairs": [], "kwargs": {}}
 
-    def _added(
-        self, args: Sequence[object], kwargs: Mapping[str, object], made: list[int], kept: int
-    ) -> dict[int, int]:
-        """Return the lengths of the new axes, as found by a trial call."""
+    def _new_lengths(self, args: Sequence[object], made: list[int]) -> dict[int, int]:
+        """Find the lengths of the new axes `made` by a trial call, before they are added to `self.letters`."""
         try:
-            shape = np.shape(trial(self.func, args, {**self._extra, **kwargs}))
+            shape = np.shape(_trial(self.func, args, self._extra | self.kwargs))
         except Exception:  # noqa: BLE001 - a function may fail on arrays of one element; the length is 1 then
             return {}
-        return {axis: shape[axis] for axis in made} if len(shape) == kept + len(made) else {}
+        return {axis: shape[axis] for axis in made} if len(shape) == len(self.letters) + len(made) else {}
 
     def call(self, block: Block, blocks: Sequence[object], /, **kwargs: object) -> Any:
         """Call the function for a block, with its position if the function asks for that."""
@@ -661,33 +621,25 @@ class Plan:
         """Return Dask's `block_info`: the block's position in each argument and, under the key None, in the result."""
         location = dict(zip(self.letters, block, strict=True))
         info: dict[int | None, dict[str, object]] = {}
-        for position, (array, letters) in enumerate(self.pairs):
-            if letters is None:
-                continue
+        for position, chunks in self._chunks_by_position.items():
+            letters = range(len(chunks))[::-1]
             parts = [
                 one if letter in location else (sum(one),)
-                for one, letter in zip(array.chunks, letters, strict=True)
+                for one, letter in zip(chunks, letters, strict=True)
             ]
             at = [location[letter] if len(one) > 1 else 0 for one, letter in zip(parts, letters, strict=True)]
             info[position] = _position(parts, at)
-        shape = tuple(parts[index] for parts, index in zip(self.chunks, block, strict=True))
+        shape = of_block(self.chunks, block)
         info[None] = {**_position(self.chunks, block), "chunk-shape": shape, "dtype": self.dtype}
         return info
 
     def array(self, call: Callable[..., object] | None = None) -> Array:
-        """Return the array that the calls give; `call` may do more with their results."""
-        return call_blocks(
-            call or self.call,
-            self.name,
-            self.pairs,
-            self.letters,
-            self.chunks,
-            self.dtype,
-            kwargs=self.kwargs,
-            # Do not trace a function that receives its block's position, because it may compute something
-            # different for each block.
-            traced=None if self._extra or self.enforce_ndim else self.func,
-        )
+        """Return the array of the results. `call` replaces the method `call`, for example to trim each result."""
+        # Do not trace a function that receives its block's position, because it may compute something
+        # different for each block.
+        traced = None if self._extra or self.enforce_ndim else self.func
+        layout = self.pairs, self.letters, self.chunks, self.dtype
+        return call_blocks(call or self.call, self.name, *layout, kwargs=self.kwargs, traced=traced)
 
 
 def _parts(length: object) -> Shape:
@@ -730,20 +682,19 @@ def apply_along_axis(
     known_shape(arr)
     axis = axis_of(axis, arr.ndim)
     if dtype is None or shape is None:
-        # The line has its full length, as the shape of the result may depend on it.
+        # The trial call gets a slice of the real length, because the shape of the result may depend on that length.
         probe = np.asarray(func1d(np.ones(arr.shape[axis], arr.dtype), *args, **kwargs))
         dtype = probe.dtype if dtype is None else dtype
         shape = probe.shape if shape is None else shape
     new = [(length,) for length in shape]
-    pairs: list[tuple[object, Letters | None]] = [(arr, tuple(range(arr.ndim)))]
+    pairs: Pairs = [(arr, range(arr.ndim)), *((arg, None) for arg in args)]
+    library = np.ma if is_masked(arr) else np
     letters = [*range(axis), *(("new", number) for number in range(len(new))), *range(axis + 1, arr.ndim)]
     chunks = [*arr.chunks[:axis], *new, *arr.chunks[axis + 1 :]]
 
     def call(_block: Block, blocks: list[Any], /, **named: Any) -> object:
         return library.apply_along_axis(func1d, axis, *blocks, **named)
 
-    library = np.ma if is_masked(arr) else np
-    pairs += [(arg, None) for arg in args]
     return call_blocks(call, name_of(func1d), pairs, letters, chunks, promised(dtype, [arr]), kwargs=kwargs)
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -19,52 +19,45 @@ __all__ = ["corrcoef", "cov"]
 
 
 def _related(
-    function: Callable[..., NDArray],
-    m: ArrayLike,
-    y: ArrayLike | None,
-    rowvar: bool,
-    weights: Sequence[ArrayLike | None],
-    dtype: DTypeLike | None,
-    **settings: Any,
+    function: Callable[..., NDArray], m: ArrayLike, y: ArrayLike | None, rowvar: bool, **settings: Any
 ) -> Array:
-    """Return the matrix that `np.cov` or `np.corrcoef` computes for all pairs of variables."""
+    """Return the matrix that `np.cov` or `np.corrcoef` computes with these `settings` for all pairs of variables."""
+    ddof, dtype = settings.get("ddof"), settings["dtype"]
     arrays = [asarray(one) for one in (m, y) if one is not None]
     if any(one.ndim > 2 for one in arrays):
         raise ValueError(f"{function.__name__}() needs arrays of at most two dimensions")
-    if settings.get("ddof") not in (None, int(settings.get("ddof") or 0)):
+    if ddof is not None and ddof != int(ddof):
         raise ValueError("ddof must be integer")
     rows = [one[None] if one.ndim < 2 else one if rowvar else one.T for one in arrays]
     count = sum(one.shape[0] for one in rows)
     kind = np.result_type(*(one.dtype for one in arrays), float) if dtype is None else np.dtype(dtype)
-    names = [name for name, one in zip(("fweights", "aweights"), weights, strict=False) if one is not None]
-    inputs = [*rows, *(asarray(one) for one in weights if one is not None)]
-    for name, one in zip(names, inputs[len(rows) :], strict=True):
+    names = [name for name in ("fweights", "aweights") if settings.get(name) is not None]
+    weights = [asarray(settings.pop(name)) for name in names]
+    for name, one in zip(names, weights, strict=True):
         if one.shape != rows[0].shape[1:]:
             raise RuntimeError(
                 f"{name} needs a weight for each of {rows[0].shape[1]} observations, not {one.shape}"
             )
-    # NumPy's function would need all observations in memory. Means and products work piece by piece.
+    # NumPy's function would need all observations in memory, so use a mean and a product, which work piece by piece.
     if not names and any(map(ranking.is_large, rows)):
         x = astype(concatenate(rows), kind)
         x = x - x.mean(axis=1, keepdims=True)
-        ddof = settings.get("ddof")
         degrees = x.shape[1] - ((0 if settings.get("bias") else 1) if ddof is None else ddof)
         matrix = x @ x.conj().T / max(degrees, 0)
         if function is np.corrcoef:
             spread = apply(np.sqrt, diagonal(matrix).real)
             matrix = matrix / spread[:, None] / spread
-            # Rounding may take a coefficient just beyond 1, and NumPy clips it, too.
+            # Clip as NumPy does, because rounding may push a coefficient just beyond 1.
             matrix = matrix if kind.kind == "c" else matrix.clip(-1, 1)
         return matrix if count > 1 else matrix[0, 0]
 
     given = len(rows)
 
     def relate(*blocks: NDArray) -> NDArray:
-        weighted = dict(zip(names, blocks[given:], strict=True))
-        return function(*blocks[:given], dtype=dtype, **settings, **weighted)
+        return function(*blocks[:given], **settings, **dict(zip(names, blocks[given:], strict=True)))
 
     chunks = () if count == 1 else ((count,), (count,))
-    return calls.whole(relate, function.__name__, inputs, chunks, kind)
+    return calls.whole(relate, function.__name__, [*rows, *weights], chunks, kind)
 
 
 @like(np.cov)
@@ -85,7 +78,9 @@ def cov(
     array([[0.5, 1. ],
            [1. , 2. ]])
     """
-    return _related(np.cov, m, y, rowvar, [fweights, aweights], dtype, bias=bias, ddof=ddof)
+    return _related(
+        np.cov, m, y, rowvar, bias=bias, ddof=ddof, fweights=fweights, aweights=aweights, dtype=dtype
+    )
 
 
 @like(np.corrcoef)
@@ -98,4 +93,4 @@ def corrcoef(
     array([[ 1., -1.],
            [-1.,  1.]])
     """
-    return _related(np.corrcoef, x, y, rowvar, [], dtype)
+    return _related(np.corrcoef, x, y, rowvar, dtype=dtype)

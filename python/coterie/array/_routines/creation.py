@@ -57,14 +57,12 @@ def check(function: str, kind: type, given: Mapping[str, object]) -> None:
             raise ValueError(f"order must be one of 'C', 'F', 'A', or 'K' (got {value!r})")
         if name == "device" and value not in (None, "cpu"):
             raise ValueError(f"the device {value!r} is not supported; only 'cpu' is")
-        if name in ("like", "meta") and not (
-            value is None or isinstance(value, (Array, np.ndarray, np.generic))
-        ):
+        if name in ("like", "meta") and not isinstance(value, Array | np.ndarray | np.generic | None):
             raise TypeError(f"{name}= must be a NumPy or a chunked array, not {type(value).__name__}")
 
 
 def _shape(shape: ShapeLike | None) -> tuple[int, ...]:
-    # Iterating over a chunked array would start one computation for each length in the shape.
+    # Refuse a chunked array, because reading the lengths from it would start one computation for each length.
     if isinstance(shape, Array):
         raise TypeError("the shape must be numbers, not a chunked array; call shape.compute() first")
     lengths = as_shape(shape)
@@ -215,6 +213,7 @@ def empty_like(
 
 
 def _count(length: int, chunks: ChunksLike, dtype: DTypeLike = np.int64) -> Array:
+    """Return the integers from 0 to ``length - 1``. `dtype` only determines the size of "auto" chunks."""
     normalized = chunking.normalize(chunks, (length,), np.dtype(dtype))
     return from_node(ArrayNode.count([length]), normalized, np.int64)
 
@@ -248,7 +247,7 @@ def arange(
     if kind.kind in "mM":
         return _dates(start, stop, step, kind, chunks)
     if kind.kind == "b":
-        # NumPy refuses more than two booleans, so this array is small.
+        # Let NumPy build the array. It is small, because NumPy refuses a range of more than two booleans.
         return from_array(np.arange(start, stop, step, dtype=bool), chunks)
     if step == 0:
         raise ZeroDivisionError("the step of arange() is 0")
@@ -381,7 +380,7 @@ def _ordered(
     shape = (int(rows), int(rows if columns is None else columns))
     normalized = chunking.normalize(chunks, shape, np.dtype(dtype))
     row, column = _count(shape[0], -1), _count(shape[1], -1)
-    # Limiting `k` to the matrix changes no element, and keeps a huge one from overflowing.
+    # Clamp `k` to the size of the matrix. This changes no element, and keeps a huge `k` from overflowing.
     mask = elementwise.apply(compare, column[None, :], row[:, None] + min(max(int(k), -shape[0]), shape[1]))
     return with_chunks(elementwise.astype(mask, dtype), normalized)
 
@@ -394,13 +393,8 @@ def indices(dimensions: Sequence[int], dtype: DTypeLike = int, chunks: ChunksLik
     """
     shape = _shape(dimensions)
     normalized = chunking.normalize(chunks, shape, np.dtype(dtype))
-    grids = meshgrid(
-        *(arange(length, chunks=(parts,)) for length, parts in zip(shape, normalized, strict=True)),
-        indexing="ij",
-    )
-    if not grids:
-        return empty((0,), dtype)
-    return elementwise.astype(shapes.stack(grids), dtype)
+    grids = meshgrid(*(_count(sum(parts), (parts,)) for parts in normalized), indexing="ij")
+    return elementwise.astype(shapes.stack(grids), dtype) if grids else empty((0,), dtype)
 
 
 @like(np.meshgrid)
@@ -449,10 +443,7 @@ def fromfunction(
     array([[ 0.,  1.,  2.],
            [10., 11., 12.]])
     """
-    lengths = _shape(shape)
-    normalized = chunking.normalize(chunks, lengths, np.dtype(dtype or float))
-    grids = indices(lengths, dtype or float, normalized)
-    return elementwise.asarray(func(*(grids[axis] for axis in range(len(lengths))), **kwargs))
+    return elementwise.asarray(func(*indices(_shape(shape), dtype or float, chunks), **kwargs))
 
 
 def from_array(
@@ -535,7 +526,7 @@ def _with_elements(x: Any) -> Any:
         is_source = is_source and (hasattr(x, "chunks") or not hasattr(x, "to_numpy"))
     except (AttributeError, TypeError):
         is_source = False
-    # NumPy's scalars have a shape and a dtype, too, and would be read like a file.
+    # Exclude NumPy's scalars. They also have a shape and a dtype, and would otherwise be read like a file.
     if is_source and not isinstance(x, np.generic):
         return x
     elements = np.asarray(x)
@@ -562,20 +553,15 @@ def asarray(
     coterie.array<shape=(3,), dtype=int64, chunksize=(3,)>
     """
     check("asarray", Named, layout)
+    if isinstance(a, (list, tuple)) and any(isinstance(one, Array) for one in a):
+        a = shapes.stack(a)  # np.asarray() would compute the lazy arrays in the list
     if isinstance(a, Array):
         result = a if chunks is None else a.rechunk(chunks)
         result = result.copy() if copy else result
-    # np.asarray() would compute the lazy arrays in the list.
-    elif isinstance(a, (list, tuple)) and any(isinstance(one, Array) for one in a):
-        result = shapes.stack(a)
-        result = result if chunks is None else result.rechunk(chunks)
     else:
         is_source = hasattr(a, "shape") and hasattr(a, "dtype") and not isinstance(a, np.generic)
-        result = from_array(
-            a if is_source else np.asarray(a, dtype, copy=copy),
-            -1 if chunks is None else chunks,
-            copy=bool(copy),
-        )
+        source = a if is_source else np.asarray(a, dtype, copy=copy)
+        result = from_array(source, -1 if chunks is None else chunks, copy=bool(copy))
     if copy is False and dtype is not None and result.dtype != dtype:
         raise ValueError(
             f"copy=False is not possible: the elements have to be converted to {np.dtype(dtype)}"

@@ -13,7 +13,7 @@ from coterie.array._core.base import Array, known_shape
 from coterie.array._core.dispatch import like
 from coterie.array._core.expressions import Block, Region
 from coterie.array._core.types import ArrayLike, Axes, DTypeLike, NDArray
-from coterie.array._routines.arguments import axes_of, key_along
+from coterie.array._routines.arguments import axes_of, key_along, spans_along
 from coterie.array._routines.elementwise import asarray, astype, isclose
 from coterie.array._routines.shapes import broadcast_to, concatenate
 
@@ -80,29 +80,28 @@ def gradient(f: ArrayLike, *varargs: ArrayLike, axis: Axes = None, edge_order: i
     spacing = list(varargs) * len(axes) if len(varargs) == 1 else list(varargs) or [1.0] * len(axes)
     if len(spacing) != len(axes):
         raise TypeError("invalid number of arguments")
-    gradients = []
     # Compute chunked coordinates first. Otherwise NumPy would dispatch each block's `np.gradient` call back to this
     # function.
     spacing = [np.asarray(step) if isinstance(step, Array) else deepcopy(step) for step in spacing]
-    for one, step in zip(axes, spacing, strict=True):
-        if f.shape[one] < edge_order + 1:
-            raise ValueError(
-                "Shape of array too small to calculate a numerical gradient, "
-                "at least (edge_order + 1) elements are required."
-            )
-        gradients.append(_slopes(f, step, one, edge_order, dtype))
+    gradients = [_slopes(f, step, one, edge_order, dtype) for one, step in zip(axes, spacing, strict=True)]
     return gradients[0] if len(gradients) == 1 else gradients
 
 
 def _slopes(f: Array, step: Any, axis: int, edge_order: Any, dtype: DTypeLike) -> Array:
     """Return the gradient along one axis; each block reads a few elements of its neighbours."""
     length = known_shape(f)[axis]
+    if length < edge_order + 1:
+        raise ValueError(
+            "Shape of array too small to calculate a numerical gradient, "
+            "at least (edge_order + 1) elements are required."
+        )
     if np.ndim(step):
         step = np.array(step)
         if step.shape != (length,):
             raise ValueError(f"distances must be scalars, or match the length of the axis, {length}")
     cuts = calls.block_cuts(f)
-    # The halo is wide enough for the one-sided formula at the ends of the axis, even for a block of one element.
+    # Each block reads `halo` more elements on both sides. That is enough for the one-sided formula at the ends of the
+    # axis, even if the block has only one element.
     halo = max(edge_order, 1)
     ranges = [(max(start - halo, 0), min(end + halo, length)) for start, end in pairwise(cuts[axis])]
 
@@ -113,8 +112,7 @@ def _slopes(f: Array, step: Any, axis: int, edge_order: Any, dtype: DTypeLike) -
             result = np.gradient(blocks[0], spacing, axis=axis, edge_order=edge_order)
         return result[key_along(axis, slice(start - first, end - first))]
 
-    spans = [(axis, ranges) if one == axis else one for one in range(f.ndim)]
-    return calls.on_blocks(slopes, "gradient", [(f, spans)], cuts, dtype, f.chunks)
+    return calls.on_blocks(slopes, "gradient", [(f, spans_along(f, axis, ranges))], cuts, dtype, f.chunks)
 
 
 def allclose(a: object, b: object, rtol: float = 1e-5, atol: float = 1e-8, equal_nan: bool = False) -> Array:

@@ -36,22 +36,20 @@ _LOGICAL = frozenset({"logical_and", "logical_or", "logical_xor", "logical_not"}
 
 def is_operand(thing: object) -> bool:
     """Whether the operators accept an object. If not, Python tries that object's reflected operator."""
-    # pandas and xarray objects have a higher priority, and handle other arrays themselves.
-    if (
-        # NumPy's masked arrays have a higher priority too. Do not defer to them: they would compute this array eagerly.
-        not isinstance(thing, np.ma.MaskedArray)
-        and getattr(thing, "__array_priority__", 0) > Array.__array_priority__
-    ):
+    # Defer to objects of a higher priority, such as those of pandas and xarray, which handle other arrays themselves.
+    # NumPy's masked arrays are the exception, because they would compute this array eagerly.
+    priority = 0 if isinstance(thing, np.ma.MaskedArray) else getattr(thing, "__array_priority__", 0)
+    if priority > Array.__array_priority__:
         return False
     known = (Array, np.ndarray, np.generic, list, tuple, str, bytes, date, timedelta, *_WEAK)
     return isinstance(thing, known) or hasattr(thing, "__array__")
 
 
 def asarray(thing: object, dtype: DTypeLike | None = None) -> Array:
-    """Convert any object that NumPy accepts to a chunked array. Memory is copied, as in Dask, unless it is a file's."""
+    """Convert any object that NumPy accepts to a chunked array. As in Dask, memory is copied, except a mapped file."""
     if isinstance(thing, Array):
         return thing if dtype is None else astype(thing, dtype)
-    # da.asarray() also stacks the lazy arrays in a list.
+    # Pass lists to the public `asarray`, which stacks the lazy arrays in them instead of computing them.
     if dtype is not None or isinstance(thing, (list, tuple)):
         return IMPLEMENTATIONS[np.asarray](thing, dtype, copy=needs_copy(thing) or None)
     elements = thing if isinstance(thing, np.ndarray) else np.asarray(thing)
@@ -141,11 +139,11 @@ def _nodes(
 ) -> list[ArrayNode]:
     """Return an expression for each output of a ufunc."""
     name = ufunc.__name__
-    # Logical ufuncs use only the truth of their operands, so the loop for booleans serves all types.
+    # Logical ufuncs only test whether their operands are nonzero, so the loop for booleans serves all types.
     if name in _LOGICAL:
         resolved = (np.dtype(bool),) * len(resolved)
     nodes = [cast(array, kind) for array, kind in zip(arrays, resolved, strict=False)]
-    # The engine's loops need operands of one type. NumPy's have mixed types when they compare signed with unsigned.
+    # The engine's loops need operands of one type, but NumPy picks two types to compare signed with unsigned integers.
     if ufunc.nout == 1 and None not in nodes and len(set(resolved[: ufunc.nin])) == 1:
         expression = ArrayNode.map(name, [node for node in nodes if node], list(shape))
         if expression is not None:
@@ -163,6 +161,11 @@ def mapped(function: Callable[..., object], name: str, arrays: Sequence[Array], 
     shape = shape_of(arrays)
     expression = calls.elementwise(function, name, arrays, shape, np.dtype(dtype))
     return from_node(expression, chunks_of(arrays, shape), dtype)
+
+
+def updated(function: Callable[..., object], name: str, x: Array, *others: Array) -> Array:
+    """Apply an elementwise function whose result has the shape, chunks and dtype of `x`; `others` are broadcast."""
+    return from_node(calls.elementwise(function, name, [x, *others], x.shape, x.dtype), x.chunks, x.dtype)
 
 
 def _unbounded(number: int) -> Array:
@@ -506,7 +509,7 @@ def isclose(a: object, b: object, rtol: float = 1e-5, atol: float = 1e-8, equal_
     >>> da.isclose(da.asarray([1.0, 2.0]), [1.0, 2.1]).compute()
     array([ True, False])
     """
-    # Python's numbers take the precision of the other operand.
+    # A Python float is converted to the precision of the other operand.
     a, b = _of_one_type([a, b])[0] if float in (type(a), type(b)) else (asarray(a), asarray(b))
     compare = functools.partial(np.isclose, rtol=deepcopy(rtol), atol=deepcopy(atol), equal_nan=equal_nan)
     return mapped(compare, "isclose", [a, b], bool)
@@ -567,5 +570,4 @@ def piecewise(x: ArrayLike, condlist: Any, funclist: Sequence[Any], *args: objec
     def apply_each(block: NDArray, *conditions: NDArray) -> NDArray:
         return np.piecewise(block, list(conditions), list(funclist), *args, **kw)
 
-    expression = calls.elementwise(apply_each, "piecewise", [x, *conditions], x.shape, x.dtype)
-    return from_node(expression, x.chunks, x.dtype)
+    return updated(apply_each, "piecewise", x, *conditions)

@@ -42,7 +42,7 @@ def q_times(piece: NDArray, factors: NDArray, right: NDArray) -> NDArray:
     with one_thread:
         if not inverse.any():
             return np.linalg.qr(piece)[0] @ right
-        # The `second` factor corrects the rounding errors of exactly this product, `piece @ inverse`.
+        # Compute `piece @ inverse` first, because `second` corrects the rounding errors of exactly that product.
         return (piece @ inverse) @ np.linalg.solve(second, right)
 
 

@@ -17,8 +17,8 @@ from coterie.array._routines import creation, elementwise, indexing, reductions,
 
 __all__ = ["groupby_reduce"]
 
-# For each reduction: the ufunc that combines two elements, and its identity. For min and max, only the sign of the
-# identity is given.
+# For each reduction: the ufunc that combines two elements, and its identity. The identity of min and max is the
+# greatest or least value of the dtype, so the table has only its sign.
 _FOLDS: dict[str, tuple[np.ufunc, float]] = {
     "all": (np.logical_and, 1),
     "any": (np.logical_or, 0),
@@ -132,9 +132,9 @@ class _Groups:
         numbers = None
         if is_inexact and (name != self._func or name == "count"):
             numbers = ~elementwise.apply(np.isnan, x)
-        sizes = creation.from_array(np.bincount(self._codes[self._codes >= 0], minlength=self._count))
-        if numbers is not None:
             sizes = self._fold("sum", elementwise.astype(numbers, np.int64))
+        else:
+            sizes = creation.from_array(np.bincount(self._codes[self._codes >= 0], minlength=self._count))
         if name == "count":
             return shapes.broadcast_to(sizes, (*x.shape[:-1], self._count))
         if name in ("mean", "var", "std"):
@@ -159,14 +159,16 @@ class _Groups:
         return result
 
     def _of_times(self, name: str, x: Array) -> Array:
-        """Reduce dates or durations as the integers that they are."""
+        """Reduce dates or durations as 64-bit integers."""
         dtype = x.dtype.newbyteorder("=")
         ticks, known = elementwise.astype(x, np.int64), ~elementwise.apply(np.isnat, x)
         sizes = self._fold("sum", elementwise.astype(known, np.int64))
         if name == "count":
             return sizes
         reduced = self._fold("min" if name == "mean" else name, ticks, known)
-        if name == "mean":  # averages offsets from the minimum, as floats would round the dates
+        if (
+            name == "mean"
+        ):  # average the offsets from the minimum, because floats would round the dates themselves
             deviations = ticks - indexing.take(reduced, np.maximum(self._codes, 0), -1)
             reduced += elementwise.astype(
                 self._mean(deviations, elementwise.apply(np.maximum, sizes, 1), known), np.int64
@@ -207,8 +209,8 @@ class _Groups:
         label, leading = f"{self._func} of groups", list(range(x.ndim - 1))
         chunks, codes = (*x.chunks[:-1], (self._count,)), creation.from_array(self._codes)
         cuts, runs = calls.block_cuts(x), group_runs(x, -1, self._codes)
-        # Prefer blocks of whole groups. Otherwise every piece has a total for every group, which is slow for many short
-        # groups.
+        # Prefer blocks that hold whole groups, unless such blocks would be too long. Otherwise each piece has to return
+        # a total for every group, which is slow if there are many short groups.
         if runs and np.diff(runs[1]).max() <= 4 * np.diff(cuts[-1]).max():
             cuts[-1], span = [*runs[0], self._count], (x.ndim - 1, runs[1])
             inputs: list[tuple[Array, list[Span]]] = [(x, [*leading, span]), (codes, [span])]

@@ -6,7 +6,7 @@ import functools
 import inspect
 import math
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any
 
 import numpy as np
@@ -16,7 +16,7 @@ from coterie.array._core.base import Array, known_shape
 from coterie.array._core.expressions import Block
 from coterie.array._core.types import ArrayLike, DType, NDArray, Shape
 from coterie.array._routines import elementwise, shapes
-from coterie.array._routines.arguments import as_shape
+from coterie.array._routines.arguments import as_shape, of_block
 from coterie.array._routines.blocks import aligned, call_blocks, fitting, lengths_of, name_of
 
 __all__ = ["apply_gufunc", "as_gufunc", "gufunc"]
@@ -52,15 +52,11 @@ def _core_sizes(arrays: list[Array], inner: list[_Names]) -> dict[str, int]:
     return sizes
 
 
-def _trial(
-    func: Callable[..., object], arrays: list[Array], inner: list[_Names], sizes: dict[str, int]
-) -> object:
+def _trial(func: Callable[..., object], arrays: list[Array], inner: list[_Names]) -> object:
     """Call a function for one item, to find the dtypes of its results."""
     # Core axes have their real lengths, since the function may depend on them.
-    small = [
-        np.ones([1] * (array.ndim - len(names)) + [sizes[name] for name in names], array.dtype)
-        for array, names in zip(arrays, inner, strict=True)
-    ]
+    loops = [array.ndim - len(names) for array, names in zip(arrays, inner, strict=True)]
+    small = [np.ones((1,) * n + array.shape[n:], array.dtype) for array, n in zip(arrays, loops, strict=True)]
     try:
         with np.errstate(all="ignore"):
             return func(*small)
@@ -131,9 +127,10 @@ def _ignores_chunks(func: object) -> bool:
 
 
 def _divided(loops: dict[int, Shape], item: int) -> dict[int, Shape]:
-    """Cut the chunks of the axes that are looped over, if blocks are large; `item` is the size of the core axes."""
+    """Split the chunks of the loop axes if the blocks are large; `item` is the number of elements in the core axes."""
     loops = dict(loops)
-    if not item * math.prod(map(max, loops.values())) > 8 * calls.PIECE:  # the negation also catches nan
+    size = item * math.prod(map(max, loops.values()))
+    if math.isnan(size) or size <= 8 * calls.PIECE:
         return loops
     for loop in sorted(loops, reverse=True):  # from the first axis on
         row = item * math.prod(max(parts) for other, parts in loops.items() if other != loop)
@@ -207,7 +204,7 @@ def apply_gufunc(
     if output_dtypes is None:
         called: Callable[..., object] = functools.partial(func, **kwargs)
         called = np.vectorize(called, signature=signature) if vectorize else called
-        example = _trial(called, arrays, inner, sizes) if meta is None else meta
+        example = _trial(called, arrays, inner) if meta is None else meta
         if isinstance(example, (list, tuple)):
             output_dtypes = [np.asarray(one).dtype for one in example]
         else:
@@ -222,7 +219,7 @@ def apply_gufunc(
         (array, (*range(array.ndim - len(names))[::-1], *names))
         for array, names in zip(arrays, inner, strict=True)
     ]
-    # Each core axis becomes a single chunk. That costs nothing here, so `allow_rechunk` is not needed.
+    # Each core axis becomes a single chunk. Rechunking costs nothing here, so `allow_rechunk` is not needed.
     lengths = lengths_of(pairs, align=True)
     lengths.update({name: (size,) for name, size in sizes.items()})
     loop_chunks = {loop: lengths[loop] for loop in range(loops)}
@@ -240,33 +237,25 @@ def apply_gufunc(
     ]
     # Set the output sizes only after aligning the inputs, because an output may resize an axis that an input also has.
     lengths |= {name: (size,) for name, size in (output_sizes or {}).items()}
+
+    def call(
+        number: int, chunks: list[Shape], block: Block, blocks: list[NDArray], /, **named: object
+    ) -> object:
+        # Bind the keyword arguments first, or np.vectorize() would loop over them, too.
+        called: Callable[..., Any] = functools.partial(func, **named)
+        result = (_vectorized(called, signature, dtypes) if vectorize else called)(*blocks)
+        return fitting(result[number] if several else result, of_block(chunks, block), label, _REMEDY)
+
     results = []
     # A call of the engine has a single result, so the function runs once for each output.
     for number, (names, core_axes, dtype) in enumerate(zip(outputs, output_axes, dtypes, strict=True)):
-        missing = [name for name in names if name not in lengths]
-        if missing:
+        if missing := [name for name in names if name not in lengths]:
             raise ValueError(f"output_sizes= must have the length of the new axis {missing[0]!r}")
         letters = (*range(loops)[::-1], *names)
         chunks = [lengths[letter] for letter in letters]
-
-        # The defaults bind this iteration's values, because the function is called after the loop has ended.
-        def call(
-            block: Block,
-            blocks: list[NDArray],
-            /,
-            *,
-            _number: int = number,
-            _chunks: Sequence[Shape] = chunks,
-            **named: object,
-        ) -> object:
-            # Keyword arguments are bound first, or np.vectorize() would loop over them, too.
-            called: Callable[..., Any] = functools.partial(func, **named)
-            called = _vectorized(called, signature, dtypes) if vectorize else called
-            result = called(*blocks)
-            shape = tuple(parts[index] for parts, index in zip(_chunks, block, strict=True))
-            return fitting(result[_number] if several else result, shape, label, _REMEDY)
-
-        one = call_blocks(call, label, inputs, letters, chunks, dtype, kwargs=kwargs)
+        one = call_blocks(
+            functools.partial(call, number, chunks), label, inputs, letters, chunks, dtype, kwargs=kwargs
+        )
         one = one.rechunk({loops - 1 - loop: parts for loop, parts in loop_chunks.items()}) if is_cut else one
         if keepdims:
             one = one[(..., *(None,) * len(core_axes))]
@@ -288,9 +277,8 @@ class gufunc:  # noqa: N801 - dask's name
         functools.update_wrapper(self, pyfunc)
 
     def __call__(self, *args: ArrayLike, allow_rechunk: bool = False, **kwargs: Any) -> Any:
-        return apply_gufunc(
-            self.pyfunc, self.signature, *args, **{**self._settings, "allow_rechunk": allow_rechunk, **kwargs}
-        )
+        settings = self._settings | kwargs | {"allow_rechunk": allow_rechunk}
+        return apply_gufunc(self.pyfunc, self.signature, *args, **settings)
 
 
 def as_gufunc(signature: str, **settings: Any) -> Callable[[Callable[..., Any]], gufunc]:

@@ -42,31 +42,27 @@ def bincount(
     """
     check_split(split_every)
     x = asarray(x)
-    weights = None if weights is None else asarray(weights)
-    one = np.zeros((1,) * x.ndim, x.dtype)
+    arrays = [x] if weights is None else [x, asarray(weights)]
     # A trial on one element gives the dtype and raises NumPy's errors.
-    example = np.bincount(
-        one, None if weights is None else np.zeros((1,) * weights.ndim, weights.dtype), minlength
-    )
-    if weights is not None and weights.shape != x.shape:
-        raise ValueError(f"weights has the shape {weights.shape}, but x has {x.shape}")
-    unresolved: Unresolved = AwaitsElements(np.bincount, [x, weights, minlength], {})
+    dtype = np.bincount(*(np.zeros((1,) * one.ndim, one.dtype) for one in arrays), minlength=minlength).dtype
+    if arrays[-1].shape != x.shape:
+        raise ValueError(f"weights has the shape {arrays[-1].shape}, but x has {x.shape}")
+    unresolved: Unresolved = AwaitsElements(np.bincount, arrays, {"minlength": minlength})
     if ranking.is_large(x):
 
-        def counts(x: Array, weights: Array | None, size: int) -> Array:
-            arrays = [x] if weights is None else [x, weights]
-            return _summed(functools.partial(_counts, size), "bincount", arrays, (size,), example.dtype)
+        def counts(arrays: list[Array], size: int) -> Array:
+            return _summed(functools.partial(_counts, size), "bincount", arrays, (size,), dtype)
 
         # The counts of the pieces can be added only if they all have the same length. The first pass tries `minlength`,
         # and finds the greatest element. A second pass is needed if that element does not fit.
-        def count(x: Array, weights: Array | None, first: list[NDArray]) -> Array:
+        def count(arrays: list[Array], first: list[NDArray]) -> Array:
             greatest, first_counts = first
             size = int(greatest) + 1
-            return asarray(first_counts) if size <= minlength else counts(x, weights, size)
+            return asarray(first_counts) if size <= minlength else counts(arrays, size)
 
-        first = [x.max(), counts(x, weights, minlength) if minlength else None]
-        unresolved = AwaitsLengths(count, [x, weights], {}, first)
-    return promise(unresolved, [(minlength or np.nan,)], example.dtype)
+        first = [x.max(), counts(arrays, minlength) if minlength else None]
+        unresolved = AwaitsLengths(count, [arrays], {}, first)
+    return promise(unresolved, [(minlength or np.nan,)], dtype)
 
 
 def _counts(size: int, x: NDArray, weights: NDArray | None = None) -> NDArray:
@@ -134,7 +130,7 @@ def _shape(thing: ArrayLike) -> Shape:
 
 
 def _edges(a: Array, bins: Any, limits: Any, weights: Array | None) -> tuple[Array, NDArray, Any]:
-    """Return the array, which may have to be computed, the edges of the bins, and their range."""
+    """Return `a`, the edges of the bins, and their range. An `a` of unknown length may be computed first."""
     if isinstance(bins, str):
         # A rule such as "auto" finds the number of bins from all elements.
         edges = np.histogram_bin_edges(a.compute(), bins, limits, weights)
@@ -150,12 +146,10 @@ def _histogram_between(
     a: Array, bins: Any, limits: Any, weights: Array | None, density: bool
 ) -> tuple[Array, Array]:
     """Return a lazy histogram with lazy edges."""
-
-    def count(a: Array, weights: Array | None, values: list[Any]) -> object:
-        bins, limits = values
-        return histogram(a, bins, limits, weights=weights, density=density)
-
-    call = AwaitsLengths(count, [a, weights], {}, values=[bins, limits])
+    settings = {"weights": weights, "density": density}
+    call = AwaitsLengths(
+        lambda a, values, **named: histogram(a, *values, **named), [a], settings, [bins, limits]
+    )
     shape = _shape(bins)
     if len(shape) > 1:
         raise ValueError("`bins` must be 1d, when an array")
@@ -257,7 +251,7 @@ def histogramdd(
         arrays = [_countable(one) for one in arrays]
         limits = _limits(arrays if is_listed else [arrays[0][:, column] for column in builtins.range(count)])
         corners = np.array(limits).T if arrays[0].size else corners[:0]
-    # NumPy finds the edges from the two outermost points.
+    # Let NumPy find the edges. It needs only `corners`, which has the least and the greatest coordinates.
     edges = np.histogramdd(corners, deepcopy(each_bins), range)[1]
     inputs = arrays if weights is None else [*arrays, asarray(weights).ravel()]
 

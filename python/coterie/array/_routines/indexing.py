@@ -25,7 +25,7 @@ from coterie.array._core.types import ArrayLike, ChunksLike, NDArray, ViewAxis
 from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths, Part, promise
 from coterie.array._routines import creation, elementwise
 from coterie.array._routines.arguments import axes_of, key_along
-from coterie.array._routines.shapes import atleast_1d, moveaxis, stack, with_axis
+from coterie.array._routines.shapes import atleast_1d, moveaxis, stack, view_of, with_axis
 
 __all__ = [
     "argwhere", "compress", "extract", "flatnonzero", "nonzero", "ravel_multi_index", "shuffle", "take",
@@ -113,8 +113,7 @@ def get(x: Array, key: object) -> Array:
     if _is_field(key):
         return _field(x, key)
     parts = _each_axis(key, x.ndim)
-    dots = _separator(key, parts)
-    if dots is None:
+    if (dots := _separator(key, parts)) is None:
         return _get_parts(x, parts)
     # Replace the ellipsis by a new axis, which separates the index arrays in the same way. The new axis is removed
     # afterwards.
@@ -168,19 +167,15 @@ def _field(x: Array, key: Any) -> Array:
 
 def _get_by_flag(x: Array, parts: list[Any]) -> Array:
     """Return the elements for an index with scalar booleans, each of which masks a new axis of length one."""
-    axes: list[slice | None] = []
-    for part in parts:
-        if _is_mask(part) and not part.ndim:
-            axes.append(None)
-        elif part is not None:
-            count = part.ndim if _is_mask(part) else 1
-            axes.extend(slice(None) for _ in range(count))
+    # For each part, how many axes of `x` it indexes. A scalar boolean indexes none, and gets a new axis instead.
+    counts = [part.ndim if _is_mask(part) else 1 for part in parts if part is not None]
+    axes = [slice(None) if count else None for count in counts for _ in range(max(count, 1))]
     inner = [part.reshape(1) if _is_mask(part) and not part.ndim else part for part in parts]
     return get(get(x, tuple(axes)), tuple(inner))
 
 
 def _elements(x: NDArray, parts: list[Any]) -> NDArray:
-    # With an ellipsis NumPy returns an array, even of a single object.
+    # Add an ellipsis, so that NumPy returns an array even if the index selects a single object.
     return np.asarray(x)[(*parts, ...)]
 
 
@@ -204,8 +199,7 @@ def _get_lazy(x: Array, parts: list[Any]) -> Array:
     lazy = [position for position, part in enumerate(parts) if isinstance(part, Array)]
     has_mask = any(_is_mask(parts[position]) for position in lazy)
     if lazy == [0] and has_mask and all(map(_is_whole, parts[1:])):
-        picked = _get_masked(x, parts[0])
-        if picked is not None:
+        if (picked := _get_masked(x, parts[0])) is not None:
             return picked
     elif selection is not None and not lazy and parts and _is_whole(parts[0]):
         # Allow at most one index array or integer, because a combination of them could move the masked axis.
@@ -228,10 +222,9 @@ def _get_lazy(x: Array, parts: list[Any]) -> Array:
 
         arrays = [x, *(parts[position] for position in lazy)]
         chunks = list(_same_shape(x, *parts).chunks)
-        first = lazy[0]
         if sum(map(_is_advanced, parts)) == 1:
             # With a single index array, the result's axes that come from that array keep its chunks.
-            chunks[first : first + arrays[1].ndim] = arrays[1].chunks
+            chunks[lazy[0] : lazy[0] + arrays[1].ndim] = arrays[1].chunks
         # Lazy indices may point anywhere, so NumPy gets the whole array.
         return calls.whole(pick, "x[places]", arrays, tuple(chunks), x.dtype)
     # Compute the index arrays first, so that only the selected elements of `x` need to be computed.
@@ -281,7 +274,7 @@ def _same_shape(x: Array, *parts: Any, advanced_first: bool = False) -> Array:
 
 
 def _pick(x: Array, parts: list[Any], advanced_first: bool) -> Array:
-    """Return a view, by an integer, a slice or an index array for each axis.
+    """Return the view that `parts` selects; each axis has an integer, a slice or an index array.
 
     Several index arrays are combined point by point. With `advanced_first`, their axes always come first.
     """
@@ -289,64 +282,49 @@ def _pick(x: Array, parts: list[Any], advanced_first: bool) -> Array:
     # As in NumPy, if the key has an index array, its integers count as index arrays too. This affects the axis order.
     has_array = any(isinstance(part, np.ndarray) and part.ndim for part in parts)
     tables: dict[int, NDArray] = {}
-    shape: list[int] = []
     chunks: list[tuple[int, ...]] = []
     axes: list[ViewAxis] = []
     positions: list[int] = []  # the positions of index arrays in the key
-    axis = 0
-    insert_at = None  # the first index array's axis in the result
     for position, part in enumerate(parts):
+        axis = len(axes)
         if part is None:
-            shape.append(1)
             chunks.append((1,))
-            continue
-        length = x.shape[axis]
-        if isinstance(part, slice):
-            chosen = range(*part.indices(length))
-            # The start of an empty slice may lie outside of the axis.
-            axes.append((len(shape), chosen.start if chosen else 0, chosen.step))
-            shape.append(len(chosen))
-            chunks.append(
-                x.chunks[axis] if part == slice(None) else chunking.selected(x.chunks[axis], chosen)
-            )
+        elif isinstance(part, slice):
+            chosen, source_chunks = range(*part.indices(x.shape[axis])), x.chunks[axis]
+            # Start an empty slice at 0, because its own start may lie outside of the axis.
+            axes.append((len(chunks), chosen.start if chosen else 0, chosen.step))
+            chunks.append(source_chunks if part == slice(None) else chunking.selected(source_chunks, chosen))
         elif has_array:
-            tables[axis] = _checked_indices(np.asarray(part), axis, length)
+            tables[axis] = _checked_indices(np.asarray(part), axis, x.shape[axis])
             positions.append(position)
             axes.append(0)  # replaced below
-            insert_at = len(shape) if insert_at is None else insert_at
         else:
-            axes.append(_checked_index(part, axis, length))
-        axis += 1
+            axes.append(_checked_index(part, axis, x.shape[axis]))
     if not tables:
-        return from_node(node(x).view(shape, axes), chunks, x.dtype)
+        return view_of(x, axes, chunks)
     common_shape = np.broadcast_shapes(*(table.shape for table in tables.values()))
+    grid: list[tuple[int, ...]] = [(length,) for length in common_shape]
     # As in NumPy, if a slice separates the index arrays, their axes come first in the result.
     is_separated = advanced_first or any(after - before > 1 for before, after in pairwise(positions))
-    first = 0 if is_separated or insert_at is None else insert_at
-    if len(common_shape) > 1 and (own := _own_axes(tables, len(common_shape))) is not None:
-        # Each index array varies along one axis, as those of np.ix_() do, so none has to be expanded.
-        grid: list[tuple[int, ...]] = [(length,) for length in common_shape]
-        axes = [_shifted(one, first, len(common_shape)) for one in axes]
+    first = 0 if is_separated else positions[0]
+    before, after = chunks[:first], chunks[first:]
+    if len(grid) > 1 and (own := _own_axes(tables, len(grid))) is not None:
+        # Each index array varies along only one axis, as those of np.ix_() do, so they need not be broadcast.
+        axes = [_shifted(one, first, len(grid)) for one in axes]
         for axis, table in tables.items():
             axes[axis], parts_along = _outer(table.reshape(-1), first + own[axis], x.chunks[axis])
             grid[own[axis]] = parts_along if table.size > 1 else grid[own[axis]]
-        shape[first:first], chunks[first:first] = common_shape, grid
-        return from_node(node(x).view(shape, axes), chunks, x.dtype)
-    count = math.prod(common_shape)
-    # All points go along one new axis, which shifts the later axes by one. That axis is reshaped last.
+        return view_of(x, axes, [*before, *grid, *after])
+    # List all points along one new axis, which shifts the later axes by one. Reshape the new axis afterwards.
     axes = [_shifted(one, first, 1) for one in axes]
     for axis, table in tables.items():
         axes[axis] = (first, np.ascontiguousarray(np.broadcast_to(table, common_shape)).reshape(-1))
-    shape.insert(first, count)
-    source = next(iter(tables))
+    source, count = next(iter(tables)), math.prod(common_shape)
     is_unmoved = count == x.shape[source] and np.array_equal(tables[source], np.arange(count))
-    chunks.insert(first, x.chunks[source] if is_unmoved else chunking.taken(x.chunks[source], count))
-    view = from_node(node(x).view(shape, axes), chunks, x.dtype)
-    if len(common_shape) == 1:
-        return view
-    chunks[first : first + 1] = [(length,) for length in common_shape]
-    shape[first : first + 1] = common_shape
-    return from_node(node(view).reshape(shape), chunks, x.dtype)
+    points = x.chunks[source] if is_unmoved else chunking.taken(x.chunks[source], count)
+    view = view_of(x, axes, [*before, points, *after])
+    chunks = [*before, *grid, *after]
+    return view if len(grid) == 1 else from_node(node(view).reshape(list(map(sum, chunks))), chunks, x.dtype)
 
 
 def _shifted(axis: ViewAxis, first: int, count: int) -> ViewAxis:
@@ -382,6 +360,7 @@ def _outer(table: NDArray, along: int, parts: tuple[int, ...]) -> tuple[ViewAxis
 
 
 def _without_masks(parts: list[Any], x: Array) -> list[Any]:
+    """Replace each NumPy mask in an index by the index arrays of its true elements."""
     plain: list[Any] = []
     axis = 0
     for part in parts:
@@ -456,20 +435,16 @@ class Blocks:
         if math.isnan(x.size):
             # The chunk boundaries are known only after the lengths have been computed.
             return promise(AwaitsLengths(_blocks_of, [x, x.numblocks, key], {}), chunks, x.dtype)
-        keys: list[slice | NDArray] = []
-        for numbers, lengths in zip(chosen, x.chunks, strict=True):
-            cuts = chunking.cuts(lengths)
+        # Index one axis at a time, because several index arrays in one key would be combined point by point.
+        for axis, numbers in enumerate(chosen):
+            cuts = chunking.cuts(self._array.chunks[axis])
             # Consecutive chunks are a slice, which needs no index for each element.
             if numbers and numbers == list(range(numbers[0], numbers[-1] + 1)):
-                keys.append(slice(cuts[numbers[0]], cuts[numbers[-1] + 1]))
+                x = x[key_along(axis, slice(cuts[numbers[0]], cuts[numbers[-1] + 1]))]
             else:
                 ranges = [np.arange(cuts[number], cuts[number + 1]) for number in numbers]
-                keys.append(np.concatenate(ranges) if ranges else slice(0, 0))
-        result = x
-        # One axis at a time, because several index arrays in one key would be combined point by point.
-        for axis, one in enumerate(keys):
-            result = result[key_along(axis, one)]
-        return with_chunks(result, tuple(chunks))
+                x = x[key_along(axis, np.concatenate(ranges) if ranges else slice(0, 0))]
+        return with_chunks(x, tuple(chunks))
 
 
 def _blocks_of(x: Array, counts: tuple[int, ...], key: object) -> Array:
@@ -479,22 +454,20 @@ def _blocks_of(x: Array, counts: tuple[int, ...], key: object) -> Array:
 def put(x: Array, key: object, value: object) -> Array:
     """Return the array with the selected elements replaced by `value`."""
     if x.dtype.hasobject:  # in an object array, a list may be a single element
-        return promise(AwaitsElements(_assigned, [x, key, value], {}), x.chunks, x.dtype)
+        return promise(AwaitsElements(_assigned, [x, value, key], {}), x.chunks, x.dtype)
     if _is_field(key):
         return _put_field(x, key, value)
-    # Python's numbers are converted to the dtype directly, so that NumPy refuses those that do not fit.
+    # Convert Python numbers directly to the dtype, so that NumPy raises an error if they do not fit.
     given = value if isinstance(value, (Array, np.ndarray)) else np.asarray(value, x.dtype)
     value = elementwise.astype(elementwise.asarray(given), x.dtype)
     parts = _each_axis(key, x.ndim)
-    if parts and _is_mask(parts[0]) and all(map(_is_whole, parts[1:])):
-        result = _put_masked(x, elementwise.asarray(parts[0]), value)
-        if result is not None:
-            return result
+    is_one_mask = parts and _is_mask(parts[0]) and all(map(_is_whole, parts[1:]))
+    if is_one_mask and (result := _put_masked(x, elementwise.asarray(parts[0]), value)) is not None:
+        return result
     if is_unresolved([x, parts, value]):
-        return promise(AwaitsLengths(_assigned, [x, tuple(parts), value], {}), x.chunks, x.dtype)
+        return promise(AwaitsLengths(_assigned, [x, value, tuple(parts)], {}), x.chunks, x.dtype)
     arrays = [part for part in parts if isinstance(part, Array)]
-    dots = _separator(key, parts)
-    if dots is not None:
+    if (dots := _separator(key, parts)) is not None:
         parts.insert(dots, Ellipsis)
     elif not arrays and not any(_is_mask(part) and not part.ndim for part in parts):
         plain = _without_masks(parts, x)
@@ -505,7 +478,7 @@ def put(x: Array, key: object, value: object) -> Array:
     filled = _with_indices(parts)
 
     def assign(block: NDArray, value: NDArray, *indices: NDArray) -> NDArray:
-        return _assigned(block, filled(indices), value)
+        return _assigned(block, value, filled(indices))
 
     # The engine has no expression for other indices, so NumPy assigns to a copy of the whole array.
     return calls.whole(assign, "x[places] = value", [x, value, *arrays], x.chunks, x.dtype)
@@ -514,21 +487,17 @@ def put(x: Array, key: object, value: object) -> Array:
 def _put_field(x: Array, key: Any, value: object) -> Array:
     value = elementwise.asarray(value)
     if is_unresolved([x, value]):
-        return promise(AwaitsLengths(_assigned, [x, key, value], {}), x.chunks, x.dtype)
-
-    def assign(block: NDArray, value: NDArray) -> NDArray:
-        return _assigned(block, key, value)
-
+        return promise(AwaitsLengths(_assigned, [x, value, key], {}), x.chunks, x.dtype)
+    assign = functools.partial(_assigned, key=key)
     if np.zeros(1, x.dtype)[key].ndim > 1:
         return calls.whole(assign, f"x[{key!r}] = value", [x, value], x.chunks, x.dtype)
-    expression = calls.elementwise(assign, f"x[{key!r}] = value", [x, value], x.shape, x.dtype)
-    return from_node(expression, x.chunks, x.dtype)
+    return elementwise.updated(assign, f"x[{key!r}] = value", x, value)
 
 
 def _put_masked(x: Array, mask: Array, value: Array) -> Array | None:
-    """Replace elements under a mask by an elementwise choice, which the engine can fuse, or return None.
+    """Express ``x[mask] = value`` as a `where`, which the engine can fuse; return None if that is not possible.
 
-    That is possible for a single value, and for values that the same mask has selected, as in ``x[m] *= 2``.
+    It is possible for a single value, and for values that the same mask has selected, as in ``x[m] *= 2``.
     """
     if is_unresolved([x, mask]):
         if value.ndim or x.ndim != mask.ndim:
@@ -552,7 +521,7 @@ def _replaced(mask: Array, value: Array, x: Array) -> Array:
     return from_node(node(elementwise.astype(chosen, x.dtype)), x.chunks, x.dtype)
 
 
-def _assigned(x: Any, key: Any, value: Any) -> Any:
+def _assigned(x: Any, value: Any, key: Any) -> Any:
     changed = x.copy() if isinstance(x, Array) else np.array(x)
     changed[key] = value
     return changed
@@ -601,16 +570,6 @@ def _overlaid(x: Array, parts: Sequence[Any], value: Array) -> Array:
     return _replaced(functools.reduce(operator.and_, masks), spread, x)
 
 
-def take(a: ArrayLike, indices: ArrayLike, axis: int | None = 0, mode: str = "raise") -> Array:
-    """Take elements along an axis, as :func:`numpy.take` does; along the first one by default, as in dask.
-
-    >>> da.take(da.arange(10) * 2, [1, 3]).compute()
-    array([2, 6])
-    """
-    # This does not implement `np.take`, which flattens the array by default. A separate function does.
-    return _take(a, indices, axis=axis, mode=mode)
-
-
 def _in_order(value: Array, parts: Sequence[Any]) -> ArrayNode:
     """Return the value of an assignment with its axes in the order of the index."""
     advanced = [position for position, part in enumerate(parts) if _is_advanced(part)]
@@ -619,6 +578,16 @@ def _in_order(value: Array, parts: Sequence[Any]) -> ArrayNode:
     if tables and advanced[-1] - advanced[0] >= len(advanced):
         value = moveaxis(value, 0, sum(position not in advanced for position in range(tables[0])))
     return node(value)
+
+
+def take(a: ArrayLike, indices: ArrayLike, axis: int | None = 0, mode: str = "raise") -> Array:
+    """Take elements along an axis, as :func:`numpy.take` does; along the first one by default, as in dask.
+
+    >>> da.take(da.arange(10) * 2, [1, 3]).compute()
+    array([2, 6])
+    """
+    # Only `_take` is registered for `np.take`, because NumPy flattens the array by default and this function does not.
+    return _take(a, indices, axis=axis, mode=mode)
 
 
 @like(np.take)
@@ -655,9 +624,7 @@ def shuffle(x: ArrayLike, indexer: Sequence[Sequence[int]], axis: int, chunks: s
         if sizes[-1] and (sizes[-1] > mean or sizes[-1] + len(group) > int(mean * chunking.TOLERANCE)):
             sizes.append(0)
         sizes[-1] += len(group)
-    order = (
-        np.concatenate([np.asarray(group, np.int64) for group in indexer]) if indexer else np.empty(0, int)
-    )
+    order = np.concatenate([np.asarray(group, np.int64) for group in indexer or [[]]])
     return take(x, order, axis).rechunk({axis: tuple(sizes)})
 
 
@@ -669,9 +636,7 @@ def compress(condition: ArrayLike, a: ArrayLike, axis: int | None = None) -> Arr
     array([0, 2])
     """
     a, axis = with_axis(atleast_1d(a), axis)
-    known = (
-        elementwise.astype(condition, bool) if isinstance(condition, Array) else np.asarray(condition, bool)
-    )
+    known = condition.astype(bool) if isinstance(condition, Array) else np.asarray(condition, bool)
     if known.ndim != 1:
         raise ValueError("condition must be a 1-d array")
     # If the condition is shorter than the axis, the remaining slices are dropped.
@@ -700,7 +665,7 @@ class _NonzeroIndices(AwaitsElements):
         fits = 32 * a.size * a.ndim <= resolver.limit and running.engine_for([a]) is None
         if a.size <= calls.PIECE or fits or a.dtype.kind not in "biufc":
             return super().step(resolver)
-        # Only flat indices are stored, in a file if necessary. The indices along the axes are derived from them.
+        # Store only the flat indices, in a file if necessary, and derive the indices along each axis from them.
         flat = from_numpy(resolver.compute(creation.arange(a.size)[(a != 0).ravel()]))
         indices = [flat // math.prod(a.shape[axis + 1 :]) % length for axis, length in enumerate(a.shape)]
         return indices if self._function is np.nonzero else stack(indices, 1)

@@ -34,26 +34,25 @@ def _elementwise(
     function: Callable[..., Any], args: Sequence[object], kwargs: dict[str, object]
 ) -> Array | tuple[Array, ...]:
     """Apply an elementwise function: a result is masked if an operand is, or if the function is undefined there."""
-    arrays = arrays_in([args, kwargs])
+    masked = list(filter(is_masked, arrays_in([args, kwargs])))
     given, named = map_arrays(data_of, [list(args), kwargs])
-    # Masked elements are computed, too. That is harmless, as undefined results cause no warning or error.
+    # The function also runs on the masked elements. This is harmless, as undefined results cause no warning or error.
     data = function(*given, **named)
-    mask = functools.reduce(operator.or_, map(mask_of, filter(is_masked, arrays)))
+    mask = functools.reduce(operator.or_, map(mask_of, masked))
     # When `elementwise.apply` calls this rule, `function` is a partial whose first argument is the ufunc.
     ufunc = function.args[0] if isinstance(function, functools.partial) else None
     domain = np.ma.core.ufunc_domain.get(ufunc)  # type: ignore[attr-defined]
     if ufunc in _FINITE:
         mask = mask | ~elementwise.apply(np.isfinite, data)
     elif domain is not None and len(given) == 2:
-        # Mask where the quotient would overflow.
+        # The ufuncs of two operands with a domain are divisions. Mask where the quotient would overflow.
         first, second = (elementwise.apply(np.absolute, one) for one in given)
         mask = mask | (first * np.finfo(float).tiny >= second)
     elif domain is not None:
         mask = mask | domain(*given)
-    kept = next(filter(is_masked, arrays))
     if isinstance(data, tuple):
-        return tuple(make(one, mask, fill_of(kept, one.dtype)) for one in data)
-    return make(data, mask, fill_of(kept, data.dtype))
+        return tuple(make(one, mask, fill_of(masked[0], one.dtype)) for one in data)
+    return make(data, mask, fill_of(masked[0], data.dtype))
 
 
 def where(condition: ArrayLike, x: object, y: object) -> Array:
@@ -84,7 +83,7 @@ def _moved(function: object, routine: _Routine, *args: object, **kwargs: object)
 
 
 def _composed(_: object, routine: Any, *args: object, **kwargs: object) -> object:
-    """Call a function that uses only operations with a mask rule, and does not count elements."""
+    """Call a routine unchanged. It must use only operations that have a mask rule, and must not count elements."""
     # Bypass the `@like` wrapper, which would see the mask and dispatch back to this rule.
     return routine.__wrapped__(*args, **kwargs)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 from collections.abc import Callable
 from itertools import pairwise
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
@@ -15,7 +15,7 @@ from coterie.array._core.base import Array, from_node
 from coterie.array._core.calls import node
 from coterie.array._core.dispatch import like
 from coterie.array._core.expressions import Block
-from coterie.array._core.types import ArrayLike, Axes, DType, DTypeLike, NDArray, Shape
+from coterie.array._core.types import ArrayLike, Axes, DType, NDArray, Shape
 from coterie.array._routines import ranking, reductions
 from coterie.array._routines.arguments import SplitEvery, axes_of, check_split
 from coterie.array._routines.elementwise import asarray, broadcast
@@ -28,19 +28,22 @@ __all__ = [
 
 def _ranked(
     a: ArrayLike,
-    axis: Axes,
+    axis: Axes | str,
     keepdims: bool,
     function: Callable[..., NDArray],
     method: str = "median",
     q: ArrayLike | None = None,
     weights: ArrayLike | None = None,
 ) -> Array:
-    """Apply a NumPy function that needs all elements along axes; an array `q` adds axes in front."""
-    a = asarray(a)
-    name = function.__name__
-    if q is not None:
+    """Apply one of NumPy's median or quantile functions along axes. The axes of `q` come first in the result."""
+    a, name = asarray(a), function.__name__
+    if not name.endswith("median"):
+        # In Dask, the third argument of percentile() is the method.
+        axis, method = (None, axis) if isinstance(axis, str) else (axis, method)
+        q = q.compute() if isinstance(q, Array) else q
+        q = q if np.isscalar(q) else np.array(q)
         function = functools.partial(function, q=q, method=method)
-    axes = axes_of(axis, a.ndim)
+    axes = axes_of(cast("Axes", axis), a.ndim)
     # Strings keep the array's dtype, because a trial call would give only the width of its own result.
     dtype = a.dtype if a.dtype.kind in "SU" else np.asarray(function(np.ones((1,) * a.ndim, a.dtype))).dtype
     q_shape: Shape = () if q is None else np.shape(q)
@@ -65,7 +68,7 @@ def _ranked(
             # reduced axis.
             return np.moveaxis(result, 0, one).squeeze(one + 1) if q_shape else result
 
-        # The first reduced axis holds the results.
+        # The results are stored along the first reduced axis, and the other reduced axes get length 1.
         result = calls.along(along, name, a, [one, *others], [*(q_shape or [1]), *[1] * len(others)], dtype)
         if q_shape:
             result = expand_dims(moveaxis(result, one, 0), one + 1)
@@ -137,21 +140,6 @@ def nanmedian(a: ArrayLike, axis: Axes = None, keepdims: bool = False) -> Array:
     return _ranked(a, axis, keepdims, np.nanmedian)
 
 
-def _quantile(
-    a: ArrayLike,
-    q: ArrayLike,
-    axis: Axes | str,
-    method: str,
-    keepdims: bool,
-    weights: ArrayLike | None,
-    function: Callable[..., NDArray],
-) -> Array:
-    if isinstance(axis, str):  # dask's third argument of percentile() is the method
-        return _quantile(a, q, None, axis, keepdims, weights, function)
-    q = q.compute() if isinstance(q, Array) else q
-    return _ranked(a, axis, keepdims, function, method, q if np.isscalar(q) else np.array(q), weights)
-
-
 @like(np.percentile)
 def percentile(
     a: ArrayLike,
@@ -170,7 +158,7 @@ def percentile(
     """
     if internal_method not in (None, "default", "dask", "tdigest"):  # validated, but not used
         raise ValueError(f"internal_method= must be 'default', 'dask' or 'tdigest', not {internal_method!r}")
-    return _quantile(a, q, axis, method, keepdims, weights, np.percentile)
+    return _ranked(a, axis, keepdims, np.percentile, method, q, weights)
 
 
 @like(np.nanpercentile)
@@ -188,7 +176,7 @@ def nanpercentile(
     >>> da.nanpercentile(da.asarray([1, da.nan, 3]), 50).compute()
     np.float64(2.0)
     """
-    return _quantile(a, q, axis, method, keepdims, weights, np.nanpercentile)
+    return _ranked(a, axis, keepdims, np.nanpercentile, method, q, weights)
 
 
 @like(np.quantile)
@@ -206,7 +194,7 @@ def quantile(
     >>> da.quantile(da.arange(11), 0.5).compute()
     np.float64(5.0)
     """
-    return _quantile(a, q, axis, method, keepdims, weights, np.quantile)
+    return _ranked(a, axis, keepdims, np.quantile, method, q, weights)
 
 
 @like(np.nanquantile)
@@ -224,7 +212,7 @@ def nanquantile(
     >>> da.nanquantile(da.asarray([1, da.nan, 3]), 0.5).compute()
     np.float64(2.0)
     """
-    return _quantile(a, q, axis, method, keepdims, weights, np.nanquantile)
+    return _ranked(a, axis, keepdims, np.nanquantile, method, q, weights)
 
 
 def _top(
@@ -232,7 +220,7 @@ def _top(
     k: int,
     axis: int = -1,
     as_indices: bool = False,
-    split_every: object = None,  # noqa: ARG001 - topk() passes it on
+    split_every: object = None,  # noqa: ARG001 - `@like` passes all arguments of topk()
 ) -> NDArray:
     """Return the greatest elements of a NumPy array, or their indices."""
     count = min(abs(k), block.shape[axis])
@@ -251,19 +239,18 @@ def _top(
 _top_indices = functools.partial(_top, as_indices=True)
 
 
-def _along_top(
-    a: Array, k: int, axis: int, function: Callable[..., NDArray], name: str, dtype: DTypeLike
-) -> Array:
+def _along_top(a: Array, k: int, axis: int, as_indices: bool) -> Array:
+    name, dtype = ("argtopk", np.dtype(np.int64)) if as_indices else ("topk", a.dtype)
     (one,) = axes_of(axis, a.ndim)
     length = min(abs(k), a.shape[one])
-    # Use this shortcut only for a small `k`. Otherwise the candidates would be a large part of the array.
+    # Work piece by piece only if `k` is small. Otherwise the best `k` of all pieces would be a large part of the array.
     if a.ndim == 1 and ranking.is_large(a) and 0 < length < calls.PIECE // 4:
         # The `k` greatest elements of the array are among the `k` greatest of its pieces.
         cuts = node(a).cuts(0, calls.PIECE)
         pieces = a.rechunk((tuple(end - start for start, end in pairwise(cuts)),))
         settings = {"k": k, "axis": 0, "chunks": (tuple(min(length, part) for part in pieces.chunks[0]),)}
         best = pieces.map_blocks(_top, dtype=a.dtype, **settings)
-        if function is _top:
+        if not as_indices:
             return calls.whole(lambda values: _top(values, k), name, [best], ((length,),), dtype)
 
         def best_indices(block: NDArray, block_id: Block, k: int, axis: int) -> NDArray:
@@ -273,7 +260,7 @@ def _along_top(
         return calls.whole(
             lambda values, where: where[_top_indices(values, k)], name, [best, where], ((length,),), dtype
         )
-    return calls.along(lambda block: function(block, k, one), name, a, [one], [length], dtype)
+    return calls.along(lambda block: _top(block, k, one, as_indices), name, a, [one], [length], dtype)
 
 
 @like(_top)
@@ -286,8 +273,7 @@ def topk(a: ArrayLike, k: int, axis: int = -1, split_every: SplitEvery = None) -
     array([6, 5])
     """
     check_split(split_every)
-    a = asarray(a)
-    return _along_top(a, k, axis, _top, "topk", a.dtype)
+    return _along_top(asarray(a), k, axis, as_indices=False)
 
 
 @like(_top_indices)
@@ -298,4 +284,4 @@ def argtopk(a: ArrayLike, k: int, axis: int = -1, split_every: SplitEvery = None
     array([3, 0])
     """
     check_split(split_every)
-    return _along_top(asarray(a), k, axis, _top_indices, "argtopk", np.int64)
+    return _along_top(asarray(a), k, axis, as_indices=True)

@@ -11,9 +11,9 @@ import numpy as np
 
 from coterie.array._core import chunking
 from coterie.array._core.base import Array, known_shape
-from coterie.array._core.types import NDArray
+from coterie.array._core.types import NDArray, Shape
 from coterie.array._routines import elementwise, padding
-from coterie.array._routines.arguments import axis_of
+from coterie.array._routines.arguments import axis_of, of_block
 from coterie.array._routines.blocks import REMEDY, Blocks, Plan, aligned, fitting, lengths_of
 
 __all__ = ["map_overlap"]
@@ -27,11 +27,12 @@ class Border(NamedTuple):
     #: The mode or the value for elements beyond the ends of the array. With None, blocks are not extended there.
     boundary: object
 
-    def added(self, index: int, count: int) -> tuple[int, int]:
-        """Return how many elements are added before and after one of `count` blocks."""
-        if self.boundary is not None:
-            return self.before, self.after
-        return (0 if index == 0 else self.before), (0 if index == count - 1 else self.after)
+    def inner(self, lengths: Shape) -> list[slice]:
+        """Return, for extended blocks of these lengths, the slice of each block that omits the added elements."""
+        starts, stops = [self.before] * len(lengths), [length - self.after for length in lengths]
+        if self.boundary is None:
+            starts[0], stops[-1] = 0, lengths[-1]
+        return list(map(slice, starts, stops))
 
 
 _NO_BORDER = Border(0, 0, None)
@@ -115,11 +116,9 @@ def map_overlap(
     # Letters number the axes from the end. Results are trimmed by the borders of the first array that has the most
     # axes.
     most = max(range(len(arrays)), key=lambda index: arrays[index].ndim)
-    edges = dict(enumerate(reversed(borders[most])))
-    lengths = dict(enumerate(reversed(arrays[most].chunks)))
     edges = {
         letter: edge
-        for letter, edge in edges.items()
+        for letter, edge in enumerate(reversed(borders[most]))
         if (edge.before or edge.after) and letter in plan.letters
     }
     if not trim:
@@ -127,29 +126,19 @@ def map_overlap(
         # lengths in advance, so a trial call finds them, unless `chunks=` gives them.
         if kwargs.get("chunks") is None and edges and not _keeps(plan, edges):
             plan.chunks = [
-                lengths[letter] if letter in edges else parts
+                arrays[most].chunks[-1 - letter] if letter in edges else parts
                 for letter, parts in zip(plan.letters, plan.chunks, strict=True)
             ]
         return plan.array()
     # `whole` holds the lengths of the untrimmed blocks. `call` trims the blocks, so the plan gets the trimmed lengths.
     whole = plan.chunks
-    cut = [
-        [edges.get(letter, _NO_BORDER).added(index, len(parts)) for index in range(len(parts))]
-        for letter, parts in zip(plan.letters, whole, strict=True)
-    ]
+    kept = [edges.get(letter, _NO_BORDER).inner(whole[axis]) for axis, letter in enumerate(plan.letters)]
 
     def call(block: tuple[int, ...], blocks: list[NDArray], /, **named: object) -> NDArray:
-        shape = tuple(parts[index] for parts, index in zip(whole, block, strict=True))
-        result = fitting(plan.call(block, blocks, **named), shape, plan.name, _REMEDY)
-        ends = [each[index] for each, index in zip(cut, block, strict=True)]
-        return result[
-            tuple(slice(before, length - after) for (before, after), length in zip(ends, shape, strict=True))
-        ]
+        result = fitting(plan.call(block, blocks, **named), of_block(whole, block), plan.name, _REMEDY)
+        return result[of_block(kept, block)]
 
-    plan.chunks = [
-        tuple(length - before - after for length, (before, after) in zip(parts, ends, strict=True))
-        for parts, ends in zip(whole, cut, strict=True)
-    ]
+    plan.chunks = [tuple(one.stop - one.start for one in slices) for slices in kept]
     return plan.array(call)
 
 
@@ -259,12 +248,11 @@ def _long_enough(parts: tuple[int, ...], depth: int) -> tuple[int, ...]:
 
 
 def _padded(array: Array, axis: int, before: int, after: int, edge: object) -> Array:
-    widths = [(0, 0)] * array.ndim
-    widths[axis] = (before, after)
-    if isinstance(edge, str):
-        if edge not in _MODES:
-            raise ValueError(
-                f"boundary is {edge!r}; it must be 'reflect', 'periodic', 'nearest', 'none' or a value"
-            )
-        return padding.pad(array, widths, _MODES[edge])
-    return padding.pad(array, widths, constant_values=edge)
+    widths = [(before, after) if one == axis else (0, 0) for one in range(array.ndim)]
+    if not isinstance(edge, str):
+        return padding.pad(array, widths, constant_values=edge)
+    if edge not in _MODES:
+        raise ValueError(
+            f"boundary is {edge!r}; it must be 'reflect', 'periodic', 'nearest', 'none' or a value"
+        )
+    return padding.pad(array, widths, _MODES[edge])

@@ -42,19 +42,14 @@ def pad(array: ArrayLike, pad_width: Any, mode: Any = "constant", **kwargs: Any)
     if not callable(mode):
         # This raises NumPy's error for an argument that the mode does not have.
         np.pad(np.ones((1,) * array.ndim, array.dtype), 0, mode, **kwargs)
-    constants = (
-        np.broadcast_to(kwargs.get("constant_values", 0), (array.ndim, 2)) if mode == "constant" else None
-    )
-    if (
-        callable(mode)
-        or mode not in ("constant", "edge", "reflect", "symmetric", "wrap", "empty", *_SUMMARIES)
-        or kwargs.keys() - {"constant_values", "stat_length"}
-    ):
-        shape = [length + sum(pair) for length, pair in zip(array.shape, widths, strict=True)]
-        whole = tuple((length,) for length in shape)
+    modes = ("constant", "edge", "reflect", "symmetric", "wrap", "empty", *_SUMMARIES)
+    # Other modes and arguments need NumPy, which gets the whole array.
+    if mode not in modes or kwargs.keys() - {"constant_values", "stat_length"}:
+        whole = tuple((length + sum(pair),) for length, pair in zip(array.shape, widths, strict=True))
         return calls.whole(
             lambda block: np.pad(block, widths, mode, **kwargs), "pad", [array], whole, array.dtype
         )
+    constants = np.broadcast_to(kwargs.get("constant_values", 0), (array.ndim, 2))
     padded = array.copy()
     # Each axis pads the result of the earlier axes, which fills the corners as NumPy does.
     for axis, (before, after) in enumerate(widths):
@@ -63,18 +58,18 @@ def pad(array: ArrayLike, pad_width: Any, mode: Any = "constant", **kwargs: Any)
             if not width:
                 continue
             if mode in ("constant", "empty"):
-                value = 0 if constants is None else constants[axis][side]
                 chunks = [*padded.chunks[:axis], (width,), *padded.chunks[axis + 1 :]]
-                border = astype(full(list(map(sum, chunks)), value, chunks=chunks), array.dtype)
+                border = astype(
+                    full(list(map(sum, chunks)), constants[axis][side], chunks=chunks), array.dtype
+                )
             elif mode in _SUMMARIES:
                 length = np.broadcast_to(np.asarray(kwargs.get("stat_length")), (array.ndim, 2))[axis][side]
                 border = _summary(padded, axis, width, mode, length, side)
             else:
                 # Let NumPy pad the indices: they show which elements the border repeats.
                 indices = np.pad(np.arange(padded.shape[axis]), (before, after), mode)
-                indices = indices[:width] if side == 0 else indices[-width:]
-                border = padded[key_along(axis, indices)]
-            parts.insert(side * len(parts), border)
+                border = padded[key_along(axis, indices[:width] if side == 0 else indices[-width:])]
+            parts = [border, *parts] if side == 0 else [*parts, border]
         padded = concatenate(parts, axis) if len(parts) > 1 else padded
     return padded
 
@@ -106,7 +101,7 @@ def diag(v: ArrayLike, k: int = 0) -> Array:
         raise ValueError("Input must be 1- or 2-d.")
     indices = arange(len(v), chunks=(v.chunks[0],))
     zero = np.zeros((), v.dtype)
-    # Multiplying by an identity matrix would spread nan and infinities, and fail for text.
+    # Use `where`, because multiplying by an identity matrix would spread nan and infinities, and fail for text.
     matrix = elementwise.where(indices[:, None] == indices, v[:, None], zero)
     widths = ((max(-k, 0), max(k, 0)), (max(k, 0), max(-k, 0)))
     return pad(matrix, widths, constant_values=zero) if k else matrix

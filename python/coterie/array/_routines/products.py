@@ -61,7 +61,7 @@ class _OneThread:
     def __enter__(self) -> None:
         with self._lock:
             self._inside += 1
-            # The setting is process-wide, so only the first thread saves it. A second would save and restore 1.
+            # The thread count is process-wide, so only the first thread saves it. A later one would save the value 1.
             if self._inside == 1:
                 self._before = [(put, get()) for get, put in _openblas(limits.loaded())]
                 for put, _ in self._before:
@@ -99,7 +99,7 @@ def alone(function: Callable[..., _T], *blocks: NDArray) -> _T:
 
 
 def _is_stored(array: Array) -> bool:
-    """Whether all elements of an array are stored in memory. NumPy would copy a broadcast array, such as `ones`."""
+    """Whether all elements are in memory. A large broadcast array, such as `ones`, does not count: NumPy copies it."""
     memory = last_operation(node(array)) if node(array).is_memory else None
     if not isinstance(memory, Memory):
         return False
@@ -243,7 +243,7 @@ def einsum(
         and np.result_type(*(array.dtype for array in arrays)) in ("f4", "f8")
         and set("".join(terms)) == set(letters)
     )
-    # If an array is not in memory, the sum is fused into the pass that reads it.
+    # If an array is not in memory, use a product and a sum, which the engine fuses into the pass that reads the array.
     if is_weighted_sum and not all(map(_is_stored, arrays)):
         first, second = (_aligned(array, term, letters) for array, term in zip(arrays, terms, strict=True))
         summed = tuple(axis for axis, letter in enumerate(letters) if letter not in output)

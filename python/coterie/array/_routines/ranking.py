@@ -36,8 +36,10 @@ METHODS: dict[str, Callable[[NDArray], NDArray] | None] = {
 }
 _SAMPLE = 1 << 18  # the size of the sample that estimates the values near a rank
 _SORTED = 1 << 21  # the maximum number of elements around a rank that the last round sorts
-_SAMPLED = 1 / 6  # the largest sampling fraction; above it, two passes need about as much memory as a copy
-_LEAST = 1 << 10  # a smaller sample would hardly narrow a span
+_SAMPLED = (
+    1 / 6
+)  # the largest sampling fraction; above it, `in_two_passes` needs about as much memory as a copy
+_LEAST = 1 << 10  # the minimum sample size; a smaller sample would hardly narrow the range around a rank
 _LONG_LINE = 1 << 10  # NumPy sorts shorter lines quickly on every CPU
 
 
@@ -64,7 +66,7 @@ def _fold(function: Callable[[NDArray, int], _T], merge: Callable[[_T, _T], _T],
     # pieces, so no result is copied often.
     joined: list[tuple[int, _T]] = []
     with ThreadPoolExecutor(count) as threads:
-        # Pass only a few pieces per thread, because `map` submits all work at once and keeps the results in memory.
+        # Submit only a few pieces per thread at a time, because `map` queues all work at once and keeps the results.
         while batch := list(islice(pieces, 8 * count)):
             for result in threads.map(lambda piece: function(piece[1].ravel(), piece[0]), batch):
                 joined.append((1, result))
@@ -160,14 +162,14 @@ def _statistic(q: Any, method: str, least: int, count: int, elements: NDArray) -
     low, high = elements[np.searchsorted(np.unique(neighbours), neighbours)]
     if METHODS[method]:
         return low
-    # This is NumPy's formula, so that the results have the same bits.
+    # Interpolate with NumPy's formula, so that the results are bit-identical.
     share = positions - neighbours[0] if np.ndim(q) else float(positions - neighbours[0])
     apart = high - low
     return np.where(np.asarray(share) < 0.5, low + apart * share, high - apart * (1 - share))
 
 
 def _whole(array: NDArray) -> _Span:
-    """Return the span of all numbers."""
+    """Return the span that covers all elements except nan."""
     is_float = array.dtype.kind == "f"
     limits = (-np.inf, np.inf) if is_float else (np.iinfo(array.dtype).min, np.iinfo(array.dtype).max)
     low, high = map(array.dtype.type, limits)

@@ -22,10 +22,19 @@ from coterie.array._core.expressions import Region
 from coterie.array._core.masks import is_masked, unmasked
 from coterie.array._core.selection import apply_mask, selection_of
 from coterie.array._core.sources import takes
-from coterie.array._core.types import ArrayLike, Axes, Chunks, DType, DTypeLike, NDArray, Span
+from coterie.array._core.types import ArrayLike, Axes, Chunks, DType, DTypeLike, NDArray
 from coterie.array._core.unresolved import AwaitsElements, promise
 from coterie.array._routines import blocks, creation, elementwise, masking, scans, shapes
-from coterie.array._routines.arguments import Options, Out, SplitEvery, axes_of, check_split, key_along, write
+from coterie.array._routines.arguments import (
+    Options,
+    Out,
+    SplitEvery,
+    axes_of,
+    check_split,
+    key_along,
+    spans_along,
+    write,
+)
 from coterie.array._routines.elementwise import asarray, astype
 
 __all__ = [
@@ -69,16 +78,15 @@ def _reduce(
 ) -> Array:
     """Reduce any array, with the arguments that all reductions share.
 
-    `core` reduces an array that the engine can represent. Its signature determines which options it supports. If it
-    gets a mask as `where`, the mask has the shape of the array. Masked arrays are reduced with their mask as `where`.
-    Other arrays that the engine cannot represent are reduced by NumPy.
+    `core` reduces an array that the engine can represent, and its signature determines which options are supported.
+    The `where` that `core` receives is already broadcast to the array's shape. For a masked array, `where` selects the
+    unmasked elements. Other arrays that the engine cannot represent are reduced by NumPy.
     """
     given: dict[str, Any] = {}
     if options:
         # None stands for an option that was not given.
         given = {name: value for name, value in options.items() if value is not None}
-        unknown = options.keys() - _options_of(core)
-        if unknown:
+        if unknown := options.keys() - _options_of(core):
             raise TypeError(
                 f"{numpy_function.__name__}() got an unexpected keyword argument {builtins.min(unknown)!r}"
             )
@@ -149,11 +157,10 @@ def _over_windows(
 
 def _windows_along(function: Callable[..., NDArray], x: Array, axis: int, length: int) -> Array:
     """Reduce the windows that slide along one axis."""
-    # Each block also reads the start of the following blocks. The overhead is small if blocks are at least four windows
-    # long.
+    # Each block also reads the `length - 1` elements after it. To keep this overhead small, make blocks at least four
+    # windows long.
     cuts = calls.long_cuts(x, axis, 4 * length, x.shape[axis] - length + 1)
-    spans: list[Span] = list(range(x.ndim))
-    spans[axis] = (axis, [(start, end + length - 1) for start, end in pairwise(cuts[axis])])
+    spans = spans_along(x, axis, [(start, end + length - 1) for start, end in pairwise(cuts[axis])])
     join = functools.partial(_joined, _JOINING[function], axis, length)
     return calls.on_blocks(join, f"{function.__name__} of windows", [(x, spans)], cuts, x.dtype)
 
@@ -163,33 +170,28 @@ def _joined(
     ufunc: np.ufunc, axis: int, length: int, _block: object, _region: object, blocks: list[NDArray]
 ) -> Any:
     """Reduce each window of `length` elements, from the results for windows of 1, 2, 4, 8… elements."""
-
-    def part(windows: NDArray, start: int, end: int) -> NDArray:
-        return windows[key_along(axis, slice(start, end))]
-
-    count = blocks[0].shape[axis] - length + 1
-    windows, size = blocks[0], 1
+    windows, size = np.moveaxis(blocks[0], axis, 0), 1
+    count = len(windows) - length + 1
     combined, done = None, 0
     while done < length:
         # `windows` holds the results for windows of `size` elements. The binary digits of `length` say which sizes make
         # up a full window, so the work grows with the logarithm of `length`.
         if length & size:
-            more = part(windows, done, done + count)
+            more = windows[done : done + count]
             combined = more if combined is None else ufunc(combined, more)
             done += size
-        left = windows.shape[axis] - size
         if done < length:
-            windows = ufunc(part(windows, 0, left), part(windows, size, size + left))
+            windows = ufunc(windows[:-size], windows[size:])
             size *= 2
-    return combined
+    return np.moveaxis(np.asarray(combined), 0, axis)
 
 
 def _before_selection(
     core: Callable[..., Array], x: Array, axes: _Axes, keepdims: bool, settings: dict[str, Any]
 ) -> Array | None:
-    """Reduce the array from which a mask selects `x`, so that the selected elements need no copy.
+    """If `x` is ``y[mask]``, reduce `y` instead, so that the selected elements need no copy.
 
-    Return None if there is no such array.
+    Return None if `x` is no such selection, or if the reduction cannot be applied to `y`.
     """
     selection = selection_of(x)
     if selection is None or is_unresolved([selection.values, selection.mask]):
@@ -218,10 +220,9 @@ def _by_numpy(function: Callable[..., NDArray], x: Array, chunks: Chunks, **sett
     # A trial call on one element gives the result's dtype. `keepdims` keeps the result an array, even of objects.
     probe = np.ones((1,) * x.ndim, x.dtype)
     kept = {"keepdims": True} if "keepdims" in settings else {}
-    probe_settings = {name: value for name, value in settings.items() if name not in ("where", "mean")}
-    with np.errstate(all="ignore"), warnings.catch_warnings():
-        warnings.simplefilter("ignore")
-        dtype = np.asarray(function(probe, **{**probe_settings, **kept})).dtype
+    named = {name: value for name, value in settings.items() if name not in ("where", "mean")} | kept
+    with np.errstate(all="ignore"), warnings.catch_warnings(action="ignore"):
+        dtype = np.asarray(function(probe, **named)).dtype
     return promise(AwaitsElements(function, (x,), settings), chunks, dtype)
 
 
@@ -240,8 +241,8 @@ def _fold(
         transposed = transposed.view([x.shape[one] for one in order], [(one, 0, 1) for one in order])
     expression = transposed.fold(name, [one in axes for one in order]) if is_native else None
     if expression is None:
-        # Reducing each chunk and then the chunks' results is correct for sums, products, minima and maxima. No other
-        # reduction gets here with an unsupported dtype.
+        # Reduce each chunk, and then the results of the chunks. This is correct only for sums, products, minima and
+        # maxima, so the other reductions call `_fold` only with dtypes that the engine supports.
         name, first = numpy_function.__name__, functools.partial(numpy_function, axis=axes, keepdims=True)
         last = functools.partial(numpy_function, axis=axes, keepdims=keepdims)
         # Drop empty chunks, which have no minimum or maximum.
@@ -305,8 +306,8 @@ def _total(
     # As in NumPy, dtype= converts the elements before they are combined, so each float is truncated.
     x = x if dtype is None else astype(x, kind)
     if ufunc is np.add and x.dtype.char in _WIDER:
-        # Sum in a wider type, because NumPy adds the rows of a block one by one in their own type, in which 2048 + 1
-        # may round to 2048.
+        # Sum in a wider type, because NumPy adds the rows of a block one by one without widening them. In float16,
+        # for example, 2048 + 1 rounds to 2048.
         wide = _WIDER[x.dtype.char]
         total = _fold(astype(x, wide), "sum", axes, keepdims, wide, np.sum)
         return _started(ufunc, astype(total, kind), initial)
@@ -335,7 +336,7 @@ _NATIVE_FLOATS = (np.dtype(np.float32), np.dtype(np.float64))
 def squared_magnitude(x: Array) -> Array:
     """Return ``abs(x) ** 2``."""
     if x.dtype.kind == "c":
-        # abs(x) ** 2 would take a root only to square it again.
+        # Avoid `abs`, which would take a square root only to square it again.
         return elementwise.real(x) ** 2 + elementwise.imag(x) ** 2
     return x**2
 
@@ -512,13 +513,13 @@ def _extreme(
     name, sign = ("minimum", 1) if function in (np.min, np.nanmin) else ("maximum", -1)
     skips_nan = function in (np.nanmin, np.nanmax)
     message = f"zero-size array to reduction operation {combine.__name__} which has no identity"
-    # limit_of() has no value for these types that could stand in for the excluded elements.
+    # Excluded elements are usually replaced by `limit_of(dtype)`, but only real numbers have such a limit.
     if x.dtype.kind not in "biuf" and where is not None:
 
         def of_selected(block: NDArray, mask: NDArray) -> NDArray:
             if initial is not None:
                 return function(block, axis=axes, keepdims=keepdims, where=mask, initial=initial)
-            # A selected element of the same line stands in for the excluded ones.
+            # Replace the excluded elements by a selected element of the same line, which cannot change the result.
             block, mask = np.broadcast_arrays(block, mask)
             if not mask.any(axis=axes).all():
                 raise ValueError(message)
@@ -549,8 +550,7 @@ def checked(x: Array, good: Array, message: str) -> Array:
             raise ValueError(message)
         return block
 
-    expression = calls.elementwise(check, "check", [x, good], x.shape, x.dtype)
-    return from_node(expression, x.chunks, x.dtype)
+    return elementwise.updated(check, "check", x, good)
 
 
 def _filled_like(
@@ -629,8 +629,14 @@ def all(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpa
 
 
 def _index_of_extreme(
-    function: Callable[..., NDArray], x: Array, axes: _Axes, keepdims: bool = False
+    function: Callable[..., NDArray], x: Array, axes: _Axes, keepdims: bool = False, skips_nan: bool = False
 ) -> Array:
+    if skips_nan and x.dtype.kind in "fc":
+        numbers = ~elementwise.apply(np.isnan, x)
+        # Replace each nan by an infinity, so that any finite number is chosen over it.
+        filled = _filled(x, numbers, math.inf if function is np.argmin else -math.inf)
+        index = _index_of_extreme(function, filled, axes, keepdims)
+        return checked(index, _any(numbers, axes, keepdims), "All-NaN slice encountered")
     if len(axes) not in (1, x.ndim):
         raise TypeError(
             f"{function.__name__} needs a single axis, or None for the flattened array: axis={axes!r}"
@@ -649,6 +655,8 @@ def _index_of_extreme(
 
 _least = functools.partial(_index_of_extreme, np.argmin)
 _greatest = functools.partial(_index_of_extreme, np.argmax)
+_least_number = functools.partial(_least, skips_nan=True)
+_greatest_number = functools.partial(_greatest, skips_nan=True)
 
 
 def argmin(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
@@ -853,22 +861,6 @@ def nanmax(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: U
     return _reduce(np.nanmax, _skip_maximum, a, axis, keepdims, options)
 
 
-def _index_of_extreme_number(
-    function: Callable[..., NDArray], x: Array, axes: _Axes, keepdims: bool = False
-) -> Array:
-    if x.dtype.kind not in "fc":
-        return _index_of_extreme(function, x, axes, keepdims)
-    numbers = ~elementwise.apply(np.isnan, x)
-    # Replace each nan by an infinity, so that any finite number is chosen over it.
-    filled = _filled(x, numbers, math.inf if function is np.argmin else -math.inf)
-    index = _index_of_extreme(function, filled, axes, keepdims)
-    return checked(index, _any(numbers, axes, keepdims), "All-NaN slice encountered")
-
-
-_least_number = functools.partial(_index_of_extreme_number, np.argmin)
-_greatest_number = functools.partial(_index_of_extreme_number, np.argmax)
-
-
 def nanargmin(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
     """Return the index of the minimum without nan, as :func:`numpy.nanargmin` does.
 
@@ -924,7 +916,7 @@ def _scanned(x: Array, axis: int | None, dtype: DTypeLike | None, function: Call
     # The engine scans only 64-bit numbers. Converting integers back to their dtype wraps them as in NumPy.
     is_native = kind.itemsize != 2 and wide.kind in "iuf"
     if is_native and streams:
-        # Blocks stay in their own type until they are scanned, which takes less memory.
+        # Convert each block to the wide type only when it is scanned, which takes less memory.
         scan = functools.partial(_scanned_block, axis, kind, wide, np.cumprod if neutral else np.cumsum)
         join = np.multiply if neutral else np.add
         return astype(scans.in_blocks(scan, join, function.__name__, x, axis, wide), kind)
@@ -1025,8 +1017,7 @@ def push(array: ArrayLike, n: int | None, axis: int) -> Array:
         return scans.in_blocks(fill, _last_present, "push", x, one, x.dtype)
     # Each block also reads the `n` elements before it.
     cuts = calls.long_cuts(x, one, 4 * n + 1, length)
-    spans: list[Span] = list(range(x.ndim))
-    spans[one] = (one, [(builtins.max(start - n, 0), end) for start, end in pairwise(cuts[one])])
+    spans = spans_along(x, one, [(builtins.max(start - n, 0), end) for start, end in pairwise(cuts[one])])
 
     def inner(_block: object, region: Region, blocks: list[NDArray]) -> NDArray:
         start, end = region[one]

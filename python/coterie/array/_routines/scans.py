@@ -11,6 +11,7 @@ import numpy as np
 from coterie.array._core import calls
 from coterie.array._core.base import Array
 from coterie.array._core.types import DTypeLike, NDArray, Span
+from coterie.array._routines.arguments import spans_along
 
 # The fan-in of the tree of totals: this many totals on one level are combined into one on the next.
 _FAN = 4
@@ -27,17 +28,16 @@ def is_for(x: Array) -> bool:
 
 
 def in_blocks(scan: _Scan, join: _Join, name: str, x: Array, axis: int, dtype: DTypeLike) -> Array:
-    """Apply `scan` along an axis. ``join(last, block)`` continues a scanned block, and must be associative.
+    """Apply `scan` to each block along an axis, and combine the result with the total of the earlier blocks.
 
-    A function on blocks cannot read its own results. A scan of all block totals would end the pass, so every chunk
-    would have to wait for the next pass. Instead, the totals form a tree, as in Fenwick's prefix sums: a block needs
-    fewer than `_FAN` totals from each level, and all of them come from earlier blocks.
+    ``join(total, block)`` does the combining, and must be associative.
+
+    A function on blocks cannot read its own results, so a block cannot simply continue from the previous one. Scanning
+    all block totals at once would end the engine's pass, so every chunk would have to wait for the next pass. Instead,
+    the totals form a tree, as in Fenwick's prefix sums: a block needs fewer than `_FAN` totals from each level, and all
+    of them come from earlier blocks.
     """
     cuts = calls.long_cuts(x, axis, _LENGTH, x.shape[axis])
-
-    def spans(ranges: list[tuple[int, int]]) -> list[Span]:
-        return [(axis, ranges) if one == axis else one for one in range(x.ndim)]
-
     total, continued = functools.partial(_total, join, axis), functools.partial(_continued, join, axis)
     aligned, count = list(range(x.ndim)), len(cuts[axis]) - 1
     scanned = calls.on_blocks(functools.partial(_scanned, scan), name, [(x, aligned)], cuts, dtype, x.chunks)
@@ -45,9 +45,11 @@ def in_blocks(scan: _Scan, join: _Join, name: str, x: Array, axis: int, dtype: D
     level, ranges, step = scanned, [(end - 1, end) for end in cuts[axis][1:]], 1
     while step < count:
         rows = [*cuts[:axis], list(range(len(ranges) + 1)), *cuts[axis + 1 :]]
-        level = calls.on_blocks(total, f"totals of {name}", [(level, spans(ranges))], rows, dtype)
+        level = calls.on_blocks(
+            total, f"totals of {name}", [(level, spans_along(x, axis, ranges))], rows, dtype
+        )
         ends = [block // step for block in range(count)]
-        inputs.append((level, spans([(end - end % _FAN, end) for end in ends])))
+        inputs.append((level, spans_along(x, axis, [(end - end % _FAN, end) for end in ends])))
         ranges, step = list(pairwise([*range(0, len(ranges), _FAN), len(ranges)])), step * _FAN
     return scanned if count == 1 else calls.on_blocks(continued, name, inputs, cuts, dtype, x.chunks)
 

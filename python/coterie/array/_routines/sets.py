@@ -45,7 +45,7 @@ def unique(
     ar = asarray(ar)
     along = None if axis is None else axes_of(axis, ar.ndim)[0]
     wanted = {"return_index": return_index, "return_inverse": return_inverse, "return_counts": return_counts}
-    # Floats need `equal_nan`, because merging the pieces collapses all nan into one element.
+    # Floats can be processed in pieces only with `equal_nan`, because merging pieces collapses all nan into one.
     is_plain = ar.dtype.kind in "biu" or (ar.dtype.kind == "f" and equal_nan)
     if along is None and ar.size > calls.PIECE and is_plain:
         return _distinct(ar, **wanted)
@@ -57,7 +57,7 @@ def unique(
     chunks = [unknown] if along is None else chunks
     if not any(wanted.values()):
         return promise(call, chunks, ar.dtype)
-    # Only the inverse has a known length; NumPy's versions differ in its number of axes.
+    # Only the inverse has a known length. Its number of axes depends on the NumPy version, so find it by a trial.
     ndim = np.unique(np.zeros((1,) * ar.ndim), return_inverse=True, axis=along)[1].ndim
     shape = (ar.shape[along],) if along is not None else ar.shape if ndim == ar.ndim else (ar.size,)
     inverse = [(length,) for length in shape]
@@ -111,7 +111,7 @@ class _Distinct(Unresolved):
     def step(self, resolver: Resolver) -> Sequence[Array | NDArray]:
         (ar,) = self.inputs
         # Limit the number of distinct values, because merging needs several arrays with eight bytes for each.
-        # The dtypes that `ranking.sorts` rejects have few possible values, and need no limit.
+        # Booleans and float16, which `ranking.sorts` rejects, have so few possible values that they need no limit.
         most = resolver.limit / 128 if ranking.sorts(ar.dtype) else math.inf
         try:
             if ranking.is_large(ar) and not (self._index or self._counts):

@@ -51,6 +51,11 @@ def with_axis(a: ArrayLike, axis: int | None) -> tuple[Array, int]:
     return a, axis
 
 
+def view_of(x: Array, axes: list[ViewAxis], chunks: Sequence[Shape]) -> Array:
+    """Return a view with these chunks; `axes` says how it reads each axis of `x`."""
+    return from_node(node(x).view(list(map(sum, chunks)), axes), chunks, x.dtype)
+
+
 def shape(array: object) -> Shape:
     """Return the length along each axis, as :func:`numpy.shape` does.
 
@@ -80,9 +85,9 @@ def transpose(a: ArrayLike, axes: Iterable[Any] | None = None) -> Array:
     order = list(range(a.ndim))[::-1] if axes is None else [axis_of(axis, a.ndim) for axis in axes]
     if sorted(order) != list(range(a.ndim)):
         raise ValueError("axes don't match array")
-    view_axes: list[ViewAxis] = [(order.index(axis), 0, 1) for axis in range(a.ndim)]
-    shape = [a.shape[axis] for axis in order]
-    return from_node(node(a).view(shape, view_axes), [a.chunks[axis] for axis in order], a.dtype)
+    return view_of(
+        a, [(order.index(axis), 0, 1) for axis in range(a.ndim)], [a.chunks[axis] for axis in order]
+    )
 
 
 @like(np.swapaxes)
@@ -163,7 +168,7 @@ def reshape(
     if order not in ("C", "A", "K"):
         raise ValueError(f"order must be one of 'C', 'F', 'A' and 'K', not {order!r}")
     if is_unresolved(x):
-        # A flat selection by a mask stays a selection, so a reduction of it still needs no copy.
+        # Return a 1-D array as it is. If it is `y[mask]`, a reduction can then still read `y` instead of a copy.
         return x.copy() if lengths == [-1] and x.ndim == 1 else dispatch(np.reshape, x, tuple(lengths))
     if lengths.count(-1) > 1:
         raise ValueError("can only specify one unknown dimension")
@@ -179,7 +184,10 @@ def reshape(
 
 
 def _unstacked(x: Array, lengths: list[int]) -> ArrayNode | None:
-    """Split the first axis of a stack of images with views, so that a selection reads only the images it needs."""
+    """Reshape a stack of images by splitting its first axis; return None for other reshapes.
+
+    The result is assembled from views, so that a selection from it reads only the images that it needs.
+    """
     count = len(lengths) - x.ndim + 1
     inner = lengths[1:count]
     if count < 2 or tuple(lengths[count:]) != x.shape[1:] or not 1 < math.prod(inner) <= 1024 or not x.ndim:
@@ -212,7 +220,7 @@ def reshape_blockwise(x: ArrayLike, shape: ShapeLike, chunks: Any = None) -> Arr
     """
     x = asarray(x)
     lengths = [int(length) for length in as_shape(shape)]
-    # With one length of -1, the negated product is the product of the known lengths.
+    # If one length is -1, the negated product of all lengths is the product of the other ones.
     lengths = [x.size // -math.prod(lengths) if length == -1 else length for length in lengths]
     if math.prod(known_shape(x)) != math.prod(lengths):
         raise ValueError(f"cannot reshape array of size {x.size} into shape {tuple(lengths)}")
@@ -508,7 +516,7 @@ def concatenate(
     dtype = np.result_type(*(array.dtype for array in arrays))
     if dtype.hasobject:
         return dispatch(np.concatenate, arrays, axis=axis)
-    # Empty arrays affect the dtype, but would only add empty chunks.
+    # Drop empty arrays now that they have contributed to the dtype, because they would only add empty chunks.
     kept = [array for array in arrays if array.shape[axis]] or arrays[:1]
     shape = list(first.shape)
     *starts, shape[axis] = chunking.cuts(array.shape[axis] for array in kept)
@@ -517,11 +525,9 @@ def concatenate(
         for start, array in zip(starts, kept, strict=True)
     ]
     chunks = [
-        chunking.common([array.chunks[other] for array in kept])
-        for other in range(first.ndim)
-        if other != axis
+        tuple(itertools.chain(*candidates)) if other == axis else chunking.common(candidates)
+        for other, candidates in enumerate(zip(*(array.chunks for array in kept), strict=True))
     ]
-    chunks.insert(axis, tuple(length for array in kept for length in array.chunks[axis]))
     return from_node(ArrayNode.assemble(parts, shape), chunks, dtype)
 
 
@@ -680,10 +686,8 @@ def insert(arr: ArrayLike, obj: Any, values: object, axis: int | None = None) ->
     parts, start = [], 0
     for number in np.argsort(indices, kind="stable").tolist():
         index = int(indices[number])
-        parts += [
-            arr[key_along(axis, slice(start, index))],
-            new[key_along(axis, slice(number, number + each))],
-        ]
+        parts.append(arr[key_along(axis, slice(start, index))])
+        parts.append(new[key_along(axis, slice(number, number + each))])
         start = index
     return concatenate([*parts, arr[key_along(axis, slice(start, None))]], axis)
 
@@ -796,8 +800,7 @@ def diagonal(a: ArrayLike, offset: int = 0, axis1: int = 0, axis2: int = 1) -> A
         (len(others), starts[axis], 1) if axis in starts else (others.index(axis), 0, 1)
         for axis in range(a.ndim)
     ]
-    shape = [*(a.shape[axis] for axis in others), length]
-    return from_node(node(a).view(shape, axes), [*(a.chunks[axis] for axis in others), (length,)], a.dtype)
+    return view_of(a, axes, [*(a.chunks[axis] for axis in others), (length,)])
 
 
 @like(np.trace)
