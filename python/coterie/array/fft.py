@@ -13,7 +13,7 @@ array([0., 1., 2., 3., 4., 5., 6., 7.])
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 import numpy as np
@@ -42,38 +42,40 @@ _TO_HALF, _FROM_HALF = ("rfft", "ihfft"), ("irfft", "hfft")
 _LONG_LINE = 64
 
 
-def _length(kind: str, points: int) -> int:
-    """Return the length of a line after a transform of size `points`."""
-    return points // 2 + 1 if kind in _TO_HALF else points
-
-
-def _lines(
+def _transformed(
     function: Callable[..., NDArray],
     kind: str,
     a: Array,
-    length: int | None,
-    axis: int,
+    lengths: Mapping[int, int | None],
     norm: str | None,
-    dtype: DTypeLike | None = None,
+    dtype: DTypeLike | None,
+    is_multi_axis: bool = False,
 ) -> Array:
-    """Transform lines along one axis, after truncating or zero-padding them to `length`."""
-    if length is None:
-        length = known_shape(a)[axis]
+    """Transform along the axes that are the keys of `lengths`, after truncating or zero-padding them to its values.
+
+    `function` takes a single length and axis, or with `is_multi_axis` a sequence of each.
+    """
+    axes = tuple(lengths)
+    points = [known_shape(a)[axis] if length is None else length for axis, length in lengths.items()]
+    if kind in _FROM_HALF and lengths[axes[-1]] is None:
         # Half a spectrum does not show whether the line had an odd length. Like NumPy, assume an even one.
-        length = 2 * (length - 1) if kind in _FROM_HALF else length
-    if length < 1:
-        raise ValueError(f"Invalid number of FFT data points ({length}) specified.")
-    # The functions of `scipy.fftpack` have no `norm` argument.
+        points[-1] = 2 * (points[-1] - 1)
+    if not is_multi_axis and points[0] < 1:
+        raise ValueError(f"Invalid number of FFT data points ({points[0]}) specified.")
+    # Pass `norm` only if it is given, because the functions of `scipy.fftpack` lack that argument.
     settings = {} if norm is None else {"norm": norm}
 
-    def transform(block: NDArray, n: int = length) -> NDArray:
-        if function is np.fft.fft and block.dtype.kind == "f" and n >= _LONG_LINE:
-            return _of_reals(block, n, axis, norm)
-        return function(block, n=n, axis=axis, **settings)
+    def transform(block: NDArray, points: list[int] = points) -> NDArray:
+        if is_multi_axis:
+            return function(block, points, axes, **settings)
+        if function is np.fft.fft and block.dtype.kind == "f" and points[0] >= _LONG_LINE:
+            return _of_reals(block, points[0], axes[0], norm)
+        return function(block, n=points[0], axis=axes[0], **settings)
 
     if dtype is None:
-        dtype = transform(np.ones((2,) * a.ndim, a.dtype), 2).dtype
-    return calls.along(transform, kind, a, [axis], [_length(kind, length)], dtype)
+        dtype = transform(np.ones((2,) * a.ndim, a.dtype), [2] * len(axes)).dtype
+    last = points[-1] // 2 + 1 if kind in _TO_HALF else points[-1]
+    return calls.along(transform, kind, a, axes, [*points[:-1], last], dtype)
 
 
 def _of_reals(block: NDArray, n: int, axis: int, norm: Any) -> NDArray:
@@ -87,26 +89,6 @@ def _of_reals(block: NDArray, n: int, axis: int, norm: Any) -> NDArray:
         return np.fft.fft(block, n, axis, norm)
     np.conjugate(half[..., (n - 1) // 2 : 0 : -1], out=lines[..., n // 2 + 1 :])
     return spectrum
-
-
-def _boxes(
-    function: Callable[..., NDArray],
-    kind: str,
-    a: Array,
-    s: Sequence[int | None],
-    axes: Sequence[int],
-    norm: str | None,
-    dtype: DTypeLike | None,
-) -> Array:
-    """Transform along several axes by one call of a function for each block."""
-    lengths = [known_shape(a)[axis] if n is None else n for n, axis in zip(s, axes, strict=True)]
-    if kind in _FROM_HALF and s[-1] is None:
-        lengths[-1] = 2 * (lengths[-1] - 1)
-    settings = {} if norm is None else {"norm": norm}
-    if dtype is None:
-        dtype = function(np.ones((2,) * a.ndim, a.dtype), axes=axes, **settings).dtype
-    new = [*lengths[:-1], _length(kind, lengths[-1])]
-    return calls.along(lambda block: function(block, lengths, axes, **settings), kind, a, axes, new, dtype)
 
 
 def fft_wrap(
@@ -148,7 +130,7 @@ def fft_wrap(
     def line(a: ArrayLike, n: int | None = None, axis: int = -1, norm: str | None = None) -> Array:
         a = elementwise.asarray(a)
         (along,) = axes_of(-1 if axis is None else axis, a.ndim)
-        return _lines(fft_func, one, a, n, along, norm, dtype)
+        return _transformed(fft_func, one, a, {along: n}, norm, dtype)
 
     def box(
         a: ArrayLike,
@@ -165,17 +147,16 @@ def fft_wrap(
             raise ValueError("Shape and axes have different lengths.")
         if not all_axes:
             return a.copy()
-        lengths = [
-            known_shape(a)[along] if n == -1 else n for n, along in zip(lengths, all_axes, strict=True)
-        ]
+        points = {
+            along: known_shape(a)[along] if n == -1 else n for along, n in zip(all_axes, lengths, strict=True)
+        }
         if module is not np.fft:  # another module may have no functions for single axes
-            return _boxes(fft_func, one, a, lengths, all_axes, norm, dtype)
+            return _transformed(fft_func, one, a, points, norm, dtype, is_multi_axis=True)
         # As in NumPy, the real transform runs along the last axis. It is the first step of a forward transform, and the
         # last step of an inverse one.
-        kinds = [one.replace("rfft", "fft")] * (len(all_axes) - 1) + [one]
-        steps = list(zip(kinds, all_axes, lengths, strict=True))
-        for name, along, length in steps if one == "irfft" else reversed(steps):
-            a = _lines(getattr(module, name), name, a, length, along, norm, dtype)
+        for along in all_axes if one == "irfft" else all_axes[::-1]:
+            name = one if along == all_axes[-1] else one.replace("rfft", "fft")
+            a = _transformed(getattr(module, name), name, a, {along: points[along]}, norm, dtype)
         return a
 
     transform = line if one == kind else box

@@ -45,7 +45,7 @@ __all__ = [
 ]  # fmt: skip
 
 _T = TypeVar("_T")
-# The number of elements in a piece of a tall matrix. It stays in the cache while it is factorized.
+# The number of elements in a piece of a tall matrix. A piece of this size stays in the cache while it is factorized.
 _PIECE = 1 << 17
 
 
@@ -74,8 +74,8 @@ class _SlogdetResult(NamedTuple):
     logabsdet: Array
 
 
-def _matrix(a: ArrayLike, is_square: bool = False, several: bool = False) -> Array:
-    """Convert a matrix to floats. With `several`, also accept a stack of matrices."""
+def _matrix(a: ArrayLike, is_square: bool = False, several: bool = True) -> Array:
+    """Convert a matrix to floats. A stack of matrices is accepted too, unless `several` is false."""
     a = elementwise.asarray(a)
     if a.ndim < 2 or (a.ndim > 2 and not several) or (is_square and known_shape(a)[-2] != a.shape[-1]):
         raise np.linalg.LinAlgError(
@@ -92,7 +92,8 @@ def _results(
 ) -> list[Array]:
     """Call a function once on whole matrices, and return its several results.
 
-    A single input may be a stack of matrices, which is computed piece by piece. `shapes` are those for one matrix.
+    A single input may be a stack of matrices, which is computed piece by piece. `shapes` has the shape of each
+    result for one matrix.
     """
     # An engine call has a single result. To factorize only once, pack all results into one row and split it
     # afterwards. The results then share a dtype, which is why callers take `.real` of some of them.
@@ -124,7 +125,7 @@ def _result(
 def _without_threads(function: Callable[..., _T], a: Array) -> Callable[..., _T]:
     """Make a factorization single-threaded if the matrix is small.
 
-    Once woken, OpenBLAS's threads would busy-wait during the next pass.
+    Otherwise it would wake OpenBLAS's threads, which would then busy-wait while the engine runs its next pass.
     """
     return functools.partial(alone, function) if a.size <= _PIECE else function
 
@@ -148,24 +149,15 @@ def _lapack(name: str, *matrices: NDArray, **settings: object) -> list[NDArray]:
 
 def _in_place(function: Callable[..., NDArray], name: str, *matrices: Array) -> Array:
     """Call a function that overwrites its last matrix, and return that matrix."""
-    # LAPACK has nothing below single precision.
+    # Use at least single precision, because LAPACK has no routines for float16.
     dtype = np.result_type(*(one.dtype for one in matrices), np.float32)
-    # LAPACK works in place only on contiguous columns, which are the rows of the transpose.
+    # LAPACK works in place only if the columns are contiguous. So compute the transposes, whose rows are contiguous.
     transposed = [elementwise.astype(one, dtype).T for one in matrices]
 
     def call(*blocks: NDArray) -> NDArray:
         return function(*(block.T for block in blocks)).T
 
     return calls.whole(call, name, transposed, transposed[-1].chunks, dtype, overwrites=True).T
-
-
-def _solved(routine: str, a: Array, b: Array, **settings: object) -> Array:
-    """Solve a large system of equations in place."""
-
-    def solve(a: NDArray, b: NDArray) -> NDArray:
-        return _lapack(routine, a, b, overwrite_b=True, **settings)[-1]
-
-    return _in_place(solve, routine, a, b) if b.ndim == 2 else _in_place(solve, routine, a, b[:, None])[:, 0]
 
 
 def qr(a: ArrayLike, *, mode: str = "reduced") -> _QRResult:
@@ -183,7 +175,7 @@ def qr(a: ArrayLike, *, mode: str = "reduced") -> _QRResult:
         raise ValueError(f"mode must be 'reduced' or 'complete', not {mode!r}; for R alone, use qr(a).R")
     if is_unresolved(elementwise.asarray(a)):
         return _QRResult(*dispatch(qr, a, mode=mode))
-    a = _matrix(a, several=True)
+    a = _matrix(a)
     if mode == "complete":
         shapes = [(a.shape[-2],) * 2, a.shape[-2:]]
         return _QRResult(*_results(functools.partial(np.linalg.qr, mode="complete"), "qr", [a], shapes))
@@ -205,7 +197,7 @@ def _factors(a: Array) -> tuple[Callable[[Array | None], Array], Array]:
         q, r = _results(_without_threads(np.linalg.qr, a), "qr", [a], [(rows, least), (least, columns)])
         return lambda right: q if right is None else matmul(q, right), r
     # Benson, Gleich, Demmel: Direct QR factorizations for tall-and-skinny matrices in MapReduce architectures (2013),
-    # section III: the triangles of all pieces are factorized in turn.
+    # section III: each piece is factorized, and then the stacked R factors of the pieces are factorized again.
     pieces = a.rechunk((height, -1))
     heights = tuple(min(length, columns) for length in pieces.chunks[0])
     wide = np.result_type(a.dtype, np.float64)
@@ -263,24 +255,23 @@ def svd(a: ArrayLike, coerce_signs: bool = True, full_matrices: bool = False) ->
     """
     if is_unresolved(elementwise.asarray(a)):
         return _SVDResult(*dispatch(svd, a, coerce_signs, full_matrices))
-    a = _matrix(a, several=True)
+    a = _matrix(a)
     rows, columns = known_shape(a)[-2:]
     least = min(rows, columns)
     decompose = functools.partial(np.linalg.svd, full_matrices=full_matrices)
-    if full_matrices:
-        u, s, v = _results(decompose, "svd", [a], [(rows, rows), (least,), (columns, columns)])
-    elif a.ndim > 2:
-        u, s, v = _results(decompose, "svd", [a], [(rows, least), (least,), (least, columns)])
+    if full_matrices or a.ndim > 2:
+        width, height = (rows, columns) if full_matrices else (least, least)
+        u, s, v = _results(decompose, "svd", [a], [(rows, width), (least,), (height, columns)])
     elif rows < columns:
         # The transpose is tall, and can be factorized piece by piece.
         right, s, left = svd(a.T, coerce_signs=False)
         u, v = left.T, right.T
     else:
         times, r = _factors(a)
-        # If A = QR, A has the same singular values and right vectors as the small R. Its left vectors are Q times R's.
-        u, s, v = _results(
-            _without_threads(decompose, r), "svd", [r], [(least, least), (least,), (least, columns)]
-        )
+        # If A = QR, A has the same singular values and right singular vectors as the small R. The left singular
+        # vectors of A are Q times those of R.
+        shapes = [(least, least), (least,), (least, columns)]
+        u, s, v = _results(_without_threads(decompose, r), "svd", [r], shapes)
         u = times(u)
     if coerce_signs:
         # A pair of singular vectors is determined only up to a common sign.
@@ -330,7 +321,7 @@ def svd_compressed(
     """
     if iterator not in ("power", "QR"):
         raise ValueError(f"iterator must be 'power' or 'QR', not {iterator!r}")
-    a = _matrix(a)
+    a = _matrix(a, several=False)
     rows, columns = known_shape(a)
     # The minimum size of 20 is the same as in Dask.
     size = min(max(20, k + n_oversamples), rows, columns)
@@ -363,7 +354,7 @@ def lu(a: ArrayLike) -> tuple[Array, Array, Array]:
     array([[2., 2.],
            [0., 1.]])
     """
-    a = _matrix(a, is_square=True)
+    a = _matrix(a, is_square=True, several=False)
     size = len(a)
 
     def factorize(block: NDArray) -> NDArray:
@@ -389,7 +380,7 @@ def cholesky(a: ArrayLike, lower: bool = False) -> Array:
     array([[2., 0.],
            [0., 3.]])
     """
-    a = _matrix(a, is_square=True, several=True)
+    a = _matrix(a, is_square=True)
     if _is_large(a):
         factor = _in_place(lambda a: _lapack("potrf", a, lower=True, overwrite_a=True)[0], "cholesky", a)
     else:
@@ -404,32 +395,39 @@ def solve(a: ArrayLike, b: ArrayLike, sym_pos: object = None, assume_a: str = "g
     array([1., 2.])
     """
     assume_a = "pos" if sym_pos else assume_a
-    a, b = _system(a, b)
-    if _is_large(a) and b.ndim < 3 and b.size and assume_a in ("gen", "pos"):
-        return _solved("gesv" if assume_a == "gen" else "posv", a, b, overwrite_a=True)
     if assume_a == "gen":
-        return _each_system(np.linalg.solve, "solve", a, b)
+        return _solved(np.linalg.solve, "solve", a, b, "gesv", overwrite_a=True)
     import scipy.linalg  # noqa: PLC0415 - only some functions need SciPy
 
-    return _each_system(functools.partial(scipy.linalg.solve, assume_a=assume_a), "solve", a, b)
+    function = functools.partial(scipy.linalg.solve, assume_a=assume_a)
+    return _solved(function, "solve", a, b, "posv" if assume_a == "pos" else None, overwrite_a=True)
 
 
-def _system(a: ArrayLike, b: ArrayLike) -> tuple[Array, Array]:
-    """Return the matrices and the right-hand sides of systems of equations; `b` may be a single vector."""
-    a, b = _matrix(a, is_square=True, several=True), elementwise.asarray(b)
+def _solved(
+    function: Callable[..., NDArray],
+    name: str,
+    a: ArrayLike,
+    b: ArrayLike,
+    routine: str | None,
+    **flags: bool,
+) -> Array:
+    """Solve systems of equations with `function`, piece by piece; `b` may be a single vector.
+
+    A single large system is solved in place by the LAPACK `routine` instead, if there is one. It gets the `flags`.
+    """
+    a, b = _matrix(a, is_square=True), elementwise.asarray(b)
     if not b.ndim or known_shape(b)[max(b.ndim - 2, 0)] != a.shape[-1]:
         raise ValueError(f"a right-hand side of shape {b.shape} does not fit a matrix of shape {a.shape}")
-    return a, elementwise.as_inexact(b)
-
-
-def _each_system(function: Callable[..., NDArray], name: str, a: Array, b: Array) -> Array:
-    """Solve systems of equations, many of them piece by piece."""
-    if b.ndim == 1:
-        return _each_system(function, name, a, b[:, None])[..., 0]
-    batch, size = np.broadcast_shapes(a.shape[:-2], b.shape[:-2]), a.shape[-1]
-    # _results() cuts only a single array into pieces, so each matrix is joined with its right-hand side.
-    both = concatenate([elementwise.broadcast(one, (*batch, *one.shape[-2:])) for one in (a, b)], -1)
-    return _result(lambda both: function(both[..., :size], both[..., size:]), name, [both], b.shape[-2:])
+    b = elementwise.as_inexact(b)
+    right = b[:, None] if b.ndim == 1 else b
+    if routine and _is_large(a) and b.ndim < 3 and b.size:
+        x = _in_place(lambda a, b: _lapack(routine, a, b, overwrite_b=True, **flags)[-1], routine, a, right)
+    else:
+        batch, size = np.broadcast_shapes(a.shape[:-2], b.shape[:-2]), a.shape[-1]
+        # _results() cuts only a single array into pieces, so each matrix is joined with its right-hand side.
+        both = concatenate([elementwise.broadcast(one, (*batch, *one.shape[-2:])) for one in (a, right)], -1)
+        x = _result(lambda both: function(both[..., :size], both[..., size:]), name, [both], right.shape[-2:])
+    return x[..., 0] if b.ndim == 1 else x
 
 
 def solve_triangular(a: ArrayLike, b: ArrayLike, lower: bool = False) -> Array:
@@ -440,12 +438,8 @@ def solve_triangular(a: ArrayLike, b: ArrayLike, lower: bool = False) -> Array:
     """
     import scipy.linalg  # noqa: PLC0415 - only some functions need SciPy
 
-    a, b = _system(a, b)
-    if _is_large(a) and b.ndim < 3 and b.size:
-        return _solved("trtrs", a, b, lower=lower)
-    return _each_system(
-        functools.partial(scipy.linalg.solve_triangular, lower=lower), "solve_triangular", a, b
-    )
+    function = functools.partial(scipy.linalg.solve_triangular, lower=lower)
+    return _solved(function, "solve_triangular", a, b, "trtrs", lower=lower)
 
 
 def inv(a: ArrayLike) -> Array:
@@ -455,7 +449,7 @@ def inv(a: ArrayLike) -> Array:
     array([[0.5, 0. ],
            [0. , 0.5]])
     """
-    a = _matrix(a, is_square=True, several=True)
+    a = _matrix(a, is_square=True)
     if _is_large(a):
         return solve(a, eye(len(a), a.chunks, dtype=a.dtype))
     return _result(np.linalg.inv, "inv", [a], a.shape[-2:])
@@ -471,7 +465,7 @@ def pinv(a: ArrayLike, *, rtol: ArrayLike | None = 1e-15) -> Array:
     array([[0.5],
            [0. ]])
     """
-    a = _matrix(a, several=True)
+    a = _matrix(a)
     u, s, v = svd(a, coerce_signs=False)
     inverses = elementwise.where(_is_significant(a, s, rtol), 1 / s, 0)
     return matmul(u, inverses[..., None] * v).mT.conj()
@@ -489,7 +483,7 @@ def det(a: ArrayLike) -> Array:
     >>> da.linalg.det(da.eye(3) * 2).round(6).compute()
     np.float64(8.0)
     """
-    return _result(np.linalg.det, "det", [_matrix(a, is_square=True, several=True)], ())
+    return _result(np.linalg.det, "det", [_matrix(a, is_square=True)], ())
 
 
 def slogdet(a: ArrayLike) -> _SlogdetResult:
@@ -499,9 +493,7 @@ def slogdet(a: ArrayLike) -> _SlogdetResult:
     >>> sign.compute(), logarithm.compute()
     (np.float64(1.0), np.float64(0.0))
     """
-    sign, logarithm = _results(
-        np.linalg.slogdet, "slogdet", [_matrix(a, is_square=True, several=True)], [(), ()]
-    )
+    sign, logarithm = _results(np.linalg.slogdet, "slogdet", [_matrix(a, is_square=True)], [(), ()])
     return _SlogdetResult(sign, logarithm.real)
 
 
@@ -519,7 +511,7 @@ def eigh(a: ArrayLike, UPLO: str = "L") -> _EighResult:  # noqa: N803 - NumPy's 
     >>> values.compute()
     array([1., 2.])
     """
-    a = _matrix(a, is_square=True, several=True)
+    a = _matrix(a, is_square=True)
     values, vectors = _results(_of_triangle(np.linalg.eigh, UPLO), "eigh", [a], [a.shape[-1:], a.shape[-2:]])
     return _EighResult(values.real, vectors)
 
@@ -535,7 +527,7 @@ def lstsq(a: ArrayLike, b: ArrayLike) -> tuple[Array, Array, Array, Array]:
     >>> x.round(6).compute(), squares.round(6).compute(), rank.compute()
     (array([2.5]), array([5.]), np.int64(1))
     """
-    a, b = _matrix(a), elementwise.asarray(b)
+    a, b = _matrix(a, several=False), elementwise.asarray(b)
     if math.isnan(a.size * b.size):
         return dispatch(lstsq, a, b)
     rows, columns = known_shape(a)
@@ -569,12 +561,10 @@ def norm(x: ArrayLike, ord: Any = None, axis: Axes = None, keepdims: bool = Fals
     """
     x = elementwise.as_inexact(elementwise.asarray(x))
     axes = axes_of(axis, x.ndim)
-    if axis is not None and len(axes) not in (1, 2):
+    if len(axes) not in (1, 2) and (axis is not None or ord is not None):
         raise ValueError("Improper number of dimensions to norm.")
     if ord is None or (ord == "fro" and len(axes) == 2) or (ord == 2 and len(axes) == 1):
-        return elementwise.apply(
-            np.sqrt, reductions.sum(reductions.squared_magnitude(x), axes, keepdims=keepdims)
-        )
+        return elementwise.apply(np.sqrt, reductions.squared_magnitude(x).sum(axes, keepdims=keepdims))
     if len(axes) == 1:
         if isinstance(ord, str):
             raise ValueError(f"Invalid norm order {ord!r} for vectors")
@@ -584,8 +574,6 @@ def norm(x: ArrayLike, ord: Any = None, axis: Axes = None, keepdims: bool = Fals
         if ord == 0:
             return reductions.sum((x != 0).astype(size.dtype), axes, keepdims=keepdims)
         return reductions.sum(size ** float(ord), axes, keepdims=keepdims) ** (1 / float(ord))
-    if len(axes) != 2:
-        raise ValueError("Improper number of dimensions to norm.")
     if ord in (1, -1, math.inf, -math.inf):
         first, second = axes if abs(ord) == 1 else axes[::-1]
         sums = reductions.sum(abs(x), first, keepdims=True)
@@ -608,7 +596,7 @@ def eigvalsh(a: ArrayLike, UPLO: str = "L") -> Array:  # noqa: N803 - NumPy's ow
     >>> da.linalg.eigvalsh(da.asarray([[2.0, 0.0], [0.0, 1.0]])).compute()
     array([1., 2.])
     """
-    a = _matrix(a, is_square=True, several=True)
+    a = _matrix(a, is_square=True)
     return _result(_of_triangle(np.linalg.eigvalsh, UPLO), "eigvalsh", [a], a.shape[-1:]).real
 
 
@@ -627,7 +615,7 @@ def matrix_rank(a: ArrayLike, *, rtol: ArrayLike | None = None) -> Array:
     >>> da.linalg.matrix_rank(da.ones((3, 2))).compute()
     np.int64(1)
     """
-    a = _matrix(a, several=True)
+    a = _matrix(a)
     return _is_significant(a, svdvals(a), rtol).sum(axis=-1)
 
 
@@ -657,7 +645,7 @@ def matrix_power(x: ArrayLike, n: int, /) -> Array:
            [0, 1]])
     """
     x = elementwise.asarray(x)
-    _matrix(x, is_square=True, several=True)
+    _matrix(x, is_square=True)
     factor = inv(x) if n < 0 else x
     # Repeated squaring. The last square is never used, but costs nothing, as it is never computed.
     power = None

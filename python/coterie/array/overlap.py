@@ -9,8 +9,6 @@ Examples
 
 from __future__ import annotations
 
-from itertools import pairwise
-
 import numpy as np
 
 from coterie.array._core import chunking
@@ -53,12 +51,9 @@ def trim_internal(x: ArrayLike, axes: object, boundary: object = None) -> Array:
     trimmed = elementwise.asarray(x)
     for axis, border in enumerate(borders_of(axes, boundary, trimmed.ndim)):
         parts = trimmed.chunks[axis]
-        ends = [border.added(index, len(parts)) for index in range(len(parts))]
-        kept = [
-            np.arange(start + before, end - after)
-            for (start, end), (before, after) in zip(pairwise(chunking.cuts(parts)), ends, strict=True)
-        ]
-        if any(map(any, ends)):
+        blocks = zip(chunking.cuts(parts), border.inner(parts), strict=False)
+        kept = [np.arange(offset + inner.start, offset + inner.stop) for offset, inner in blocks]
+        if sum(map(len, kept)) < sum(parts):
             trimmed = take(trimmed, np.concatenate(kept), axis).rechunk({axis: tuple(map(len, kept))})
     return trimmed
 

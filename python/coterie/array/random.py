@@ -15,16 +15,16 @@ True
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping
+from collections.abc import Callable
 from inspect import Parameter, Signature
 from numbers import Integral
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias, cast
 
 import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, earlier
-from coterie.array._core.base import Array, from_node, known_shape
+from coterie.array._core.base import Array, from_node, known_shape, with_chunks
 from coterie.array._core.expressions import Region
 from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, NDArray, ShapeLike
 from coterie.array._routines.arguments import as_shape, key_along
@@ -79,7 +79,7 @@ _PARAMETERS = {
     "weibull": "a",
     "zipf": "a",
 }
-# The further parameters of NumPy's methods, with their defaults.
+# The optional parameters that follow `size` and `chunks`, with NumPy's defaults.
 _OPTIONS: dict[str, dict[str, object]] = {
     "standard_exponential": {"dtype": np.float64, "method": "zig"},
     "standard_gamma": {"dtype": np.float64},
@@ -191,8 +191,7 @@ class Generator:
         low, high = (0, low) if high is None else (low, high)
         kind: DType = np.dtype(dtype)
         if np.ndim(low) or np.ndim(high):
-            options = {"dtype": kind, "endpoint": endpoint}
-            return self._other("integers", (low, high), size, chunks, kind, options)
+            return self._other("integers", (low, high), size, chunks, dtype=kind, endpoint=endpoint)
         bound = int(high) - int(low) + int(endpoint)
         if bound <= 0:
             raise ValueError("low >= high")
@@ -229,17 +228,12 @@ class Generator:
         if replace and p is None:
             indices = self.integers(0, max(length, 1), size, chunks=chunks)
         else:
-            indices = self._drawn_indices(length, shape, replace, p, shuffle, chunks)
+            indices = self._drawn_indices(length, shape, replace, p, shuffle)
+            indices = with_chunks(indices, chunking.normalize(chunks, shape, indices.dtype))
         return indices if array is None else array[key_along(axis % array.ndim, indices)]
 
     def _drawn_indices(
-        self,
-        length: int,
-        shape: tuple[int, ...],
-        replace: bool,
-        p: ArrayLike | None,
-        shuffle: bool,
-        chunks: ChunksLike,
+        self, length: int, shape: tuple[int, ...], replace: bool, p: ArrayLike | None, shuffle: bool
     ) -> Array:
         """Draw the indices for :meth:`choice` in one NumPy call, because they are weighted or must be distinct."""
         # Take the stream number now and not in `pick`, so that every computation of the array draws the same indices.
@@ -257,33 +251,29 @@ class Generator:
             indices = self._numpy((), draw).choice(length, count, replace=replace, p=weights, shuffle=shuffle)
             return indices.reshape(shape)
 
-        normalized = chunking.normalize(chunks, shape, np.dtype(np.int64))
-        return calls.whole(pick, "choice", weights, normalized, np.int64)
+        return calls.whole(pick, "choice", weights, tuple((length,) for length in shape), np.int64)
 
     def permutation(self, x: Any, axis: int = 0) -> Array:
         """Return the elements of `x`, or of ``range(x)``, in random order along an axis."""
         array = None if isinstance(x, Integral) else asarray(x)
-        order = self._numpy(()).permutation(int(x) if array is None else known_shape(array)[axis])
+        generator = self._numpy((), next(self._draws))
+        order = generator.permutation(int(x) if array is None else known_shape(array)[axis])
         return asarray(order) if array is None else array[key_along(axis % array.ndim, order)]
 
-    def _numpy(self, block: tuple[int, ...], draw: int | None = None) -> np.random.Generator:
-        number = next(self._draws) if draw is None else draw
+    def _numpy(self, block: tuple[int, ...], draw: int) -> np.random.Generator:
         # Each block has an independent stream, so blocks can be drawn in any order and on any thread.
-        return np.random.default_rng(np.random.SeedSequence((self._seed, number), spawn_key=block))
+        return np.random.default_rng(np.random.SeedSequence((self._seed, draw), spawn_key=block))
 
     def _other(
-        self,
-        name: str,
-        parameters: tuple[Any, ...],
-        size: _Size,
-        chunks: ChunksLike,
-        dtype: DTypeLike,
-        options: Mapping[str, object],
+        self, name: str, parameters: tuple[Any, ...], size: _Size, chunks: ChunksLike, **options: object
     ) -> Array:
         """Draw from a distribution with NumPy, in blocks that depend only on the shape."""
+        default = np.int64 if name in _WHOLE or name.startswith("multi") else np.float64
+        dtype = cast("DTypeLike", options.get("dtype", default))
         inner: tuple[int, ...] = ()
         arrays: list[Array] = []
-        # These distributions draw a vector for each element. It becomes the last axis, and is as long as one parameter.
+        # The multivariate distributions draw a vector for each element. The vectors form the last axis, and are as
+        # long as the parameter `colors` or `pvals`.
         if name.startswith("multi"):
             parameters = tuple(np.asarray(one)[()] for one in parameters)
             inner, shape = (len(parameters[0 if name.endswith("hypergeometric") else 1]),), _shape(size)
@@ -334,10 +324,8 @@ def _distribution(name: str, text: str) -> Callable[..., Array]:
         except TypeError as error:
             raise TypeError(f"{name}(): {error}") from None
         given.apply_defaults()
-        size, chunks, *others = list(given.arguments.values())[count:]
-        options = dict(zip(_OPTIONS.get(name, {}), others, strict=True))
-        dtype = options.get("dtype", np.int64 if name in _WHOLE or name.startswith("multi") else np.float64)
-        return self._other(name, given.args[:count], size, chunks, dtype, options)
+        # The distribution's parameters come first, followed by `size`, `chunks` and the options.
+        return self._other(name, given.args[:count], **dict(list(given.arguments.items())[count:]))
 
     draw.__name__ = name
     draw.__qualname__ = f"Generator.{name}"

@@ -56,7 +56,7 @@ class TestResult(NamedTuple):
 
 
 class _Sample:
-    """The observations along an axis. Their statistics keep that axis, and have double precision."""
+    """The observations along an axis. Statistics are computed in double precision, and keep that axis with length 1."""
 
     def __init__(self, a: ArrayLike, axis: Axes, nan_policy: str, keepdims: bool) -> None:
         if nan_policy not in ("propagate", "omit", "raise"):
@@ -100,7 +100,7 @@ def _checked(x: Array, good: Array, message: str) -> Array:
 
 
 def _samples(samples: Sequence[ArrayLike], axis: Axes, nan_policy: str, keepdims: bool) -> list[_Sample]:
-    """Return samples of any sizes, whose other axes are broadcast."""
+    """Return samples that may differ in length along `axis`. Their other axes are aligned for broadcasting."""
     arrays = [asarray(one) for one in samples]
     ndim = max(one.ndim for one in arrays)
     return [_Sample(one[(None,) * (ndim - one.ndim)], axis, nan_policy, keepdims) for one in arrays]

@@ -46,12 +46,8 @@ def assert_eq(
     for one in (a, b):
         computed = np.asanyarray(one.compute(scheduler=scheduler) if hasattr(one, "compute") else one)
         if check_meta and isinstance(one, Array):
-            known = [
-                (length, real)
-                for length, real in zip(one.shape, computed.shape, strict=True)
-                if not math.isnan(length)
-            ]
-            if one.dtype != computed.dtype or any(length != real for length, real in known):
+            fits = [n == real or math.isnan(n) for n, real in zip(one.shape, computed.shape, strict=True)]
+            if one.dtype != computed.dtype or not all(fits):
                 raise AssertionError(
                     f"{one!r} turned out to have {computed.dtype} and the shape {computed.shape}"
                 )
@@ -64,9 +60,8 @@ def assert_eq(
     if np.any(np.ma.getmaskarray(first) != np.ma.getmaskarray(second)):
         raise AssertionError("the masks differ")
     if {first.dtype.kind, second.dtype.kind} <= set("biufc"):
-        np.testing.assert_allclose(
-            first, second, equal_nan=equal_nan, **{"rtol": 1e-5, "atol": 1e-8, **tolerance}
-        )
+        tolerance = {"rtol": 1e-5, "atol": 1e-8} | tolerance
+        np.testing.assert_allclose(first, second, equal_nan=equal_nan, **tolerance)
     else:
         np.testing.assert_array_equal(first, second)
     return True

@@ -58,15 +58,14 @@ def sliding_window_view(
     if min(lengths, default=0) < 0:
         raise ValueError("`window_shape` cannot contain negative values")
     shape, chunks = list(known_shape(x)), list(x.chunks)
-    windows: list[tuple[int, int]] = []  # the axis of each window, and its length
-    for length, one in zip(lengths, axes, strict=True):
+    windows = list(zip(axes, lengths, strict=True))
+    for one, length in windows:
         shape[one] -= length - 1
         if shape[one] < 1:
             raise ValueError("window shape cannot be larger than input array shape")
         # Leading chunks that are shorter than a window, such as padding, join the next one, as in Dask.
         cuts = np.unique([0, *(min(cut, shape[one]) for cut in chunking.cuts(chunks[one]) if cut >= length)])
         chunks[one] = tuple(np.diff(cuts).tolist())
-        windows.append((one, length))
     if 0 in lengths:
         return creation.zeros((*shape, *lengths), dtype=x.dtype)
     # The result stacks views of the array, one for each offset within a window. The offset axes come first
@@ -74,7 +73,7 @@ def sliding_window_view(
     parts = []
     for offsets in np.ndindex(*lengths):
         starts = [0] * x.ndim
-        for (one, _), offset in zip(windows, offsets, strict=True):
+        for one, offset in zip(axes, offsets, strict=True):
             starts[one] += offset
         axes_of_view = [(len(lengths) + axis, start, 1) for axis, start in enumerate(starts)]
         view = node(x).view([*(1 for _ in lengths), *shape], axes_of_view)

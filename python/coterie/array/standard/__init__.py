@@ -43,8 +43,8 @@ __all__ = [
     "unique_values",
 ]
 
-# The names inherited from `coterie.array`, which fills in this dict. Importing them would be circular,
-# because that package imports this module for `Array.__array_namespace__`.
+# The names inherited from `coterie.array`. That package fills in this dict, because it imports this module for
+# `Array.__array_namespace__`, so importing the names here would be circular.
 _inherited: dict[str, object] = {}
 
 

@@ -8,19 +8,15 @@ Examples
 
 from __future__ import annotations
 
-from typing import Any
-
+from coterie._base.exports import import_on_use
 from coterie.array import linalg as _linalg
 from coterie.array._core.base import Array
 from coterie.array._core.types import ArrayLike
 
 __all__ = ["cholesky", "pinv", "svd"]
 
-
-def __getattr__(name: str) -> Any:
-    if name in _linalg.__all__:
-        return getattr(_linalg, name)
-    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+# All other functions are those of `coterie.array.linalg`.
+__getattr__ = import_on_use(__name__, dict.fromkeys(_linalg.__all__, _linalg.__name__))
 
 
 def __dir__() -> list[str]:
