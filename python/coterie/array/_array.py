@@ -1,4 +1,4 @@
-"""The chunked array class. It calls functions from all four subpackages, which import it only for type checking."""
+"""The chunked array class. Its methods call all four subpackages, which know only its base class in `_core.base`."""
 
 from __future__ import annotations
 
@@ -62,8 +62,8 @@ def _operators(name: str, ufunc: np.ufunc) -> tuple[_Operator, _Operator]:
     return _operator(f"__{name}__", ufunc), _operator(f"__r{name}__", ufunc, is_reflected=True)
 
 
-class _UnlessHidden:
-    """The descriptor for `__array_function__`. NumPy looks it up on the class, and xarray on an instance."""
+class _InstallsHooks:
+    """A method that installs the xarray hooks when it is looked up on an instance. NumPy looks on the class."""
 
     def __init__(self, method: Callable[..., object]) -> None:
         self._method = method
@@ -276,7 +276,7 @@ class Array(base.BaseArray):
     def __array_ufunc__(self, ufunc: np.ufunc, method: str, *inputs: object, **settings: object) -> Any:
         return protocols.ufunc(ufunc, method, inputs, settings)
 
-    @_UnlessHidden
+    @_InstallsHooks
     def __array_function__(
         self,
         function: Callable[..., object],
@@ -371,13 +371,8 @@ class Array(base.BaseArray):
         dl_device: tuple[int, int] | None = None,
         copy: bool | None = None,
     ) -> Any:
-        settings: dict[str, Any] = {
-            "stream": stream,
-            "max_version": max_version,
-            "dl_device": dl_device,
-            "copy": copy,
-        }
-        return np.asarray(self.compute()).__dlpack__(**settings)
+        elements = np.asarray(self.compute())
+        return elements.__dlpack__(stream=stream, max_version=max_version, dl_device=dl_device, copy=copy)
 
     def __dlpack_device__(self) -> tuple[int, int]:
         return np.empty(0).__dlpack_device__()
@@ -514,7 +509,7 @@ class Array(base.BaseArray):
         If the new type has a different item size, the length of the last axis changes. With the order "F", the length
         of the first axis changes instead.
         """
-        # The first axis is the last one of the transpose.
+        # `elementwise.view` changes the last axis, so transpose the array to change its first axis.
         if order == "F":
             return self.T.view(dtype).T
         if order != "C":
@@ -652,8 +647,7 @@ class Array(base.BaseArray):
         if any(type(one).__module__ in ("dask.blockwise", "dask.layers") for one in args):
             # `dask.array.store` passes arguments that differ for each block, and only Dask can evaluate them.
             return self.to_dask_array().map_blocks(func, *args, **settings)
-        args = tuple(map(dask.ours, args))
-        return blocks.map_blocks(func, self, *args, **settings)
+        return blocks.map_blocks(func, self, *map(dask.ours, args), **settings)
 
     @also_accepts(earlier.map_overlap)
     def map_overlap(
@@ -692,7 +686,7 @@ class Array(base.BaseArray):
     __dask_postpersist__ = dask.postpersist
     __dask_scheduler__ = property(layers.threaded_scheduler)
     __dask_optimize__ = property(layers.optimizer)
-    # This shadows the `dask` module, so it must be the last line that uses the module.
+    # This attribute hides the `dask` module in the class body, so it must come last.
     dask = property(dask.tasks)
 
 
@@ -700,7 +694,7 @@ base.register_array_class(Array)
 
 
 def _unpickled(expression: bytes) -> Array:
-    # Install the hooks here, because an xarray object does not inspect its arrays when it is unpickled.
+    # Looking up `__array_function__` usually installs the hooks, but xarray does not do so when it unpickles an object.
     xarray_hooks.install()
     return pickle.loads(expression)  # noqa: S301 - a part of the caller's own pickle
 

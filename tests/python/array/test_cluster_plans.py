@@ -12,7 +12,7 @@ from in_process import InProcess
 import coterie
 import coterie.array as da
 from coterie._engine.graph import calls
-from coterie.array._core import calls as block_calls, quantiles
+from coterie.array._core import calls as block_calls, ranks
 from coterie.array._core.cluster import plan, running, steps
 
 zarr = pytest.importorskip("zarr")
@@ -78,7 +78,7 @@ def test_a_task_takes_several_pieces_only_if_it_need_not_hold_them(program, join
 @pytest.mark.parametrize("distinct", [1, 3, 10**6])
 @pytest.mark.parametrize("compared", [0, 99])
 def test_quantiles_of_all_pieces_are_exact(method: str, distinct: int, compared: int, monkeypatch) -> None:
-    monkeypatch.setattr(quantiles, "_COMPARED", compared)
+    monkeypatch.setattr(ranks, "_COMPARED", compared)
     values = np.floor(VALUES * distinct)
     values[:9], values[20, 3] = np.nan, -np.inf
     q, x = np.linspace(0.01, 1, 23), da.from_array(values, 8)

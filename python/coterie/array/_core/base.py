@@ -1,7 +1,7 @@
 """The state of an array, and the functions that create, read and change it.
 
-`Array` in `_array` adds the methods, which call functions in nearly all modules. So those modules cannot import
-`Array`. They use its base class to recognize an array, and `new_array` to create one.
+`Array` in `_array` adds the methods, which call functions in nearly all modules. Those modules therefore cannot import
+`Array`. Instead, they use its base class to recognize an array, and `new_array` to create one.
 """
 
 from __future__ import annotations
@@ -91,11 +91,11 @@ def known_shape(array: BaseArray) -> tuple[int, ...]:
 
 
 def assign(array: BaseArray, other: BaseArray) -> None:
-    """Give an array the elements of another one with the same shape and dtype. All in-place changes use this."""
+    """Give `array` the elements of `other`, which has the same shape and dtype. Every in-place change ends here."""
     refuse_in_trace()
     state, new = state_of(array), state_of(other)
     state.node, state.unresolved = new.node, new.unresolved
-    # The string width or the time unit may not have been known until this point.
+    # The dtype of `array` may lack the string width or the time unit, which `other` has.
     if array.dtype.kind in "SUMm":
         array.dtype = other.dtype
     # Clear `token` and `windows`, which describe the old elements. Otherwise Dask would mistake this array for the old
@@ -145,6 +145,6 @@ def is_unresolved(thing: Any) -> bool:
 
 
 def with_chunks(x: BaseArray, chunks: Chunks) -> Array:
-    """Return a new array with the elements of `x`. They share the expression until either is assigned to."""
+    """Return a new array with the elements of `x`. Assigning to one of the two does not change the other."""
     state = state_of(x)
     return new_array(state.node, chunks, x.dtype, state.unresolved)

@@ -11,15 +11,7 @@ import numpy as np
 from coterie._coterie import ArrayBlock, ArrayNode
 from coterie.array._core import chunking, stored
 from coterie.array._core.base import Array, from_node, known_shape, state_of
-from coterie.array._core.expressions import (
-    Block,
-    BlockFunction,
-    Call,
-    Region,
-    RemoteRead,
-    View,
-    last_operation,
-)
+from coterie.array._core.expressions import Block, BlockFunction, Call, Region, View, last_operation
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.sources import Reader
 from coterie.array._core.threads import inside, this_thread
@@ -30,6 +22,8 @@ from coterie.exceptions import InternalError
 OnBlocks = Callable[[Block, Region, list[NDArray]], object]
 #: The inputs of a call, each with a span for each of its axes.
 Inputs = Sequence[tuple[Array, Sequence[Span]]]
+# Arrays, each with a letter for each of its axes.
+_Operands = Sequence[tuple[Array, Sequence[Hashable]]]
 
 
 def _computing(function: Callable[..., object], *arguments: object) -> NDArray:
@@ -56,7 +50,7 @@ def is_open(dtype: DType) -> bool:
 
 
 def check_width(dtype: DType, name: str) -> None:
-    """Reject a string dtype without a width, where memory is allocated before the elements are known."""
+    """Reject a string dtype without a width, because the engine allocates memory before it sees the elements."""
     if dtype.kind in "SU" and not dtype.itemsize:
         raise TypeError(f"{name} needs the width of its text; say dtype='{dtype.kind}20', for example")
 
@@ -87,13 +81,12 @@ def reading(reader: Reader, chunks: Chunks) -> ArrayNode:
             return reader(region)
 
     name, dtype = stored.name_of(reader.source), reader.dtype
-    kind = RemoteRead if stored.is_remote(reader.source) else BlockFunction
-    function = kind(wrap(read, name, [], dtype).call)
+    function = wrap(read, name, [], dtype)
+    if stored.is_remote(reader.source):
+        function.is_remote = True
     function.reader, function.stays_here = reader, stored.is_in_this_process(reader.source)
-    cuts = stored.read_cuts(reader.source, chunks, dtype.itemsize)
-    return ArrayNode.call(
-        function, name, [], list(map(sum, chunks)), dtype.str, cuts, elastic=True, borrows=True
-    )
+    shape, cuts = list(map(sum, chunks)), stored.read_cuts(reader.source, chunks, dtype.itemsize)
+    return ArrayNode.call(function, name, [], shape, dtype.str, cuts, elastic=True, borrows=True)
 
 
 def on_blocks(
@@ -136,11 +129,10 @@ def elementwise(
         raise ValueError(
             f"{name}: cannot broadcast {[array.shape for array in arrays]} to shape {tuple(shape)}"
         )
-    axes = list(range(len(shape)))
-    inputs = [(node(array).broadcast(list(shape)), axes) for array in arrays]
+    inputs = [(node(array).broadcast(shape), list(range(len(shape)))) for array in arrays]
     cuts = [[0, length] for length in shape]
     return ArrayNode.call(
-        BlockFunction(call), name, inputs, list(shape), dtype.str, cuts, elastic=True, borrows=True
+        BlockFunction(call), name, inputs, shape, dtype.str, cuts, elastic=True, borrows=True
     )
 
 
@@ -187,18 +179,17 @@ def in_pieces(
     the axis with the most chunks, or else along their longest one. If the result lacks that axis, the results of
     the pieces are combined by the reduction that `joining` names.
     """
-    dtype = np.dtype(dtype)
+    dtype, operands = np.dtype(dtype), list(zip(arrays, letters, strict=True))
     lengths: dict[Hashable, int] = {
         letter: length
-        for array, axes in zip(arrays, letters, strict=True)
+        for array, axes in operands
         for letter, length in zip(axes, array.shape, strict=True)
         if letter is not None and length > 1 and (letter in output or dtype.kind in "biuf")
     }
-    longest = _chunked_letter(arrays, letters, output, chunks, lengths)
-    longest = max(lengths, key=lengths.__getitem__, default=None) if longest is None else longest
+    longest = _letter_to_cut(operands, output, math.prod(map(sum, chunks)), lengths)
     cut_inputs = [
         (array, axis)
-        for array, axes in zip(arrays, letters, strict=True)
+        for array, axes in operands
         for axis, letter in enumerate(axes)
         if letter is not None and letter == longest and array.shape[axis] > 1
     ]
@@ -219,8 +210,8 @@ def in_pieces(
         cuts[cut_axis] = parts
     inputs: list[tuple[Array, Sequence[Span]]] = []
     # For each array: its index in `inputs`, and whether that input is transposed.
-    taken: list[tuple[int, bool]] = []
-    for array, axes in zip(arrays, letters, strict=True):
+    sources: list[tuple[int, bool]] = []
+    for array, axes in operands:
         spans = [
             (cut_axis, pieces) if one == longest and length > 1 else None
             for one, length in zip(axes, array.shape, strict=True)
@@ -237,11 +228,11 @@ def in_pieces(
             one, ranges, turned = views[_is_transposed(array)]
             inputs.append((one, ranges))
             known = [(len(inputs) - 1, turned)]
-        taken.append(known[0])
+        sources.append(known[0])
 
     def apply(_block: Block, _region: Region, blocks: list[NDArray]) -> object:
         with np.errstate(all="ignore"):
-            result = function(*(blocks[number].T if turned else blocks[number] for number, turned in taken))
+            result = function(*(blocks[number].T if turned else blocks[number] for number, turned in sources))
         return np.asarray(result)[None] if is_sum else result
 
     if is_sum:
@@ -251,26 +242,22 @@ def in_pieces(
     return on_blocks(apply, name, inputs, cuts, dtype, chunks)
 
 
-def _chunked_letter(
-    arrays: Sequence[Array],
-    letters: Sequence[Sequence[Hashable]],
-    output: Sequence[Hashable],
-    chunks: Chunks,
-    lengths: Mapping[Hashable, int],
+def _letter_to_cut(
+    operands: _Operands, output: Sequence[Hashable], result_size: int, lengths: Mapping[Hashable, int]
 ) -> Hashable:
     """Return the letter of the axis along which the largest array has the most chunks.
 
-    Return None if cutting along that axis would make each call need too much other data.
+    Choose the longest axis instead if cutting along those chunks would make each call need too much other data.
     """
-    main, axes = max(zip(arrays, letters, strict=True), key=lambda pair: pair[0].size)
+    longest = max(lengths, key=lengths.__getitem__, default=None)
+    main, axes = max(operands, key=lambda pair: pair[0].size)
     grid = node(main).grid() if main.size > PIECE else None
     counts = {one: len(cuts) - 1 for one, cuts in zip(axes, grid or (), strict=False) if one in lengths}
     best = max(counts, key=lambda one: (counts[one], lengths[one]), default=None)
     if best is None or counts[best] == 1:
-        return None
-    others = [array.size for array, own in zip(arrays, letters, strict=True) if best not in own]
-    others.append(0 if best in output else math.prod(map(sum, chunks)))
-    return best if max(others) <= min(main.size // counts[best], PIECE) else None
+        return longest
+    others = [0 if best in output else result_size, *(one.size for one, own in operands if best not in own)]
+    return best if max(others) <= min(main.size // counts[best], PIECE) else longest
 
 
 def function_of(array: Array) -> BlockFunction:
@@ -282,10 +269,8 @@ def function_of(array: Array) -> BlockFunction:
 
 
 def _is_transposed(array: Array) -> bool:
-    """Whether a matrix is the transpose of another matrix, which is then computed along its own rows."""
-    if array.ndim != 2:
-        return False
-    operation = last_operation(node(array))
+    """Whether a matrix is the transpose of another one. That other matrix is faster to compute, row by row."""
+    operation = last_operation(node(array)) if array.ndim == 2 else None
     # Each entry is a result axis, a start and a step. This particular list swaps the two axes.
     return isinstance(operation, View) and operation.axes == [(1, 0, 1), (0, 0, 1)]
 
@@ -357,7 +342,7 @@ def node(array: Array) -> ArrayNode:
     known_shape(array)
     if array.dtype.hasobject:
         raise ValueError("this operation does not support arrays of objects; convert them by astype()")
-    # The array's own shape is known, but that of an input is not. Compute it in a separate, nested computation.
+    # The array's own shape is known, but an input's shape is not. Compute the array in a separate, nested computation.
     nested = whole(array.copy().compute, "compute", [], array.chunks, array.dtype)
     function_of(nested).is_nested = True
     return node(nested)

@@ -53,31 +53,26 @@ def normalize(
         and len(chunks) == len(shape)
         and min(chunks) > 0
     ):
-        # This is a fast path for the usual case, which skips the checks that other cases need.
+        # The usual case, one positive length for each axis, takes this fast path.
         _check_known(shape)
         return tuple(map(uniform, shape, chunks))
     if isinstance(chunks, (tuple, list)) and not chunks and not any(shape):
         chunks = 0  # as in Dask, an empty array accepts `chunks=()`
     specs = _specs_by_axis(chunks, len(shape))
-    target = None
-    for spec in specs:
-        if isinstance(spec, str) and spec != "auto":
-            amount = parse_bytes(spec)
-            if target not in (None, amount):
-                raise ValueError(f"chunks= can have only one amount of memory, not two: chunks={chunks!r}")
-            target = amount
-    specs = ["auto" if isinstance(spec, str) else spec for spec in specs]
+    amounts = {parse_bytes(spec) for spec in specs if isinstance(spec, str) and spec != "auto"}
+    if len(amounts) > 1:
+        raise ValueError(f"chunks= can have only one amount of memory, not two: chunks={chunks!r}")
     specs = [
         length if spec is None or (isinstance(spec, Integral) and spec == -1) else spec
         for spec, length in zip(specs, shape, strict=True)
     ]
-    if "auto" in [spec for spec in specs if isinstance(spec, str)]:
+    if any(isinstance(spec, str) for spec in specs):
         if dtype is None or dtype.hasobject:
             raise NotImplementedError(
                 f"chunk sizes cannot be chosen automatically for dtype {dtype}; give the number of elements"
             )
         _check_known(shape)
-        specs = _fill(specs, shape, dtype, auto_size() if target is None else target, previous)
+        specs = _fill(specs, shape, dtype, amounts.pop() if amounts else auto_size(), previous)
     return tuple(_divided(spec, length) for spec, length in zip(specs, shape, strict=True))
 
 
@@ -129,7 +124,7 @@ def _specs_by_axis(chunks: Any, ndim: int) -> list[Any]:
 def _fill(
     specs: list[Any], shape: Sequence[int], dtype: DType, target: int, previous: Chunks | None
 ) -> list[Any]:
-    """Replace each "auto" by a length, so that a chunk has about `target` bytes.
+    """Replace each string in `specs`, such as "auto", by a length, so that a chunk has about `target` bytes.
 
     All "auto" axes get the same length or, with `previous`, the same multiple of their median chunk in `previous`.
     """
@@ -199,18 +194,10 @@ def joined(chunks: Chunks, size: int) -> Chunks:
 
 def selected(chunks: Shape, chosen: range) -> tuple[int, ...]:
     """Return how many elements of a slice come from each chunk, in the slice's order; zeros are left out."""
-    counts = []
-    for start, end in pairwise(cuts(chunks)):
-        # `first` and `past` count elements of the slice, not of the axis. -(a // b) is -a / b rounded up.
-        if chosen.step > 0:
-            first = -((chosen.start - start) // chosen.step) if start > chosen.start else 0
-            past = -((chosen.start - end) // chosen.step)
-        else:
-            first = (chosen.start - end) // -chosen.step + 1 if chosen.start >= end else 0
-            past = (chosen.start - start) // -chosen.step + 1 if chosen.start >= start else 0
-        count = min(past, len(chosen)) - max(first, 0)
-        if count > 0:
-            counts.append(count)
+    ascending = chosen if chosen.step > 0 else chosen[::-1]
+    # For each chunk boundary, the number of the slice's elements that come before it.
+    before = [len(range(ascending.start, min(cut, ascending.stop), ascending.step)) for cut in cuts(chunks)]
+    counts = [end - start for start, end in pairwise(before) if end > start]
     return tuple(counts if chosen.step > 0 else counts[::-1]) or (0,)
 
 
@@ -266,7 +253,7 @@ def stored_chunks(thing: object) -> Shape | None:
 
 def of_source(source: object, chunks: object, shape: tuple[int, ...], dtype: DType) -> Chunks:
     """Return the lengths of the chunks of an array that is read from memory or from a file."""
-    # Chunks that are "auto" become multiples of those in the file, so that no stored chunk is read twice.
+    # "auto" chunks become multiples of the file's chunks, so that no stored chunk is read twice.
     stored = stored_chunks(source)
     previous = normalize(stored, shape) if stored is not None and shape else None
     # The size of objects is not known, so chunks cannot be chosen by bytes.
@@ -274,7 +261,7 @@ def of_source(source: object, chunks: object, shape: tuple[int, ...], dtype: DTy
 
 
 def limited(chunks: object, size: int) -> Any:
-    """Replace "auto" by a number of bytes."""
+    """Replace each "auto" in a `chunks` argument by `size` bytes."""
     if isinstance(chunks, dict):
         return {axis: limited(spec, size) for axis, spec in chunks.items()}
     if isinstance(chunks, (list, tuple)):

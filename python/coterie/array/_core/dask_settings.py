@@ -11,7 +11,7 @@ from importlib import import_module
 from numbers import Integral
 from typing import Any
 
-# Dask stores an active callback as a tuple of functions. These are their positions.
+# Dask stores an active callback as a tuple of five hooks, in this order.
 _START, _START_STATE, _PRETASK, _POSTTASK, _FINISH = range(5)
 
 
@@ -67,7 +67,7 @@ def progress_bars() -> Iterator[Callable[[int, int | None], None] | None]:
             state.update(finished=range(task + 1), ready=range(task + 1, 100))
             call(_POSTTASK, task, None, {}, state, 0)
 
-    # As in Dask, computations within this one do not start the bars again.
+    # As in Dask, deactivate the callbacks meanwhile, so that nested computations do not start the bars again.
     with callbacks.local_callbacks():
         call(_START, {})
         call(_START_STATE, {}, state)

@@ -1,7 +1,7 @@
 """The engine's expressions as lists of operations, for code that inspects, divides or pickles them.
 
 Each operation refers to its inputs by their slots: their positions in the list. Its method `build` takes the
-expression in each slot, and returns its own.
+expressions that were built for the earlier slots, and returns the expression for this operation.
 """
 
 from __future__ import annotations
@@ -49,24 +49,21 @@ class BlockFunction:
     ranks: Ranks | None = None
     #: Whether it is the last step of `ranks.in_two_passes`.
     has_passes = False
-    #: The reader of the file or other object that its elements come from.
+    #: The reader that the function calls, if it reads from a file or another object.
     reader: Reader | None = None
-    #: The Dask array that it computes as a whole.
+    #: The Dask array that the function computes as a whole.
     dask_array: object = None
-    #: The cluster that its array belongs to.
+    #: The cluster on which the function's result is computed by default.
     home: Home | None = None
+    #: Set only if the function reads from an object store or a web server. The engine tests whether this attribute
+    #: exists, and then uses more threads.
+    is_remote: bool
 
     def __init__(self, call: Callable[[Block, Region, Sequence[ArrayBlock | NDArray]], NDArray]) -> None:
         self.call = call
 
     def __call__(self, block: Block, region: Region, blocks: list[ArrayBlock]) -> NDArray | ArrayNode:
         return self.call(block, region, blocks)
-
-
-class RemoteRead(BlockFunction):
-    """Reads from an object store or a web server, so the engine gives it more threads."""
-
-    is_remote = True  # the engine tests only whether this attribute exists
 
 
 class Memory(NamedTuple):

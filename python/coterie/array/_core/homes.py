@@ -11,12 +11,12 @@ if TYPE_CHECKING:
 
     from coterie._engine.graph import Engine, Source
 
-#: The homes that exist in this process.
+#: All `Home` objects in this process. If there are none, no expression has to be searched for one.
 alive: weakref.WeakSet[Home] = weakref.WeakSet()
 
 
 class Home:
-    """Names an engine, in any form that ``engine=`` accepts. It is the `home` of a `BlockFunction`."""
+    """The engine on which an array is computed by default, in any form that ``engine=`` accepts."""
 
     def __init__(self, engine: object) -> None:
         self.engine = engine

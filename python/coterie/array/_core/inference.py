@@ -39,7 +39,7 @@ def describe(
     taken from `typed`, and the examples are arrays of integers.
     """
     arrays = arrays_in([args, kwargs])
-    # An unknown length may have to match a known length of another argument, so the known lengths are tried last.
+    # An unknown length may have to match a known length of another argument, so the known lengths are tried, too.
     others = {length for array in arrays for length in array.shape if not math.isnan(length)}
     examples: list[object] = []
     for length in (*_LENGTHS, *sorted(others)):
@@ -47,7 +47,7 @@ def describe(
         given, named = map_arrays(change, [args, kwargs])
         try:
             examples.append(function(*given, **named))
-        # `AxisError` subclasses both errors below. Raise it, because no other length would fix it.
+        # No other length would fix an `AxisError`. Re-raise it first, because the next clause would catch it, too.
         except np.exceptions.AxisError:
             raise
         except (ValueError, IndexError, ZeroDivisionError):
@@ -62,7 +62,7 @@ def _example(array: Array, length: int, is_object: bool) -> Array:
     """Return a lazy array like `array`, but with `length` elements along each axis of unknown length."""
     if not is_unresolved(array) and not is_object:
         return array
-    # The engine cannot hold objects. Integers give the same shapes, and the result's dtypes come from another trial.
+    # The engine cannot hold objects. Integers give the same shapes, and `call_on_ones` gives the dtypes.
     dtype = np.dtype(int) if is_object and array.dtype.kind not in "biuf" else array.dtype
     # Keep the number of chunks, because it determines the number of chunks in the result.
     chunks = [

@@ -25,7 +25,7 @@ class Masked(Unresolved):
 
     def step(self, resolver: Resolver) -> Array:
         data, mask = resolver.known(self.inputs)
-        # Returning an array that refers to this same step tells `Resolver.resolve()` that the step is finished.
+        # If the inputs are resolved, the result refers to `self`. That tells `Resolver.resolve()` to stop here.
         return promise(Masked(data, mask, self.fill_value) if self.needs else self, data.chunks, data.dtype)
 
     def check_as_input(self) -> None:

@@ -13,10 +13,10 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from coterie.array._core.stored import inner_store, is_from, library_lock, protocols_of
+from coterie.array._core.stored import is_from, library_lock, protocols_of
 
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
-# Stands in for a lock of the calling process, which cannot be sent.
+# Locks cannot be pickled, so every lock is unpickled as this one.
 _lock = threading.RLock()
 # The stack that closes the files that unpickling opens, if there is one.
 _closer: ContextVar[contextlib.ExitStack | None] = ContextVar("closer", default=None)
@@ -33,7 +33,7 @@ class Portable:
 
 
 def dumps(thing: object, reduced: Callable[[object], object] = lambda _: None) -> bytes:
-    """Pickle an object for another process; `reduced` may return how to rebuild an object within it."""
+    """Pickle an object for another process; `reduced` may return a `__reduce__` tuple for any part of it."""
     import cloudpickle  # type: ignore[import-untyped]  # noqa: PLC0415 - it loads slowly
 
     class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
@@ -58,20 +58,8 @@ def closed_by(stack: contextlib.ExitStack) -> Iterator[None]:
         _closer.reset(token)
 
 
-def is_shared_store(target: object) -> bool:
-    """Whether a target is a Zarr array that several processes can write to."""
-    if not is_from(target, "zarr") or not hasattr(target, "store"):
-        return False
-    store = inner_store(target.store)
-    if hasattr(store, "fs"):
-        return protocols_of(store).isdisjoint({"memory", "zip"})
-    if type(store).__name__ == "ObjectStore":
-        return type(store.store).__name__ != "MemoryStore"
-    return any(kind.__name__ in ("LocalStore", "DirectoryStore") for kind in type(store).__mro__)
-
-
 def _reduced(thing: Any) -> tuple[object, ...] | None:
-    """Return how to open an object elsewhere; None if its own pickle is right."""
+    """Return a `__reduce__` tuple that opens an object in another process; None if its default pickle works."""
     if isinstance(thing, _LOCKS):
         return _own_lock, ()
     names = {kind.__name__ for kind in type(thing).__mro__}
@@ -85,11 +73,8 @@ def _reduced(thing: Any) -> tuple[object, ...] | None:
             group = thing.group()
             group.sync()
             settings = thing.mask, thing.scale, thing.always_mask, thing.chartostring
-            return _netcdf, (
-                _path_of_open_file(group.filepath()),
-                f"{group.path.rstrip('/')}/{thing.name}",
-                settings,
-            )
+            path, name = _path_of_open_file(group.filepath()), f"{group.path.rstrip('/')}/{thing.name}"
+            return _netcdf, (path, name, settings)
     return None
 
 
@@ -144,7 +129,7 @@ def _hdf5(path: str, name: str) -> object:
     h5py = import_module("h5py")
     try:
         return h5py.File(path)[name]
-    except BlockingIOError:  # the calling process has it open for writing, and has flushed it
+    except BlockingIOError:  # the client has the file open for writing, and flushed it before pickling
         return h5py.File(path, locking=False)[name]
 
 
@@ -161,9 +146,8 @@ def _netcdf(path: str, name: str, settings: tuple[bool, ...]) -> object:
         if (stack := _closer.get()) is not None:
             stack.callback(_close, dataset)
         variable = dataset[name]
-        for setter, value in zip(
-            ("auto_mask", "auto_scale", "always_mask", "auto_chartostring"), settings, strict=True
-        ):
+        setters = "auto_mask", "auto_scale", "always_mask", "auto_chartostring"
+        for setter, value in zip(setters, settings, strict=True):
             getattr(variable, f"set_{setter}")(value)
     return variable
 

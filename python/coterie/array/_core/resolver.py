@@ -41,8 +41,8 @@ def unresolved_of(thing: object) -> Unresolved | None:
 class Resolver:
     """Resolves the arrays of one computation, each of them only once.
 
-    An array that is used several times is computed and kept until its last use, unless it is larger than every
-    array that had to be in memory so far. Otherwise, each step would repeat the work of all steps before it.
+    An array that is used several times is computed once and kept until its last use, so that a step does not repeat
+    the work of all earlier steps. The exception is an array that is larger than any that had to be in memory so far.
     """
 
     def __init__(
@@ -98,8 +98,8 @@ class Resolver:
             if missing:
                 stack += missing
                 continue
-            # A step may return another unresolved array, and then stays on the stack until that array is
-            # resolved. Cache its result, so that it does not run a second time.
+            # A step may return another unresolved array. The step then stays on the stack until that array is
+            # resolved, so cache the step's result to avoid running it twice.
             if top not in steps:
                 steps[top] = top.step(self)
             result = steps[top]
@@ -130,8 +130,7 @@ class Resolver:
         if (unresolved := unresolved_of(array)) is None:
             return array
         resolved: Array = self._resolved[unresolved]
-        # Check the lengths, because an expression built on a wrong length, such as a division by `len(x)`, would be
-        # wrong, too.
+        # The promised lengths must be right, because an expression such as `x / len(x)` may already have used them.
         if array.ndim == resolved.ndim and any(
             length != real and not math.isnan(length)
             for length, real in zip(array.shape, resolved.shape, strict=True)

@@ -11,12 +11,12 @@ import os
 import re
 import warnings
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
 from coterie._base.sizes import parse_bytes
-from coterie._coterie import ArrayBlock, array_compute, array_explain
+from coterie._coterie import ArrayBlock, ArrayNode, array_compute, array_explain
 from coterie._engine import choice
 from coterie._pool import cpus, progress as bars
 from coterie._pool.progress import Watcher
@@ -24,7 +24,7 @@ from coterie.array._core import calls, dask_settings, homes
 from coterie.array._core.base import Array, assign, from_node, is_unresolved, map_arrays, with_chunks
 from coterie.array._core.calls import node
 from coterie.array._core.expressions import functions_in, operations_of
-from coterie.array._core.masks import Masked, is_masked, parts_of
+from coterie.array._core.masks import Masked, parts_of
 from coterie.array._core.memory import from_numpy
 from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
 from coterie.array._core.selection import Filtered
@@ -40,27 +40,25 @@ if TYPE_CHECKING:
 __all__ = ["compute", "persist"]
 
 
-_T = TypeVar("_T")
 # Keyword arguments of `compute`.
 _Settings = Mapping[str, Any]
+_Run = Callable[[list[ArrayNode]], Sequence[ArrayBlock | NDArray]]
 _SCHEDULERS = (*choice.LOCAL, "distributed")
+# Settings of dask's schedulers that cannot change a result.
+_SCHEDULING = frozenset({"chunksize", "pool", "rerun_exceptions_locally"})
 
 
 @functools.cache
 def _cpu_count(_sharers: int) -> int:
-    """Return the number of CPUs; the system is asked once in each process."""
+    """Return the number of CPUs. The result is cached until the process forks or `cpus.sharers` changes."""
     return cpus.available()
 
 
 os.register_at_fork(after_in_child=_cpu_count.cache_clear)
 
 
-# Settings of dask's schedulers that cannot change a result.
-_SCHEDULING = frozenset({"chunksize", "pool", "rerun_exceptions_locally"})
-
-
 def replaced(change: Callable[[list[Array]], Sequence[object]], args: tuple[object, ...]) -> tuple[Any, ...]:
-    """Change all arrays in nested lists, tuples and dicts at once."""
+    """Replace the arrays in nested lists, tuples and dicts by the results of a single call of `change`."""
     # Arrays cannot be hashed, so they are keyed by id. An array that occurs twice is changed once.
     distinct: dict[int, Array] = {}
     map_arrays(lambda array: distinct.setdefault(id(array), array), args)
@@ -152,103 +150,77 @@ def compute(
     if dask.keys() - _SCHEDULING:
         raise TypeError(f"compute() got an unexpected keyword argument {min(dask.keys() - _SCHEDULING)!r}")
     refuse_in_trace()
-    # This recurses only once, because the inner call passes nothing but arrays.
+    local: _Settings = {"scheduler": scheduler, "threads": threads, "num_workers": num_workers}
+    options: _Settings = {"retries": retries, "resources": resources}
     if traverse and not all(isinstance(one, Array) for one in args):
-        settings: _Settings = {
-            "scheduler": scheduler,
-            "num_workers": num_workers,
-            "threads": threads,
-            "memory_limit": memory_limit,
-            "retries": retries,
-            "resources": resources,
-        }
-        results = replaced(
-            lambda arrays: compute(*arrays, progress=progress, engine=engine, **settings), args
-        )
+        # This recurses only once, because the inner call passes nothing but arrays.
+        again = functools.partial(compute, memory_limit=memory_limit, progress=progress, engine=engine)
+        results = replaced(lambda arrays: again(*arrays, **local, **options), args)
         # Like `dask.compute`, also compute Dask collections and xarray objects.
         return tuple(one.compute() if hasattr(type(one), "__dask_graph__") else one for one in results)
-    workers = thread_count(scheduler, threads, num_workers)
+    workers = thread_count(**local)
     remote = engine_for(args, engine, scheduler)
-    scheduling = choice.scheduling(remote, {"retries": retries, "resources": resources})
+    scheduling = choice.scheduling(remote, options)
     if remote is not None:
         if memory_limit is not None:
             raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
         if threads or num_workers:
             message = "threads= and num_workers= apply only to this machine; an engine uses all its workers"
             warnings.warn(message, RuntimeWarning, stacklevel=2)
-        with scheduling:
-            return _compute_remotely(args, remote, progress)
+        from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - only clusters need it
+
+        # Nested computations, such as that of an unknown length, use the same engine.
+        with scheduling, choice.use_engine(remote):
+            return _results(args, lambda nodes: cluster.compute(nodes, remote, progress), {"engine": remote})
     if not (threads or num_workers) and (num_workers := dask_settings.num_workers()):
         workers = thread_count(scheduler, None, num_workers)
     waiting = 0 if threads or num_workers or not workers else REMOTE_THREADS
     limit = None if memory_limit is None else parse_bytes(memory_limit)
 
-    def run(arrays: list[Array]) -> Sequence[ArrayBlock | NDArray]:
-        nodes = [node(array) for array in arrays]
+    def run(nodes: list[ArrayNode]) -> Sequence[ArrayBlock]:
         with contextlib.nullcontext(progress) if progress else dask_settings.progress_bars() as setting:
-            bar = bars.bar(setting or False, 100, "array")
+            bar, spills = bars.bar(setting or False, 100, "array"), this_thread.spills
             report = None if bar is None else lambda share: bar.to(int(share * 100))
-            try:
-                blocks = (
-                    array_compute(nodes, workers, limit, report, this_thread.spills, waiting) if nodes else []
-                )
+            with contextlib.nullcontext() if bar is None else contextlib.closing(bar):
+                blocks = array_compute(nodes, workers, limit, report, spills, waiting) if nodes else []
                 if bar is not None:
                     bar.to(100)
-            finally:
-                if bar is not None:
-                    bar.close()
         return blocks
 
-    return _results(
-        args, run, {"scheduler": scheduler, "threads": threads or num_workers, "memory_limit": memory_limit}
-    )
+    return _results(args, run, {**local, "memory_limit": memory_limit})
 
 
-def _results(
-    args: Sequence[object], run: Callable[[list[Array]], Sequence[ArrayBlock | NDArray]], settings: _Settings
-) -> tuple[Any, ...]:
-    """Replace the arrays among the arguments by their elements; `run` computes arrays in the engine."""
-    if any(map(is_masked, args)):
-        # Compute elements and masks together, because a mask is usually derived from the elements.
-        computed = iter(_results(_without_masks(args), run, settings))
-        return tuple(
-            next(computed)
-            if (masked := parts_of(one)) is None
-            else masked.joined(next(computed), next(computed))
-            for one in args
-        )
-    arrays = {position: arg for position, arg in enumerate(args) if isinstance(arg, Array)}
+def _results(args: Sequence[object], run: _Run, settings: _Settings) -> tuple[Any, ...]:
+    """Replace the arrays among the arguments by their elements; `run` computes expressions."""
+    # Compute elements and masks together, because a mask is usually derived from the elements.
+    arrays = _without_masks([one for one in args if isinstance(one, Array)])
     # Unresolved arrays come first, since the engine has to know all shapes before it plans the computation.
-    given = list(arrays.values())
-    resolved = _resolver(settings).resolve_all(given) if is_unresolved(given) else given
-    blocks = iter(run([one for one in resolved if isinstance(one, Array)]))
-    results = list(args)
-    for position, one in zip(arrays, resolved, strict=True):
-        array = calls.as_numpy(next(blocks), one.dtype) if isinstance(one, Array) else one
-        # Return a 0-dimensional result as a scalar, as NumPy's reductions do.
-        results[position] = array if array.ndim else array[()]
-    return tuple(results)
+    resolved = _resolver(settings).resolve_all(arrays) if is_unresolved(arrays) else arrays
+    blocks = iter(run([node(one) for one in resolved if isinstance(one, Array)]))
+    elements = (calls.as_numpy(next(blocks), x.dtype) if isinstance(x, Array) else x for x in resolved)
+    # Return a 0-dimensional result as a scalar, as NumPy's reductions do.
+    values = (one if one.ndim else one[()] for one in elements)
+
+    def result(arg: object) -> object:
+        if (masked := parts_of(arg)) is not None:
+            return masked.joined(next(values), next(values))
+        return next(values) if isinstance(arg, Array) else arg
+
+    return tuple(map(result, args))
 
 
 def _resolver(settings: _Settings) -> Resolver:
     """Return a resolver that computes with these settings of `compute`."""
 
     def compute_inputs(*arrays: Array) -> tuple[object, ...]:
-        warn_of_pull(
-            arrays,
-            "NumPy needs whole arrays for an operation with objects or with a result of unknown length",
-            settings,
-        )
+        reason = "NumPy needs whole arrays for an operation with objects or with a result of unknown length"
+        warn_of_pull(arrays, reason, settings)
         with inside(spills=True):
             return compute(*arrays, **settings)
 
     def keep_remotely(array: Array) -> Array | None:
-        engine = engine_for([array], settings.get("engine"), settings.get("scheduler"))
-        return (
-            None
-            if engine is None or engine.is_local
-            else _persist_remotely([array], engine, progress=False)[0]
-        )
+        engine = cluster_for([array], settings)
+        return None if engine is None else _persist_remotely([array], engine, progress=False)[0]
 
     return Resolver(compute_inputs, from_numpy, settings.get("memory_limit"), keep_remotely)
 
@@ -268,22 +240,17 @@ def homes_of(arrays: Iterable[object]) -> list[homes.Home]:
 
 def engine_for(arrays: Sequence[object], engine: object = None, scheduler: object = None) -> Engine | None:
     """Return the engine on which arrays are computed with these settings; None stands for this process."""
-    # Inside a user's function, a computation uses a cluster only if the call names it.
+    # A computation inside a user's function uses a cluster only if its own arguments name one.
     if this_thread.deep and scheduler is None:
         scheduler = "sync"
     engine = choice.choose(engine, scheduler, lambda: next((home.engine for home in homes_of(arrays)), None))
     return None if engine is None else choice.opened(engine)
 
 
-def _compute_remotely(args: Sequence[object], engine: Engine, progress: bool | Watcher) -> tuple[object, ...]:
-    from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - only clusters need it
-
-    def run(arrays: list[Array]) -> Sequence[ArrayBlock | NDArray]:
-        return cluster.compute([node(array) for array in arrays], engine, progress)
-
-    # Nested computations, such as that of an unknown length, use the same engine.
-    with choice.use_engine(engine):
-        return _results(args, run, {"engine": engine})
+def cluster_for(arrays: Sequence[object], settings: _Settings) -> Engine | None:
+    """Return the cluster on which arrays are computed with these settings; None for this process or a local pool."""
+    engine = engine_for(arrays, settings.get("engine"), settings.get("scheduler"))
+    return None if engine is None or engine.is_local else engine
 
 
 def _persist_remotely(arrays: list[Array], engine: Engine, progress: bool | Watcher) -> list[Array]:
@@ -292,9 +259,8 @@ def _persist_remotely(arrays: list[Array], engine: Engine, progress: bool | Watc
     with choice.use_engine(engine):
         resolved = _resolver({"engine": engine}).resolve_all(_without_masks(arrays))
         plain = [one if isinstance(one, Array) else from_numpy(one, -1) for one in resolved]
-        nodes = iter(
-            cluster.persist([node(one) for one in plain if not is_unresolved(one)], engine, progress)
-        )
+        expressions = [node(one) for one in plain if not is_unresolved(one)]
+        nodes = iter(cluster.persist(expressions, engine, progress))
     parts = (one if is_unresolved(one) else from_node(next(nodes), one.chunks, one.dtype) for one in plain)
 
     def rebuilt(array: Array) -> Array:
@@ -306,10 +272,10 @@ def _persist_remotely(arrays: list[Array], engine: Engine, progress: bool | Watc
     return list(map(rebuilt, arrays))
 
 
-def _without_masks(things: Sequence[_T]) -> list[_T | Array]:
+def _without_masks(arrays: list[Array]) -> list[Array]:
     """Replace each masked array by its elements and its mask."""
-    parts: list[_T | Array] = []
-    for one in things:
+    parts: list[Array] = []
+    for one in arrays:
         parts += [one] if (masked := parts_of(one)) is None else [masked.data, masked.mask]
     return parts
 
@@ -325,9 +291,8 @@ def persist(*args: object, **settings: Any) -> tuple[Any, ...]:
     """
 
     def kept(arrays: list[Array]) -> list[Array]:
-        engine = engine_for(arrays, settings.get("engine"), settings.get("scheduler"))
         # Do not persist on a local pool. It has no memory of its own, and may be closed before the arrays are used.
-        if engine is not None and not engine.is_local:
+        if (engine := cluster_for(arrays, settings)) is not None:
             resolved: _Settings = settings | {"engine": engine, "scheduler": None}
             compute(**resolved)  # checks the other settings
             with choice.scheduling(engine, settings):
@@ -338,7 +303,7 @@ def persist(*args: object, **settings: Any) -> tuple[Any, ...]:
 
 
 def load(arrays: list[Array], reason: str, **settings: Any) -> list[Array]:
-    """Compute arrays into the memory of this process, or its temporary files; `reason` is for a cluster's warning."""
+    """Compute arrays into this process's memory or temporary files. `reason` is shown if a cluster sends much data."""
     warn_of_pull(arrays, reason, settings)
     with inside(spills=True):
         return _in_memory(arrays, settings)
@@ -353,7 +318,7 @@ def _in_memory(arrays: list[Array], settings: _Settings) -> list[Array]:
 
 def warn_of_pull(arrays: Sequence[Array], reason: str, settings: _Settings) -> None:
     """Warn if large arrays are about to come from a cluster to this process."""
-    if (engine := engine_for(arrays, settings.get("engine"), settings.get("scheduler"))) is not None:
+    if (engine := cluster_for(arrays, settings)) is not None:
         from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - only clusters need it
 
         cluster.warn_of_pull(sum(array.nbytes for array in arrays), reason, engine)

@@ -10,19 +10,11 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking
-from coterie.array._core.base import (
-    Array,
-    arrays_in,
-    from_node,
-    is_same,
-    is_unresolved,
-    map_arrays,
-    new_array,
-    state_of,
-)
+from coterie.array._core.base import Array, arrays_in, from_node, is_same, is_unresolved, map_arrays
 from coterie.array._core.calls import node
-from coterie.array._core.resolver import Resolver, Unresolved
+from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
 from coterie.array._core.types import Chunks, NDArray, Shape
+from coterie.array._core.unresolved import promise
 
 
 class Filtered(Unresolved):
@@ -49,7 +41,7 @@ class Filtered(Unresolved):
 
 
 def _selected(values: Array, flags: NDArray) -> Array:
-    """Return the rows of an array whose flags are set, which are picked piece by piece."""
+    """Return the rows of `values` whose flags are set. The rows are selected piece by piece."""
     rows = max(calls.PIECE * len(values) // values.size, 1)
     # Pieces from which nothing is selected are never computed.
     pieces = [(a, b) for a, b in itertools.pairwise(node(values).cuts(0, rows)) if flags[a:b].any()]
@@ -108,10 +100,7 @@ def before_selection(
                 return None
         elif is_unresolved(array) or array.ndim >= ndim:
             return None  # this operand may vary along the masked axis
-    args, kwargs = map_arrays(
-        lambda one: one if (selection := selection_of(one)) is None else selection.values,
-        [list(args), kwargs],
-    )
+    args, kwargs = map_arrays(lambda one: kept.values if (kept := selection_of(one)) else one, [args, kwargs])
     values = function(*args, **kwargs)
     if is_unresolved(values):
         return None
@@ -126,10 +115,10 @@ def _filtered(values: Array | tuple[Array, ...], mask: Array, lengths: Shape) ->
 
 def apply_mask(values: Array, mask: Array, chunks: Chunks) -> Array:
     """Return the elements that a mask selects along the first axis."""
-    return new_array(None, chunks, values.dtype, Filtered(values, mask))
+    return promise(Filtered(values, mask), chunks, values.dtype)
 
 
 def selection_of(x: Array) -> Filtered | None:
     """Return the source array and the mask of a selection; None for another array."""
-    unresolved = state_of(x).unresolved
+    unresolved = unresolved_of(x)
     return unresolved if isinstance(unresolved, Filtered) else None

@@ -1,7 +1,7 @@
 """Reading from files and other objects that are not NumPy arrays.
 
-Such an object may return another type than it declares: netCDF4 unpacks and masks elements, and keeps the
-dtype of the packed ones. Here reading gives NumPy arrays of one known dtype, or raises an error.
+Such an object may return a different type than it declares: netCDF4 unpacks and masks elements, but declares the
+dtype of the packed ones. A `Reader` returns NumPy arrays of one known dtype, or raises an error.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
 from typing import Any
 
 import numpy as np
@@ -25,7 +26,7 @@ _DECLARES_MISSING = ("_FillValue", "missing_value", "valid_min", "valid_max", "v
 
 @contextmanager
 def holding(lock: Any) -> Iterator[None]:
-    """Hold a lock that a user has passed, if it is one, while a ``with`` statement runs.
+    """Hold a user's lock during a ``with`` statement. False and None stand for no lock.
 
     As dask does, this calls `acquire` and `release`: all libraries' locks have them, and subclasses override them.
     """
@@ -95,6 +96,7 @@ def dtype_of(source: Any) -> DType:
     return np.result_type(actual, np.float32) if may_miss and actual.kind in "iu" else actual
 
 
+@dataclass(eq=False)
 class Reader:
     """Reads parts of an object as NumPy arrays of one dtype.
 
@@ -113,15 +115,11 @@ class Reader:
         Whether to convert each part to a NumPy array; False refuses anything else.
     """
 
-    def __init__(
-        self,
-        source: Any,
-        dtype: DType,
-        lock: object,
-        getitem: Callable[..., Any] | None,
-        asarray: bool | None,
-    ) -> None:
-        self.source, self.dtype, self.lock, self.getitem, self.asarray = source, dtype, lock, getitem, asarray
+    source: Any
+    dtype: DType
+    lock: object
+    getitem: Callable[..., Any] | None
+    asarray: bool | None
 
     def __reduce__(self) -> tuple[object, ...]:
         return Reader, (Portable(self.source), self.dtype, Portable(self.lock), self.getitem, self.asarray)
@@ -132,7 +130,7 @@ class Reader:
         lock = library_lock if self.lock is True else self.lock
         more = {}
         if takes(self.getitem, "asarray") and takes(self.getitem, "lock"):
-            # The function takes the lock itself, and could wait forever if this thread held it already.
+            # `getitem` acquires the lock itself, and could wait forever if this thread held it already.
             more, lock = {"asarray": self.asarray is not False, "lock": lock}, None
         source, needed = (
             with_lock(self.source) if self.getitem is None else (self.source, lock_of(self.source))
@@ -151,17 +149,13 @@ class Reader:
             raise ValueError(
                 f"reading {self._name} gave an array of shape {block.shape} for a part of shape {shape}"
             )
-        return self._converted(block)
+        if np.any(missing := np.ma.getmask(block)):
+            return self._filled(np.asarray(block), missing)
+        return exact(np.asarray(block), self.dtype, f"reading {self._name}")
 
     @property
     def _name(self) -> str:
         return f"{type(self.source).__module__}.{type(self.source).__qualname__}"
-
-    def _converted(self, block: NDArray) -> NDArray:
-        missing = np.ma.getmask(block)
-        if np.any(missing):
-            return self._filled(np.asarray(block), missing)
-        return exact(np.asarray(block), self.dtype, f"reading {self._name}")
 
     def _filled(self, block: NDArray, missing: NDArray | np.bool_) -> NDArray:
         """Return the elements with the missing ones replaced by nan, NaT or empty text."""

@@ -45,7 +45,7 @@ def _layers(source: object) -> list[Any]:
 
 
 def unwrapped(source: object) -> Any:
-    """Return the array below xarray's layers: that of xarray's backend, or for Zarr the Zarr array itself."""
+    """Return the array that xarray's layers wrap: its backend's array or, for Zarr, the Zarr array itself."""
     inner = _layers(source)[-1]
     return inner.get_array() if is_from(inner, "xarray.backends.zarr") else inner
 
@@ -92,20 +92,30 @@ def name_of(source: object) -> str:
     return f"{kind.__module__.partition('.')[0]}.{kind.__name__}" + (f" {variable!r}" if variable else "")
 
 
+def _store_of(array: Any) -> Any:
+    """Return the store of a Zarr array, or None for any other object."""
+    return inner_store(array.store) if is_from(array, "zarr") and hasattr(array, "store") else None
+
+
 def is_remote(source: object) -> bool:
     """Whether a source is a Zarr array in an object store or on a web server."""
-    if not is_from(array := unwrapped(source), "zarr"):
-        return False
-    store = inner_store(array.store)
-    if hasattr(store, "fs"):
+    if hasattr(store := _store_of(unwrapped(source)), "fs"):
         return protocols_of(store).isdisjoint({"file", "memory", "zip"})
     return type(store).__name__ in ("IcechunkStore", "ObjectStore")
 
 
 def is_in_this_process(source: object) -> bool:
     """Whether a source is a Zarr array at a ``memory://`` URL, where another process would read only fill values."""
-    store = inner_store(array.store) if is_from(array := unwrapped(source), "zarr") else None
-    return hasattr(store, "fs") and "memory" in protocols_of(store)
+    return hasattr(store := _store_of(unwrapped(source)), "fs") and "memory" in protocols_of(store)
+
+
+def is_shared_store(target: object) -> bool:
+    """Whether a target is a Zarr array that several processes can write to."""
+    if hasattr(store := _store_of(target), "fs"):
+        return protocols_of(store).isdisjoint({"memory", "zip"})
+    if type(store).__name__ == "ObjectStore":
+        return type(store.store).__name__ != "MemoryStore"
+    return any(kind.__name__ in ("LocalStore", "DirectoryStore") for kind in type(store).__mro__)
 
 
 def inner_store(store: object) -> Any:
@@ -116,7 +126,7 @@ def inner_store(store: object) -> Any:
 
 
 def protocols_of(store: Any) -> set[str]:
-    """Return the names of the protocol of a Zarr store that uses fsspec."""
+    """Return the protocol names, such as "s3" and "s3a", of a Zarr store that uses fsspec."""
     protocols = getattr(store.fs, "sync_fs", store.fs).protocol
     return {protocols} if isinstance(protocols, str) else set(protocols)
 
@@ -142,12 +152,9 @@ def read_cuts(source: object, chunks: Chunks, itemsize: int) -> list[list[int]]:
     """Return the bounds of a source's reads along each axis: near the user's chunks, and never inside a stored chunk."""
     shape, itemsize = tuple(map(sum, chunks)), max(itemsize, 1)
     stored = _stored_chunk(source, shape) if math.prod(shape) > 1 else None
-    if (
-        stored is None
-        and all(len(parts) == 1 for parts in chunks)
-        and math.prod(shape) * itemsize > chunking.TARGET
-    ):
-        stored = (1,) * len(shape)  # split it anyway: it is too large for one read
+    is_one_chunk = all(len(parts) == 1 for parts in chunks)
+    if stored is None and is_one_chunk and math.prod(shape) * itemsize > chunking.TARGET:
+        stored = (1,) * len(shape)  # the stored chunks are unknown, but the source is too large for one read
     parts, units = list(chunks), stored or ()
     for axis, unit in enumerate(units):
         row = itemsize * math.prod(

@@ -13,6 +13,7 @@ import dis
 import functools
 import types
 from collections.abc import Callable, Hashable, Sequence
+from dataclasses import dataclass
 from typing import NoReturn
 
 import numpy as np
@@ -57,7 +58,7 @@ _ATTRIBUTES = frozenset(
 )
 _BUILTINS = frozenset({abs, enumerate, len, range, slice, sum, tuple, zip})
 _KEYWORDS = frozenset({"axis", "constant_values", "keepdims", "mode", "shift"})
-# The immutable types, which a function may read from outside.
+# A traced function may read globals and closure variables of these types, which are immutable.
 _PLAIN = (int, float, str, bool, type(None), np.number, np.bool_, np.dtype)
 
 
@@ -72,7 +73,7 @@ def is_plain(value: object) -> bool:
 
 @functools.lru_cache(maxsize=1000)
 def _names(code: types.CodeType) -> tuple[str, ...]:
-    """Return the names that a function reads from outside; raise an error if it does more than combine values."""
+    """Return the global and closure names that code reads; raise an error if it does more than combine values."""
     # Refuse unknown keyword arguments, such as `out=`, which could change an array. Their names are in `co_consts`.
     # Refuse exception handlers too, which could swallow the error raised when a traced function asks for a value.
     keywords = {name for one in code.co_consts if type(one) is tuple for name in one if isinstance(name, str)}
@@ -92,7 +93,7 @@ def _names(code: types.CodeType) -> tuple[str, ...]:
     return tuple(names)
 
 
-def outside(function: object, callers: tuple[object, ...] = ()) -> list[object]:
+def _outside(function: object, callers: tuple[object, ...] = ()) -> list[object]:
     """Return the outside values that a function and its callees read; raise an error if they cannot be traced."""
     name = getattr(function, "__name__", "")
     if name in _ATTRIBUTES and getattr(np, name, None) is function:
@@ -104,7 +105,7 @@ def outside(function: object, callers: tuple[object, ...] = ()) -> list[object]:
     if not is_plain(defaults):
         raise _NotTraceableError
     cells = dict(zip(code.co_freevars, function.__closure__ or (), strict=True))
-    # A function's code and defaults can be replaced, so they are compared like the values that it reads.
+    # Include the code and the defaults, because replacing them also makes the cached traces invalid.
     values: list[object] = [code, defaults]
     for name in _names(code):
         if name in cells:
@@ -113,14 +114,14 @@ def outside(function: object, callers: tuple[object, ...] = ()) -> list[object]:
             value = function.__globals__.get(name, getattr(builtins, name, None))
         values.append(value)
         if value is not np and not is_plain(value) and value not in _BUILTINS:
-            values += outside(value, (*callers, function))
+            values += _outside(value, (*callers, function))
     return values
 
 
 def is_traceable(function: object) -> bool:
     """Whether a function only combines its arguments, as far as its bytecode tells."""
     try:
-        return bool(outside(function))
+        return bool(_outside(function))
     # An empty closure cell raises `ValueError`, and a list or an array in a closure raises `TypeError`.
     except (_NotTraceableError, ValueError, TypeError):
         return False
@@ -134,33 +135,29 @@ _STEPS = 1000
 _Trace = tuple[ArrayNode, list[ArrayNode]]
 
 
+@dataclass(eq=False)
 class Traced(BlockFunction):
     """A function that the engine calls on blocks. The engine may also ask it for an equivalent expression.
 
-    `on_arrays` calls the user's function with arrays of any kind. `as_written` is called for blocks without a trace.
+    `on_arrays` calls the user's function with arrays of any kind. `call` is used for blocks without a trace.
     """
 
-    def __init__(
-        self,
-        function: object,
-        on_arrays: Callable[[Block, list[Array]], object],
-        as_written: Callable[[Block, Region, Sequence[ArrayBlock | NDArray]], NDArray],
-        dtypes: Sequence[DType],
-        chunks: Sequence[tuple[int, ...]],
-        dtype: DType,
-    ) -> None:
-        super().__init__(as_written)
-        self._function, self._on_arrays = function, on_arrays
-        self._dtypes, self._chunks, self._dtype = dtypes, chunks, dtype
+    function: object
+    on_arrays: Callable[[Block, list[Array]], object]
+    call: Callable[[Block, Region, Sequence[ArrayBlock | NDArray]], NDArray]
+    dtypes: Sequence[DType]
+    chunks: Sequence[tuple[int, ...]]
+    dtype: DType
+
+    def __post_init__(self) -> None:
         self._known: dict[Hashable, _Trace | None] = {}
         self._read: list[object] = []
 
     def __reduce__(self) -> tuple[object, ...]:  # the traced expressions are not pickled
-        given = (self._function, self._on_arrays, self.call, self._dtypes, self._chunks, self._dtype)
-        return Traced, given
+        return Traced, (self.function, self.on_arrays, self.call, self.dtypes, self.chunks, self.dtype)
 
     def __call__(self, block: Block, region: Region, blocks: list[ArrayBlock]) -> NDArray | ArrayNode:
-        arrays = [calls.as_numpy(one, kind) for one, kind in zip(blocks, self._dtypes, strict=True)]
+        arrays = [calls.as_numpy(one, kind) for one, kind in zip(blocks, self.dtypes, strict=True)]
         shape = tuple(end - start for start, end in region)
         traced = self.trace(block, shape, [one.shape for one in arrays])
         if traced is None:
@@ -171,17 +168,15 @@ class Traced(BlockFunction):
 
     def trace(self, block: Block, shape: tuple[int, ...], shapes: list[tuple[int, ...]]) -> _Trace | None:
         """Return the expression for a block, and the placeholders for its inputs; None if the function has to be called."""
-        if not is_traceable(self._function):
+        if not is_traceable(self.function):
             return None
-        read = outside(self._function)
+        read = _outside(self.function)
         # Discard the cached traces if a global has been rebound, because they contain its old value. Compare
         # by identity, because 1 and 1.0 are equal but give different dtypes.
         if len(read) != len(self._read) or any(a is not b for a, b in zip(read, self._read, strict=True)):
             self._known, self._read = {}, read
         # Blocks at the ends of an axis get their own traces, because they may lack a neighbour's overlap.
-        ends = tuple(
-            (one == 0, one == len(parts) - 1) for one, parts in zip(block, self._chunks, strict=True)
-        )
+        ends = tuple((one == 0, one == len(parts) - 1) for one, parts in zip(block, self.chunks, strict=True))
         kind = (ends, shape, *shapes)
         if kind not in self._known:
             self._known[kind] = self._trace(block, shape, shapes)
@@ -189,17 +184,17 @@ class Traced(BlockFunction):
 
     def _trace(self, block: Block, shape: tuple[int, ...], shapes: list[tuple[int, ...]]) -> _Trace | None:
         inputs, arrays = [], []
-        for lengths, kind in zip(shapes, self._dtypes, strict=True):
+        for lengths, kind in zip(shapes, self.dtypes, strict=True):
             cuts = [[0, length] for length in lengths]
             node = ArrayNode.call(_PLACEHOLDER, "a block", [], list(lengths), kind.str, cuts, elastic=True)
             inputs.append(node)
             arrays.append(from_node(node, [(length,) for length in lengths], kind))
         try:
             with inside(traces=True):
-                result = self._on_arrays(block, arrays)
+                result = self.on_arrays(block, arrays)
         except Exception:  # noqa: BLE001 - the call with real blocks may succeed, or raises the real error
             return None
-        if not isinstance(result, Array) or (result.shape, result.dtype) != (shape, self._dtype):
+        if not isinstance(result, Array) or (result.shape, result.dtype) != (shape, self.dtype):
             return None
         if (expression := state_of(result).node) is None:
             return None

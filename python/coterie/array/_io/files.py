@@ -108,11 +108,8 @@ def to_zarr(
 
     arr = creation.asarray(arr)
     shape = known_shape(arr)
-    settings = {
-        name: kwargs.pop(name)
-        for name in ("engine", "scheduler", "progress", "memory_limit")
-        if name in kwargs
-    }
+    names = kwargs.keys() & {"engine", "scheduler", "progress", "memory_limit"}
+    settings = {name: kwargs.pop(name) for name in names}
     if isinstance(url, zarr.Array):
         if kwargs or component is not None:
             raise ValueError(f"{min(kwargs, default='component')}= is for a new array, but this one exists")
@@ -127,15 +124,12 @@ def to_zarr(
                 "Upgrade it (pip install 'zarr>=3'), or create the array with zarr.open_array and pass that"
             )
         # An empty axis has a chunk of length 0, but Zarr's chunks need at least one element.
-        given = {"chunks": tuple(max(length, 1) for length in arr.chunksize), "overwrite": mode == "w"}
-        if kwargs.get("overwrite", mode == "w"):
+        chunks = tuple(max(length, 1) for length in arr.chunksize)
+        kwargs = {"dtype": arr.dtype, "chunks": chunks, "overwrite": mode == "w"} | kwargs
+        if kwargs["overwrite"]:
             locations.refuse_to_replace(arr, url, component, storage_options)
         url = zarr.create_array(
-            _name(url),
-            name=component,
-            shape=shape,
-            storage_options=storage_options,
-            **{"dtype": arr.dtype, **given, **kwargs},
+            _name(url), name=component, shape=shape, storage_options=storage_options, **kwargs
         )
     # No lock is needed, as store() gives each stored chunk a single writer.
     return storing.store(

@@ -1,6 +1,6 @@
 """Where sources and targets are stored, so that a write does not destroy data that it has yet to read.
 
-A location is the same for each spelling of a name: a relative path, a symbolic link, a URL.
+A location is the same whether it is named by a relative path, a symbolic link or a URL.
 """
 
 from __future__ import annotations
@@ -41,15 +41,10 @@ class _Location(NamedTuple):
 
     def is_within(self, outer: _Location) -> bool:
         """Whether deleting `outer` makes this location unreadable, even if `outer` only contains a link to it."""
-        paths = (
-            [Path(self.path).absolute(), Path(self.path).resolve()]
-            if self.space == _LOCAL
-            else [Path(self.path)]
-        )
-        around = {
-            _Location(self.space, str(one)).identity() for path in paths for one in (path, *path.parents)
-        }
-        return outer.identity() in around
+        own = Path(self.path)
+        paths = [own.absolute(), own.resolve()] if self.space == _LOCAL else [own]
+        around = (_Location(self.space, str(one)) for path in paths for one in (path, *path.parents))
+        return outer.identity() in {location.identity() for location in around}
 
 
 def identity(thing: object) -> Hashable:
@@ -64,33 +59,28 @@ def identity(thing: object) -> Hashable:
 def refuse_to_replace(
     x: object, store: object, inner: str | None, storage_options: Mapping[str, object] | None = None
 ) -> None:
-    """Raise an error if an array reads from a file, a Zarr store or a part of one that is about to be deleted."""
+    """Raise an error if `x` reads from a file or a Zarr store that is about to be deleted.
+
+    If only a part of a Zarr store is deleted, `inner` is its path within the store.
+    """
     # `client.persist` returns at once, so the workers may still be reading the source of a persisted input.
-    for home in homes_of([x] if isinstance(x, Array) else _within_dask(x)):
+    for home in homes_of(_own_arrays(x)):
         if isinstance(home, Persisted) and home.futures:
             import_module("distributed").wait(home.futures)
-    if store is None or not _reads_from(x, store, inner, storage_options):
+    if store is None:
         return
-    raise ValueError(
-        f"{str(store)!r} cannot be replaced, because the array to write is read from it; nothing was changed. "
-        "Write to another place, or load the array first: by persist(), or in xarray by load()"
-    )
-
-
-def _reads_from(
-    x: object, store: object, inner: str | None, storage_options: Mapping[str, object] | None
-) -> bool:
-    """Whether an array reads from a file, a directory or a Zarr store; `inner` is a path within the Zarr store."""
-    stored = [location for source in _sources(x) if (location := _located(unwrapped(source))[0])]
-    if not stored:
-        return False
-    outer = _of_store(store, storage_options).joined(inner)
-    return any(location.is_within(outer) for location in stored)
+    read = [location for source in _sources(x) if (location := _located(unwrapped(source))[0])]
+    outer = _of_store(store, storage_options).joined(inner) if read else None
+    if outer is not None and any(location.is_within(outer) for location in read):
+        raise ValueError(
+            f"{str(store)!r} cannot be replaced, because the array to write is read from it; nothing was changed. "
+            "Write to another place, or load the array first: by persist(), or in xarray by load()"
+        )
 
 
 def _sources(x: object) -> Iterator[object]:
-    """Yield the objects that an array reads through `from_array`, also by way of Dask."""
-    stack, seen = [x] if isinstance(x, Array) else _within_dask(x), {}
+    """Yield the objects that an array reads through `from_array`, including those that it reads through Dask."""
+    stack, seen = _own_arrays(x), {}
     while stack:
         array = stack.pop()
         if id(array) in seen:
@@ -99,7 +89,7 @@ def _sources(x: object) -> Iterator[object]:
         for function in functions_in(operations_of(*map(node, resolved_inputs(array)))):
             source: Any = function.dask_array if function.reader is None else function.reader.source
             if is_from(source, "dask"):
-                stack += _within_dask(source)
+                stack += _own_arrays(source)
                 # The Dask array's own sources are the graph layers that hold a single value.
                 layers = [one for one in source.dask.layers.values() if _array_of(one) is None]
                 yield from (one for layer in layers if len(layer) == 1 for one in layer.values())
@@ -107,8 +97,10 @@ def _sources(x: object) -> Iterator[object]:
                 yield source
 
 
-def _within_dask(x: object) -> list[Array]:
-    """Return the Coterie arrays that a Dask array is computed from, or an empty list if `x` is not a Dask array."""
+def _own_arrays(x: object) -> list[Array]:
+    """Return `x` if it is a Coterie array, and otherwise the Coterie arrays in its Dask graph, if it has one."""
+    if isinstance(x, Array):
+        return [x]
     layers = getattr(getattr(x, "dask", None), "layers", {}) if is_from(x, "dask") else {}
     return [array for layer in layers.values() if (array := _array_of(layer)) is not None]
 
@@ -167,9 +159,8 @@ def _of_name(name: str, storage_options: Mapping[str, object] | None) -> _Locati
 def _of_file_system(system: Any, path: str) -> _Location:
     # Unwrap the file system. A wrapper adds a cache, a path prefix or an async interface.
     while True:
-        own = object.__getattribute__(
-            system, "__dict__"
-        )  # on a caching file system, `vars` would return the wrapped system's attributes
+        # On a caching file system, `vars` would return the wrapped system's attributes.
+        own = object.__getattribute__(system, "__dict__")
         if (inner := own.get("sync_fs") or own.get("fs")) is None:
             break
         system, path = inner, system._join(path) if type(system).__name__ == "DirFileSystem" else path  # noqa: SLF001 - private in fsspec

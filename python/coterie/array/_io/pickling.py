@@ -13,7 +13,7 @@ from coterie.array._core.cluster.programs import Program, Sent
 from coterie.array._core.expressions import Call, Memory, last_operation, operations_of
 from coterie.array._core.memory import distinct
 from coterie.array._core.sources import Reader
-from coterie.array._core.stored import is_from, is_remote, unwrapped
+from coterie.array._core.stored import is_from, is_remote, is_shared_store, unwrapped
 
 
 def expression(x: Array) -> bytes | None:
@@ -35,9 +35,10 @@ def expression(x: Array) -> bytes | None:
             return _node, (_program(thing),)
         if isinstance(thing, np.ndarray) and (room := room - thing.nbytes) < 0:
             raise pickle.PicklingError
-        # Refuse an in-memory Zarr store, because another process would find it empty, and read fill values.
+        # Refuse a Zarr store that is neither a directory nor remote. If the store is in memory, another process could
+        # find it empty, and read fill values.
         source = unwrapped(thing.source) if isinstance(thing, Reader) else None
-        if is_from(source, "zarr") and not (portable.is_shared_store(source) or is_remote(source)):
+        if is_from(source, "zarr") and not (is_shared_store(source) or is_remote(source)):
             raise pickle.PicklingError
         return None
 

@@ -7,7 +7,8 @@ import functools
 import os
 import pickle
 import threading
-from collections.abc import Hashable, Iterable, Mapping, Sequence
+from collections.abc import Hashable, Iterable, Sequence
+from dataclasses import dataclass
 from itertools import pairwise
 from numbers import Integral
 from pathlib import Path
@@ -21,9 +22,9 @@ from coterie.array._core.calls import node
 from coterie.array._core.expressions import Block, Call, Map, Memory, Operation, inputs_of, operations_of
 from coterie.array._core.homes import Home
 from coterie.array._core.masks import is_masked, refuse_mask
-from coterie.array._core.portable import Portable, is_shared_store
+from coterie.array._core.portable import Portable
 from coterie.array._core.sources import holding
-from coterie.array._core.stored import lock_of
+from coterie.array._core.stored import is_shared_store, lock_of
 from coterie.array._core.types import DType, NDArray
 from coterie.array._core.unresolved import AwaitsElements, Part, promise, resolved_inputs
 from coterie.array._io import locations
@@ -35,6 +36,7 @@ __all__ = ["from_npy_stack", "store", "to_npy_stack"]
 # The indices that are written along each axis of a target. An int selects one index on an axis that the source lacks.
 _Region: TypeAlias = list[int | range | NDArray]
 
+# Held by each write that may share a stored chunk with another write.
 _shared_chunks = threading.RLock()
 
 
@@ -91,25 +93,29 @@ def store(
         raise ValueError(f"there are {len(sources)} sources, but {len(each_region)} regions")
     held = threading.Lock() if lock is True else lock
     parts = [_region(*one) for one in zip(sources, targets, each_region, strict=True)]
-    # With compute=False, in_two_steps() runs later, and must not see assignments that were made meanwhile.
+    # With compute=False, `in_two_steps` runs later. The copies hide later assignments to the sources from it.
     copies = [source.copy() for source in sources]
 
     # Chunks are written in any order. If a target is also an input, a chunk could be overwritten before it is read.
     is_unsafe = _overwrites_input(sources, targets, each_region)
     # A write that reads its own target stays in this process: a cluster reruns the tasks of a dead worker, and these
     # tasks would read their own output.
-    stays_here, home = is_unsafe is not None, None if compute else _home(settings)
+    stays_here = is_unsafe is not None
+    # A lazy write is later computed on the cluster that `settings` names.
+    is_named = settings.get("engine") is not None or settings.get("scheduler") is not None
+    cluster = running.cluster_for([], settings) if is_named and not compute else None
+    home = None if cluster is None else Home(cluster)
 
     def writing(arrays: Sequence[Array]) -> tuple[Array, ...]:
         reads = return_stored and not compute
         # Another write in the same computation may cover the rest of a stored chunk, and without a lock one of the two
         # writes could be lost.
         is_alone = compute and len(arrays) == 1
-        write = functools.partial(_written, lock=held, reads=reads, stays_here=stays_here, home=home)
-        return tuple(
-            write(array, target, part, shares=not is_alone and _cuts_a_chunk(target, part))
-            for array, target, part in zip(arrays, targets, parts, strict=True)
+        writers = (
+            _Writer(target, held, part, reads, shares=not is_alone and _cuts_a_chunk(target, part))
+            for target, part in zip(targets, parts, strict=True)
         )
+        return tuple(one.writing(array, stays_here, home) for one, array in zip(writers, arrays, strict=True))
 
     def in_two_steps() -> tuple[object, ...]:
         kept = running.load(copies, "the array is written over its own source", **settings)
@@ -130,13 +136,6 @@ def store(
     return written[0] if len(written) == 1 else written
 
 
-def _home(settings: Mapping[str, object]) -> Home | None:
-    """Return the cluster that `settings` names. A lazy write is later computed on that cluster."""
-    named = settings.get("engine"), settings.get("scheduler")
-    engine = None if all(one is None for one in named) else running.engine_for([], *named)
-    return None if engine is None or engine.is_local else Home(engine)
-
-
 def _overwrites_input(sources: list[Array], targets: list[object], regions: list[object]) -> bool | None:
     """Whether elements of a target may be read after they were written; None if no target is read at all."""
     answer = None
@@ -148,14 +147,12 @@ def _overwrites_input(sources: list[Array], targets: list[object], regions: list
                 if read is None or _storage(read) not in kinds:
                     continue
                 for at, target in enumerate(targets):
-                    # The one safe overlap is an array that replaces its own source, each element in the same
-                    # place.
-                    is_own = at == number and array is source and regions[at] is None
                     if not _overlaps(read, target):
                         continue
-                    if not (
-                        is_own and _layout(read) == _layout(target) and _stays(steps, slot, source.shape)
-                    ):
+                    # The only safe overlap is an array that replaces its own source, each element in the same place.
+                    is_own = at == number and array is source and regions[at] is None
+                    is_same_layout = _layout(read) == _layout(target)
+                    if not (is_own and is_same_layout and _stays(steps, slot, source.shape)):
                         return True
                     answer = False
     return answer
@@ -240,13 +237,12 @@ def _unlimited(target: Any) -> list[int]:
     with lock_of(target), contextlib.ExitStack() as afterwards:
         if getattr(getattr(target, "datastore", None), "autoclose", False):  # other processes write the file
             afterwards.callback(target.datastore.close)
-        if type(target).__module__.startswith("xarray.") and hasattr(target, "get_array"):
-            target = target.get_array()
-        elif type(target).__module__.startswith("xarray.") and hasattr(target, "get_variable"):
-            target = target.get_variable()
+        if type(target).__module__.startswith("xarray."):
+            unwrap = getattr(target, "get_array", None) or getattr(target, "get_variable", None)
+            target = target if unwrap is None else unwrap()
         if hasattr(target, "get_dims"):
             return [axis for axis, one in enumerate(target.get_dims()) if one.isunlimited()]
-    return [0] if getattr(target, "isrec", False) else []  # SciPy's
+    return [0] if getattr(target, "isrec", False) else []  # a record variable of SciPy's netCDF module
 
 
 def _grown(
@@ -299,71 +295,51 @@ def _by_stored_chunks(source: Array, target: object, region: _Region) -> Array:
     return source.rechunk(tuple(chunks))
 
 
+@dataclass(eq=False)
 class _Writer:
-    """Writes the chunks of an array to a target. With `reads`, it reads each chunk back and returns it."""
+    """Writes the chunks of an array to a region of a target."""
 
-    def __init__(
-        self, target: Any, lock: object, region: _Region, cuts: list[list[int]], dtype: DType, reads: bool
-    ) -> None:
-        self._target, self._lock, self._region = target, lock, region
-        self._cuts, self._dtype, self._reads = cuts, dtype, reads
+    target: Any
+    lock: object
+    region: _Region
+    #: Whether each chunk is read back and returned.
+    reads: bool
+    #: Whether another write may touch the same stored chunks.
+    shares: bool
 
     def __reduce__(self) -> tuple[object, ...]:
-        return _Writer, (
-            Portable(self._target),
-            Portable(self._lock),
-            self._region,
-            self._cuts,
-            self._dtype,
-            self._reads,
+        return _Writer, (Portable(self.target), Portable(self.lock), self.region, self.reads, self.shares)
+
+    def writing(self, source: Array, stays_here: bool, home: Home | None) -> Array:
+        """Return an array that writes `source` when it is computed."""
+        target = self.target
+        # A netCDF variable writes its own missing value for masked elements. Other targets without masks are refused,
+        # because they would silently store the values hidden by the mask.
+        has_masks = isinstance(target, np.ma.MaskedArray) or type(target).__module__.startswith("netCDF4")
+        if is_masked(source) and not has_masks:
+            raise refuse_mask(store)
+        source = _by_stored_chunks(source, target, self.region)
+        write = functools.partial(self._write, list(map(chunking.cuts, source.chunks)), source.dtype)
+        letters = tuple(range(source.ndim))
+        chunks = source.chunks if self.reads else [(1,) * len(parts) for parts in source.chunks]
+        dtype = getattr(target, "dtype", source.dtype) if self.reads else np.dtype(bool)
+        # Write from this process unless the target is a shared store. A worker would only change its own copy.
+        stays_here = stays_here or self.shares or not is_shared_store(target)
+        return call_blocks(
+            write, "store", [(source, letters)], letters, chunks, dtype, stays_here=stays_here, home=home
         )
 
-    def __call__(self, block: Block, blocks: list[NDArray]) -> object:
-        target = self._target
-        spans = iter(
-            [slice(cut[index], cut[index + 1]) for cut, index in zip(self._cuts, block, strict=True)]
-        )
-        part = tuple(one if isinstance(one, int) else _slice(one[next(spans)]) for one in self._region)
-        if blocks[0].dtype != self._dtype:
-            # The target may have been created before the width of the elements was known.
+    def _write(self, cuts: list[list[int]], dtype: DType, block: Block, blocks: list[NDArray]) -> object:
+        target = self.target
+        spans = iter([slice(cut[index], cut[index + 1]) for cut, index in zip(cuts, block, strict=True)])
+        part = tuple(one if isinstance(one, int) else _slice(one[next(spans)]) for one in self.region)
+        if blocks[0].dtype != dtype:
+            # The target may have been created before the width of the strings was known.
             _check_fit(blocks[0], getattr(target, "dtype", None))
-        with holding(self._lock), lock_of(target):
+        with holding(self.shares and _shared_chunks), holding(self.lock), lock_of(target):
             target[part] = blocks[0]
             # Unless the elements are read back, the engine gets a dummy element for each chunk.
-            return target[part] if self._reads else np.zeros((1,) * len(block), bool)
-
-
-def _written(
-    source: Array,
-    target: object,
-    region: _Region,
-    lock: object,
-    reads: bool,
-    shares: bool,
-    stays_here: bool,
-    home: Home | None,
-) -> Array:
-    # Refuse a target that does not support masks, because it would silently store the values hidden by the mask.
-    if is_masked(source) and not isinstance(target, np.ma.MaskedArray) and not _knows_masks(target):
-        raise refuse_mask(store)
-    source = _by_stored_chunks(source, target, region)
-    write = _Writer(
-        target, lock, region, [chunking.cuts(parts) for parts in source.chunks], source.dtype, reads
-    )
-    letters = tuple(range(source.ndim))
-    chunks = source.chunks if reads else [(1,) * len(parts) for parts in source.chunks]
-    dtype = getattr(target, "dtype", source.dtype) if reads else np.dtype(bool)
-    function = functools.partial(_alone, write) if shares else write
-    # Write from this process unless the target is a shared store. A worker would only change its own copy.
-    stays_here = stays_here or shares or not is_shared_store(target)
-    return call_blocks(
-        function, "store", [(source, letters)], letters, chunks, dtype, stays_here=stays_here, home=home
-    )
-
-
-def _alone(write: _Writer, block: Block, blocks: list[NDArray]) -> object:
-    with _shared_chunks:
-        return write(block, blocks)
+            return target[part] if self.reads else np.zeros((1,) * len(block), bool)
 
 
 def _cuts_a_chunk(target: Any, region: _Region) -> bool:
@@ -389,11 +365,6 @@ def _check_fit(text: NDArray, dtype: Any) -> None:
             f"the text turned out to be {text.dtype}, which does not fit into the target's {dtype}; "
             "give it a width first, by x.astype('U20') for example"
         )
-
-
-def _knows_masks(target: object) -> bool:
-    """Whether a target writes its own missing value for masked elements, as variables of netCDF files do."""
-    return type(target).__module__.startswith("netCDF4")
 
 
 def _slice(indices: range | NDArray) -> slice | NDArray:
@@ -429,10 +400,8 @@ def to_npy_stack(dirname: str | os.PathLike[str], x: Array, axis: int = 0) -> No
         unfinished.replace(directory / f"{block[axis]}.npy")
         return np.zeros((1,) * len(block), bool)
 
-    ones = [(1,) * len(parts) for parts in x.chunks]
-    call_blocks(
-        write, "to_npy_stack", [(x, letters)], letters, ones, np.dtype(bool), stays_here=True
-    ).compute()
+    ones, dtype = [(1,) * len(parts) for parts in x.chunks], np.dtype(bool)
+    call_blocks(write, "to_npy_stack", [(x, letters)], letters, ones, dtype, stays_here=True).compute()
 
 
 def from_npy_stack(dirname: str | os.PathLike[str], mmap_mode: Any = "r") -> Array:

@@ -8,11 +8,11 @@ from collections.abc import Sequence
 
 import numpy as np
 
-from coterie.array._core.types import NDArray, ViewAxis
+from coterie.array._core.types import NDArray
 
 #: A non-empty sequence of distinct indices in ascending order.
 Indices = range | NDArray
-#: The indices along each axis. It selects the elements at all combinations of them.
+#: The indices along each axis. The selected elements are those at all combinations of these indices.
 Selection = tuple[Indices, ...]
 
 
@@ -37,7 +37,7 @@ def listed(indices: Indices) -> NDArray:
 
 
 def compact(indices: NDArray) -> Indices:
-    """Return a range instead of indices that are evenly spaced."""
+    """Convert indices to a range if they are evenly spaced."""
     first, last = int(indices[0]), int(indices[-1])
     step = int(indices[1]) - first if len(indices) > 1 else 1
     is_even = last - first == step * (len(indices) - 1) and (step == 1 or (np.diff(indices) == step).all())
@@ -45,7 +45,8 @@ def compact(indices: NDArray) -> Indices:
 
 
 def moved(indices: Indices, start: int, step: int = 1) -> Indices:
-    """Return ``start + step * indices``, for a positive step."""
+    """Return ``start + step * indices`` in ascending order. The step must not be 0."""
+    indices = indices if step > 0 else indices[::-1]
     if isinstance(indices, range):
         return range(start + step * indices[0], start + step * indices[-1] + 1, step * indices.step)
     return start + step * indices
@@ -86,7 +87,7 @@ def positions(outer: Indices, inner: Indices) -> Indices:
 
 
 def within(outer: Selection, inner: Selection) -> Selection:
-    """Return a selection as a part of another one, which includes it."""
+    """Return the selection that picks the elements of `inner` from those of `outer`, which includes them."""
     return tuple(map(positions, outer, inner))
 
 
@@ -116,7 +117,7 @@ def covering(ranges: Sequence[tuple[int, int]]) -> Indices:
 
 
 def take(array: NDArray, selection: Selection) -> NDArray:
-    """Return a part of an array: a view, if ranges select it."""
+    """Return a part of an array. The result is a view if all indices are ranges."""
     ranges = [
         slice(one.start, one.stop, one.step) if isinstance(one, range) else slice(None) for one in selection
     ]
@@ -125,10 +126,3 @@ def take(array: NDArray, selection: Selection) -> NDArray:
         if not isinstance(indices, range):
             array = array.take(indices, axis)
     return array
-
-
-def as_axis(axis: int, indices: Indices) -> ViewAxis:
-    """Return indices as an axis of `ArrayNode.view`."""
-    if isinstance(indices, range):
-        return axis, indices.start, indices.step
-    return axis, np.asarray(indices, np.int64)

@@ -21,7 +21,7 @@ from coterie.array._core.types import ViewAxis
 
 
 class Job:
-    """A task whose program is being written, from its results back to its sources."""
+    """A task under construction. Its program is written backwards, from the results to the sources."""
 
     def __init__(self, name: str, finish: Finish | None = None) -> None:
         self.program = programs.Program()
@@ -35,14 +35,10 @@ class Job:
         return next(self._slots)
 
     def write(self, step: Step, instruction: Instruction, slot: int | None = None) -> int:
-        """Add an instruction, which runs after those of earlier steps, and return its slot."""
+        """Add an instruction, and return its slot. Instructions run in the order of their steps."""
         slot = self.slot() if slot is None else slot
         self.program.add(step.number, slot, instruction)
         return slot
-
-    def select(self, step: Step, source: int, selection: Selection, slot: int | None = None) -> int:
-        """Add an instruction that selects elements from another instruction's result."""
-        return self.write(step, selecting(source, selection), slot)
 
     def output(self, slot: int) -> int:
         """Make a slot a result of the task, and return its position among the results."""
@@ -58,7 +54,7 @@ class Job:
 
 
 class Request(NamedTuple):
-    """Elements of a step that a task needs in a slot."""
+    """The elements of a step that a task needs, and the slot in which the task expects them."""
 
     job: Job
     selection: Selection
@@ -71,11 +67,18 @@ Ask = Callable[[Step, Job, Selection], int]
 
 def selecting(source: int, selection: Selection) -> View:
     """Return the instruction that selects elements from a slot."""
-    return View(source, ix.lengths(selection), [ix.as_axis(axis, one) for axis, one in enumerate(selection)])
+    axes: list[ViewAxis] = [
+        (axis, one.start, one.step) if isinstance(one, range) else (axis, np.asarray(one, np.int64))
+        for axis, one in enumerate(selection)
+    ]
+    return View(source, ix.lengths(selection), axes)
 
 
 class Writer:
-    """Writes the instructions that compute the requests for a step within their tasks."""
+    """Writes the instructions that compute a step's elements within the tasks that request them.
+
+    Each method returns the last instruction, and adds any earlier ones to the job itself.
+    """
 
     def __init__(self, step: Step, ask: Ask) -> None:
         self._step, self._ask = step, ask
@@ -83,66 +86,42 @@ class Writer:
             shape = len(step.inputs), len(step.shape)
             self._overlaps = sum(part.size for part in step.inputs) > step.size
             self._starts = np.array([origin for origin, _ in step.operation.parts], np.int64).reshape(shape)
-            self._ends = self._starts + np.array([part.shape for part in step.inputs], np.int64).reshape(
-                shape
-            )
+            lengths = np.array([part.shape for part in step.inputs], np.int64).reshape(shape)
+            self._ends = self._starts + lengths
 
-    def write(self, request: Request) -> None:
-        """Write the instructions for a request, unless the step is a call."""
-        step, (job, selection, slot) = self._step, request
+    def instruction(self, job: Job, selection: Selection) -> Instruction:  # noqa: PLR0911 - one for each operation
+        """Return the instruction that gives the selected elements, unless the step is a call."""
+        step, shape = self._step, ix.lengths(selection)
         match operation := step.operation:
             case Map(name):
-                inputs = [self._ask(one, job, selection) for one in step.inputs]
-                job.write(step, Map(name, inputs, ix.lengths(selection), step.dtype), slot)
+                return Map(name, [self._ask(one, job, selection) for one in step.inputs], shape, step.dtype)
             case View():
-                self._view(operation, *request)
+                return self._view(operation, job, selection)
             case Memory(elements):
                 array = memory.distinct(np.asarray(elements))
-                once = [
-                    one if length > 1 else range(1)
-                    for one, length in zip(selection, array.shape, strict=True)
-                ]
-                job.write(step, Sent(ix.take(array, tuple(once)), ix.lengths(selection)), slot)
+                axes = zip(selection, array.shape, strict=True)
+                once = tuple(one if length > 1 else range(1) for one, length in axes)
+                return Sent(ix.take(array, once), shape)
             case Reshape():
-                self._reshape(*request)
+                return self._reshape(job, selection)
             case Assemble():
-                self._assemble(operation, *request)
+                return self._assemble(operation, job, selection)
             case Fold(_, name, reduced):
                 read = with_reduced(operation, selection, ix.everything(step.inputs[0].shape))
-                job.write(step, Fold(self._ask(step.inputs[0], job, read), name, reduced), slot)
+                return Fold(self._ask(step.inputs[0], job, read), name, reduced)
             case Scan():
-                self._scan(operation, *request)
+                return self._scan(operation, job, selection)
             case _:  # indices and random numbers, which have no input
-                job.select(step, job.write(step, operation), selection, slot)
+                return selecting(job.write(step, operation), selection)
 
-    def write_call(self, call: Call, pickled: Parcel | Shared, request: Request) -> None:
-        """Write the instructions for a request to a call step. `pickled` holds its function, name and cuts."""
-        step, (job, selection, slot) = self._step, request
-        function = job.input(pickled) if isinstance(pickled, Shared) else pickled
-        if not call.is_elastic:
-            self._blocks(call, function, *request)
-        elif step.inputs:
-            inputs = [self._ask(one, job, selection) for one in step.inputs]
-            job.write(step, Elastic(function, inputs, ix.lengths(selection), step.dtype), slot)
-        else:
-            job.select(step, job.write(step, Elastic(function, [], step.shape, step.dtype)), selection, slot)
-
-    def _view(self, view: View, job: Job, selection: Selection, slot: int) -> None:
+    def _view(self, view: View, job: Job, selection: Selection) -> View:
         read: list[Indices] = []
         axes: list[ViewAxis] = []
         for axis in view.axes:
             match axis:
-                case (along, start, stride) if stride > 0:
+                case (along, start, stride) if stride:
                     read.append(ix.moved(selection[along], start, stride))
-                    axes.append((along, 0, 1))
-                case (along, start, stride) if stride < 0:
-                    wanted = selection[along]
-                    if isinstance(wanted, range):
-                        first, last = start + stride * wanted[-1], start + stride * wanted[0]
-                        read.append(range(first, last + 1, -stride * wanted.step))
-                    else:
-                        read.append(start + stride * wanted[::-1])
-                    axes.append((along, len(wanted) - 1, -1))
+                    axes.append((along, 0, 1) if stride > 0 else (along, len(selection[along]) - 1, -1))
                 case (along, indices):
                     chosen = np.asarray(indices)[ix.listed(selection[along])]
                     distinct, order = np.unique(chosen, return_inverse=True)
@@ -152,23 +131,20 @@ class Writer:
                 case (_, index, _) | index:
                     read.append(range(index, index + 1))
                     axes.append(0)
-        source = self._ask(self._step.inputs[0], job, tuple(read))
-        job.write(self._step, View(source, ix.lengths(selection), axes), slot)
+        return View(self._ask(self._step.inputs[0], job, tuple(read)), ix.lengths(selection), axes)
 
-    def _reshape(self, job: Job, selection: Selection, slot: int) -> None:
+    def _reshape(self, job: Job, selection: Selection) -> View:
         step = self._step
         old = step.inputs[0].shape
         read, made = list(ix.everything(old)), list(ix.everything(step.shape))
-        # For each group of axes, `flat` holds the number of elements that are read, and `kept` says which of those
-        # elements form whole rows in the new shape.
+        # Each group of axes that the reshape merges or splits is treated as one flat axis. `flat` holds how many of its
+        # elements are read, and `kept` says which of those elements form the wanted rows in the new shape.
         flat: list[int] = []
         kept: list[Indices] = []
         for before, after in groups(old, step.shape):
             wanted = selection[after[0]]
-            old_row, new_row = (
-                math.prod(old[one] for one in before[1:]),
-                math.prod(step.shape[one] for one in after[1:]),
-            )
+            old_row = math.prod(old[one] for one in before[1:])
+            new_row = math.prod(step.shape[one] for one in after[1:])
             if old_row == new_row:
                 read[before[0]] = made[after[0]] = wanted
                 start = 0
@@ -180,24 +156,19 @@ class Writer:
             kept.append(range(start, start + len(made[after[0]]) * new_row))
         source = self._ask(step.inputs[0], job, tuple(read))
         if flat != ix.lengths(tuple(kept)):
-            source = job.select(step, job.write(step, Reshape(source, flat)), tuple(kept))
+            source = job.write(step, selecting(job.write(step, Reshape(source, flat)), tuple(kept)))
         rows = job.write(step, Reshape(source, ix.lengths(tuple(made))))
-        job.select(step, rows, ix.within(tuple(made), selection), slot)
+        return selecting(rows, ix.within(tuple(made), selection))
 
-    def _assemble(self, operation: Assemble, job: Job, selection: Selection, slot: int) -> None:
+    def _assemble(self, operation: Assemble, job: Job, selection: Selection) -> Assemble:
         firsts, lasts = ([one[end] for one in selection] for end in (0, -1))
         parts = []
         touched = np.flatnonzero(((self._starts <= lasts) & (self._ends > firsts)).all(axis=1))
-        starts, stops = (
-            np.maximum(self._starts[touched], firsts),
-            np.minimum(self._ends[touched], np.add(lasts, 1)),
-        )
+        starts = np.maximum(self._starts[touched], firsts)
+        stops = np.minimum(self._ends[touched], np.add(lasts, 1))
         for position, number in enumerate(touched.tolist()):
-            later = slice(position + 1, None)
-            if (
-                self._overlaps
-                and ((starts[later] <= starts[position]) & (stops[later] >= stops[position])).all(1).any()
-            ):
+            later, start, stop = slice(position + 1, None), starts[position], stops[position]
+            if self._overlaps and ((starts[later] <= start) & (stops[later] >= stop)).all(axis=1).any():
                 continue  # a later assignment has overwritten this part
             (origin, _), part = operation.parts[number], self._step.inputs[number]
             ends = [
@@ -210,9 +181,9 @@ class Writer:
                     for one, (first, end), start in zip(selection, ends, origin, strict=True)
                 ]
                 parts.append(([first for first, _ in ends], self._ask(part, job, tuple(inner))))
-        job.write(self._step, Assemble(parts, ix.lengths(selection)), slot)
+        return Assemble(parts, ix.lengths(selection))
 
-    def _scan(self, scan: Scan, job: Job, selection: Selection, slot: int) -> None:
+    def _scan(self, scan: Scan, job: Job, selection: Selection) -> View:
         step, axis = self._step, scan.axis
         read = computed(step, selection)
         source = job.write(step, Scan(self._ask(step.inputs[0], job, read), scan.name, axis))
@@ -221,11 +192,17 @@ class Writer:
             carry = self._ask(step.inputs[1], job, _replaced(read, axis, range(before, before + 1)))
             name = "add" if scan.name == "sum" else "multiply"
             source = job.write(step, Map(name, [carry, source], ix.lengths(read), step.dtype))
-        job.select(step, source, ix.within(read, selection), slot)
+        return selecting(source, ix.within(read, selection))
 
-    def _blocks(self, call: Call, function: Parcel | int, job: Job, selection: Selection, slot: int) -> None:
-        step, numbers = self._step, tuple(map(ix.blocks, call.cuts, selection))
-        made = computed(step, selection)
+    def call(self, call: Call, pickled: Parcel | Shared, job: Job, selection: Selection) -> Instruction:
+        """Like `instruction`, for a call. `pickled` holds its function, name and cuts."""
+        step, function = self._step, job.input(pickled) if isinstance(pickled, Shared) else pickled
+        if step.is_source:
+            return selecting(job.write(step, Elastic(function, [], step.shape, step.dtype)), selection)
+        if call.is_elastic:
+            slots = [self._ask(one, job, selection) for one in step.inputs]
+            return Elastic(function, slots, ix.lengths(selection), step.dtype)
+        numbers, made = tuple(map(ix.blocks, call.cuts, selection)), computed(step, selection)
         inputs = []
         for source, (_, spans) in zip(step.inputs, call.inputs, strict=True):
             read, own_spans = list(ix.everything(source.shape)), list(spans)
@@ -239,7 +216,7 @@ class Writer:
                     read[axis] = made[span]
             inputs.append((self._ask(source, job, tuple(read)), own_spans))
         result = job.write(step, Blocks(function, inputs, numbers, step.dtype, call.borrows))
-        job.select(step, result, ix.within(made, selection), slot)
+        return selecting(result, ix.within(made, selection))
 
 
 def computed(step: Step, selection: Selection) -> Selection:

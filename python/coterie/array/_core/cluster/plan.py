@@ -20,7 +20,6 @@ import numpy as np
 from coterie._engine.graph import Shared, Source, Task
 from coterie._engine.tasks import Parcel, size_of
 from coterie._pool.functions import Dumper, Main
-from coterie.array._core import quantiles
 from coterie.array._core.cluster import indices as ix, programs, steps
 from coterie.array._core.cluster.indices import Selection
 from coterie.array._core.cluster.pieces import Job, Request, Writer, computed, selecting, with_reduced
@@ -28,6 +27,8 @@ from coterie.array._core.cluster.programs import Finish, Gathered, Sent, StateSl
 from coterie.array._core.cluster.steps import Grid, Step, Steps
 from coterie.array._core.expressions import Block, BlockFunction, Call, Fold, Map, Memory, Ranks, Scan
 from coterie.array._core.homes import Persisted
+from coterie.array._core.ranks import count_near, draw, find_bounds, numbers, statistic
+from coterie.exceptions import ConfigError
 
 # The most pieces that one task reads in a shuffle, or merges in a reduction.
 FAN = 32
@@ -36,14 +37,14 @@ FAN = 32
 SMALL = 1 << 18
 # The most bytes that a worker is expected to keep. Above this limit, a source is read again instead.
 _HELD = 2 << 30
-# The maximum number of parts of one step that a task computes, averaged over the tasks.
+# A step gets tasks of its own if the requesting tasks need more than this many separate parts of it, on average.
 _PARTS = 16
-# For some reductions, a second reduction that is needed to merge their pieces.
+# Merging the pieces of these reductions needs the result of a second reduction, too.
 _ALSO = {"deviations": "sum", "where_minimum": "minimum", "where_maximum": "maximum"}
 
 
-class UnsentError(Exception):
-    """A function or source cannot be pickled. The exception's argument is its name, and the cause is pickle's error."""
+class UnpicklableError(ConfigError, TypeError):
+    """A function or source cannot be sent to the workers. Like pickle's own error, this is a `TypeError`."""
 
 
 class _Piece(NamedTuple):
@@ -98,13 +99,11 @@ class Plan:
         if self._is_stage(step, requests):
             requests = self._stage(step, self._shuffled(step, requests), step.grid, step.name)
         writer = Writer(step, self._ask)
+        instruction: Callable[[Job, Selection], programs.Instruction] = writer.instruction
         if isinstance(call := step.operation, Call):
-            pickled = self._pickled(step, call, len(requests))
-            for request in requests:
-                writer.write_call(call, pickled, request)
-        else:
-            for request in requests:
-                writer.write(request)
+            instruction = functools.partial(writer.call, call, self._pickled(step, call, len(requests)))
+        for job, selection, slot in requests:
+            job.write(step, instruction(job, selection), slot)
 
     def _ask(self, step: Step, job: Job, selection: Selection) -> int:
         if not ix.volume(selection):
@@ -121,15 +120,15 @@ class Plan:
             # Use `_dump.function` instead of `packed`, because its error names the object that cannot be pickled.
             parcel: Parcel = self._dump.function((call.function, step.name, call.cuts))[0], []
         except Exception as error:
-            raise UnsentError(step.name) from error
+            raise UnpicklableError(
+                f"{step.name} cannot be sent to the workers, because it cannot be pickled: {error}. "
+                "Compute on this machine, or let the function open files and connections itself"
+            ) from error
         size = size_of(parcel)
         # Avoid a shared input if there are few tasks, because Dask would run all of them on the worker that holds that
         # input.
-        return (
-            parcel
-            if size * tasks <= SMALL or (size <= SMALL and tasks <= 2 * self._steps.workers)
-            else Shared(parcel)
-        )
+        is_few = size <= SMALL and tasks <= 2 * self._steps.workers
+        return parcel if is_few or size * tasks <= SMALL else Shared(parcel)
 
     def _is_stage(self, step: Step, requests: list[Request]) -> bool:
         """Whether a step gets tasks of its own."""
@@ -137,11 +136,9 @@ class Plan:
             return True
         largest = math.prod(max(np.diff(cuts).tolist()) for cuts in step.grid)
         most = max(ix.volume(request.selection) for request in requests)
-        if (
-            not isinstance(step.operation, Memory)
-            and most > 2 * largest
-            and most / step.size * self._steps.pieces(step.stored) > 3
-        ):
+        # One request would leave the work of several pieces to a single worker.
+        is_wide = most > 2 * largest and most / step.size * self._steps.pieces(step.stored) > 3
+        if is_wide and not isinstance(step.operation, Memory):
             return True
         return len(requests) > 1 and self._repeats(step, requests)
 
@@ -152,10 +149,10 @@ class Plan:
             # The function may generate random numbers or write data, so it must be called only once per block.
             seen = np.zeros([len(cuts) - 1 for cuts in operation.cuts], bool)
             for request in requests:
-                numbers = np.ix_(*map(ix.listed, map(ix.blocks, operation.cuts, request.selection)))
-                if seen[numbers].any():
+                blocks = np.ix_(*map(ix.listed, map(ix.blocks, operation.cuts, request.selection)))
+                if seen[blocks].any():
                     return True
-                seen[numbers] = True
+                seen[blocks] = True
             return False
         is_large_memory = isinstance(operation, Memory) and step.stored >= SMALL / 64
         if not (step.is_source or isinstance(operation, (Fold, Scan)) or is_large_memory):
@@ -170,7 +167,7 @@ class Plan:
         return repeats > (1.25 if fits else 3.5)
 
     def _stage(self, step: Step, requests: list[Request], grid: Grid, name: str) -> list[Request]:
-        """Serve requests from new tasks, one for each piece that is needed. Return the requests of these tasks."""
+        """Serve requests from new tasks, one for each needed piece. Return what these new tasks request in turn."""
         own: list[Request] = []
 
         def piece(_: Block, selection: Selection) -> _Piece:
@@ -242,18 +239,14 @@ class Plan:
 
     def _rank(self, step: Step, ranks: Ranks, values: Step, requests: list[Request]) -> None:
         name = step.name
-        pieces = [
-            self.task(values.name, [(values, box)], quantiles.numbers) for box in steps.boxes(values.grid)
-        ]
+        pieces = [self.task(values.name, [(values, box)], numbers) for box in steps.boxes(values.grid)]
         # A larger sample gives tighter bounds, with fewer elements to collect between them. This fraction
         # makes the sample about as large as those elements, which keeps the total transfer small.
         share = min(5 / values.size ** (1 / 3), 1)
-        samples = [
-            Task(f"{name} sample", quantiles.draw, one, share, seed) for seed, one in enumerate(pieces)
-        ]
-        bounds = Task(f"{name} bounds", quantiles.find_bounds, samples, ranks)
-        near = [Task(f"{name} count", quantiles.count_near, piece, bounds) for piece in pieces]
-        task = Task(name, quantiles.statistic, near, bounds, ranks, step.shape, step.dtype)
+        samples = [Task(f"{name} sample", draw, one, share, seed) for seed, one in enumerate(pieces)]
+        bounds = Task(f"{name} bounds", find_bounds, samples, ranks)
+        near = [Task(f"{name} count", count_near, piece, bounds) for piece in pieces]
+        task = Task(name, statistic, near, bounds, ranks, step.shape, step.dtype)
         self._serve(step, requests, step.grid, lambda *_: _Piece(task, 0, ix.everything(step.shape)))
 
     def _reduce(self, step: Step, fold: Fold, _position: Block, kept: Selection) -> _Piece:
@@ -271,25 +264,14 @@ class Plan:
             if key not in self._reductions:
                 self._reductions[key] = Job(step.name)
             job = self._reductions[key]
-            first = len(job.program.results)
-            for slot, reduction in self._folds(step, name, job, selection):
-                job.output(job.write(step, Fold(slot, reduction, reduced)))
-            states.append(
-                (job.task, (slice(first, len(job.program.results)), (selection, values.shape, reduced)))
-            )
+            folds = self._folds(step, name, job, selection)
+            outputs = [job.output(job.write(step, Fold(slot, one, reduced))) for slot, one in folds]
+            where = slice(outputs[0], outputs[-1] + 1)
+            states.append((job.task, (where, (selection, values.shape, reduced))))
         fan = min(max(steps.PIECE // (ix.volume(kept) * 8), 2), FAN)
         while len(states) > 1:
-            some = [states[start : start + fan] for start in range(0, len(states), fan)]
-            merged = [
-                Task(
-                    f"merge {step.name}",
-                    programs.merge,
-                    name,
-                    [task for task, _ in one],
-                    tuple(how for _, how in one),
-                )
-                for one in some
-            ]
+            groups = [zip(*states[start : start + fan], strict=True) for start in range(0, len(states), fan)]
+            merged = [Task(f"merge {step.name}", programs.merge, name, [*some], how) for some, how in groups]
             states = [(task, (slice(None), None)) for task in merged]
         return _Piece(states[0][0], 0, kept)
 
@@ -301,8 +283,8 @@ class Plan:
             return [(slot, one) for one in (name, _ALSO.get(name)) if one]
         is_number = job.write(step, Map("equal", [slot, slot], shape, "|b1"))
         zero = job.write(step, Sent(np.zeros((), values.dtype), shape))
-        numbers = job.write(step, Map("where", [is_number, slot, zero], shape, values.dtype))
-        return [(slot, name), (numbers, "sum"), (is_number, "sum")]
+        filled = job.write(step, Map("where", [is_number, slot, zero], shape, values.dtype))
+        return [(slot, name), (filled, "sum"), (is_number, "sum")]
 
 
 def _overlaps(cuts: list[int], indices: ix.Indices) -> list[tuple[int, int, ix.Indices]]:

@@ -14,7 +14,7 @@ from coterie._coterie import ArrayBlock, ArrayNode, array_compute
 from coterie._engine.tasks import Parcel, opened
 from coterie.array._core import portable, stored
 from coterie.array._core.cluster.indices import Selection, listed, take
-from coterie.array._core.expressions import Block, BlockFunction, Call, Operation, Region, RemoteRead
+from coterie.array._core.expressions import Block, BlockFunction, Call, Operation, Region
 from coterie.array._core.types import NDArray, Span
 
 #: Turns the results of a program into the value of its task.
@@ -40,8 +40,8 @@ class Sent(NamedTuple):
 class Gathered(NamedTuple):
     """An array made of the results of other tasks."""
 
-    #: For each part: its origin, the index of the task input that holds it, its position in that input's list, and the
-    #: selection.
+    #: For each part: its origin in the result, the index of an input of the task, the position of an array in that
+    #: input, and the elements to take from that array.
     parts: list[tuple[list[int], int, int, Selection]]
     shape: list[int]
 
@@ -94,7 +94,7 @@ class Program:
                     nodes[slot] = _gathered(instruction, inputs)
                 case Elastic(pickled) | Blocks(pickled):
                     function, label, cuts = opened(inputs[pickled] if isinstance(pickled, int) else pickled)
-                    is_remote |= isinstance(function, RemoteRead)
+                    is_remote |= hasattr(function, "is_remote")
                     nodes[slot] = _call(instruction, function, label, cuts).build(nodes)
                 case _:
                     nodes[slot] = instruction.build(nodes)
@@ -172,7 +172,7 @@ class _SomeBlocks(BlockFunction):
         return self._function(block, region, blocks)
 
 
-# Reductions across pieces. A piece's state consists of its own result and any other values that merging needs.
+# Reductions across pieces. A "state" is the reduction of one or more pieces, plus any other values that merging needs.
 
 #: Describes one state in a task's value. The slice selects the state's arrays. The second item holds the
 #: other arguments for `state()`, or is None if the arrays come from a merge and need no conversion.

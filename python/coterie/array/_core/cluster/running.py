@@ -18,7 +18,7 @@ from coterie._pool.progress import Watcher
 from coterie.array._core import chunking
 from coterie.array._core.cluster import indices as ix, programs, steps
 from coterie.array._core.cluster.indices import Selection
-from coterie.array._core.cluster.plan import Plan, UnsentError
+from coterie.array._core.cluster.plan import Plan, UnpicklableError
 from coterie.array._core.cluster.programs import Finish
 from coterie.array._core.cluster.steps import Step, Steps
 from coterie.array._core.expressions import (
@@ -31,10 +31,10 @@ from coterie.array._core.expressions import (
     Region,
     flattened,
     functions_in,
+    inputs_of,
 )
 from coterie.array._core.homes import Persisted
 from coterie.array._core.types import Chunks, DType, NDArray
-from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
     from distributed import Future
@@ -42,7 +42,7 @@ if TYPE_CHECKING:
 #: An expression is computed in this process if each of its arrays has fewer elements than this, and it has no
 #: functions to send.
 FEW = 1 << 18
-#: Fetching more than this many bytes from a cluster causes a warning, except for a computation's result.
+#: Fetching more than this many bytes of intermediate data from a cluster causes a warning.
 PULLED = 1 << 26
 # The number of workers for which work is divided if the cluster is not known.
 _ANY_SIZE = 8
@@ -89,7 +89,7 @@ def compute(
         return array_compute(nodes, 0)
     try:
         started = _start(recorded, results, engine, progress)
-    except _UnpicklableError:
+    except UnpicklableError:
         if is_small:
             return array_compute(nodes, 0)
         raise
@@ -100,9 +100,8 @@ def persist(nodes: Sequence[ArrayNode], engine: Engine, progress: bool | Watcher
     """Compute expressions together, and return expressions that read the results on the workers."""
     recorded, results = _recorded(nodes, engine)
     if any(one.stays_here for one in functions_in(recorded)):
-        return [
-            ArrayNode.memory(np.asarray(one)) for one in _partly_here(recorded, results, engine, progress)
-        ]
+        blocks = _partly_here(recorded, results, engine, progress)
+        return [ArrayNode.memory(np.asarray(block)) for block in blocks]
     return [
         _persisted(engine, step.grid, handles, step.dtype)
         if step.size
@@ -149,7 +148,7 @@ def chunk_tasks(
             made[name, *block] = plan.task(step.name, [(step, box)], finish)
     try:
         plan.finish()
-    except UnsentError:
+    except UnpicklableError:
         return None
     return made
 
@@ -173,7 +172,7 @@ def tasks(
     made = [
         plan.task(name, list(zip(expressions.results, one, strict=True)), finish) for one, finish in parts
     ]
-    _finish(plan)
+    plan.finish()
     return made
 
 
@@ -189,20 +188,17 @@ def each_block(
     nodes = [one for one, _ in inputs]
     shapes = [step.shape for step in Steps(*_recorded(nodes, engine), 1).results]
     blocks = list(product(*map(range, counts)))
-    parts = [
-        (
-            [
-                tuple(
-                    range(*span[1][block[span[0]]]) if span else range(length)
-                    for span, length in zip(spans, shape, strict=True)
-                )
-                for (_, spans), shape in zip(inputs, shapes, strict=True)
-            ],
-            functools.partial(_on_block, function, block, dtypes),
-        )
-        for block in blocks
-    ]
+    parts = []
+    for block in blocks:
+        along = functools.partial(_read_by, block)
+        read = [tuple(map(along, spans, shape)) for (_, spans), shape in zip(inputs, shapes, strict=True)]
+        parts.append((read, functools.partial(_on_block, function, block, dtypes)))
     return list(zip(blocks, engine.run(tasks(nodes, engine, name, parts)), strict=True))
+
+
+def _read_by(block: Block, span: BlockSpan, length: int) -> range:
+    """Return the indices that a block reads along one axis of an input."""
+    return range(*span[1][block[span[0]]]) if span else range(length)
 
 
 def _on_block(
@@ -211,9 +207,8 @@ def _on_block(
     dtypes: Sequence[DType],
     arrays: list[NDArray],
 ) -> NDArray:
-    return np.asarray(
-        function(block, [array.view(dtype) for array, dtype in zip(arrays, dtypes, strict=True)])
-    )
+    typed = [array.view(dtype) for array, dtype in zip(arrays, dtypes, strict=True)]
+    return np.asarray(function(block, typed))
 
 
 def warn_of_pull(size: float, reason: str, engine: Engine) -> None:
@@ -224,7 +219,7 @@ def warn_of_pull(size: float, reason: str, engine: Engine) -> None:
 
 
 def _recorded(nodes: Sequence[ArrayNode], engine: Engine) -> tuple[list[Operation], list[int]]:
-    """Return the result of `flattened`. Nested computations are done now, since workers cannot start any."""
+    """Like `flattened`, but replace nested computations by their results, because workers cannot start them."""
     recorded, results = flattened(nodes)
     for slot, call in enumerate(recorded):
         if isinstance(call, Call) and call.function.is_nested:
@@ -233,20 +228,6 @@ def _recorded(nodes: Sequence[ArrayNode], engine: Engine) -> tuple[list[Operatio
             region = tuple((0, length) for length in call.shape)
             recorded[slot] = Memory(np.asarray(call.function((0,) * len(region), region, [])))
     return recorded, results
-
-
-def _finish(plan: Plan) -> None:
-    try:
-        plan.finish()
-    except UnsentError as error:
-        raise _UnpicklableError(
-            f"{error} cannot be sent to the workers, because it cannot be pickled: {error.__cause__}. "
-            "Compute on this machine, or let the function open files and connections itself"
-        ) from error
-
-
-class _UnpicklableError(ConfigError, TypeError):
-    """A `ConfigError` that is also a `TypeError`, like pickle's own error."""
 
 
 def _start(
@@ -280,7 +261,7 @@ def _planned(expressions: Steps, limit: float) -> list[tuple[Step, list[Task]]]:
         (step, [plan.task(step.name, [(step, box)]) for box in steps.boxes(step.grid) if step.size])
         for step in expressions.results
     ]
-    _finish(plan)
+    plan.finish()
     return made if max(plan.held.values(), default=0) <= limit else []
 
 
@@ -304,28 +285,24 @@ def _partly_here(
     The workers compute the inputs of these functions, and this process fetches them piece by piece.
     """
     parsed, nodes = steps.parsed(recorded)
-    inputs = [[one.number for one in step.inputs] for step in parsed]
-    is_here: list[bool] = []
-    for operation, slots in zip(recorded, inputs, strict=True):
-        stays_here = isinstance(operation, Call) and operation.function.stays_here
-        is_here.append(stays_here or any(is_here[one] for one in slots))
-    needed = {*results, *(one for slots, here in zip(inputs, is_here, strict=True) if here for one in slots)}
-    border = [slot for slot in sorted(needed) if not is_here[slot] and not nodes[slot].is_memory]
-    if (
-        engine.is_local
-        and sum(parsed[slot].size * parsed[slot].itemsize for slot in border) > 10 * steps.PIECE
-    ):
+    here: set[int] = set()  # the slots of those functions, and of all operations that depend on them
+    for slot, one in enumerate(recorded):
+        if (isinstance(one, Call) and one.function.stays_here) or here.intersection(inputs_of(one)):
+            here.add(slot)
+    needed = {*results, *(source for slot in here for source in inputs_of(recorded[slot]))}
+    border = [slot for slot in sorted(needed - here) if not nodes[slot].is_memory]
+    size = sum(parsed[slot].size * parsed[slot].itemsize for slot in border)
+    if engine.is_local and size > 10 * steps.PIECE:
         # Use this process's threads instead of the local pool. They run on the same CPUs and need little
         # memory, whereas the pool would keep all these inputs in this process.
         return array_compute([nodes[slot] for slot in results], engine.size)
     try:
         kept = persist([nodes[slot] for slot in border], engine, progress)
-    except _UnpicklableError as error:
+    except UnpicklableError as error:
         warnings.warn(f"this is computed in the calling process: {error}", RuntimeWarning, stacklevel=1)
-        kept = [nodes[slot] for slot in border]
-    for slot, one in zip(border, kept, strict=True):
-        nodes[slot] = one
-    for slot, operation in enumerate(recorded):
-        if is_here[slot]:
-            nodes[slot] = operation.build(nodes)
+    else:
+        for slot, persisted in zip(border, kept, strict=True):
+            nodes[slot] = persisted
+    for slot in sorted(here):
+        nodes[slot] = recorded[slot].build(nodes)
     return array_compute([nodes[slot] for slot in results], 0)

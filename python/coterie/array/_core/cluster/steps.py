@@ -1,7 +1,7 @@
 """The operations of an expression, each with the pieces into which it is divided.
 
-Pieces start at the sources, as groups of whole stored chunks, and pass through the operations. So the tasks of two stages
-mostly cover the same elements, and data stay on the worker that has read them.
+A source is divided into pieces of whole stored chunks, and each operation follows the pieces of its input. The tasks of
+consecutive stages therefore mostly cover the same elements, and data stay on the worker that has read them.
 """
 
 from __future__ import annotations
@@ -124,7 +124,7 @@ def box_at(grid: Grid, position: Sequence[int]) -> tuple[range, ...]:
 
 
 def spaced(cuts: Sequence[int], parts: float) -> list[int]:
-    """Choose those cuts that come closest to dividing an axis into equal parts."""
+    """Return the subset of `cuts` that comes closest to dividing an axis into `parts` equal parts."""
     parts = max(round(parts), 1)
     if parts >= len(cuts) - 1:
         return list(cuts)
@@ -182,7 +182,7 @@ class Steps:
         return step
 
     def _carries(self, step: Step, scan: Scan) -> Step:
-        """Add the steps that give the last element of a cumulative sum or product in each piece."""
+        """Add the steps that give the running total at the end of each piece, from which the next piece continues."""
         (values,), axis = step.inputs, scan.axis
         cuts = list(values.grid)
         spans: list[Span] = list(range(len(cuts)))
@@ -242,7 +242,9 @@ def parsed(operations: Sequence[Operation]) -> tuple[list[Step], list[ArrayNode]
     """Return the step and the expression for each operation."""
     steps: list[Step] = []
     nodes: list[ArrayNode] = []
-    for operation in map(_with_index_arrays, operations):
+    for one in operations:
+        # Convert the indices of a view to arrays once, because each task selects from them.
+        operation = one._replace(axes=list(map(with_index_array, one.axes))) if isinstance(one, View) else one
         nodes.append(node := operation.build(nodes))
         inputs = [steps[slot] for slot in inputs_of(operation)]
         name, shape = _name_and_shape(operation, inputs)
@@ -250,13 +252,6 @@ def parsed(operations: Sequence[Operation]) -> tuple[list[Step], list[ArrayNode]
         name = inputs[0].name if name in ("view", "reshape", "cast") and inputs else name
         steps.append(Step(operation, inputs, shape, node.kind, name, len(steps), node=node))
     return steps, nodes
-
-
-def _with_index_arrays(operation: Operation) -> Operation:
-    """Convert the indices of a view once, because each task selects from them."""
-    if isinstance(operation, View):
-        return View(operation.source, operation.shape, list(map(with_index_array, operation.axes)))
-    return operation
 
 
 def _name_and_shape(operation: Operation, inputs: list[Step]) -> tuple[str, list[int]]:
