@@ -27,7 +27,7 @@ from coterie._engine import layers
 from coterie._engine.scope import default_client, has_default_client, is_future, is_instance
 from coterie.array._core import calls, chunking, running
 from coterie.array._core.base import Array, from_node, is_same, is_unresolved, map_arrays, state_of
-from coterie.array._core.expressions import Block, Call, Fold, Scan, operations_of
+from coterie.array._core.expressions import Block, Call, Fold, Operation, Scan, operations_of
 from coterie.array._core.homes import Persisted
 from coterie.array._core.masks import is_masked, parts_of
 from coterie.array._core.resolver import boxed
@@ -52,7 +52,7 @@ atop = blockwise  # its old name
 
 # The name prefix of a task that computes a whole array, from which other tasks then cut the chunks.
 _WHOLE = "coterie-whole-"
-# The arrays that were most recently given a name.
+# The arrays that `token` has named most recently. An equal array reuses the name of one of these.
 _named: collections.deque[weakref.ref[Array]] = collections.deque(maxlen=64)
 
 
@@ -75,9 +75,7 @@ def array_expr_enabled() -> bool:
 
 def from_graph(*args: object) -> Array:
     """Return an array for the arguments of ``dask.array.Array``: a graph of tasks, its name, and the chunks."""
-    import dask.array  # noqa: PLC0415 - only a few functions need it
-
-    return from_dask(dask.array.Array(*args))  # type: ignore[no-untyped-call]
+    return from_dask(import_module("dask.array").Array(*args))
 
 
 def from_dask(x: Any) -> Array:
@@ -100,8 +98,7 @@ def from_dask(x: Any) -> Array:
     if isinstance(x, Array):  # our arrays also pass for Dask arrays
         return x.copy()
     if isinstance(x._meta, np.ma.MaskedArray):  # noqa: SLF001 - Dask has no public name for it
-        from dask.array import ma  # noqa: PLC0415 - it is loaded already
-
+        ma = import_module("dask.array.ma")
         return make(from_dask(ma.getdata(x)), from_dask(ma.getmaskarray(x)))
     if math.isnan(x.size):
         return promise(AwaitsElements(functools.partial(_unmasked, x), (), {}), x.chunks, x.dtype)
@@ -110,7 +107,8 @@ def from_dask(x: Any) -> Array:
         values = [futures[x.name, *block] for block in np.ndindex(x.numblocks)]
         if (held := _on_cluster(values, x.chunks, x.dtype)) is not None:
             return held
-    if not x.dtype.hasobject and any(_has_whole_task(layer) for layer in x.dask.layers.values()):
+    graphs = (getattr(layer, "mapping", None) for layer in x.dask.layers.values())
+    if not x.dtype.hasobject and any(isinstance(one, _Tasks) and one.is_shared for one in graphs):
         # If the array were read chunk by chunk, the task that computes the whole array would run again for each chunk.
         whole = calls.whole(x.compute, "from_dask", [], x.chunks, x.dtype)
         calls.function_of(whole).dask_array = x  # tells a write which files the array reads
@@ -136,18 +134,13 @@ def _checked(dtype: DType, value: object, shape: tuple[int, ...]) -> NDArray:
 
 
 def ours(value: object) -> Any:
-    """Convert an array of Dask, and return anything else unchanged."""
+    """Convert a Dask array to a Coterie array, and return anything else unchanged."""
     return from_dask(value) if is_array_class(type(value)) else value
 
 
 def converted(key: object) -> Any:
     """Convert the arrays of Dask in an index."""
     return tuple(map(converted, key)) if type(key) is tuple else ours(key)
-
-
-def _has_whole_task(layer: object) -> bool:
-    tasks = getattr(layer, "mapping", None)
-    return isinstance(tasks, _Tasks) and tasks.is_shared
 
 
 def _unmasked(x: Any) -> object:
@@ -172,12 +165,8 @@ def from_delayed(
 
     With a future of a `distributed.Client`, the array counts as persisted on that cluster.
 
-    A task that several such arrays need runs once when they are computed together.
-
-    The result of that task is kept until the last array has used it. Only the objects that a result needs are
-    computed, in parallel. With masked elements or records, however, all objects of an expression are computed
-    and held in memory together. An array of unknown length, of objects, or of strings without a width is a
-    separate computation. So is each part that runs on a worker of ``engine=``.
+    A task that several such arrays need runs once when they are computed together. For the exceptions, see
+    "Converting from and to Dask" in the manual's page on array compatibility.
 
     >>> import dask, numpy as np
     >>> da.from_delayed(dask.delayed(np.ones)(5), (5,), float).sum().compute()
@@ -230,19 +219,17 @@ def _shares_work(x: Array) -> bool:
     if (node := state_of(x).node) is None:
         masked = parts_of(x)
         return masked is None or _shares_work(masked.data) or _shares_work(masked.mask)
-    for operation in operations_of(node):
-        # If a reduction's result has fewer axes than `x`, it is broadcast, so several chunks depend on it.
-        if isinstance(operation, Scan) or (
-            isinstance(operation, Fold) and x.ndim > operation.reduced.count(False)
-        ):
-            return True
-        if isinstance(operation, Call) and not operation.is_elastic:
-            is_large = (
-                any(spans for _, spans in operation.inputs) or operation.function.dask_array is not None
-            )
-            if is_large and all(len(cuts) == 2 for cuts in operation.cuts):
-                return True
-    return False
+    return any(_is_shared(operation, x.ndim) for operation in operations_of(node))
+
+
+def _is_shared(operation: Operation, ndim: int) -> bool:
+    if isinstance(operation, Fold):
+        # A result with fewer axes than the final array is broadcast, so several chunks depend on it.
+        return operation.reduced.count(False) < ndim
+    if isinstance(operation, Call) and not operation.is_elastic:
+        is_large = any(spans for _, spans in operation.inputs) or operation.function.dask_array is not None
+        return is_large and all(len(cuts) == 2 for cuts in operation.cuts)
+    return isinstance(operation, Scan)
 
 
 _TAKEN_OVER = "Dask takes over this operation, as for flox and xarray.map_blocks, and reads its input here"
@@ -252,18 +239,13 @@ def to_dask_array(x: Array) -> Any:
     """Return an array of Dask with the same chunks, each of which is a task.
 
     If chunks share work, as in ``x - x.mean()``, one task computes them all, using a temporary file if they are large.
-    An array of unknown length becomes one chunk.
-
-    One task also computes the whole array if it holds objects, or if its chunks cut across those of its file,
-    as after `rechunk` or `map_overlap`. Shifted views read a stored chunk again for each task that needs it.
+    For other special cases, see "Converting from and to Dask" in the manual's page on array compatibility.
     """
-    import dask.array  # noqa: PLC0415 - only this function needs it
-    from dask.delayed import delayed  # noqa: PLC0415 - the same
-
     if math.isnan(x.size) or not _is_with_default_client(x):
         running.warn_of_pull([x], _TAKEN_OVER, {})
     if math.isnan(x.size):
-        return dask.array.from_delayed(delayed(x.copy().compute)(), x.shape, meta=_meta(x))  # type: ignore[no-untyped-call]
+        value = import_module("dask").delayed(x.copy().compute)()
+        return import_module("dask.array").from_delayed(value, x.shape, meta=_meta(x))
     return _of_tasks(x)
 
 
@@ -304,11 +286,8 @@ def apparent_class(x: Array) -> type:
     # Report the real class to Dask's conversion functions, which would otherwise refuse the array or return it
     # unconverted.
     caller = sys._getframe().f_back  # noqa: SLF001 - documented by Python
-    if (
-        caller
-        and caller.f_code.co_name in ("from_array", "asarray", "asanyarray")
-        and caller.f_globals is vars(core)
-    ):
+    name = caller.f_code.co_name if caller and caller.f_globals is vars(core) else None
+    if name in ("from_array", "asarray", "asanyarray"):
         return type(x)
     return _joint_class(cast("Hashable", type(x)), vars(core)["Array"])
 
@@ -340,15 +319,11 @@ class _Tasks(layers.Layer):
             return tasks | dict(import_module("coterie._engine.dask").standalone(planned))
         if x.npartitions == 1:
             return tasks | {(self._name, *(0,) * x.ndim): (_Task(x),)}
-        cuts = [chunking.cuts(parts) for parts in x.chunks]
-        if self.is_shared:
-            tasks[whole] = (_Task(x),)
-        for block in np.ndindex(x.numblocks):
-            task = (
-                (functools.partial(_cut, block), whole) if self.is_shared else (_Task(x, _part(cuts, block)),)
-            )
-            tasks[self._name, *block] = task
-        return tasks
+        cuts, blocks = [chunking.cuts(parts) for parts in x.chunks], np.ndindex(x.numblocks)
+        if not self.is_shared:
+            return tasks | {(self._name, *block): (_Task(x, _part(cuts, block)),) for block in blocks}
+        tasks[whole] = (_Task(x),)
+        return tasks | {(self._name, *block): (functools.partial(_cut, block), whole) for block in blocks}
 
     def remote(self) -> Mapping[Hashable, Task] | str:
         node = state_of(self.array).node
@@ -381,7 +356,7 @@ def _persisted(arrays: Sequence[Array]) -> list[Persisted]:
 
 
 def _futures(home: Persisted) -> Sequence[Future]:
-    """Return the futures that Dask's client must wait for, or keep when it publishes an array."""
+    """Return the futures that hold a persisted input. Dask's client waits for them, and keeps them when publishing."""
     references: list[Any] = [getattr(piece, "reference", None) for piece in home.pieces.values()]
     return home.futures or [one for one in references if is_future(one) and one.client is default_client()]
 
@@ -389,10 +364,8 @@ def _futures(home: Persisted) -> Sequence[Future]:
 def stand_in(x: Array) -> object:
     """Return a Dask array to pickle in place of `x`, or None if no stand-in is needed.
 
-    A stand-in is needed while Dask's client pickles `x` for the cluster that holds the inputs of `x`.
-
-    xarray puts its arrays into the graph beside their tasks, and no elements may be fetched while the client sends the
-    graph.
+    xarray puts its arrays into Dask's graph beside their tasks, so Dask's client pickles `x` when it sends the graph.
+    If that cluster holds inputs of `x`, pickling `x` itself would fetch them, which is not possible at that moment.
     """
     return _of_tasks(x) if any(home.engine.is_submitting() for home in _persisted([x])) else None
 
@@ -436,7 +409,7 @@ class _Task:
     def __reduce__(self) -> tuple[object, ...]:
         from coterie.array._io import pickling  # noqa: PLC0415 - it loads the pool
 
-        # A worker gets the expression if it can compute that, and otherwise the elements.
+        # Send the expression if a worker can compute it. Otherwise compute the elements here, and send those.
         x = self._x if self._part is None else self._x[self._part]
         if default_client() is not None and (expression := pickling.expression(x)) is not None:
             return functools.partial, (_computed_there, expression, self._part is not None)

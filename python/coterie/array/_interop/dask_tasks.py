@@ -29,7 +29,7 @@ _Inputs = dict[Hashable, Collection[Hashable]]
 
 
 class _Needs:
-    """Which tasks the sources of this process need. Graphs are read only when something is computed."""
+    """Counts how many `Source` objects need each Dask task. Their graphs are read only when one is computed."""
 
     def __init__(self) -> None:
         self.lock = threading.Lock()
@@ -53,7 +53,7 @@ class _Needs:
             return {
                 key: count
                 for key in source.inputs
-                # Skip a task whose dependents are all needed by as many sources. Their results are kept instead.
+                # Skip a task if equally many sources need each of its dependents, whose results are kept instead.
                 if (count := self.counts[key]) > 1
                 and any(self.counts[dependent] < count for dependent in self.dependents.get(key, ()))
             }
@@ -123,7 +123,7 @@ class Source:
         results, counts = _computations.get(number), _needs.shared(self)
         if results is None or not counts:
             return self.value.compute(scheduler=ALONE)
-        # All sources take the locks in the same order.
+        # Sort the keys, so that all sources acquire the locks in the same order and cannot deadlock.
         shared = {key: results.setdefault(key, _Result(counts[key])) for key in sorted(counts, key=repr)}
         with contextlib.ExitStack() as locks:
             for one in shared.values():

@@ -76,16 +76,15 @@ def _reduced(order: list[int], ndim: int, arguments: dict[str, Any], min_count: 
     if func in ("first", "last"):
         return variable.reduce(getattr(duck_array_ops, func), dims[0], **options).data
     variable = variable.transpose(*map(str, order))
-    result = getattr(variable.astype(int) if func == "quantile" and group.dtype == bool else variable, func)(
-        dim=dims, **options
-    )
+    numbers = variable.astype(int) if func == "quantile" and group.dtype == bool else variable
+    result = getattr(numbers, func)(dim=dims, **options)
     is_masked = min_count and func in ("count", "prod", "sum")
     result = result.where(variable.count(dims) >= min_count) if is_masked else result
     return result.transpose(..., *kept).data
 
 
 def _in_blocks(reduce: Callable[..., Any], x: Array, codes: NDArray, axis: int | None) -> Array:
-    """Apply flox to blocks of whole groups. A block spans whole lines, unless the groups are consecutive."""
+    """Apply flox to blocks of whole groups. A block spans the grouped axes, unless the groups are consecutive."""
 
     def apply(_block: Block, region: Region, blocks: list[NDArray]) -> NDArray:
         first, end = region[-1]
@@ -106,11 +105,8 @@ def _in_blocks(reduce: Callable[..., Any], x: Array, codes: NDArray, axis: int |
         (x, [*range(len(added), len(added) + kept), *spans]),
         (creation.from_array(codes), spans),
     ]
-    cuts = [
-        *([0, one] for one in added),
-        *calls.block_cuts(longest, range(kept, x.ndim))[:kept],
-        [*firsts, count],
-    ]
+    kept_cuts = calls.block_cuts(longest, range(kept, x.ndim))[:kept]
+    cuts = [*([0, one] for one in added), *kept_cuts, [*firsts, count]]
     chunks = [*zip(added), *x.chunks[:kept], chunking.uniform(count, math.ceil(count / len(firsts)))]
     return calls.on_blocks(apply, "reduction of groups", inputs, cuts, sample.dtype, chunks)
 

@@ -18,8 +18,8 @@ from coterie.array._interop.dask import planned
 if TYPE_CHECKING:
     from coterie._engine.graph import Task
 
-# Maps a task's key to the function of its `_Writes` layer. The lookup is by key, because Dask drops the
-# layers when it merges graphs.
+# The function of each `_Writes` layer, by the key of its task. A graph cannot be searched for the layers themselves,
+# because Dask drops them when it merges graphs.
 _tasks: weakref.WeakValueDictionary[str, functools.partial[Any]] = weakref.WeakValueDictionary()
 
 
@@ -43,7 +43,7 @@ class _Writes(Layer):
 
 
 class LazyWrite(Delayed):
-    """A delayed object whose `compute` takes the settings of arrays, and so runs where they would."""
+    """A delayed object whose `compute` takes the settings of `coterie.array.compute`, such as `engine`."""
 
     __slots__ = ()
 

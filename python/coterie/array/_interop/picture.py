@@ -11,7 +11,7 @@ from typing import Any
 from coterie.array._core import chunking
 from coterie.array._core.types import Chunks, DType
 
-# The greatest number of chunk boundaries to draw along an axis: more could not be told apart.
+# The most chunk boundaries that are drawn along an axis. More lines would blur together.
 _LINES = 40
 
 
@@ -66,11 +66,11 @@ def drawn(passes: str, filename: str | None, kind: str | None) -> Any:
         raise ValueError(
             f"images can be written as svg, not as {kind or ending}; choose a name like 'passes.svg'"
         )
-    lines, width, row_height = passes.splitlines(), 0, 26
+    lines, row_height = passes.splitlines(), 26
+    width = max((8 * len(line) + 20 for line in lines), default=0)
     parts = []
     for row, line in enumerate(lines):
         top = 1 + row * 2 * row_height
-        width = max(width, 8 * len(line) + 20)
         if row:
             parts.append(
                 f'<path d="M30 {top - row_height}v{row_height - 2}m-4 -6l4 6l4 -6" fill="none" stroke="#8a5a1f"/>'

@@ -9,12 +9,13 @@ from typing import Any
 
 import numpy as np
 
+from coterie.array import linalg
 from coterie.array._core import calls, running
 from coterie.array._core.base import Array, assign, is_unresolved, map_arrays
 from coterie.array._core.dispatch import IMPLEMENTATIONS, dispatch
 from coterie.array._core.threads import this_thread
 from coterie.array._core.types import ArrayLike, Casting, DTypeLike, NDArray
-from coterie.array._interop import dask, numpy_linalg
+from coterie.array._interop import dask
 from coterie.array._interop.signatures import signature
 from coterie.array._routines import creation, elementwise, gufuncs, indexing, products, reductions
 from coterie.array._routines.arguments import axes_of, write
@@ -117,8 +118,7 @@ def _reduce(
     target = out[0] if isinstance(out, tuple) else out
     x = elementwise.asarray(array)
     if (ufunc.__name__, method) in _REDUCTIONS:
-        # The methods of ufuncs work along the first axis by default, whereas sum() and the others take all
-        # axes.
+        # The methods of ufuncs work along the first axis by default, whereas sum() and the others use all axes.
         return _REDUCTIONS[ufunc.__name__, method](x, *args, out=target, **{"axis": 0, **settings})
     call = getattr(ufunc, method)
     if is_unresolved([x, settings]):
@@ -157,7 +157,6 @@ _CHANGING = frozenset({np.fill_diagonal, np.place, np.put, np.put_along_axis, np
 # Functions that depend on dtypes only.
 _ABOUT_TYPES = frozenset({np.can_cast, np.common_type, np.iscomplexobj, np.isrealobj, np.result_type})
 
-
 # Arguments that do not change the values of a result.
 _HINTS = frozenset({"order", "overwrite_input", "subok"})
 
@@ -180,6 +179,44 @@ def _copy(a: ArrayLike, order: str = "K", subok: bool = False) -> Array:  # noqa
     return elementwise.asarray(a).copy()
 
 
+def _cholesky(a: Array, *, upper: bool = False) -> object:
+    # For the upper factor, NumPy reads only the upper triangle of `a`, so pass the conjugate transpose.
+    return linalg.cholesky(a.mT.conj(), lower=False) if upper else linalg.cholesky(a, lower=True)
+
+
+def _lstsq(a: ArrayLike, b: ArrayLike, rcond: float | None = None) -> object:
+    if rcond is not None:
+        return NotImplemented
+    # NumPy solves in the common type, whose precision also decides the rank.
+    a, b = elementwise.asarray(a), elementwise.asarray(b)
+    dtype = np.result_type(*(one.dtype if one.dtype.kind in "fc" else float for one in (a, b)))
+    x, residuals, rank, values = linalg.lstsq(a.astype(dtype), b.astype(dtype))
+    return x, residuals if a.shape[0] > a.shape[1] else creation.empty(0, dtype=values.dtype), rank, values
+
+
+def _qr(a: Array, mode: str = "reduced") -> object:
+    if mode == "r":
+        return linalg.qr(a).R
+    return linalg.qr(a, mode=mode) if mode in ("reduced", "complete") else NotImplemented
+
+
+def _svd(a: Array, full_matrices: bool = True, compute_uv: bool = True, hermitian: bool = False) -> object:
+    if hermitian:
+        return NotImplemented
+    return linalg.svd(a, coerce_signs=False, full_matrices=full_matrices) if compute_uv else linalg.svdvals(a)
+
+
+# The functions of `numpy.linalg` that are lazy for Dask's arrays, with NumPy's arguments and meanings. One that returns
+# NotImplemented leaves the call to NumPy's version, which gets the computed arrays.
+_LINALG: dict[object, Callable[..., object]] = {
+    np.linalg.cholesky: _cholesky,
+    np.linalg.inv: linalg.inv,
+    np.linalg.lstsq: _lstsq,
+    np.linalg.norm: linalg.norm,
+    np.linalg.qr: _qr,
+    np.linalg.solve: linalg.solve,
+    np.linalg.svd: _svd,
+}
 # Implementations of the NumPy functions that this package does not export, or exports with a different meaning.
 _OWN: dict[object, Callable[..., Any]] = {
     np.amax: reductions.max,
@@ -188,7 +225,7 @@ _OWN: dict[object, Callable[..., Any]] = {
     np.copyto: _copyto,
     np.size: _size,
     np.take: _take,
-    **numpy_linalg.FUNCTIONS,
+    **_LINALG,
 }
 
 
@@ -216,10 +253,11 @@ def function(
         return function(*map_arrays(lambda array: np.empty(0, array.dtype), args), **kwargs)
     # `out` is handled here, so that it works for all functions, also for those that NumPy computes.
     out = given.arguments.pop("out", None)
-    # Bypass our implementation if it has itself called NumPy's function on a block, with another argument
-    # still chunked. Calling it again would recurse forever.
+    # Our implementation may call NumPy's function on a block while another argument is still chunked. That call
+    # arrives here, and must go to NumPy, because our implementation would recurse forever.
     is_passed_on = this_thread.is_computing and not this_thread.deep
-    ours = None if is_passed_on else _OWN.get(function) or IMPLEMENTATIONS.get(function)
+    is_unsupported = function in _LINALG and is_unresolved((args, kwargs))
+    ours = None if is_passed_on or is_unsupported else _OWN.get(function) or IMPLEMENTATIONS.get(function)
     call = None if ours is None else _translated(given, ours)
     result = NotImplemented if call is None else call()
     if result is NotImplemented:
@@ -251,7 +289,7 @@ def _translated(given: inspect.BoundArguments, ours: Callable[..., object]) -> C
                 named[name] = value
             else:
                 args.append(value)
-        # NumPy's defaults are passed on, too, where ours differ.
+        # Pass an optional argument unless it is our default. This includes NumPy's default, if ours differs.
         elif value is not np._NoValue and value is not known.get(name, one).default:  # noqa: SLF001 - NumPy's marker for a missing argument
             named[name] = value
     if not any(one.kind is one.VAR_KEYWORD for one in known.values()):
@@ -296,7 +334,7 @@ def _writeable(result: Any) -> object:
 def _change(function: Callable[..., object], args: Sequence[Any], kwargs: Mapping[str, object]) -> None:
     """Let a NumPy function change its first argument, which may be a chunked array."""
     target, *others = args
-    # The function works on a copy, so the target stays as it was if it raises an error.
+    # The function works on a copy, so that an error leaves the target unchanged.
     changed = np.array(target)
     _computed(functools.partial(function, changed), tuple(others), kwargs)
     if isinstance(target, Array):

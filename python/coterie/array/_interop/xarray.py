@@ -76,10 +76,8 @@ def _fitted(fit_line: Callable[..., object], lines: NDArray, terms: NDArray, rco
     with one_thread:
         coefficients, residuals, rank, _ = np.linalg.lstsq(terms, lines[:, is_complete], rcond=rcond)
         if rank == terms.shape[1]:
-            fits[:-1, is_complete], fits[-1, is_complete] = (
-                coefficients,
-                residuals if residuals.size else np.nan,
-            )
+            fits[:-1, is_complete] = coefficients
+            fits[-1, is_complete] = residuals if residuals.size else np.nan
         else:
             is_complete[:] = False  # leave every column to `fit_line`, which warns of the low rank
         for column in np.flatnonzero(~is_complete & ~np.isnan(lines).all(axis=0)):
@@ -98,8 +96,19 @@ def _warn_without_dask() -> None:
         )
 
 
+def _converting(function: Callable[..., object]) -> Callable[..., Any]:
+    """Return a method that calls `function` after converting the Dask arrays among its positional arguments."""
+    return lambda _self, *args, **settings: function(*map(dask.ours, args), **settings)
+
+
 class ChunkManager(ChunkManagerEntrypoint[Any]):
     """The functions that xarray calls for objects whose elements are in a :class:`coterie.array.Array`."""
+
+    compute = _converting(da.compute)
+    persist = _converting(da.persist)
+    apply_gufunc = _converting(da.apply_gufunc)
+    blockwise = _converting(da.blockwise)
+    unify_chunks = _converting(core.unify_chunks)
 
     def __init__(self) -> None:
         self.array_cls = da.Array
@@ -126,29 +135,10 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
         settings.setdefault("copy", memory.needs_copy(data))
         return da.from_array(data, chunks, **settings)
 
-    def compute(self, *data: object, **settings: Any) -> tuple[Any, ...]:
-        return da.compute(*map(dask.ours, data), **settings)
-
-    def persist(self, *data: object, **settings: Any) -> tuple[Any, ...]:
-        return da.persist(*map(dask.ours, data), **settings)
-
-    def apply_gufunc(
-        self, func: Callable[..., object], signature: str, *args: object, **settings: Any
-    ) -> Any:
-        return da.apply_gufunc(func, signature, *map(dask.ours, args), **settings)
-
     def map_blocks(self, func: Callable[..., object], *args: Any, **settings: Any) -> da.Array:
         if getattr(func, "__name__", None) == "_access_through_series":
             return _date_field(func, *args, **settings)
         return da.map_blocks(func, *map(dask.ours, args), **settings)
-
-    def blockwise(
-        self, func: Callable[..., object], out_ind: Any, *args: object, **settings: Any
-    ) -> da.Array:
-        return da.blockwise(func, out_ind, *map(dask.ours, args), **settings)
-
-    def unify_chunks(self, *args: object, **settings: Any) -> Any:
-        return core.unify_chunks(*map(dask.ours, args), **settings)
 
     def shuffle(self, x: da.Array, indexer: list[list[int]], axis: int, chunks: Any) -> da.Array:
         return da.shuffle(x, indexer, axis, chunks or "auto")
@@ -177,7 +167,7 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
         dtype: DTypeLike | None = None,
         **hints: object,
     ) -> da.Array:
-        # Blelloch's method, which `ffill` asks for, promises that `binop` is associative.
+        # A caller that asks for Blelloch's method, as `ffill` does, promises that `binop` is associative.
         if hints.get("method") == "blelloch" and axis is not None and scans.is_for(arr):
             scan = functools.partial(func, axis=axis)
             return scans.in_blocks(scan, binop, "scan", arr, axis % arr.ndim, dtype or arr.dtype)

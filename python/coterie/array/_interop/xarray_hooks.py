@@ -163,7 +163,7 @@ def _apply_ufunc(apply: _Function, function: _Function, /, *args: object, **sett
 
 
 def _reduce_groups(reduce: _Function, groups: Any, /, **arguments: object) -> object:
-    """Take over flox's part of a reduction, unless the call has options for flox."""
+    """Let this package reduce the groups instead of flox, unless the call has options that only flox knows."""
     chunked = [one._data for one in _variables(groups._original_obj) if one.chunks is not None]  # noqa: SLF001 - xarray has no public equivalent
     is_ours = [isinstance(one, Array) for one in chunked]
     if chunked and all(is_ours) and arguments["func"] == "median" and arguments.get("method") == "blockwise":
