@@ -15,12 +15,10 @@ from coterie.ml._estimator import OnChunks, is_chunked
 from coterie.ml._moments import Moments, spread
 from coterie.ml._rows import Rows
 
-__all__ = ["KMeans"]
-
 # The size in bytes of the sample from which the initial centers are found.
 _SAMPLE = 1 << 23
-# The sampled rows and their weights, if any, and the moments of all rows.
-_Sample = tuple[tuple[NDArray, ...], Moments]
+# Lists with the sampled rows of each block and with their weights, if any; and the moments of all rows.
+_Sample = tuple[tuple[list[NDArray], ...], Moments]
 
 
 class KMeans(
@@ -69,7 +67,8 @@ class KMeans(
         # A row's random number depends only on its position, so the sample is the same for any chunks and engine.
         chance = random.default_rng(check_random_state(self.random_state).randint(1 << 31)).random(len(X))
         with self._rows(X, sample_weight, chance, keeps=True) as rows:
-            (sample, *weights), moments = rows.total(_sample, share, merge=_joined_samples)
+            sampled, moments = rows.total(_sample, share)
+            sample, *weights = map(np.concatenate, sampled)
             super().fit(sample, None, *weights)
             # If `share` is 1 or more, the sample contained all rows, and scikit-learn's result is final.
             if share < 1:
@@ -86,8 +85,7 @@ class KMeans(
         X, _, sample_weight = self._checked(X, None, sample_weight, reset=False)
         with self._rows(X, sample_weight, None) as rows:
             middle = self.cluster_centers_.mean(axis=0)
-            centers = self.cluster_centers_ - middle
-            return -rows.total(_distance, middle, centers, merge=_Distances.merge).inertia
+            return -rows.total(_distance, middle, self.cluster_centers_ - middle).inertia
 
     def fit_transform(self, X: Any, y: Any = None, sample_weight: Any = None) -> Any:
         """Find the clusters, and return the distance of each row to each center."""
@@ -107,30 +105,24 @@ class KMeans(
         for iteration in range(1, self.max_iter + 1):
             self.n_iter_ = iteration
             weights, sums = rows.total(_members, middle, centers)
-            if not np.all(np.isfinite(sums)):
-                self._check_finite(rows, "X", "sample_weight")
+            self._check_finite(sums, rows, "X", "sample_weight")
             # np.where() computes both sides, so the divisor must not be 0 even for an empty cluster.
             new_centers = np.where(weights[:, None] > 0, sums / np.maximum(weights, 1e-300)[:, None], centers)
             moved = ((new_centers - centers) ** 2).sum()
             if not weights.all():
                 # As in scikit-learn, a cluster without rows restarts at the farthest row.
-                distances = rows.total(_distance, middle, centers, merge=_Distances.merge)
-                new_centers[weights.argmin()] = distances.farthest_row
+                new_centers[weights.argmin()] = rows.total(_distance, middle, centers).farthest_row
             centers = new_centers
             if weights.all() and moved <= least:
                 break
         # The centers have moved since the last pass, so computing the inertia takes one more pass.
-        self.inertia_ = rows.total(_distance, middle, centers, merge=_Distances.merge).inertia
+        self.inertia_ = rows.total(_distance, middle, centers).inertia
         self.cluster_centers_ = (centers + offset).astype(self.cluster_centers_.dtype)
 
 
 def _sample(x: NDArray, weight: NDArray | None, chance: NDArray, share: float) -> _Sample:
     is_chosen = chance < share
-    return tuple(block[is_chosen] for block in (x, weight) if block is not None), spread(x, weight)
-
-
-def _joined_samples(one: _Sample, other: _Sample) -> _Sample:
-    return tuple(map(np.concatenate, zip(one[0], other[0], strict=True))), one[1].merge(other[1])
+    return tuple([block[is_chosen]] for block in (x, weight) if block is not None), spread(x, weight)
 
 
 def _compared(x: NDArray, middle: NDArray | None, centers: NDArray) -> tuple[NDArray, NDArray]:

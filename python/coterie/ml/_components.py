@@ -14,8 +14,6 @@ from coterie.array._core.types import NDArray
 from coterie.ml._estimator import OnChunks
 from coterie.ml._moments import joined_factors, triangle
 
-__all__ = ["PCA"]
-
 
 class PCA(
     OnChunks,
@@ -84,9 +82,8 @@ class PCA(
     def _of_tall(self, X: Array | NDArray) -> tuple[NDArray, NDArray, NDArray]:
         """Return the means of the columns, all singular values, and the wanted components."""
         with self._rows(X, None, None, keeps=True) as rows:
-            _, mean, factor = triangle(rows, X.shape[1])
-            if not np.all(np.isfinite(factor)):
-                self._check_finite(rows, "X")
+            mean, factor = triangle(rows, X.shape[1])
+            self._check_finite(factor, rows, "X")
         # The triangular factor has the same singular values and right singular vectors as the centered data,
         # but its size is only width × width.
         _, values, components = np.linalg.svd(factor)
@@ -98,8 +95,7 @@ class PCA(
         columns = X.T.rechunk({0: max(PIECE // len(X), 1)}) if isinstance(X, Array) else X.T
         with self._rows(columns, keeps=True) as rows:
             factor = rows.total(_centred_factor, merge=joined_factors, least=4 * len(X))
-            if not np.all(np.isfinite(factor)):
-                self._check_finite(rows, "X")
+            self._check_finite(factor, rows, "X")
             _, values, left = np.linalg.svd(factor)
             projected = np.concatenate(rows.total(_projected, left[: self._kept(values)].T))
         if rows.order is not None:

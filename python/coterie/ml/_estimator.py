@@ -63,7 +63,7 @@ class OnChunks:
         super().__init_subclass__(**settings)
 
     def __getstate__(self) -> dict[str, object]:
-        # A pool belongs to this process, so it is not saved. The model then computes on the machine that loads it.
+        # Do not pickle a pool or a client, which belong to this process. The loaded model then has no engine.
         state: dict[str, object] = super().__getstate__()  # type: ignore[assignment]
         return state if isinstance(self.engine, str) else {**state, "engine": None}
 
@@ -137,10 +137,8 @@ class OnChunks:
             message = "A column-vector y was passed when a 1d array was expected; use y.ravel()"
             warnings.warn(message, DataConversionWarning, stacklevel=4)
             y = y[:, 0]
-        for name, array, most in (
-            ("y", y, 1 + settings.get("multi_output", False)),
-            ("sample_weight", sample_weight, 1),
-        ):
+        y_axes = 2 if settings.get("multi_output") else 1
+        for name, array, most in (("y", y, y_axes), ("sample_weight", sample_weight, 1)):
             if array is not None and not 1 <= array.ndim <= most:
                 raise ValueError(f"{name} should be a 1d array, got an array of shape {array.shape} instead")
         return X, y, sample_weight
@@ -177,9 +175,11 @@ class OnChunks:
     def _rows(self, *arrays: Array | NDArray | None, keeps: bool = False) -> Rows:
         return Rows(*arrays, engine=self.engine, memory_limit=self.memory_limit, keeps=keeps)
 
-    def _check_finite(self, rows: Rows, *names: str, allow_nan: bool = False) -> None:
-        """Raise scikit-learn's error for the element that made a sum infinite or NaN. `names` names the arrays."""
-        # This pass runs only after a sum turned out not to be finite, so valid data are never read just for a check.
+    def _check_finite(self, sums: NDArray, rows: Rows, *names: str, allow_nan: bool = False) -> None:
+        """If `sums` are not finite, raise scikit-learn's error for the element at fault. `names` names the arrays."""
+        # Test the sums first, so that valid data are never read just for a check.
+        if np.isfinite(sums).all():
+            return
         rows.total(functools.partial(_finite, type(self).__name__, names, allow_nan))
         if not allow_nan:
             raise ValueError(
@@ -219,7 +219,7 @@ def _constructor(parent: Callable[..., None], removed: list[inspect.Parameter]) 
 
 
 def _without_labels(method: _Method) -> _Method:
-    """Wrap a method so that it unwraps chunked arrays from xarray objects, which scikit-learn would load."""
+    """Pass a method the chunked arrays inside xarray arguments, because scikit-learn would load these arguments."""
 
     @functools.wraps(method)
     def call(self: OnChunks, *args: object, **settings: object) -> object:

@@ -14,8 +14,6 @@ from coterie.array._core.types import NDArray
 from coterie.ml._estimator import OnChunks, is_chunked
 from coterie.ml._moments import Moments, spread, triangle
 
-__all__ = ["LinearRegression"]
-
 
 class LinearRegression(
     OnChunks,
@@ -53,9 +51,8 @@ class LinearRegression(
         X, y, sample_weight = self._checked(X, y, sample_weight, y_numeric=True, multi_output=True)
         width = X.shape[1]
         with self._rows(X, y, sample_weight, keeps=True) as rows:
-            _, mean, factor = triangle(rows, width, self.fit_intercept)
-            if not np.all(np.isfinite(factor)):
-                self._check_finite(rows, "X", "y", "sample_weight")
+            mean, factor = triangle(rows, width, self.fit_intercept)
+            self._check_finite(factor, rows, "X", "y", "sample_weight")
         # Least squares on the small triangular factor has the same solution as on all rows.
         coef, _, self.rank_, self.singular_ = linalg.lstsq(
             factor[:, :width], factor[:, width:], cond=self.tol
@@ -73,7 +70,7 @@ class LinearRegression(
             return float(super().score(X, y, sample_weight))
         X, y, sample_weight = self._checked(X, y, sample_weight, reset=False, multi_output=True)
         with self._rows(X, y.astype(float), sample_weight) as rows:
-            errors, (_, _, squares) = rows.total(_errors, self._frozen(), merge=_joined_errors)
+            errors, (_, _, squares) = rows.total(_errors, self._frozen())
         if len(X) < 2:
             return float("nan")
         # As in scikit-learn, a constant target scores 1 if it is predicted exactly, and otherwise 0.
@@ -91,7 +88,3 @@ def _errors(
         raise ValueError(f"y has {y.shape[1]} targets, but the model predicts {predicted.shape[1]}")
     errors = (y - predicted) ** 2
     return errors.sum(axis=0) if weight is None else weight @ errors, spread(y, weight)
-
-
-def _joined_errors(one: tuple[NDArray, Moments], other: tuple[NDArray, Moments]) -> tuple[NDArray, Moments]:
-    return one[0] + other[0], one[1].merge(other[1])

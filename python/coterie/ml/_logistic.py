@@ -19,8 +19,6 @@ from coterie.array._core.types import NDArray
 from coterie.ml._estimator import OnChunks, is_chunked
 from coterie.ml._rows import Rows
 
-__all__ = ["LogisticRegression"]
-
 # scikit-learn 1.10 has removed `penalty`, which `l1_ratio` and `alpha` replace.
 _HAS_PENALTY = "penalty" in inspect.signature(linear_model.LogisticRegression).parameters
 
@@ -105,9 +103,13 @@ class LogisticRegression(
             # Create `rows` before counting the labels. If the rows stay in memory, labels from the same file are then
             # read only once, together with the rows.
             rows = self._rows(X, y, sample_weight, keeps=True)
-            classes, counts, _ = self._labels(*rows.arrays[1:])
+            with self._rows(*rows.arrays[1:]) as labels:
+                classes, counts = labels.total(_counted, merge=_joined)
+            check_classification_targets(classes)
         else:
-            classes, counts, codes = self._labels(y, sample_weight)
+            check_classification_targets(y)
+            classes, codes = np.unique(y, return_inverse=True)
+            counts = np.bincount(codes, None if sample_weight is None else np.asarray(sample_weight))
             rows = self._rows(X, codes, sample_weight, keeps=True)
         if len(classes) < 2:
             raise ValueError(
@@ -154,20 +156,6 @@ class LogisticRegression(
             raise ValueError(f"alpha={alpha} and C={inverse} both set the penalty; pass only alpha")
         return float(1 / inverse)
 
-    def _labels(
-        self, y: Array | NDArray, sample_weight: Array | NDArray | None
-    ) -> tuple[NDArray, NDArray, Array | NDArray]:
-        """Return the classes, their weights, and each row's class index. Chunked labels are returned unchanged."""
-        if isinstance(y, Array):
-            with self._rows(y, sample_weight) as rows:
-                classes, counts = rows.total(_counted, merge=_joined)
-            check_classification_targets(classes)
-            return classes, counts, y
-        check_classification_targets(y)
-        classes, codes = np.unique(y, return_inverse=True)
-        weight = None if sample_weight is None else np.asarray(sample_weight)
-        return classes, np.bincount(codes, weight), codes
-
     def _minimize(
         self, rows: Rows, width: int, classes: NDArray | None, scale: NDArray | None, total: float
     ) -> NDArray:
@@ -193,17 +181,12 @@ class LogisticRegression(
                 loss, gradient, *hessians = rows.total(
                     _loss, coef, classes, scale, is_newton, least=4 * width * is_newton
                 )
-                if not np.isfinite(loss):
-                    self._check_finite(rows, "X", "y", "sample_weight")
+                self._check_finite(loss, rows, "X", "y", "sample_weight")
+                loss = loss / total + penalty @ free**2 / 2
+                gradient = gradient[is_free] / total + penalty * free
+                hessians = [one[np.ix_(kept, kept)] / total + np.diag(penalty) for one in hessians]
                 latest.clear()
-                latest[free.tobytes()] = (
-                    loss / total + penalty @ free**2 / 2,
-                    gradient[is_free] / total + penalty * free,
-                    *(
-                        _definite(one[np.ix_(kept, kept)] / total + np.diag(penalty), outputs)
-                        for one in hessians
-                    ),
-                )
+                latest[free.tobytes()] = loss, gradient, *(_definite(one, outputs) for one in hessians)
             return latest[free.tobytes()]
 
         # The L-BFGS options are scikit-learn's, so that both stop at the same point.

@@ -70,12 +70,12 @@ def _rooted(x: NDArray, y: NDArray | None, weight: NDArray | None) -> list[NDArr
 def _products(x: NDArray, y: NDArray | None, weight: NDArray | None) -> tuple[Any, ...]:
     """Return a block's total weight, followed by a pair for the samples and a pair for the targets.
 
-    Each pair has the column sums, and the matrix product with the samples.
+    Each pair has the matrix product with the samples, and the column sums.
     """
     root, rows, *targets = _rooted(x, y, weight)
     # Compute the matrix products before the sums, because the products load the rows into the CPU cache.
     pairs = [(rows.T @ columns, root @ columns) for columns in (rows, *targets)]
-    return float(root @ root), *((sums, products) for products, sums in pairs)
+    return float(root @ root), *pairs
 
 
 def _factor(x: NDArray, y: NDArray | None, weight: NDArray | None, mean: NDArray) -> NDArray:
@@ -88,8 +88,8 @@ def joined_factors(one: NDArray, other: NDArray) -> NDArray:
     return np.linalg.qr(np.concatenate([one, other]), mode="r")
 
 
-def triangle(rows: Rows, width: int, is_centred: bool = True) -> tuple[float, NDArray, NDArray]:
-    """Return the weight of all rows, the column means, and the triangular factor R of the centered columns.
+def triangle(rows: Rows, width: int, is_centred: bool = True) -> tuple[NDArray, NDArray]:
+    """Return the column means and the triangular factor R of the centered columns.
 
     RᵀR is the Gram matrix of the columns, so R has their singular values and least-squares solutions. R is computed
     from the Gram matrix unless that is too inexact: if some columns are almost linearly dependent, or vary little
@@ -98,14 +98,14 @@ def triangle(rows: Rows, width: int, is_centred: bool = True) -> tuple[float, ND
     `rows` has three arrays: the samples, the targets and the weights. The last two may be None.
     """
     total, *pairs = rows.total(_products, least=4 * width)
-    sums, products = (np.hstack(parts) for parts in zip(*pairs, strict=True))
+    products, sums = (np.hstack(parts) for parts in zip(*pairs, strict=True))
     mean = sums / total if is_centred else np.zeros_like(sums)
     raw = np.diag(products).copy()
     with np.errstate(invalid="ignore"):
         products -= total * np.outer(mean[:width], mean)
     if not np.all(np.isfinite(products)):
         # The caller notices that the result is not finite, and looks for the element that caused it.
-        return total, mean, products
+        return mean, products
     inner, cross = products[:, :width], products[:, width:]
     kept = np.diag(inner) / np.where(raw > 0, raw, 1)  # the fraction of `raw` that is left after centering
     if kept.min() > _LEAST_CONDITION:
@@ -113,5 +113,5 @@ def triangle(rows: Rows, width: int, is_centred: bool = True) -> tuple[float, ND
         scale = np.sqrt(np.diag(inner))
         if kept.min() * np.linalg.eigvalsh(inner / np.outer(scale, scale))[0] > _LEAST_CONDITION:
             root = linalg.cholesky(inner)
-            return total, mean, np.hstack([root, linalg.solve_triangular(root, cross, trans=1)])
-    return total, mean, rows.total(_factor, mean, merge=joined_factors, least=4 * width)
+            return mean, np.hstack([root, linalg.solve_triangular(root, cross, trans=1)])
+    return mean, rows.total(_factor, mean, merge=joined_factors, least=4 * width)

@@ -6,7 +6,6 @@ import copy
 import functools
 import math
 import os
-import threading
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import pairwise
@@ -35,7 +34,7 @@ _Merge = Callable[[_T, _T], _T]
 # The size in bytes of the rows that a function gets in one call. It is small enough that they stay in the CPU
 # cache while the function reads them several times.
 _IN_CACHE = 1 << 21
-# The bytes of rows that a thread takes at a time, unless the chunks of the array are a better unit.
+# The size in bytes of the block of rows that a thread reads at a time. A chunk of a file may be larger: see `_cuts`.
 _BLOCK = 1 << 23
 
 
@@ -83,7 +82,7 @@ def stored_order(array: object) -> NDArray | None:
     while isinstance(last, Map):  # skip elementwise operations, such as a conversion to floats
         last = operations[last.inputs[0]]
     for axis in last.axes if isinstance(last, View) else ():
-        # A pair holds an axis of the result, and the source index of each element along that axis.
+        # An entry of length 2 is an index array: an axis of the result, and the source index of each element along it.
         if isinstance(axis, tuple) and len(axis) == 2 and axis[0] == 0:
             table = np.asarray(axis[1])
             if len(table) == len(array) and (table[1:] < table[:-1]).any():
@@ -92,7 +91,9 @@ def stored_order(array: object) -> NDArray | None:
 
 
 def add(one: Any, other: Any) -> Any:
-    """Add the results of two blocks: numbers, arrays, or tuples of them."""
+    """Join the results of two blocks: numbers, arrays, lists, objects with a method `merge`, or tuples of them."""
+    if hasattr(one, "merge"):
+        return one.merge(other)
     if isinstance(one, tuple):
         return tuple(map(add, one, other))
     one += other
@@ -196,25 +197,32 @@ class Rows:
             The function to call. It must not modify the blocks or keep references to them.
         *state : object
             The function's other arguments.
-        merge : callable, default addition
+        merge : callable, default `add`
             Joins the results of two neighboring blocks, and may modify these results in place.
         least : int, default 1
             The number of rows below which a block is not divided further.
         """
         step = max(_IN_CACHE // self._bytes, least, 1)
         call = functools.partial(_in_steps, function, merge, state, self._is_given, step)
-        tree = _MergeTree(merge)
         if self._engine is not None:
-            tree = self._total_on_engine(self._engine, getattr(function, "__name__", ""), call, merge)
-        elif self._held is not None:
-            tree.add(0, call(self._held))
-        else:
-            self._total_locally(call, tree)
+            return self._total_on_engine(self._engine, getattr(function, "__name__", ""), call, merge)
+        if self._held is not None:
+            return call(self._held)
+        tree = _MergeTree(merge)
+
+        def block(index: tuple[int, ...], _region: object, blocks: list[NDArray]) -> NDArray:
+            tree.add(index[0], call(blocks))
+            # The engine only reads the blocks and runs the calls on its threads, so the result is a dummy.
+            return np.zeros(1, bool)
+
+        inputs = [(array, [(0, self._ranges), *[None] * (array.ndim - 1)]) for array in self._arrays]
+        cuts = [list(range(len(self._ranges) + 1))]
+        calls.on_blocks(block, "learning", inputs, cuts, bool).compute(memory_limit=self._limit)
         return tree.total()
 
     def _total_on_engine(
         self, engine: Engine, name: str, call: Callable[[list[NDArray]], _T], merge: _Merge[_T]
-    ) -> _MergeTree[_T]:
+    ) -> _T:
         """Make a pass on an engine's workers, with one task for each piece of whole blocks."""
         from coterie._engine.graph import Task  # noqa: PLC0415 - only clusters need these
         from coterie.array._core.cluster import plan, running as cluster, steps  # noqa: PLC0415
@@ -242,17 +250,7 @@ class Rows:
             tasks = [
                 Task(f"merge {name}", _merged_trees, tasks[start : start + plan.FAN]) for start in starts
             ]
-        return _merged_trees(engine.run(tasks))
-
-    def _total_locally(self, call: Callable[[list[NDArray]], _T], tree: _MergeTree[_T]) -> None:
-        def block(index: tuple[int, ...], _region: object, blocks: list[NDArray]) -> NDArray:
-            tree.add(index[0], call(blocks))
-            # The engine only reads the blocks and runs the calls on its threads, so the result is a dummy.
-            return np.zeros(1, bool)
-
-        inputs = [(array, [(0, self._ranges), *[None] * (array.ndim - 1)]) for array in self._arrays]
-        cuts = [list(range(len(self._ranges) + 1))]
-        calls.on_blocks(block, "learning", inputs, cuts, bool).compute(memory_limit=self._limit)
+        return _merged_trees(engine.run(tasks)).total()
 
 
 def _chunked(array: Array | NDArray) -> Array:
@@ -342,35 +340,25 @@ class _MergeTree(Generic[_T]):
 
     def __init__(self, merge: _Merge[_T]) -> None:
         self._merge = merge
-        self._lock = threading.Lock()
-        self._partial: dict[tuple[int, int], _T] = {}  # keyed by (level, index within the level)
-
-    def __getstate__(self) -> dict[str, object]:
-        return {"_merge": self._merge, "_partial": self._partial}
-
-    def __setstate__(self, state: dict[str, object]) -> None:
-        vars(self).update(state, _lock=threading.Lock())
+        # The results that wait for a sibling, each with its index in its level. The key is (level, parent's index).
+        self._waiting: dict[tuple[int, int], tuple[int, _T]] = {}
 
     def update(self, other: _MergeTree[_T]) -> None:
         """Add the results of other blocks."""
-        for (level, number), value in other._partial.items():
+        for (level, _), (number, value) in other._waiting.items():
             self.add(number, value, level)
 
     def add(self, number: int, value: _T, level: int = 0) -> None:
-        """Add the result of a block, or of a subtree."""
-        while True:
-            with self._lock:
-                # `number ^ 1` is the sibling. Whichever of the two finishes last merges them.
-                if (level, number ^ 1) not in self._partial:
-                    self._partial[level, number] = value
-                    return
-                other = self._partial.pop((level, number ^ 1))
-            # Merging outside of the lock lets threads merge in parallel. The earlier rows always come first.
+        """Add the result of a block, or of a subtree. Several threads may call this at once."""
+        # Siblings have the same key. `setdefault` is atomic, so only the later of the two merges them.
+        while self._waiting.setdefault((level, number >> 1), (number, value))[0] != number:
+            _, other = self._waiting.pop((level, number >> 1))
+            # The earlier rows always come first.
             value = self._merge(other, value) if number & 1 else self._merge(value, other)
             level, number = level + 1, number >> 1
 
     def total(self) -> _T:
         """Return the joined results of all blocks."""
         # The remaining subtrees have no siblings. Merge them in the order of their first blocks.
-        order = sorted(self._partial, key=lambda key: key[1] << key[0])
-        return functools.reduce(self._merge, (self._partial[key] for key in order))
+        by_block = {number << level: value for (level, _), (number, value) in self._waiting.items()}
+        return functools.reduce(self._merge, (by_block[first] for first in sorted(by_block)))

@@ -12,8 +12,6 @@ from coterie.array import Array
 from coterie.ml._estimator import OnChunks
 from coterie.ml._moments import Moments, spread
 
-__all__ = ["StandardScaler"]
-
 
 class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[misc]
     """:class:`sklearn.preprocessing.StandardScaler` for data of any size.
@@ -59,10 +57,9 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
             X, None, sample_weight, reset=is_first, ensure_all_finite="allow-nan"
         )
         with self._rows(X, sample_weight) as rows:
-            moments = rows.total(spread, merge=Moments.merge)
+            moments = rows.total(spread)
             # `spread()` ignores nan, so a sum of squares that is not finite suggests an infinite element.
-            if not np.isfinite(moments.squares).all():
-                self._check_finite(rows, "X", "sample_weight", allow_nan=True)
+            self._check_finite(moments.squares, rows, "X", "sample_weight", allow_nan=True)
         if not is_first:
             seen = np.broadcast_to(self.n_samples_seen_, moments.weight.shape)
             if self.with_mean or self.with_std:

@@ -12,8 +12,6 @@ from coterie.array._core.types import NDArray
 from coterie.ml._estimator import is_chunked
 from coterie.ml._rows import stored_order, with_known_rows
 
-__all__ = ["accuracy_score", "train_test_split"]
-
 
 def train_test_split(
     *arrays: object,
