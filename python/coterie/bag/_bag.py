@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import copy
+import fnmatch
 import functools
 import itertools
 import operator
 import random
+import re
+import warnings
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import Any, Literal, Self, TypeAlias, TypeVar, Unpack
 
@@ -21,7 +24,7 @@ from coterie.bag._running import Settings, home, running
 from coterie.bag._sharing import shared
 from coterie.bag._skipping import SkipCalls, in_step, skip_errors
 from coterie.bag._storage import Options, Paths
-from coterie.bag._tasks import Call, Expression, Piece, Task, as_returned, call, concrete, joined, once
+from coterie.bag._tasks import Call, Expression, Task, as_returned, call, concrete, joined, once, pieces
 from coterie.exceptions import ConfigError
 
 # Pickles of release 0.3.0 look for these names here.
@@ -71,10 +74,7 @@ class Text:
 
     def match(self, pattern: str) -> Bag:
         """Keep the elements that match a shell-style pattern, such as ``*.txt``."""
-        import re  # noqa: PLC0415 - seldom needed
-        from fnmatch import translate  # noqa: PLC0415 - the same
-
-        return self._bag.filter(re.compile(translate(pattern)).match)
+        return self._bag.filter(re.compile(fnmatch.translate(pattern)).match)
 
 
 class Bag(Lazy):
@@ -97,8 +97,7 @@ class Bag(Lazy):
     """
 
     def __init__(self, expressions: Iterable[Expression]) -> None:
-        # Mark each call as a partition. `shared` turns only marked calls into tasks, because only they return
-        # elements that can be stored.
+        # Mark each call as a partition, which tells `shared` that the call returns elements that can be stored.
         self._expressions = tuple(
             part._replace(is_partition=True) if type(part) is Call and not part.is_partition else part
             for part in expressions
@@ -160,9 +159,7 @@ class Bag(Lazy):
 
     def pluck(self, key: object, default: object = MISSING) -> Self:
         """Select ``element[key]`` from each element. A list of keys selects a tuple of items."""
-        return chained(
-            self, each.mapped, each.getter(key) if default is MISSING else each.getter(key, default)
-        )
+        return chained(self, each.mapped, each.getter(key, *_given(default)))
 
     def unzip(self, n: int) -> tuple[Self, ...]:
         """Split a bag of tuples into `n` bags, one for each position."""
@@ -249,7 +246,7 @@ class Bag(Lazy):
         return self if count == self.npartitions else type(self)(plans.repartition(self._expressions, count))
 
     def _count(self, npartitions: int | None) -> int:
-        """Return the number of partitions that a new bag gets; by default that of this one."""
+        """Validate the `npartitions` argument of a method. None means as many partitions as this bag has."""
         return self.npartitions if npartitions is None else positive(npartitions, "npartitions")
 
     def persist(self, **settings: Unpack[Settings]) -> Self:
@@ -286,8 +283,6 @@ class Bag(Lazy):
                     first = call(concrete, call(itertools.islice, part, k - len(elements)))
                     elements += tuple(next(run.results(run.prepared(shared([first], tasks)))))
         if len(elements) < k and warn:
-            import warnings  # noqa: PLC0415 - seldom needed
-
             warnings.warn(f"there are only {len(elements)} elements, not {k}", stacklevel=2)
         return elements
 
@@ -313,24 +308,16 @@ class Bag(Lazy):
         >>> bag.range(10, npartitions=3).reduction(max, max).compute()
         9
         """
-        return self._reduced(functools.partial(each.on_list, perpartition), aggregate, split_every, out_type)
+        result = self._reduced(functools.partial(each.on_list, perpartition), aggregate, split_every)
+        return _as_type(result, out_type)
 
-    def _reduced(
-        self,
-        function: Function,
-        aggregate: Function,
-        split_every: SplitEvery = None,
-        out_type: type[Bag | Item] = Item,
-    ) -> Any:
+    def _reduced(self, function: Function, aggregate: Function, split_every: SplitEvery = None) -> Item:
         """Like `reduction`, but pass the partition to `function` as an iterator."""
-        if not (isinstance(out_type, type) and issubclass(out_type, Lazy)):
-            raise TypeError(f"out_type must be Bag or Item, not {out_type!r}")
         # An empty partition yields no result, so that a function such as `min()` does not fail on it. If all
         # partitions are empty, `function` is called once with no elements, to get its result or its error.
-        parts = [once(call(each.reduced, function, part)) for part in self._expressions]
-        parts = tree(parts, split_every, functools.partial(call, each.merged_results, aggregate))
-        result = call(each.only, call(each.merged_results, aggregate, *parts, empty=function))
-        return Item(result) if issubclass(out_type, Item) else out_type([call(each.partition, result)])
+        parts = [call(each.reduced, function, part) for part in self._expressions]
+        root = tree(parts, split_every, functools.partial(call, each.merged_results, aggregate))
+        return Item(call(each.only, root.with_keywords(empty=function)))
 
     def fold(
         self,
@@ -351,56 +338,49 @@ class Bag(Lazy):
         >>> bag.range(5, npartitions=2).fold(lambda x, y: x + y).compute()
         10
         """
-        start = () if initial is MISSING else (initial,)
-        return self._reduced(
-            functools.partial(each.folded, binop, start),
-            functools.partial(each.folded, combine or binop, ()),
-            split_every,
-            out_type,
-        )
+        fold = functools.partial(each.folded, binop, _given(initial))
+        merge = functools.partial(each.folded, combine or binop, ())
+        return _as_type(self._reduced(fold, merge, split_every), out_type)
 
     def sum(self, split_every: int | None = None) -> Item:
         """Return the sum of the elements."""
-        return self._item(sum, sum, split_every)
+        return self._reduced(sum, sum, split_every)
 
     def count(self, split_every: int | None = None) -> Item:
         """Return the number of elements."""
-        return self._item(each.length, sum, split_every)
+        return self._reduced(each.length, sum, split_every)
 
     def min(self, split_every: int | None = None) -> Item:
         """Return the smallest element."""
-        return self._item(min, min, split_every)
+        return self._reduced(min, min, split_every)
 
     def max(self, split_every: int | None = None) -> Item:
         """Return the largest element."""
-        return self._item(max, max, split_every)
+        return self._reduced(max, max, split_every)
 
     def any(self, split_every: int | None = None) -> Item:
         """Return whether any element is true."""
-        return self._item(any, any, split_every)
+        return self._reduced(any, any, split_every)
 
     def all(self, split_every: int | None = None) -> Item:
         """Return whether all elements are true."""
-        return self._item(all, all, split_every)
+        return self._reduced(all, all, split_every)
 
     def mean(self) -> Item:
         """Return the arithmetic mean.
 
         Like `var` and `std`, it computes with at least 64 bits, even for NumPy integers and arrays.
         """
-        return self._item(each.summed, each.all_moments).apply(each.mean)
+        return self._reduced(each.summed, each.all_moments).apply(each.mean)
 
     def var(self, ddof: int = 0) -> Item:
         """Return the variance. Pass ``ddof=1`` for the sample variance."""
-        return self._item(each.moments, each.all_moments).apply(functools.partial(each.variance, ddof=ddof))
+        moments = self._reduced(each.moments, each.all_moments)
+        return moments.apply(functools.partial(each.variance, ddof=ddof))
 
     def std(self, ddof: int = 0) -> Item:
         """Return the standard deviation, the square root of `var`."""
         return self.var(ddof).apply(each.root)
-
-    def _item(self, function: Function, aggregate: Function, split_every: SplitEvery = None) -> Item:
-        item: Item = self._reduced(function, aggregate, split_every)
-        return item
 
     def topk(self, k: int, key: object = None, split_every: int | None = None) -> Bag:
         """Return the `k` largest elements in descending order.
@@ -411,21 +391,16 @@ class Bag(Lazy):
         if callable(key) and each.takes_several(key):
             key = functools.partial(each.unpacked, key)
         key = key if key is None else each.key_function(key)
-        largest: Bag = self._reduced(
-            functools.partial(each.largest, k, key),
-            functools.partial(each.largest_of_all, k, key),
-            split_every,
-            Bag,
-        )
-        return largest
+        largest = functools.partial(each.largest, k, key)
+        merge = functools.partial(each.largest_of_all, k, key)
+        return Bag([call(each.partition, *expressions_of(self._reduced(largest, merge, split_every)))])
 
     def accumulate(self, binop: Function, initial: object = MISSING) -> Self:
         """Return the running totals of a binary function, as `itertools.accumulate` does."""
-        start = () if initial is MISSING else (initial,)
         # Each total depends on the previous total, so a single task goes through all partitions. The input partitions
         # are still computed in parallel.
-        task = Task(call(each.accumulated, binop, start, *map(once, self._expressions)), self.npartitions)
-        return type(self)(Piece(task, index) for index in range(self.npartitions))
+        totals = call(each.accumulated, binop, _given(initial), *map(once, self._expressions))
+        return type(self)(pieces(totals, self.npartitions))
 
     # Keys
 
@@ -492,7 +467,7 @@ class Bag(Lazy):
         >>> bag.from_sequence([("a", 1), ("b", 2), ("a", 3)]).reduce_by_key(add).compute()
         [('a', 4), ('b', 2)]
         """
-        # keys.combined() and keys.merged() recognize the functions for sums, and run them in compiled code.
+        # `keys.combined` and `keys.merged` recognize `add_up` and `total`, and replace them by compiled code.
         add: keys.Add = keys.add_up if func is operator.add else functools.partial(keys.add_values, func)
         merge: keys.Merge = keys.total if func is operator.add else functools.partial(each.folded, func, ())
         return by_key(chained(self, keys.combined, add, are_pairs=True), merge, None, npartitions)
@@ -561,18 +536,17 @@ class Bag(Lazy):
         others = mine if on_other is None else each.key_function(on_other)
         if not isinstance(other, Bag):
             other = Bag([as_expression(other if hasattr(other, "dask") else list(other))])
+        keeps_mine, keeps_others = how in ("left", "outer"), how in ("right", "outer")
         # A broadcast join: each partition looks up its elements in the whole of `other`. This does not work for right
         # and outer joins, because no partition knows which elements of `other` are unmatched in all partitions.
-        if other.npartitions == 1 and how in ("inner", "left"):
+        if other.npartitions == 1 and not keeps_others:
             table = once(expressions_of(other)[0])
-            return chained(self, keys.looked_up, table, others, mine, keeps=how == "left")
+            return chained(self, keys.looked_up, table, others, mine, keeps=keeps_mine)
         # A shuffle join: both bags go into one shuffle, with a mark on each element for its side.
         left, right = chained(self, keys.sided, 1, mine), chained(other, keys.sided, 0, others)
         sides = Bag([*expressions_of(right), *expressions_of(left)])
         groups = shuffled(sides, keys.whole, max(self.npartitions, other.npartitions))
-        return chained(
-            groups, keys.paired, keeps_mine=how in ("left", "outer"), keeps_others=how in ("right", "outer")
-        )
+        return chained(groups, keys.paired, keeps_mine=keeps_mine, keeps_others=keeps_others)
 
     def product(self, other: Bag) -> Bag:
         """Return the Cartesian product of this bag and another bag, as pairs."""
@@ -632,12 +606,10 @@ class Bag(Lazy):
         files = zip(self._expressions, output.paths, output.names, strict=True)
         how = compression, encoding, last_endline, storage_options
         if compute:
-            return output.save(
-                [call(_writing.draft_text, part, file, *how) for part, file, _ in files], **settings
-            )
-        return delayed_parts(
-            [call(_writing.write, part, file, *how, name=name) for part, file, name in files], settings
-        )
+            drafts = [call(_writing.draft_text, part, file, *how) for part, file, _ in files]
+            return output.save(drafts, settings)
+        writes = [call(_writing.write, part, file, *how, name=name) for part, file, name in files]
+        return delayed_parts(writes, settings)
 
     def to_parquet(
         self,
@@ -665,9 +637,8 @@ class Bag(Lazy):
             schemas = (once(call(_parquet.schemas, part)) for part in self._expressions)
             schema = as_expression(Item(call(_parquet.unified, *schemas)))
         files = zip(self._expressions, output.paths, strict=True)
-        return output.save(
-            [call(_parquet.draft, *file, schema, compression, storage_options) for file in files], **settings
-        )
+        drafts = [call(_parquet.draft, *file, schema, compression, storage_options) for file in files]
+        return output.save(drafts, settings)
 
     def to_dataframe(self, meta: object = None, columns: Sequence[String] | None = None) -> Item:
         """Return a lazy `Item` whose `compute` returns a pandas DataFrame.
@@ -694,15 +665,25 @@ def by_key(pairs: Bag, merge: keys.Merge, split_every: SplitEvery, npartitions: 
     if positive(npartitions, "npartitions") > 1:
         return shuffled(pairs, merge, npartitions)
     # A single partition needs no shuffle: the partitions' results are merged in a tree.
-    parts = tree(
-        list(map(once, expressions_of(pairs))), split_every, functools.partial(call, keys.merged, merge)
-    )
-    return Bag([call(keys.merged, merge, *parts)])
+    merged = functools.partial(call, keys.merged, merge)
+    return Bag([tree(expressions_of(pairs), split_every, merged)])
 
 
 def shuffled(pairs: Bag, merge: keys.Merge, count: int) -> Bag:
     """Shuffle pairs into `count` partitions by key, and merge the values of each key."""
     return Bag(plans.shuffle(expressions_of(pairs), merge, count))
+
+
+def _given(value: object) -> tuple[object, ...]:
+    """Return an optional argument as a tuple, which is empty if the argument is missing."""
+    return () if value is MISSING else (value,)
+
+
+def _as_type(result: Item, out_type: type[Bag | Item]) -> Any:
+    """Return the result of a reduction as an item, or as a bag with one partition."""
+    if not (isinstance(out_type, type) and issubclass(out_type, Lazy)):
+        raise TypeError(f"out_type must be Bag or Item, not {out_type!r}")
+    return result if issubclass(out_type, Item) else out_type([call(each.partition, *expressions_of(result))])
 
 
 def _initial_factory(initial: Any) -> Function | None:
@@ -731,35 +712,27 @@ def map_bags(func: Function, /, *args: object, **kwargs: object) -> Bag:
     [1, 2, 4, 8]
     """
     slots = [slot for slot, arg in [*enumerate(args), *kwargs.items()] if isinstance(arg, Bag)]
-    # With a single bag as the first argument, the built-in map() calls the function without a Python frame in
-    # between.
+    # Fast path: if the only bag is the first argument, the built-in map() can call the function directly.
     if slots == [0]:
         more = [call(itertools.repeat, as_expression(arg)) for arg in args[1:]]
         function = _partial(func, kwargs)
         return together(args[:1], lambda part: call(each.mapped, function, part, *more))
     nodes = call(as_tuple, *(None if isinstance(arg, Bag) else as_expression(arg) for arg in args))
-    named = call(
-        dict, **{name: as_expression(arg) for name, arg in kwargs.items() if not isinstance(arg, Bag)}
-    )
-    return together(
-        [*args, *kwargs.values()],
-        functools.partial(call, each.mapped_together, func, slots, nodes, named),
-        pairs=True,
-    )
+    named = {name: as_expression(arg) for name, arg in kwargs.items() if not isinstance(arg, Bag)}
+    mapped = functools.partial(call, each.mapped_together, func, slots, nodes, call(dict, **named))
+    return together([*args, *kwargs.values()], mapped, pairs=True)
 
 
 def together(args: Iterable[object], expression: Callable[..., Expression], *, pairs: bool = False) -> Bag:
     """Return a bag whose expressions each take one partition from every bag in `args`.
 
-    `pairs` says whether the expression pairs up the elements of those partitions.
+    Set `pairs` if the expression combines the partitions element by element, so that they must stay aligned.
     """
     bags = [arg for arg in args if isinstance(arg, Bag)]
     if not bags:
         raise ValueError("one of the arguments must be a bag")
-    if len({bag.npartitions for bag in bags}) > 1:
-        raise ValueError(
-            f"bags must have the same number of partitions, not {[bag.npartitions for bag in bags]}"
-        )
+    if len(set(counts := [bag.npartitions for bag in bags])) > 1:
+        raise ValueError(f"bags must have the same number of partitions, not {counts}")
     sides: Sequence[Sequence[Expression]] = list(map(expressions_of, bags))
     if pairs:
         sides, pairing = in_step(sides)
@@ -786,16 +759,14 @@ def map_partitions(func: Function, /, *args: object, **kwargs: object) -> Bag:
     >>> bag.map_partitions(sorted, bag.from_sequence([3, 1, 2], npartitions=1)).compute()
     [1, 2, 3]
     """
-    names = list(kwargs)
 
     def expression(*parts: Expression) -> Call:
         rest = iter(parts)
-        values = [
-            call(as_returned, next(rest)) if isinstance(arg, Bag) else as_expression(arg)
-            for arg in [*args, *kwargs.values()]
-        ]
-        return call(
-            each.applied, func, *values[: len(args)], **dict(zip(names, values[len(args) :], strict=True))
-        )
+
+        def value(arg: object) -> Expression:
+            return call(as_returned, next(rest)) if isinstance(arg, Bag) else as_expression(arg)
+
+        values = [value(arg) for arg in args]
+        return call(each.applied, func, *values, **{name: value(arg) for name, arg in kwargs.items()})
 
     return together([*args, *kwargs.values()], expression)

@@ -71,9 +71,7 @@ def checksum(value: object) -> int:
     return result
 
 
-def regrouped(
-    cuts: Sequence[int], bundles: list[Bundle], checksums: Sequence[int] = ()
-) -> list[Bundle | list[int]]:
+def regrouped(cuts: list[int], bundles: list[Bundle], checksums: Sequence[int]) -> list[Bundle | list[int]]:
     """Return one bundle for the streams between each pair of adjacent cuts, then a list of the bundle sizes."""
     if checksums and list(map(checksum, bundles)) != list(checksums):
         raise ChangedError

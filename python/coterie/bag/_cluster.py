@@ -33,7 +33,7 @@ _RESTARTS = 2
 #: By default, each task gets at least this much memory, if its worker has room. With many workers, an equal
 #: share of the total budget would be too small.
 TASK_MEMORY = 1 << 28
-# The functions of the tasks that are not shuffles.
+# A task with one of these functions needs no shuffle. All other tasks do.
 _UNSHUFFLED = tasks.alone, each.accumulated
 
 # The elements that a task has skipped, and its warnings.
@@ -43,22 +43,14 @@ Report = tuple[tasks.Skipped, list[str]]
 class _Column(NamedTuple):
     """The bundles that hold one range of streams, in the order of their senders."""
 
+    shuffle: Task
     start: int
     end: int
     sources: Sequence[graph.Source]
-    sizes: Sequence[int]
+    sizes: Sequence[int] = ()
     #: Set only for bundles that come directly from the senders. Regrouped bundles need no checksums, because regrouping
     #: is deterministic.
     checksums: Sequence[int] = ()
-
-
-class _Unmeasured(NamedTuple):
-    """A shuffle column whose sizes are not known yet. They will be item `position` of each of the `size_lists`."""
-
-    task: Task
-    column: _Column
-    size_lists: list[graph.Output]
-    position: int
 
 
 class _Work(NamedTuple):
@@ -72,10 +64,8 @@ class ClusterRun(Run):
     """One computation on a cluster."""
 
     def __init__(self, engine: graph.Engine, budget: int, progress: bool | Watcher) -> None:
-        super().__init__(None, budget, shares_files=False)
+        super().__init__(budget, shares_files=False)
         self._engine, self._progress = engine, progress
-        # An expression for each stream of a task. Its leaves are held on the workers.
-        self._streams: dict[Task, list[Expression]] = {}
         self._names: dict[Task, str] = {}
         self._reports: list[graph.Output] = []
         # Shared arguments, keyed by their ids. Each entry keeps its arguments alive, so that no id is reused.
@@ -120,14 +110,14 @@ class ClusterRun(Run):
         return list(map(Held, self._attempted(expressions, store)))
 
     def fixed_tasks(self, parts: Sequence[Expression]) -> list[graph.Task]:
-        """Return a task for the list of each partition's elements. The partitions must need no shuffle."""
+        """Return one task per partition that lists its elements. The partitions must need no shuffle."""
         self._finish(parts)
         named = self._named([call(tasks.concrete, part) for part in parts])
         return [self._task(name, expression, _elements) for name, expression in named]
 
     def failed(self, error: BaseException) -> None:
         # Drop references to values on the workers. A notebook keeps the last traceback, which would pin them.
-        self._streams.clear()
+        self._done.clear()
         self._reports.clear()
         for raised in (error, error.__context__ or error):  # the context is the cluster's own error
             traceback.clear_frames(raised.__traceback__)
@@ -150,14 +140,14 @@ class ClusterRun(Run):
     def _run(
         self, sources: Sequence[graph.Source], later: Iterable[Expression] = (), *, waits: bool = True
     ) -> list[graph.Handle]:
-        """Run the graph for some values, and for the streams that `later` expressions need."""
+        """Compute `sources`, and return their handles. Also compute and keep the streams that `later` will read."""
         if not self._keeps_all:
-            needed = {leaf.task for leaf in leaves(later) if type(leaf) is Piece}
-            self._streams = {task: streams for task, streams in self._streams.items() if task in needed}
+            needed = tasks.dependencies(later)
+            self._done = {task: streams for task, streams in self._done.items() if task in needed}
         reports, self._reports = self._reports, []
         # Keep these streams on the workers. A later graph would otherwise recompute them, with different elements if
         # functions draw random numbers.
-        kept = {leaf: None for leaf in leaves(itertools.chain(*self._streams.values())) if type(leaf) is Held}
+        kept = {leaf: None for leaf in leaves(itertools.chain(*self._done.values())) if type(leaf) is Held}
         with tasks.located():
             handles = self._engine.start([*reports, *(held.source for held in kept), *sources])
             self._engine.wait(handles if waits else handles[: len(reports)], self._progress)
@@ -172,10 +162,9 @@ class ClusterRun(Run):
         self._skipped |= skipped
         self._warnings |= dict.fromkeys(warnings)
 
-    def _finish(self, expressions: Iterable[Expression]) -> None:
+    def _finish(self, expressions: Sequence[Expression]) -> None:
         """Add the tasks that expressions need to the graph, and run it up to the last shuffle."""
-        expressions = list(expressions)
-        steps = list(tasks.steps(expressions, self._streams))
+        steps = list(tasks.steps(expressions, self._done))
         while steps:
             due = [
                 (task, one) for task in steps.pop() if task not in self._names for one in tasks.senders(task)
@@ -184,16 +173,14 @@ class ClusterRun(Run):
             for (task, _), (name, expression) in zip(due, self._named([one for _, one in due]), strict=True):
                 self._names[task] = name
                 if task.expression.function in _UNSHUFFLED:
-                    self._streams[task] = list(map(Held, self._outputs(name, expression, task.count)))
+                    self._done[task] = list(map(Held, self._outputs(name, expression, task.count)))
                 else:
                     sent[task].append(self._task(name, expression, _sent, outputs=2))
             if sent:
                 later = [task.expression for step in steps for task in step if task not in self._names]
-                self._shuffle(self._send(sent, expressions + later), expressions + later)
+                self._shuffle(self._send(sent, [*expressions, *later]), [*expressions, *later])
 
-    def _send(
-        self, sent: dict[Task, list[graph.Task]], later: list[Expression]
-    ) -> list[tuple[Task, _Column]]:
+    def _send(self, sent: dict[Task, list[graph.Task]], later: list[Expression]) -> list[_Column]:
         """Run the senders of shuffles, and return their bundles."""
         senders = list(itertools.chain(*sent.values()))
         handles = self._run([sender[output] for output in (0, 1) for sender in senders], later)
@@ -208,11 +195,11 @@ class ClusterRun(Run):
                     raise bundles.ChangedError
                 self._note(report)
                 rows.append((handle, size, checksum))
-            self._streams[task] = [None] * task.count
-            columns.append((task, _Column(0, task.count, *zip(*rows, strict=True))))
+            self._done[task] = [None] * task.count
+            columns.append(_Column(task, 0, task.count, *zip(*rows, strict=True)))
         return columns
 
-    def _shuffle(self, columns: list[tuple[Task, _Column]], later: list[Expression]) -> None:
+    def _shuffle(self, columns: list[_Column], later: list[Expression]) -> None:
         """Regroup bundles in rounds, until each column is a single stream or is small enough for one task.
 
         Each round but the last runs immediately, and the sizes of its bundles are used to plan the next round. The
@@ -220,8 +207,8 @@ class ClusterRun(Run):
         """
         limit, spread = min(_BUNDLED, self._engine.memory * _BUNDLED_SHARE), self._engine.size
         while columns:
-            unfinished = []
-            for task, (start, end, sources, sizes, checksums) in columns:
+            unfinished, size_lists = [], []
+            for task, start, end, sources, sizes, checksums in columns:
                 name, ranges = f"{self._names[task]}-shuffle", min(math.ceil(sum(sizes) / limit), end - start)
                 width = min(max(bundles.fan_out(ranges), spread), end - start, bundles.FAN_OUT)
                 cuts = [start + cut for cut in even_cuts(end - start, width)]
@@ -231,27 +218,32 @@ class ClusterRun(Run):
                     )
                     for run in bundles.batched(sizes, min(limit, sum(sizes) / spread * 1.25))
                 ]
+                if width < ranges:
+                    size_lists += [part[width] for part in parts]
                 for index, (first, last) in enumerate(itertools.pairwise(cuts)):
-                    column = _Column(first, last, [part[index] for part in parts], ())
+                    column = _Column(task, first, last, [part[index] for part in parts])
                     if width < ranges:
-                        unfinished.append(_Unmeasured(task, column, [part[width] for part in parts], index))
+                        unfinished.append(column)
                     else:
-                        self._streams[task][first:last] = _streams_of(name, column)
-            columns, spread = self._measured(unfinished, later) if unfinished else [], 1
+                        self._done[task][first:last] = _streams_of(name, column)
+            columns, spread = self._measured(unfinished, size_lists, later) if unfinished else [], 1
 
-    def _measured(self, unfinished: list[_Unmeasured], later: list[Expression]) -> list[tuple[Task, _Column]]:
-        """Run a round of a shuffle, and return its columns without their empty bundles."""
-        reports = list({report: None for one in unfinished for report in one.size_lists})
-        handles = self._run(
-            [*reports, *(source for one in unfinished for source in one.column.sources)], later
-        )
-        sizes = dict(zip(reports, self._engine.fetch(handles[: len(reports)]), strict=True))
-        remaining, columns = iter(handles[len(reports) :]), []
-        for task, column, own, index in unfinished:
-            parts = [(next(remaining), sizes[report][index]) for report in own]
-            sources, lengths = zip(*[part for part in parts if part[1]] or parts[:1], strict=True)
-            columns.append((task, column._replace(sources=sources, sizes=lengths)))
-        return columns
+    def _measured(
+        self, columns: list[_Column], size_lists: list[graph.Output], later: list[Expression]
+    ) -> list[_Column]:
+        """Run a round of a shuffle, and return its columns with their sizes and without their empty bundles."""
+        outputs = [source for column in columns for source in column.sources]
+        handles = self._run([*size_lists, *outputs], later)
+        handle_of = dict(zip(outputs, handles[len(size_lists) :], strict=True))
+        size_of: dict[graph.Source, int] = {}
+        for output, sizes in zip(size_lists, self._engine.fetch(handles[: len(size_lists)]), strict=True):
+            size_of |= {output.task[index]: size for index, size in enumerate(sizes)}
+        measured = []
+        for column in columns:
+            kept = list(filter(size_of.get, column.sources)) or column.sources[:1]
+            sources, sizes = [handle_of[one] for one in kept], [size_of[one] for one in kept]
+            measured.append(column._replace(sources=sources, sizes=sizes))
+        return measured
 
     def _outputs(self, name: str, expression: Call, count: int) -> list[graph.Source]:
         """Add a task to the graph, and return its streams."""
@@ -264,13 +256,12 @@ class ClusterRun(Run):
                 totals.append(own)
                 carry = Held(last)
             return totals
-        if _may_report(expression):
-            task = self._task(name, expression, _reported, outputs=count + 1)
-            self._reports.append(task[count])
-        elif count == 1:
+        may_report = _may_report(expression)
+        if count == 1 and not may_report:
             return [self._task(name, expression, _single)]
-        else:
-            task = self._task(name, expression, _several, outputs=count)
+        task = self._task(name, expression, _reported, outputs=count + 1)
+        if may_report:
+            self._reports.append(task[count])
         return [task[index] for index in range(count)]
 
     def _named(self, expressions: Sequence[Expression]) -> list[tuple[str, Any]]:
@@ -281,11 +272,11 @@ class ClusterRun(Run):
     def _task(
         self, name: str, expression: Expression, function: each.Function, outputs: int | None = None
     ) -> graph.Task:
-        """Return the task in which one of the functions below evaluates an expression."""
+        """Return a graph task that evaluates an expression with `function`, such as `_result` or `_reported`."""
         slots: dict[object, int] = {}
 
         def slotted(part: Expression) -> Expression:
-            if type(part) is Stored:  # persisted here, in a file that the workers cannot open
+            if type(part) is Stored:  # persisted on this machine, in a file that the workers cannot open
                 return Stored(None, list(part.pickles()))
             source = part.source if type(part) is Held else part
             is_input = isinstance(source, (graph.Source, graph.Shared))
@@ -294,12 +285,9 @@ class ClusterRun(Run):
         work = _Work(map_leaves(slotted, self._bound(expression)), self._budget)
         return graph.Task(name, function, work, list(slots), outputs=outputs)
 
-    def _result_of(self, piece: Piece) -> Expression:
-        return self._streams[piece.task][piece.stream]
-
     def _sharing(self, expressions: Sequence[Expression]) -> Sequence[Expression]:
         """Extract the arguments that several expressions share, so that they are pickled only once."""
-        # Pickle together the arguments that the same tasks use, so that an object they both refer to is not duplicated.
+        # Arguments with the same users go into one pickle, so that an object inside several of them is not duplicated.
         groups = defaultdict[frozenset[int], list[object]](list)
         for leaf, users in tasks.common_leaves(expressions):
             if type(leaf) not in (Piece, Held, Stored, int, bool, type(None)):
@@ -317,7 +305,7 @@ class ClusterRun(Run):
 
 
 def fixed_graph(parts: Sequence[Expression]) -> list[graph.Task] | None:
-    """Return a task for the list of each partition's elements; None if a shuffle would have to interrupt the graph."""
+    """Return one task per partition that lists its elements, or None if a shuffle would interrupt the graph."""
     if any(task.expression.function not in _UNSHUFFLED for step in tasks.steps(parts) for task in step):
         return None
     run = ClusterRun(cast("graph.Engine", None), TASK_MEMORY, progress=False)  # only shuffles use the engine
@@ -329,7 +317,7 @@ def _streams_of(name: str, column: _Column) -> list[Call]:
 
     If the column has several streams, they are collected first, so that they are transferred only once.
     """
-    start, end, sources, *_ = column
+    _, start, end, sources, *_ = column
     if end - start > 1 and len(sources) > 1:
         sources = [graph.Task(name, bundles.collected, list(sources), start, end)]
     held = list(map(Held, sources))
@@ -354,10 +342,6 @@ def _reported(work: _Work, inputs: list[object]) -> list[Any]:
     extents, skipped = tasks.work(inputs, None, work.budget, call(tasks.store, work.expression), warnings)
     # Copy to `bytes`, because a stream that was passed on unchanged may be a view into a whole bundle.
     return [*(Stored(None, list(map(bytes, stream))) for stream in extents), (skipped, warnings)]
-
-
-def _several(work: _Work, inputs: list[object]) -> list[object]:
-    return _reported(work, inputs)[:-1]
 
 
 def _single(work: _Work, inputs: list[object]) -> object:

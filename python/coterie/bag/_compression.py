@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bz2
+import contextlib
 import functools
 import gzip
 import io
@@ -49,10 +50,8 @@ def _library(kind: str) -> ModuleType:
     if kind != "zstd":
         return {"gzip": gzip, "bz2": bz2, "xz": lzma}[kind]
     for name in ("compression.zstd", "backports.zstd", "zstandard"):
-        try:
+        with contextlib.suppress(ImportError):
             return import_module(name)
-        except ImportError:
-            continue
     raise ModuleNotFoundError(
         "files compressed with zstd need Python 3.14, or: pip install backports.zstd", name="backports.zstd"
     )

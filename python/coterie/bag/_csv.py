@@ -170,7 +170,7 @@ def _check_doubts(table: _Table, tables: list[_Table], given: Format, start: int
 
 
 class _Table:
-    """The first rows of a file that are not empty, as one dialect reads them."""
+    """The first non-empty rows of a file, parsed with one candidate dialect."""
 
     def __init__(self, head: list[str], dialect: Dialect) -> None:
         self.dialect, self.header_end = dialect, len(head)

@@ -13,7 +13,7 @@ import random
 import reprlib
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set as AbstractSet, Sized
-from enum import Enum, auto
+from enum import IntEnum, auto
 from operator import itemgetter
 from typing import Any, NamedTuple, TypeVar
 
@@ -41,8 +41,8 @@ class Skips(NamedTuple):
     call: int = 0
 
 
-class Pairing(Enum):
-    """How `zipped` makes sure that skipped elements do not shift one partition against another."""
+class Pairing(IntEnum):
+    """How `zipped` checks that skipped elements do not misalign partitions. Later members are stricter."""
 
     #: No partition skips independently of the others.
     PLAIN = auto()
@@ -139,7 +139,7 @@ def mapped_together(
 def filtered(
     predicate: Function | None, elements: Iterable[object], *, keeps: bool = True, skips: Skips = NONE
 ) -> Iterable[object]:
-    """Yield the elements for which a predicate is true; with `keeps=False` the others."""
+    """Yield the elements for which a predicate is true, or with `keeps=False`, those for which it is false."""
     if isinstance(elements, Lines) and predicate is str.strip and keeps and not skips.errors:
         return elements.then(not_blank) or filter(not_blank, elements)
     if not skips.errors:
@@ -180,7 +180,7 @@ def decoded(*texts: Text, skips: Skips) -> Iterator[object]:
         if text.errors != "strict":
             yield from lines(text)
             continue
-        # A decoder that has raised an error cannot go on to the next line, so wrong bytes are marked instead.
+        # A decoder cannot continue after an error, so let it mark the invalid bytes instead of raising.
         for line in lines(text._replace(errors="coterie.mark")):
             if _UNDECODED in (line[0] if text.with_path else line):
                 skip(UnicodeError("the line has bytes that are not in the file's encoding"), skips.number)
@@ -298,7 +298,7 @@ def zipped(*parts: Iterable[object], pairing: Pairing = Pairing.PLAIN) -> Iterat
             else:
                 yield from [elements, *(later for later, _ in rows)]
     except ValueError as error:
-        # Users' functions run while the parts are read, and their errors must pass unchanged.
+        # Only translate the error of zip() itself. A user's function may raise `ValueError` while a part is read.
         if not str(error).startswith("zip() argument"):
             raise
         raise ValueError(
@@ -447,7 +447,7 @@ def root(value: Any) -> Any:
 
 
 def summed(part: Iterable[object]) -> Moments:
-    """Return only the sums that the mean needs. The base is 0, since differences from infinity are NaN."""
+    """Return only the sums that the mean needs. The base is 0, because an infinite base would make them NaN."""
     numbers = itertools.count(1)
     total = sum(map(_widened, itertools.compress(part, numbers)))
     return 0, next(numbers) - 1, total, 0

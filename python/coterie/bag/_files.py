@@ -95,7 +95,7 @@ def cut(text: Text, length: int | None, size: int) -> list[Text]:
 
 
 def _is_cuttable(text: Text) -> bool:
-    """Return whether each line can be read alone: the file is seekable, and the end of a line is always the same."""
+    """Return whether a part of a file can be read alone: the file must be seekable, with one-byte newlines."""
     # Seeking in an archive decompresses everything before the offset.
     if text.path.startswith(("zip://", "tar://")):
         return False
@@ -103,11 +103,9 @@ def _is_cuttable(text: Text) -> bool:
         if not file.seekable():
             return False
         encoding = _encoding(text, file.read(_HEAD))
-    return (
-        # A newline must be encoded as the single byte 10. Subtracting the two lengths cancels out any byte-order mark.
-        "\n".encode(encoding).endswith(b"\n")
-        and len("\n\n".encode(encoding)) - len("\n".encode(encoding)) == 1
-    )
+    # A newline must be encoded as the single byte 10. Subtracting the two lengths cancels out any byte-order mark.
+    one, two = "\n".encode(encoding), "\n\n".encode(encoding)
+    return one.endswith(b"\n") and len(two) - len(one) == 1
 
 
 def _encoding(text: Text, start: bytes) -> str:
@@ -143,10 +141,11 @@ def _lines(text: Text) -> Iterator[str | tuple[str, str]]:
         # `TextIOWrapper` can split lines only at these delimiters.
         is_usual = delimiter in (None, "", "\r", "\n", "\r\n")
         numbers = itertools.count(1)
-        here.location = counted(text, numbers)
+        # The `repr` of a `count` shows its next number without advancing it.
+        here.location = lambda: _location(text, int(repr(numbers)[6:-1]) - 1)
         with io.TextIOWrapper(file, encoding, text.errors, newline=delimiter if is_usual else "") as decoded:
             elements: Iterable[str] = decoded if is_usual else _divided(decoded, str(delimiter))
-            # `compress` counts the lines, and takes less time than a loop.
+            # `compress` advances `numbers` once per line, which is faster than counting in a loop.
             elements = itertools.compress(elements, numbers)
             try:
                 yield from ((line, text.shown) for line in elements) if text.with_path else elements
@@ -157,14 +156,8 @@ def _lines(text: Text) -> Iterator[str | tuple[str, str]]:
                 raise
 
 
-def counted(text: Text, numbers: Iterator[int]) -> Callable[[], str]:
-    """Return a function that reports which line was read last; `numbers` advances by one for each line read."""
-    # The `repr` of a `count` shows its next number without advancing it.
-    return lambda: _location(text, int(repr(numbers)[6:-1]) - 1)
-
-
 def counted_back(text: Text, count: int, unread: Iterator[object]) -> Callable[[], str]:
-    """Like `counted`, but without counting. `unread` iterates over a list that ends at line `count`."""
+    """Return a function that names the last line read. `unread` iterates over a list that ends at line `count`."""
     return lambda: _location(text, count - operator.length_hint(unread))
 
 
@@ -208,18 +201,14 @@ def _next_line(file: IO[bytes], at: int, text: Text) -> int:
     delimiter = text.line_end
     line_end = re.compile(re.escape(delimiter) if text.delimiter else rb"\n|\r(?=[^\n])")
     # Start one delimiter before `at`, so that a line which starts exactly at `at` is found.
-    at = max(0, at - len(delimiter))
-    before = b""
-    while True:
-        file.seek(at)
-        data = before + file.read(_STEP)
+    at, data = max(0, at - len(delimiter)), b""
+    file.seek(at)
+    while more := file.read(_STEP):
+        # Keep the end of the previous read, because a delimiter of several bytes may span two reads.
+        at, data = at + len(more), data[-len(delimiter) :] + more
         if match := line_end.search(data):
-            return at - len(before) + match.end()
-        if len(data) == len(before):
-            return at
-        at += len(data) - len(before)
-        # A delimiter of several bytes may span two reads.
-        before = data[-len(delimiter) :]
+            return at - len(data) + match.end()
+    return at
 
 
 def _divided(file: IO[str], delimiter: str) -> Iterator[str]:

@@ -51,7 +51,7 @@ def check(key: object, *, is_last_read: bool = False) -> None:
     """Raise an error for a key that is not equal to itself, because its values could never be grouped."""
     # Tuples compare their items by identity first, so a tuple that contains NaN equals itself until it is pickled.
     if key != key or (isinstance(key, tuple) and any(part != part for part in key)):  # noqa: PLR0124 - the test for NaN
-        # Clear the location, because keys are usually checked after grouping, when later lines have been read.
+        # Name no line in the error, because keys are usually checked after grouping, when later lines have been read.
         if not is_last_read:
             here.location = None
         raise ValueError(
@@ -78,8 +78,8 @@ def _combined(add: Add, elements: Iterable[object], *, are_pairs: bool) -> Itera
         if are_pairs:
             check_pair(first)
         if add in (bag_sums, add_up) and type(first) is tuple and list(map(type, first)) == [str, int]:
-            # The fast path of `bag_sums` needs an empty dict, so pass it all pairs at once. `(str, int)` pairs are
-            # small.
+            # The fast path of `bag_sums` needs an empty dict, so pass it all pairs at once. Memory is no concern,
+            # because `(str, int)` pairs are small.
             bag_sums(groups, itertools.chain((first,), iterator), from_zero=add is bag_sums, most=_KEYS)
         else:
             add(groups, itertools.chain((first,), itertools.islice(iterator, min(_KEYS, here.budget >> 12))))
@@ -144,7 +144,7 @@ def scatter(
 ) -> list[Stored]:
     """Divide pairs among `count` partitions by their keys. `starts` gives the first partition of each stream.
 
-    Each stored pair has several values: see `bag_packed`.
+    The values of a key within a batch are packed into one stored pair: see `bag_packed`.
     """
     starts = list(starts or range(count))
 
@@ -345,7 +345,7 @@ def sided(side: int, key: Function, part: Iterable[object]) -> Iterator[Pair]:
 
 
 def paired(part: Iterable[Pair], *, keeps_mine: bool, keeps_others: bool) -> Iterator[Pair]:
-    """Yield the pairs of the elements on both sides that have the same key."""
+    """For each key, pair every element of one side of a join with every element of the other side."""
     for _, elements in part:
         others, mine = ([element for side, element in elements if side == wanted] for wanted in (0, 1))
         # If one side is empty, pair the other side's elements with None if the join keeps them. Otherwise

@@ -27,7 +27,7 @@ Step = Callable[..., Any]
 
 
 def not_blank(line: str) -> str:
-    """Return whether a line has more than spaces, for a filter."""
+    """A filter predicate that is true unless a line is blank."""
     return line.strip()
 
 
@@ -173,11 +173,11 @@ class Lines:
             return bag_json_sums(blocks, *names, most=most, skips_blank=not_blank in self._steps)
 
     def _names(self) -> list[str] | None:
-        """Return the names of the items that are taken from JSON objects; None if the elements are something else."""
+        """Return the JSON fields that the last step selects, or None if it is not such a selection."""
         return list(self._steps[-1].__reduce__()[1]) if self._stage is Stage.JSON_ITEMS else None
 
     def _values(self, text: _files.Text) -> Iterator[Iterable[object]]:
-        """Yield the values of each block of lines: a generator of single values would be slower."""
+        """Yield an iterable of values for each block of lines, which is faster than yielding single values."""
         keys, count = self._names(), 0
         for lines in map(_unified, _files.blocks(text, _VALUES_BLOCK)):
             if lines is None:
@@ -210,7 +210,7 @@ def _loaded(line: str) -> object:
 
 
 def _unified(data: bytes | None) -> bytes | None:
-    """Normalize the line endings. A search for one byte is much faster than `replace`."""
+    """Normalize the line endings. Search for a carriage return first, which is much faster than `replace`."""
     return data.replace(b"\r\n", b"\n").replace(b"\r", b"\n") if data and b"\r" in data else data
 
 

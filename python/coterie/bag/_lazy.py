@@ -14,7 +14,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Unpack, cast
 
 from coterie._engine import choice, layers
-from coterie._engine.scope import has_default_client, is_instance
+from coterie._engine.scope import has_default_client, is_future, is_instance
 from coterie.bag import _elements as each, _tasks
 from coterie.bag._bundles import ChangedError
 from coterie.bag._explained import explained
@@ -102,7 +102,7 @@ class Item(Lazy):
 
     def to_delayed(self) -> Any:
         """Return a `dask.delayed` object that computes the value."""
-        # Dask runs this in a worker of its own, which should not start another pool.
+        # Use "sync", because Dask runs this call in one of its workers, which should not start another pool.
         return _delayed()(self.compute)(scheduler=None if home(self._expressions) else "sync")
 
     @staticmethod
@@ -196,15 +196,13 @@ def _mapped(function: Callable[[object], object], value: Any) -> Any:
     """Apply a function to everything in nested lists, tuples and dicts."""
     if type(value) is dict:
         return {key: _mapped(function, item) for key, item in value.items()}
-    return (
-        type(value)(_mapped(function, item) for item in value)
-        if type(value) in (list, tuple)
-        else function(value)
-    )
+    if type(value) in (list, tuple):
+        return type(value)(_mapped(function, item) for item in value)
+    return function(value)
 
 
 def _value(arg: object, results: Iterator[Any]) -> object:
-    """Return the value of an argument of `compute`; `results` yields those of the expressions."""
+    """Return the value of an argument of `compute`, taking one item of `results` for each of its expressions."""
     if isinstance(arg, Item):
         return next(results)
     parts = itertools.islice(results, len(expressions_of(arg))) if isinstance(arg, Lazy) else None
@@ -216,10 +214,11 @@ def as_expression(value: Any) -> Expression:
     if isinstance(value, Item):
         # Give the item its own task, so that it is computed once for all partitions.
         return call(each.only, once(call(as_tuple, *expressions_of(value))))
-    # Replace a result of `to_delayed` by its original expression. Through Dask, each one would repeat a shared shuffle.
+    # Replace a result of `to_delayed` by its original expression. If Dask computed it, each partition would repeat
+    # the shuffle that all partitions share.
     if _is_dasks(value) and type(key := getattr(value, "key", None)) is str and key in _DELAYED:
         return expressions_of(_DELAYED[key])[0]
-    if is_instance(value := layers.started(value), "distributed.client.Future"):
+    if is_future(value := layers.started(value)):
         from coterie._engine.graph import Handle  # noqa: PLC0415 - it loads slowly
 
         # The value stays on its cluster, as a persisted partition does.
@@ -234,7 +233,7 @@ def _computed(value: Any) -> object:
 def delayed_parts(parts: Sequence[Expression], settings: Settings) -> list[Any]:
     """Return a `dask.delayed` object for each partition. Shared work, such as a shuffle, is a separate object."""
     has_settings = bool(settings)
-    # Dask runs these in workers of its own, which should not start further pools.
+    # Default to "sync", because Dask computes the partitions in its workers, which should not start more pools.
     if not settings.keys() & {"engine", "scheduler", "processes", "num_workers"} and home(parts) is None:
         settings = {**settings, "scheduler": "sync"}
     delayed, items = _delayed(), [Item(call(as_returned, part)) for part in parts]
@@ -252,7 +251,7 @@ def delayed_parts(parts: Sequence[Expression], settings: Settings) -> list[Any]:
 
 
 class _Prepared:
-    """Partitions whose tasks have run."""
+    """Partitions whose shared tasks, such as shuffles, have already run."""
 
     def __init__(self, parts: list[Expression]) -> None:
         self._parts = parts
@@ -285,7 +284,7 @@ def _prepare(items: list[Item], settings: Settings, name: str) -> _Prepared:
 
 
 class _Partitions(layers.Layer):
-    """The tasks of a bag or an item for Dask's functions. Each gives a list of elements."""
+    """A bag or an item as a layer of a Dask graph. Each task returns a list of elements."""
 
     def __init__(self, lazy: Lazy) -> None:
         self._keys, self._parts = lazy.__dask_keys__(), expressions_of(lazy)
@@ -294,8 +293,7 @@ class _Partitions(layers.Layer):
 
     def local(self) -> dict[Hashable, object]:
         # Include the futures, so that `distributed.wait` can wait for a bag that Dask's client has persisted.
-        references = (handle.reference for handle in handles(self._parts))
-        tasks = {one.key: one for one in references if is_instance(one, "distributed.client.Future")}
+        tasks = {one.reference.key: one.reference for one in handles(self._parts) if is_future(one.reference)}
         if tasks and has_default_client(getattr(home(self._parts), "address", None)):
             with contextlib.suppress(ConfigError):
                 return tasks | import_module("coterie._engine.dask").standalone(self.remote())  # type: ignore[no-any-return]
@@ -326,7 +324,7 @@ def _rebuilt(
     (name,) = lazy.__dask_layers__()
     name = (rename or {}).get(name, name)
     values = [results[name, index] for index in range(len(expressions_of(lazy)))]
-    if not all(type(one) is list or is_instance(one, "distributed.client.Future") for one in values):
+    if not all(type(one) is list or is_future(one) for one in values):
         from dask.delayed import Delayed  # noqa: PLC0415 - only Dask's functions call this
 
         graph = dict(results)

@@ -6,25 +6,24 @@ import functools
 import itertools
 import warnings
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, cast
 
 from coterie.bag import _tasks as tasks
 from coterie.bag._plans import rounds
 from coterie.bag._tasks import REASONS, Expression, Held, Piece, Slot, Spill, Stored, Task, call, map_leaves
 
-if TYPE_CHECKING:
-    from coterie._pool.pool import Pool
-
-T = TypeVar("T")
+#: A lazy `map` that runs `tasks.work` on workers.
+Map = Callable[[Callable[[Expression], object], list[Expression]], Iterator[Any]]
 
 
 class Run:
     """One computation: its workers, and the results of the tasks that are done."""
 
-    def __init__(self, pool: Pool | None, budget: int, *, shares_files: bool = True) -> None:
-        self._pool, self._budget = pool, budget
+    def __init__(self, budget: int, map: Map = map, *, shares_files: bool = True) -> None:
+        self._map, self._budget = map, budget
         self._file = Spill() if shares_files else None
-        self._done: dict[Task, list[Stored]] = {}
+        # An expression for each stream of each finished task.
+        self._done: dict[Task, list[Expression]] = {}
         # The skipped elements, keyed by `Skips.number`, so that a partition that is computed twice is counted once.
         self._skipped: tasks.Skipped = {}
         self._warnings: dict[str, None] = {}
@@ -46,10 +45,13 @@ class Run:
         return list(map(self._bound, expressions))
 
     def _values(self, expressions: Iterable[Expression]) -> Iterator[Any]:
-        shared, expressions = _share([self._bound(each) for each in expressions])
+        bound = list(map(self._bound, expressions))
+        # Replace the arguments that several expressions share by slots, so that they are pickled only once.
+        shared = tuple(leaf for leaf, _ in tasks.common_leaves(bound))
+        slots = {id(leaf): Slot(index) for index, leaf in enumerate(shared)}
+        bound = [map_leaves(lambda leaf: slots.get(id(leaf), leaf), each) for each in bound]
         path = None if self._file is None else self._file.path
-        worker = functools.partial(tasks.work, shared, path, self._budget)
-        values = map(worker, expressions) if self._pool is None else _imap(self._pool, worker, expressions)
+        values = self._map(functools.partial(tasks.work, shared, path, self._budget), bound)
         with tasks.located():
             for value, skipped in values:
                 self._skipped |= skipped
@@ -75,7 +77,7 @@ class Run:
             text = "\n".join([f"{subject} skipped:", *reasons[:REASONS], *["…"] * (count > REASONS)])
             warnings.warn(text, stacklevel=4)
 
-    def _finish(self, expressions: Iterable[Expression]) -> None:
+    def _finish(self, expressions: Sequence[Expression]) -> None:
         """Run the tasks whose results these expressions need, each after its own dependencies."""
         # A task may appear on several dependency levels. It runs on the deepest level, before everything that needs it.
         for step in reversed(list(tasks.steps(expressions, self._done))):
@@ -87,32 +89,18 @@ class Run:
             for task, streams in zip(due, results, strict=True):
                 self._done[task] = [Stored(self._file, extents) for extents in streams]
 
-    def _exchanged(self, shuffle: Task) -> list[Stored]:
+    def _exchanged(self, shuffle: Task) -> list[Expression]:
+        """Run a shuffle, and return its streams."""
         columns = list(rounds(shuffle))
-        self._finish(itertools.chain.from_iterable(columns))
-        streams = ([self._done[piece.task][piece.stream] for piece in pieces] for pieces in columns)
+        self._finish(list(itertools.chain.from_iterable(columns)))
+        streams = (cast("Iterator[Stored]", map(self._result_of, column)) for column in columns)
         return [
             Stored(self._file, [extent for part in parts for extent in part.extents]) for parts in streams
         ]
 
     def _bound(self, expression: Expression) -> Expression:
         """Replace the pieces of tasks by their results."""
-        return map_leaves(lambda leaf: self._result_of(leaf) if type(leaf) is Piece else leaf, expression)
+        return map_leaves(self._result_of, expression)
 
-    def _result_of(self, piece: Piece) -> Expression:
-        return self._done[piece.task][piece.stream]
-
-
-def _imap(pool: Pool, worker: Callable[[Expression], T], expressions: list[Expression]) -> Iterator[T]:
-    """Return a map that advances only while it is read, and is cancelled when it is dropped."""
-    from coterie._pool.lazy import Feed, IMapIterator  # noqa: PLC0415 - multiprocessing loads slowly
-    from coterie._pool.pool import runtime_for_call  # noqa: PLC0415 - the same
-
-    return IMapIterator(Feed(runtime_for_call(pool), worker, expressions))
-
-
-def _share(expressions: list[Expression]) -> tuple[tuple[object, ...], list[Expression]]:
-    """Replace the arguments that several expressions share by slots. Return those arguments, and the expressions."""
-    shared = tuple(leaf for leaf, _ in tasks.common_leaves(expressions))
-    slots = {id(leaf): Slot(index) for index, leaf in enumerate(shared)}
-    return shared, [map_leaves(lambda leaf: slots.get(id(leaf), leaf), each) for each in expressions]
+    def _result_of(self, leaf: Expression) -> Expression:
+        return self._done[leaf.task][leaf.stream] if type(leaf) is Piece else leaf

@@ -17,15 +17,13 @@ from coterie.bag._running import Settings
 from coterie.bag._storage import Options, find
 from coterie.bag._tasks import call
 
-__all__ = ["mapreduce"]
-
 Key = TypeVar("Key")
 Value = TypeVar("Value")
 Result = TypeVar("Result")
 
 # Functions that can reduce the values of a key incrementally, each with the function that merges its partial results.
 _STEPWISE: dict[object, keys.Merge] = {min: min, max: max, any: any, all: all, len: sum}
-# How many partitions' sums are merged at a time. This is more than usual, because compiled code merges them.
+# How many partitions' sums are merged at a time. It exceeds the default, because compiled code merges them quickly.
 _MERGED = 32
 # The minimum and maximum bytes of a file that one task reads.
 _PART = (1 << 18, 1 << 24)

@@ -209,9 +209,8 @@ def draft(rows: Iterable[Row], path: str, schema: Schema, compression: str | Non
             columns = []
             for field in schema:
                 with _naming(field.name):
-                    columns.append(
-                        arrow().array(values := [row.get(field.name) for row in batch], field.type)
-                    )
+                    values = [row.get(field.name) for row in batch]
+                    columns.append(arrow().array(values, field.type))
                     _check_exact(values, field.type)
             out.write_table(arrow().Table.from_arrays(columns, schema=schema))
     return name

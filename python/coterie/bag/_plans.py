@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Literal
 
 from coterie.bag import _elements as each, _keys as keys, _sorting as sorting
-from coterie.bag._tasks import Call, Expression, Piece, Task, call, exchanged, joined, once, senders
+from coterie.bag._tasks import Call, Expression, Piece, Task, call, exchanged, joined, once, pieces, senders
 
 # How many results are merged at a time: False means all, and None means `_SPLIT`.
 SplitEvery = int | Literal[False] | None
@@ -30,14 +30,14 @@ def even_cuts(length: int, count: int) -> list[int]:
     return [-(-length * index // count) for index in range(count + 1)]
 
 
-def tree(parts: list[Piece], split_every: SplitEvery, merge: Callable[..., Call]) -> list[Piece]:
-    """Merge results in parallel, some at a time, until few are left."""
+def tree(parts: Sequence[Expression], split_every: SplitEvery, merge: Callable[..., Call]) -> Call:
+    """Merge partitions in a tree of tasks, `split_every` at a time. Return the last merge."""
     width = len(parts) if split_every is False else split_every or _SPLIT
     if width < 2 <= len(parts):
         raise ValueError(f"split_every must be at least 2, not {split_every}")
     while len(parts) > width:
-        parts = [once(merge(*parts[at : at + width])) for at in range(0, len(parts), width)]
-    return parts
+        parts = [merge(*map(once, parts[at : at + width])) for at in range(0, len(parts), width)]
+    return merge(*map(once, parts))
 
 
 def repartition(parts: Sequence[Expression], count: int) -> list[Expression]:
@@ -45,39 +45,35 @@ def repartition(parts: Sequence[Expression], count: int) -> list[Expression]:
     if count < len(parts):
         return [call(joined, *parts[a:b]) for a, b in itertools.pairwise(even_cuts(len(parts), count))]
     shares = [end - start for start, end in itertools.pairwise(even_cuts(count, len(parts)))]
-    return list(itertools.chain.from_iterable(_divided(parts, shares)))
+    return list(itertools.chain.from_iterable(map(_divided, parts, shares)))
 
 
-def _divided(parts: Sequence[Expression], shares: Sequence[int]) -> Iterator[list[Expression]]:
-    """Divide each partition into a number of parts."""
-    for part, share in zip(parts, shares, strict=True):
-        task = Task(call(each.halved, part, share), share)
-        yield [part] if share == 1 else [Piece(task, index) for index in range(share)]
+def _divided(part: Expression, count: int) -> Sequence[Expression]:
+    """Divide a partition into `count` parts."""
+    return [part] if count == 1 else pieces(call(each.halved, part, count), count)
 
 
 def sized(parts: Sequence[Expression], sizes: Sequence[int], size: int) -> list[Call]:
-    """Divide and join partitions whose pickles have `sizes`, until they have about `size`."""
-    shares = [max(1, -(-whole // size)) for whole in sizes]
+    """Divide and join partitions, so that each has about `size` bytes. `sizes` are their current pickled sizes."""
     groups: list[list[Expression]] = []
     room = 0.0
     # Large partitions are divided first. Then neighbors are joined while they fit, which keeps the order.
-    for whole, share, pieces in zip(sizes, shares, _divided(parts, shares), strict=True):
+    for part, whole in zip(parts, sizes, strict=True):
+        share = max(1, -(-whole // size))
         length = whole / share
-        for piece in pieces:
+        for piece in _divided(part, share):
             if length > room or not groups:
                 groups.append([])
                 room = size
             groups[-1].append(piece)
             room -= length
-    return [call(joined, *pieces) for pieces in groups]
+    return [call(joined, *group) for group in groups]
 
 
 def shuffle(parts: Sequence[Expression], merge: keys.Merge, count: int) -> list[Call]:
     """Shuffle pairs into `count` partitions by key, and merge the values of each key."""
-    task = Task(
-        call(exchanged, *(call(keys.scatter, part, count=count) for part in parts), is_packed=True), count
-    )
-    return [call(keys.gather, merge, Piece(task, index)) for index in range(count)]
+    exchange = call(exchanged, *(call(keys.scatter, part, count=count) for part in parts), is_packed=True)
+    return [call(keys.gather, merge, piece) for piece in pieces(exchange, count)]
 
 
 def sort(parts: Sequence[Expression], key: each.Function | None, reverse: bool, count: int) -> list[Call]:
@@ -89,10 +85,8 @@ def sort(parts: Sequence[Expression], key: each.Function | None, reverse: bool, 
     # stable.
     parts = list(map(once, parts))
     cuts = once(call(sorting.cuts, count, *(once(call(sorting.sample, key, part)) for part in parts)))
-    task = Task(
-        call(exchanged, *(call(sorting.ranges, key, reverse, count, cuts, part) for part in parts)), count
-    )
-    return [call(sorting.ordered, key, reverse, Piece(task, index)) for index in range(count)]
+    exchange = call(exchanged, *(call(sorting.ranges, key, reverse, count, cuts, part) for part in parts))
+    return [call(sorting.ordered, key, reverse, piece) for piece in pieces(exchange, count)]
 
 
 def rounds(shuffle: Task) -> Iterator[list[Piece]]:
@@ -105,18 +99,17 @@ def rounds(shuffle: Task) -> Iterator[list[Piece]]:
     # The senders differ only in their last argument, the partition.
     count, (first, *_) = shuffle.count, senders(shuffle)
 
-    def divided(part: Expression, starts: Sequence[int], **more: object) -> Task:
-        return Task(
-            call(first.function, *first.args[:-1], part, starts=starts, **first.kwds, **more), len(starts)
-        )
+    def divided(part: Expression, starts: Sequence[int], **more: object) -> list[Piece]:
+        sender = call(first.function, *first.args[:-1], part, starts=starts, **first.kwds, **more)
+        return pieces(sender, len(starts))
 
     starts = even_cuts(count, count if count <= _FAN_OUT else math.isqrt(count))[:-1]
     parts, most = [sender.args[-1] for sender in senders(shuffle)], max(1, _STREAMS // len(starts))
-    tasks = [divided(part, starts) for part in (parts if len(parts) <= most else repartition(parts, most))]
+    rows = [divided(part, starts) for part in (parts if len(parts) <= most else repartition(parts, most))]
     for stream, (start, end) in enumerate(itertools.pairwise([*starts, count])):
-        pieces = [Piece(task, stream) for task in tasks]
+        column = [row[stream] for row in rows]
         if end - start == 1:
-            yield pieces
+            yield column
         else:
-            second = divided(call(joined, *pieces), range(start, end), **shuffle.expression.kwds)
-            yield from ([Piece(second, index)] for index in range(end - start))
+            second = divided(call(joined, *column), range(start, end), **shuffle.expression.kwds)
+            yield from ([piece] for piece in second)

@@ -19,8 +19,6 @@ if TYPE_CHECKING:
     from coterie._engine.graph import Engine, Handle
     from coterie._pool.pool import Pool
 
-__all__ = ["Settings", "home", "running"]
-
 # The memory that all workers together may use for grouping, by default.
 _MEMORY = 1 << 30
 # How many times a partition is retried after its worker died.
@@ -50,7 +48,8 @@ class Settings(TypedDict, total=False):
 @contextlib.contextmanager
 def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) -> Iterator[Run]:
     """Provide workers for the computation of expressions."""
-    from coterie._pool.pool import Pool, runtime_of  # noqa: PLC0415 - multiprocessing loads slowly
+    from coterie._pool.lazy import Feed, IMapIterator  # noqa: PLC0415 - multiprocessing loads slowly
+    from coterie._pool.pool import Pool, runtime_for_call, runtime_of  # noqa: PLC0415 - it loads slowly too
 
     if unknown := settings.keys() - Settings.__annotations__:
         raise TypeError(
@@ -67,18 +66,23 @@ def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) 
                 "this bag was persisted on a cluster, and cannot be computed elsewhere: leave out engine= and scheduler="
             )
         if workers is None:
-            run = Run(None, memory)
+            run = Run(memory)
         elif isinstance(workers, Pool):
             runtime = runtime_of(workers)
             budget = max(1 << 20, memory // runtime.processes)
-            # Workers of a cluster cannot open this machine's temporary file, so their results travel in messages.
-            run = Run(workers, budget, shares_files=runtime.cluster is None)
+            run = Run(
+                budget,
+                # This map advances only while it is read, and is canceled when it is dropped.
+                lambda work, expressions: IMapIterator(Feed(runtime_for_call(workers), work, expressions)),
+                # Workers of a cluster cannot open this machine's temporary file, so their results travel in messages.
+                shares_files=runtime.cluster is None,
+            )
         else:
             from coterie.bag._cluster import TASK_MEMORY, ClusterRun  # noqa: PLC0415 - seldom needed
 
             budget = max(memory // workers.size, TASK_MEMORY if limit is None else 1 << 20)
             if limit is None:
-                # Use at most 25 % of a worker's memory. Dask fills 70 % with values, and kills it at 95 %.
+                # Use at most 25 % of a worker's memory: Dask fills 70 % with results, and kills the worker at 95 %.
                 budget = int(min(budget, workers.memory / 4))
             run = ClusterRun(workers, budget, settings.get("progress") or False)
         try:

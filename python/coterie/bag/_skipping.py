@@ -15,7 +15,7 @@ _numbers = itertools.count(1)
 # The ID of the most recent `skip_errors` call. If it is 0, expressions need not be searched for skips.
 _last_call = [0]
 _PAIRING = (each.zipped, each.mapped_together)
-# These read their input lazily, so `each.zipped` sees the positions at which that input skips elements.
+# These functions read their input lazily, so `each.zipped` sees the positions at which that input skips elements.
 _LAZY = (*each.SKIPPING, each.zipped, each.sampled, joined)
 
 
@@ -41,17 +41,15 @@ def _skipping(expression: Expression, skips: each.Skips) -> Expression:
         sides = [arg for arg in expression.args if _can_skip(arg)]
         hidden = [{id(source) for source in _sources(side) if _can_skip(source)} for side in sides]
         # An earlier skip_errors() may have required a stricter check.
-        choices = changed.kwds.get("pairing", each.Pairing.PLAIN), _pairing(len(sides), hidden)
-        changed = changed._replace(
-            kwds={**changed.kwds, "pairing": max(choices, key=lambda choice: choice.value)}
-        )
+        earlier = changed.kwds.get("pairing", each.Pairing.PLAIN)
+        changed = changed.with_keywords(pairing=max(earlier, _pairing(len(sides), hidden)))
     if changed.function is Lines and issubclass(UnicodeDecodeError, skips.errors):
         changed = changed._replace(function=each.decoded)
     if changed.function not in each.SKIPPING:
         return changed
     # An earlier skip_errors() still applies, so its errors are kept.
     before = changed.kwds.get("skips", each.NONE).errors
-    return changed._replace(kwds={**changed.kwds, "skips": skips._replace(errors=(*before, *skips.errors))})
+    return changed.with_keywords(skips=skips._replace(errors=(*before, *skips.errors)))
 
 
 def _can_skip(expression: Expression) -> bool:
@@ -71,9 +69,9 @@ def _sources(expression: Expression) -> Iterator[Expression]:
 
 
 def _pairing(skipping: int, hidden: list[set[int]]) -> each.Pairing:
-    """Return the `Pairing` check to use when `skipping` of the zipped sides skip elements independently.
+    """Choose the check for zipped partitions. `skipping` is the number of sides that skip elements independently.
 
-    `hidden` identifies, for each side, the skipping steps whose positions `each.zipped` cannot see.
+    `hidden` has a set for each side: the IDs of the steps that skip at positions that `each.zipped` cannot see.
     """
     if skipping <= 1:
         if any(hidden):
@@ -85,7 +83,7 @@ def _pairing(skipping: int, hidden: list[set[int]]) -> each.Pairing:
 
 
 class SkipCalls:
-    """The calls of `skip_errors` that expressions have gone through."""
+    """Finds out which calls of `skip_errors` were applied to each part of some expressions."""
 
     def __init__(self, expressions: Sequence[Expression]) -> None:
         self._calls: dict[int, frozenset[int]] = {}
@@ -94,14 +92,13 @@ class SkipCalls:
             self._calls[id(node)] = self.of(inputs(node)) | ({own.call} if type(own) is each.Skips else set())
 
     def of(self, expressions: Sequence[Expression]) -> frozenset[int]:
-        """Return the IDs of the `skip_errors` calls that these expressions or subexpressions have gone through."""
+        """Return the IDs of the `skip_errors` calls that were applied to these expressions or their inputs."""
         nodes = (part.task if type(part) is Piece else part for part in expressions)
-        return frozenset().union(
-            *(
-                node.skip_calls if isinstance(node, (Stored, Held)) else self._calls.get(id(node), ())
-                for node in nodes
-            )
+        calls = (
+            node.skip_calls if isinstance(node, (Stored, Held)) else self._calls.get(id(node), ())
+            for node in nodes
         )
+        return frozenset().union(*calls)
 
 
 def in_step(bags: Sequence[Sequence[Expression]]) -> tuple[Sequence[Sequence[Expression]], each.Pairing]:

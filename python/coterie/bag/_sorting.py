@@ -43,7 +43,7 @@ def _spilled(run: Iterable[Any], file: Spill) -> Stored:
 
 
 def sample(key: Key, part: Iterable[object]) -> list[object]:
-    """Return the keys of some elements of a partition, evenly spaced."""
+    """Return the keys of an evenly spaced sample of a partition."""
     elements, step = iter(part), 1
     kept: list[object] = []
     while more := list(itertools.islice(elements, 0, (_SAMPLE - len(kept)) * step, step)):

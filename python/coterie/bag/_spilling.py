@@ -51,7 +51,7 @@ def divided(
     pack: Callable[[Iterable[T]], Iterable[T]] = iter,
     batch_size: int | None = None,
 ) -> list[Stored]:
-    """Divide elements among `count` stored streams, after `pack` has changed each batch of them."""
+    """Divide elements among `count` stored streams. Each batch of elements first goes through `pack`."""
     extents: list[list[Extent]] = [[] for _ in range(count)]
     path = None if file is None else str(file)
     for batch, learn in batches(elements, batch_size or here.budget // 32):

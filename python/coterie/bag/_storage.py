@@ -49,7 +49,7 @@ class File(NamedTuple):
 
 
 class Disk:
-    """The methods of fsspec's file systems that bags use, for plain paths: fsspec is optional."""
+    """A stand-in for fsspec's local file system, so that plain paths work without fsspec."""
 
     protocol = "file"
     exists, makedirs, mv = staticmethod(os.path.exists), staticmethod(os.makedirs), staticmethod(os.replace)
@@ -113,7 +113,7 @@ def absolute(path: str) -> str:
 
 
 def locate(path: str, options: Options) -> Location:
-    """Return the file system of an absolute path, without the listings that it may have cached."""
+    """Return the file system of an absolute path, after clearing its cache of directory listings."""
     if "://" not in path:
         return Location(Disk(), path)
     if path.startswith("file://"):
@@ -207,8 +207,7 @@ def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[Fil
     # forbid.
     while any(kind.__name__ == "CachingFileSystem" for kind in type(system).__mro__):
         system = system.fs
-    # `base` is the working directory if the name is relative. It is not treated as part of a pattern or of the files'
-    # names.
+    # For a relative name, `base` is the working directory. It is left out of the pattern and of the reported names.
     base = "" if "://" in path else path.removesuffix(os.path.expanduser(name))
     own = inner.removeprefix(base)
     # Some web servers respond to any URL, so a successful request does not rule out a pattern. In a web URL, `?` starts
@@ -247,14 +246,11 @@ def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[Fil
 
 
 def _is_directory(system: AbstractFileSystem, path: str, info: Info) -> bool:
+    scheme = system.protocol if isinstance(system.protocol, str) else system.protocol[0]
     # In an object store, an empty object may have the name of a directory.
-    if info["type"] == "file" and info["size"] == 0 and OBJECT_STORE.match(f"{_scheme(system)}://"):
+    if info["type"] == "file" and info["size"] == 0 and OBJECT_STORE.match(f"{scheme}://"):
         return any(each.startswith(f"{path}/") for each in system.find(path))
     return bool(info["type"] == "directory")
-
-
-def _scheme(system: AbstractFileSystem) -> str:
-    return str(system.protocol if isinstance(system.protocol, str) else system.protocol[0])
 
 
 def _below(system: AbstractFileSystem, directory: str) -> dict[str, Info]:

@@ -20,7 +20,8 @@ import tempfile
 import threading
 import warnings
 import weakref
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from typing import IO, Any, NamedTuple, NoReturn, TypeAlias, TypeVar
 
 from coterie._pool.functions import Main, dump_by_name, dump_by_value
@@ -38,7 +39,7 @@ _HUGE = 1 << 30
 # The size of the pickles that a stream is divided into.
 _PICKLE = 1 << 20
 _NO_CALLS = frozenset[int]()
-# How many of the skipped elements are described.
+# How many skipped elements have their error shown in the warning.
 REASONS = 3
 #: For each `Skips.number`: how many elements were skipped, and the errors of the first few.
 Skipped = dict[int, tuple[int, list[str]]]
@@ -58,31 +59,40 @@ class Call(NamedTuple):
         kwds = {name: change(value) for name, value in self.kwds.items()}
         return self._replace(args=tuple(map(change, self.args)), kwds=kwds)
 
+    def with_keywords(self, **kwds: Expression) -> Call:
+        """Return the same call with added or replaced keyword arguments."""
+        return self._replace(kwds={**self.kwds, **kwds})
+
 
 def call(function: Callable[..., object], /, *args: Expression, **kwds: Expression) -> Call:
     """Return the expression of a function call."""
     return Call(function, args, kwds)
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Task:
-    """An expression that is evaluated once, and whose results are stored. It gives `count` iterables: see `Piece`."""
+    """An expression that is evaluated once. It returns `count` streams (iterables), which are stored."""
 
-    __slots__ = ("count", "expression")
-
-    def __init__(self, expression: Call, count: int = 1) -> None:
-        self.expression, self.count = expression, count
+    expression: Call
+    count: int
 
 
 class Piece(NamedTuple):
-    """One of the iterables that a task gives, as a part of another expression."""
+    """A reference to one of a task's streams, for use in another expression."""
 
     task: Task
     stream: int = 0
 
 
+def pieces(expression: Call, count: int) -> list[Piece]:
+    """Create a task from an expression that returns `count` streams, and return a reference to each stream."""
+    task = Task(expression, count)
+    return [Piece(task, index) for index in range(count)]
+
+
 def once(expression: Expression) -> Piece:
     """Wrap an expression in its own task, so that it is evaluated once and its elements are stored."""
-    return Piece(Task(call(alone, expression)))
+    return Piece(Task(call(alone, expression), 1))
 
 
 class Slot(NamedTuple):
@@ -99,8 +109,8 @@ def joined(*parts: Iterable[T]) -> Iterator[T]:
 def exchanged(*_senders: Call, **_second_round: object) -> NoReturn:
     """Mark the expression of a task as a shuffle. Its streams are those of all senders, joined in order.
 
-    It is never called: one machine and a cluster each plan the exchange in their own way. A sender is a call whose
-    last argument is a partition. The keywords are passed to the senders of a second round.
+    This function is never called, because `Run` and `ClusterRun` each plan the shuffle themselves. A sender is a call
+    that divides its last argument, a partition, into streams. The keywords go to the senders of a second round.
     """
     raise NotImplementedError
 
@@ -171,7 +181,7 @@ def work(
 ) -> tuple[Any, Skipped]:
     """Evaluate an expression in a worker. Return its value, and which elements were skipped."""
     state, files = vars(here), list[contextlib.ExitStack]()
-    before = state.copy()  # a function of a bag may compute a bag itself
+    before = state.copy()  # restored below, because a user's function may compute another bag in this thread
     state.clear()
     state.update(shared=shared, path=path, budget=budget, skipped={}, files=files, warnings=warnings)
     try:
@@ -212,7 +222,7 @@ def located() -> Iterator[None]:
     except Failure as failure:
         error, context = failure.error, failure.error.__context__
         error.add_note(failure.location)
-        # The error is shown without the `Failure`, with the worker's traceback as its cause.
+        # Hide the `Failure` from the user, but keep its cause, which holds the worker's traceback.
         if failure.__cause__ is not error:
             error.__cause__ = failure.__cause__
         try:
@@ -316,25 +326,21 @@ def alone(stream: Iterable[T]) -> tuple[Iterable[T]]:
     return (stream,)
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Batched:
-    """A stream in batches that are pickled as they are, which is cheaper than pickling their elements."""
+    """A stream of ready-made batches. Each batch is pickled whole, which is cheaper than pickling its elements."""
 
-    __slots__ = ("batches",)
-
-    def __init__(self, batches: Iterable[Iterable[object]]) -> None:
-        self.batches = batches
+    batches: Iterable[Iterable[object]]
 
     def __iter__(self) -> Iterator[Any]:
         return itertools.chain.from_iterable(self.batches)
 
 
+@dataclass(slots=True, eq=False, repr=False)
 class Whole:
     """An array or a data frame returned by a `map_partitions` function. The next such function gets it unchanged."""
 
-    __slots__ = ("value",)
-
-    def __init__(self, value: Any) -> None:
-        self.value = value
+    value: Any
 
     def __iter__(self) -> Iterator[object]:
         elements: Iterator[object] = iter(self.value)
@@ -379,7 +385,7 @@ class Stored:
 
     def __init__(self, file: Spill | str | None, extents: Sequence[Extent]) -> None:
         self.file, self.extents = file, extents
-        #: The calls of `skip_errors` that a persisted partition has gone through.
+        #: For a persisted partition: the IDs of the `skip_errors` calls that were applied to it.
         self.skip_calls = _NO_CALLS
 
     def __reduce__(self) -> tuple[object, ...]:
@@ -395,11 +401,11 @@ class Stored:
 
     @property
     def size(self) -> int:
-        """The number of bytes of its pickles."""
+        """The total size of the stream's pickles, in bytes."""
         return sum(extent[1] if isinstance(extent, tuple) else len(extent) for extent in self.extents)
 
     def batches(self) -> Iterator[Iterable[object]]:
-        """Return the elements as they are stored, many at a time."""
+        """Return the elements in the batches in which they were stored."""
         return map(pickle.loads, self.pickles())
 
     def pickles(self) -> Iterator[bytes]:
@@ -415,7 +421,7 @@ class Stored:
 
 
 class Held:
-    """A stream that is stored on the workers of a cluster: a `Handle`, or while a graph is built, any `Source`."""
+    """A stream on a cluster's workers. `source` is a `Handle`, or any `Source` while a graph is being built."""
 
     __slots__ = ("__weakref__", "skip_calls", "source")
 
@@ -490,12 +496,13 @@ def map_leaves(change: Callable[[Expression], Expression], expression: Expressio
     return change(expression)
 
 
+def dependencies(expressions: Iterable[Expression]) -> Collection[Task]:
+    """Return the tasks whose streams these expressions read directly, in order of first use."""
+    return dict.fromkeys(leaf.task for leaf in leaves(expressions) if type(leaf) is Piece)
+
+
 def steps(expressions: Iterable[Expression], done: Container[Task] = ()) -> Iterator[list[Task]]:
     """Yield the unfinished tasks that expressions need, level by level, starting with the direct dependencies."""
-    while tasks := list(
-        dict.fromkeys(
-            leaf.task for leaf in leaves(expressions) if type(leaf) is Piece and leaf.task not in done
-        )
-    ):
+    while tasks := [task for task in dependencies(expressions) if task not in done]:
         yield tasks
         expressions = [task.expression for task in tasks]

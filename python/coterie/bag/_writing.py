@@ -13,7 +13,7 @@ import warnings
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, Any, Unpack
+from typing import IO, TYPE_CHECKING, Any
 
 from coterie._base.interrupts import Uninterrupted
 from coterie.bag._compression import compressing
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 NameFunction = Callable[[int], str] | None
 # How many drafts are renamed concurrently. In an object store, each rename takes two requests.
 _RENAMES = 16
-# Matches the names of part files written by Dask, Spark or pandas, or with a different pattern.
+# Matches the names of part files from Dask, Spark or pandas, or from a bag that was written with another pattern.
 _PARTS_OF_OTHERS = re.compile(r"(?![._])(\d+\..*|part[.-].*|.*\.parquet|.+=.*)")
 
 
@@ -91,7 +91,7 @@ class Output:
             )
         return [pattern.replace("*", number) for number in numbers]
 
-    def save(self, drafts: Sequence[Call], **settings: Unpack[Settings]) -> list[str]:
+    def save(self, drafts: Sequence[Call], settings: Settings) -> list[str]:
         """Evaluate expressions that each write a draft, rename the drafts, and return the final names."""
         from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - it loads slowly
 
@@ -156,8 +156,8 @@ def _remove(system: AbstractFileSystem, path: str) -> None:
 
 def _rename(draft: str, path: str, options: Options) -> None:
     system, inner, *_ = locate(path, options)
-    # Bypass the default `mv()` that object stores inherit. It too copies and removes, but it treats names as
-    # patterns and lists directories.
+    # Copy and remove by hand instead of calling the default `mv()` that object stores inherit. That method does the
+    # same, but it also treats names as patterns and lists directories.
     if system.mv.__qualname__ == "AbstractFileSystem.mv":
         system.cp_file(draft, inner)
         system.rm_file(draft)
