@@ -6,5 +6,5 @@
 - `clusters.py`, `dask.py`, `dask_plugin.py`, `ray.py`, `local_ray.py`, `on_pool.py`: the engines.
 - `layers.py`: graphs that Dask's own functions submit, such as `Client.compute`.
 - `pool_core.py`, `pool_chunks.py`: the core and the workers of a pool with `engine=`.
-- `modules.py`, `live.py`: sending the user's modules to workers.
+- `modules.py`: sending the user's modules to workers.
 """

@@ -82,9 +82,8 @@ def use_engine(engine: object) -> Iterator[None]:
 def default_engine() -> Engine | None:
     """Return the engine of the `use_engine` block in which this code runs."""
     block = chosen.get()
-    if (
-        not isinstance(block, Chosen) or block.process != os.getpid()
-    ):  # a forked worker is not inside the block
+    # A forked worker inherits the variable, but is not inside the block.
+    if not isinstance(block, Chosen) or block.process != os.getpid():
         return None
     return block.engine if block.engine is None or block.engine.is_open else opened(block.name)
 

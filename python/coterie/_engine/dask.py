@@ -21,7 +21,7 @@ import warnings
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
 from concurrent.futures import Future
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
 import distributed
 from dask import config, task_spec
@@ -41,7 +41,7 @@ from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 _TIMEOUT = 20.0
 # Seconds that the workers of a new cluster on this machine may take to start.
 _STARTING = 60.0
-# Seconds between two searches for tasks that wait for a failed one.
+# Seconds between two checks for tasks that are stuck because a dependency has failed.
 _ERROR_INTERVAL = 2.0
 # A shared argument smaller than this many bytes is embedded in each task, so that the task need not wait for another
 # worker.
@@ -50,10 +50,8 @@ _SMALL = 1 << 14
 # and the scheduler unpickles all tasks.
 _ENTER = task_spec.Task(None, pkgutil.resolve_name, ENTRY)
 _ASK_VERSIONS = "'Python %d.%d' % __import__('sys').version_info[:2] + ' and coterie ' + __import__('coterie').__version__"
-
-
-class _Closable(Protocol):
-    def close(self) -> object: ...
+# The `close` methods of the client and the cluster, if this module has created those objects.
+_Closers = Sequence[Callable[[], object]]
 
 
 class _Started(NamedTuple):
@@ -103,25 +101,25 @@ def _reached(address: str, security: object) -> Cluster:
         raise UnavailableError(f"no cluster answers at {address}: {error}") from error
     except TypeError as error:  # for example, tls:// without certificates
         raise ConfigError(f"Dask's settings do not fit {address}: {error}") from error
-    cluster = _identified(client, [client])
+    cluster = _identified(client, [client.close])
     if not cluster.is_ours:
         kept[address] = cluster
     return cluster
 
 
-def _identified(client: Client, ours: Sequence[_Closable] = ()) -> Cluster:
-    """Return the open engine for a client's scheduler, or create a new engine that closes `ours` when it ends."""
+def _identified(client: Client, closers: _Closers = ()) -> Cluster:
+    """Return the open engine for a client's scheduler, or create a new engine that calls `closers` when it ends."""
     scheduler = client.scheduler_info(n_workers=0)["id"]
     cluster = named.get(scheduler)
     if cluster is not None and cluster.is_open:
-        _close(client, ours, [])
+        _close(client, closers, [])
     else:
-        cluster = named[scheduler] = DaskCluster(client, ours)
+        cluster = named[scheduler] = DaskCluster(client, closers)
     return cluster
 
 
-def _local(workers: int) -> tuple[Client, list[_Closable]]:
-    """Start a cluster on this machine, and return its client and the objects to close.
+def _local(workers: int) -> tuple[Client, _Closers]:
+    """Start a cluster on this machine, and return its client and the functions that close both.
 
     The workers are separate commands. Dask's `LocalCluster` would run the program's main script in each worker.
     """
@@ -148,23 +146,23 @@ def _local(workers: int) -> tuple[Client, list[_Closable]]:
         except (OSError, TimeoutError) as error:
             raise UnavailableError(f"a Dask cluster on this machine did not start: {error}") from error
         started.pop_all()
-    return client, [client, cluster]
+    return client, [client.close, cluster.close]
 
 
-def _close(client: Client, ours: Sequence[_Closable], plugins: list[str]) -> None:
+def _close(client: Client, closers: _Closers, plugins: list[str]) -> None:
     # The garbage collector may call this on the client's event loop, which must not block. If so, use a new thread.
     if client.status != "closed" and client.asynchronous:
-        threading.Thread(target=_close, args=(client, ours, plugins)).start()
+        threading.Thread(target=_close, args=(client, closers, plugins)).start()
         return
     for name in plugins if client.status == "running" else ():
         with contextlib.suppress(Exception):  # the scheduler has ended or restarted
             client.sync(client.unregister_worker_plugin, name, callback_timeout=_TIMEOUT)
-    for each in ours:
-        each.close()
+    for close in closers:
+        close()
 
 
 class _Client(Client):  # type: ignore[misc,unused-ignore]
-    """A client that closes when its scheduler is gone. Dask's would try to reconnect and log errors, even when idle."""
+    """A client that closes when its scheduler is gone. `Client` would reconnect and log errors, even when idle."""
 
     async def _reconnect(self) -> None:
         self.scheduler_comm = None
@@ -199,10 +197,10 @@ class _Modules(distributed.WorkerPlugin):  # type: ignore[misc,unused-ignore]
 class DaskCluster(Cluster):
     """A Dask cluster."""
 
-    def __init__(self, client: Client, ours: Sequence[_Closable]) -> None:
+    def __init__(self, client: Client, closers: _Closers) -> None:
         self._client, self._plugins = client, list[str]()
-        super().__init__(_close, client, ours, self._plugins)
-        self.address, self.is_ours = client.scheduler.address, len(ours) > 1
+        super().__init__(_close, client, closers, self._plugins)
+        self.address, self.is_ours = client.scheduler.address, len(closers) > 1
         # For each plugin, the connection and the version of its last upload. A plugin is sent again on a new
         # connection, because the scheduler may be a new one.
         self._sent: dict[str, tuple[object, object]] = {}
@@ -230,9 +228,8 @@ class DaskCluster(Cluster):
     def memory(self) -> float:
         with self._translating():
             workers = self._client.scheduler_info(n_workers=-1)["workers"].values()
-        return min(
-            ((each["memory_limit"] or math.inf) / each["nthreads"] for each in workers), default=math.inf
-        )
+        shares = ((each["memory_limit"] or math.inf) / each["nthreads"] for each in workers)
+        return min(shares, default=math.inf)
 
     def _register(self, name: str, version: object, plugin: Callable[[], object]) -> None:
         with self._sending:
@@ -314,9 +311,8 @@ class DaskCluster(Cluster):
         return count
 
     def _cancel(self, handles: Sequence[Handle]) -> None:
-        self._client.cancel(
-            [each.reference for each in handles if each.reference.status in ("pending", "lost")]
-        )
+        futures = (handle.reference for handle in handles)
+        self._client.cancel([future for future in futures if future.status in ("pending", "lost")])
 
     def _gather(self, references: list[object]) -> list[object]:
         return list(self._client.gather(references))
@@ -425,7 +421,7 @@ def _translated(
 
 
 def standalone(tasks: Mapping[Any, Task]) -> dict[Hashable, object]:
-    """Return a graph with these keys for Dask's own functions to submit. Its tasks do not wrap their exceptions."""
+    """Convert tasks into a graph with the same keys, for Dask's own functions to submit. Errors are not wrapped."""
 
     # Derive each key from its task's content, because the scheduler treats tasks with the same key as the same task.
     def new_key(name: str, *args: object) -> str:
@@ -453,9 +449,8 @@ def has_changed(name: str, checksums: Iterable[int]) -> bool:
     except ValueError:  # not on a Dask worker, so the task is never repeated
         return False
     keys, digest = ["coterie-checksums", name], hash(tuple(checksums))
-    if (
-        earlier := distributed.utils.sync(worker.loop, worker.scheduler.get_metadata, keys=keys, default=None)
-    ) is None:
+    earlier = distributed.utils.sync(worker.loop, worker.scheduler.get_metadata, keys=keys, default=None)
+    if earlier is None:
         distributed.utils.sync(worker.loop, worker.scheduler.set_metadata, keys=keys, value=digest)
     return earlier not in (None, digest)
 

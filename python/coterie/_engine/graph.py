@@ -1,7 +1,7 @@
 """Graphs of tasks: how arrays, bags and estimators use a cluster.
 
-A `Task` only describes a call. Its arguments may be other tasks, and that makes the graph. `Engine.start` hands a whole
-graph to the cluster, which orders the tasks, moves their results between workers, and recomputes the results that a dead worker held.
+A `Task` only describes a call. Tasks form a graph by taking other tasks as arguments. `Engine.start` hands a whole
+graph to the cluster, which orders the tasks, moves results between workers, and recomputes a dead worker's results.
 """
 
 from __future__ import annotations
@@ -120,7 +120,7 @@ class Engine(ABC):
 
     @abstractmethod
     def wait(self, handles: Sequence[Handle], progress: bool | Watcher = False) -> None:
-        """Wait until values exist, or raise the exception of a task as it was raised.
+        """Wait until values exist. If a task fails, raise its original exception.
 
         After an exception, Ctrl-C included, the tasks that have not run are canceled.
         """
@@ -160,7 +160,7 @@ class Polled(Engine):
             if bar is not None:
                 bar.to(total)
         except BaseException:
-            with contextlib.suppress(Exception):  # the connection is lost
+            with contextlib.suppress(Exception):  # canceling fails if the connection is lost
                 self._cancel(handles)
             raise
         finally:
@@ -187,46 +187,40 @@ class _Slot(NamedTuple):
     is_pickled: bool
 
 
-def _dependencies(task: Task) -> Iterator[Source]:
-    for arg in task.args:
-        for one in arg if type(arg) is list else (arg,):
-            if isinstance(one, Shared):
-                yield one.task
-            elif isinstance(one, (Task, Output, Handle)):
-                yield one
-
-
 def calls(sources: Iterable[Source]) -> Iterator[tuple[Task, Parcel, list[Source]]]:
-    """Yield each task of a graph after its dependencies, together with the arguments for `call`."""
+    """Yield each task of a graph after its dependencies, with its pickled call and those dependencies."""
     dump = Dumper(Main())
     seen: set[Task] = set()
-    stack: list[tuple[Task | None, Iterator[Source]]] = [(None, iter(sources))]
+    # Each entry has a task's unvisited dependencies, the task, and the two results of `_with_slots`.
+    stack: list[tuple[Iterator[Source], Task | None, list[object], list[Source]]]
+    stack = [(iter(sources), None, [], [])]
     # Use an explicit stack instead of recursion, because a graph may be thousands of tasks deep.
     while stack:
-        task, waiting = stack[-1]
+        waiting, task, args, dependencies = stack[-1]
         for source in waiting:
             needed = source.task if isinstance(source, Output) else source
             if isinstance(needed, Task) and needed not in seen:
                 seen.add(needed)
-                stack.append((needed, _dependencies(needed)))
+                args, dependencies = _with_slots(needed)
+                stack.append((iter(dependencies), needed, args, dependencies))
                 break
         else:
             stack.pop()
             if task is not None:
-                yield task, packed(dump, (task.function, _with_slots(task.args))), list(_dependencies(task))
+                yield task, packed(dump, (task.function, args)), dependencies
 
 
-def _with_slots(args: tuple[object, ...]) -> list[object]:
-    count = 0
+def _with_slots(task: Task) -> tuple[list[object], list[Source]]:
+    """Replace the dependencies among a task's arguments by slots. Return the arguments and the dependencies."""
+    dependencies: list[Source] = []
 
     def slot(one: object) -> object:
-        nonlocal count
         if not isinstance(one, (Task, Output, Handle, Shared)):
             return one
-        count += 1
-        return _Slot(count - 1, isinstance(one, Shared))
+        dependencies.append(one.task if isinstance(one, Shared) else one)
+        return _Slot(len(dependencies) - 1, isinstance(one, Shared))
 
-    return [list(map(slot, arg)) if type(arg) is list else slot(arg) for arg in args]
+    return [list(map(slot, arg)) if type(arg) is list else slot(arg) for arg in task.args], dependencies
 
 
 def enter(versions: str, modules: Modules | str | None, *args: object) -> object:

@@ -31,9 +31,9 @@ class Layer(Mapping[Hashable, object]):
 
     @abstractmethod
     def remote(self) -> Mapping[Hashable, Task] | str:
-        """Return the `Task` for each key, to run on a cluster. If there are none, return a warning message.
+        """Return the `Task` for each key, to run on a cluster, or else a string to fall back to the tasks from `local`.
 
-        The message is empty if the tasks from `local` are just as good.
+        The string is a warning for the user. It is empty if the fallback is just as good.
         """
 
     @functools.cached_property

@@ -17,10 +17,11 @@ from collections.abc import Iterator, Sequence
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
 from importlib.util import decode_source
 from pathlib import Path
-from types import ModuleType
+from types import CodeType, ModuleType
 from typing import Any, NamedTuple
 
-from coterie._engine import live
+from coterie._pool.initialized import plain_pickle
+from coterie._pool.reach import defined_in, globals_of
 from coterie.exceptions import ConfigError
 
 # On a worker: the modules that clients have sent, by their digest.
@@ -29,6 +30,11 @@ received: weakref.WeakValueDictionary[str, Modules] = weakref.WeakValueDictionar
 _recent: collections.deque[Modules] = collections.deque(maxlen=32)
 # `_importing.depth` counts a worker thread's nested imports of the script's modules.
 _importing = threading.local()
+#: On a worker: the globals that currently hold values set by a pool's initializer, as pairs of namespace id and name.
+reserved: set[tuple[int, str]] = set()
+# On a worker: the pickles that were last assigned to the globals of each module.
+_assigned: weakref.WeakKeyDictionary[ModuleType, dict[str, bytes]] = weakref.WeakKeyDictionary()
+_assigning = threading.Lock()
 # A cache on the client. It holds the length of `sys.modules` at the last search for the script's modules, the
 # modules found then, and the modules that were last sent.
 _search: tuple[int, dict[str, _Imported], Modules | None] = (-1, {}, None)
@@ -60,7 +66,7 @@ class Modules:
             sys.meta_path.insert(sys.meta_path.index(PathFinder), _own_files)
         for name, values in self.values.items():
             if values and (spec := _spec(name)) is not None and not getattr(spec, "_initializing", False):
-                live.assign(sys.modules[name], values)
+                _assign(sys.modules[name], values)
 
     def activate(self) -> None:
         """Import from these sources from now on, and unload the modules that came from different sources."""
@@ -131,7 +137,7 @@ def _then_assigning(module: ModuleType) -> Iterator[None]:
         _importing.depth = depth
     if not depth and (sent := _own_files.sent) is not None:
         sent.assign()
-        live.assign(module, sent.values.get(module.__name__, {}))
+        _assign(module, sent.values.get(module.__name__, {}))
 
 
 def _receive(sources: dict[str, tuple[str, str]], values: dict[str, dict[str, bytes]]) -> Modules:
@@ -152,7 +158,7 @@ def of_script() -> Modules | None:
     if count != len(sys.modules) or len(current) != len(imported):
         count, imported = len(sys.modules), _beside_script(current)
     sources = {name: each.source for name, each in imported.items()}
-    values = {name: live.values_of(each.module, each.groups) for name, each in imported.items()}
+    values = {name: _values_of(each.module, each.groups) for name, each in imported.items()}
     if modules is None or (modules.sources, modules.values) != (sources, values):
         modules = Modules(sources, values) if sources else None
     _search = (count, imported, modules)
@@ -182,12 +188,12 @@ def _read(module: ModuleType, spec: ModuleSpec, file: str) -> _Imported:
     if type(module) is not ModuleType:  # a lazy module, which any attribute access would load
         return _Imported(ModuleType(spec.name), spec, (file, text), [])
     # Check only modules that the standard loader imported, because other loaders, such as pytest's, rewrite the code.
-    if type(spec.loader) is SourceFileLoader and live.is_edited(module, file, text):
+    if type(spec.loader) is SourceFileLoader and _is_edited(module, file, text):
         raise ConfigError(
             f"the module {spec.name} was edited after this program imported it, so workers would run different code: "
             f"call importlib.reload({spec.name}), or restart the program"
         )
-    return _Imported(module, spec, (file, text), live.set_together(module))
+    return _Imported(module, spec, (file, text), _set_together(module))
 
 
 def _spec(name: str) -> Any:
@@ -195,3 +201,66 @@ def _spec(name: str) -> Any:
     # Avoid `getattr`, which would load a lazy module.
     is_module = issubclass(type(module), ModuleType)
     return object.__getattribute__(module, "__dict__").get("__spec__") if is_module else None
+
+
+# What a module's file lacks: its code as it was imported, and its current globals
+
+
+def _fingerprint(value: object) -> object:
+    """Return a value that is equal for two code objects that differ only in line numbers."""
+    if isinstance(value, CodeType):
+        return value.co_code, value.co_names, tuple(map(_fingerprint, value.co_consts))
+    return frozenset(map(repr, value)) if isinstance(value, frozenset) else repr(value)
+
+
+def _is_edited(module: ModuleType, file: str, text: str) -> bool:
+    """Whether the source defines a function of a module differently from the imported version."""
+    try:
+        codes = [compile(text, file, "exec", dont_inherit=True)]
+    except SyntaxError:
+        return True
+    defined: dict[str, list[object]] = {}
+    for code in codes:
+        codes.extend(each for each in code.co_consts if isinstance(each, CodeType))
+        defined.setdefault(code.co_qualname, []).append(_fingerprint(code))
+    # Ignore a function that is missing from the source, because it may be left over from before a reload. If
+    # a task uses it, the worker reports it as missing.
+    return any(
+        code.co_filename == file
+        and code.co_qualname in defined
+        and _fingerprint(code) not in defined[code.co_qualname]
+        for code in (function.__code__ for function in defined_in(module))
+    )
+
+
+def _set_together(module: ModuleType) -> list[set[str]]:
+    """Return the globals that each function of a module assigns."""
+    return [names for each in defined_in(module) if (names := globals_of([each], "STORE_GLOBAL"))]
+
+
+def _values_of(module: ModuleType, groups: list[set[str]]) -> dict[str, bytes]:
+    """Pickle the globals of a module that are plain data. `groups` is the result of `_set_together`."""
+    pickles = {
+        name: None if callable(value) else plain_pickle(value)
+        for name, value in list(vars(module).items())
+        if not name.startswith("__")
+    }
+    # If a function assigns an unsendable global, withhold the other globals that it assigns too. For example,
+    # an `is_loaded` flag must not be sent without the loaded object.
+    withheld = {
+        name for names in groups if any(pickles.get(each, b"") is None for each in names) for name in names
+    }
+    return {name: data for name, data in pickles.items() if data is not None and name not in withheld}
+
+
+def _assign(module: ModuleType, values: dict[str, bytes]) -> None:
+    """Set the globals that have changed on the client. Other globals keep the values from initializers and tasks."""
+    namespace = vars(module)
+    with _assigning:
+        assigned = _assigned.setdefault(module, {})
+        for name, data in values.items():
+            if assigned.get(name) != data and (id(namespace), name) not in reserved:
+                # Keep an existing object that is equal, because other objects may refer to it.
+                if name not in namespace or plain_pickle(namespace[name]) != data:
+                    namespace[name] = pickle.loads(data)
+                assigned[name] = data

@@ -79,8 +79,8 @@ class _Step(NamedTuple):
     is_single: bool
 
 
-# An event is either the index of a step that has received one more argument, or a finished call together with the
-# fields that `_pass_on` needs.
+# An event is either the index of a step that has received one more argument, or the arguments of `_pass_on` for a
+# step that has finished.
 _Events: TypeAlias = "queue.SimpleQueue[int | tuple[futures.Future[Any], list[futures.Future[object]], bool]]"
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from contextvars import ContextVar, copy_context
 from dataclasses import dataclass
 
-from coterie._engine import live
+from coterie._engine.modules import reserved
 from coterie._engine.tasks import Parcel, opened, packed
 from coterie._pool import initialized
 from coterie._pool.functions import CallStyle, call_with
@@ -56,14 +56,14 @@ class _PoolState(initialized.Record):
             for module in before.keys() & self.namespaces.keys()
             for name in self.namespaces[module][1]
         ]
-        live.reserved.update((id(each.namespace), each.name) for each in self.globals)
+        reserved.update((id(each.namespace), each.name) for each in self.globals)
         self.swap()
         self.is_ready = True
 
     def swap(self) -> None:
         """Put this pool's globals into the imported modules, or take them out again."""
         for each in self.globals:
-            live.reserved.symmetric_difference_update({(id(each.namespace), each.name)})
+            reserved.symmetric_difference_update({(id(each.namespace), each.name)})
             value, each.other = each.other, each.namespace.pop(each.name, _ABSENT)
             if value is not _ABSENT:
                 each.namespace[each.name] = value

@@ -35,7 +35,7 @@ from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
 # A function or initializer larger than this many bytes is sent only once.
 _LARGE = 1 << 18
-# The limit on the bytes of items that are pickled ahead of their submission.
+# Items are pickled before their submission only while the pending pickles have fewer bytes than this.
 _AHEAD = 64 << 20
 # Seconds between two checks of the size of the cluster while items wait.
 _TICK = 1.0
@@ -43,7 +43,7 @@ _TICK = 1.0
 _TARGET = 5.0
 # On an autoscaling cluster, a map is split for at least this many workers, unless `processes` is given.
 _EXPECTED = 16
-# Collects the `Pickle`s among the items that are being pickled.
+# While a chunk's items are being pickled, this list collects the `Pickle` objects inside them.
 _arguments: ContextVar[list[Pickle]] = ContextVar("arguments")
 # Whether an item has failed, and its value or its exception.
 _Outcome = tuple[bool, object]
@@ -80,7 +80,7 @@ class _Function(NamedTuple):
 
 
 class _Chunk:
-    """The items of one task of the cluster."""
+    """The items that one task on the cluster processes."""
 
     def __init__(self, job: Job, first: int, function: _Function, items: list[object]) -> None:
         self.job, self.first, self.count, self.function, self.items = job, first, len(items), function, items
@@ -134,7 +134,7 @@ class RemoteCore(Starter):
 
     @property
     def own_settings(self) -> list[str]:
-        """The settings that were given and that apply only to the pool's calls, not to graphs on its cluster."""
+        """The names of the given settings that apply only to the pool's calls, and not to graphs on its cluster."""
         options = self._options
         given = {
             "initializer=": options.initializer,
@@ -169,10 +169,10 @@ class RemoteCore(Starter):
 
     def new_map(
         self, job: Job, function: _Function, _count: int, items: Iterable[object] | None, _chunks: None
-    ) -> Map:
+    ) -> Job:
         if items is not None:
             job.offer(function, items, sealed=True)
-        return Map(job)
+        return job
 
     def open_calls(self, is_observed: bool) -> Job:
         job = Job(self, next(self._ids))
@@ -277,11 +277,8 @@ class RemoteCore(Starter):
             if not self.engine.is_open and self.engine.close.alive and not self.engine.is_ours:
                 self._reconnect()
             engine, parcel = self.engine, self._pickle(chunk)
-            pool = (
-                self._id,
-                options.seed is not None,
-                self._initializer and self._initializer.argument(engine),
-            )
+            initializer = self._initializer and self._initializer.argument(engine)
+            pool = (self._id, options.seed is not None, initializer)
             arguments = [one.argument(engine) for one in chunk.arguments]
             task = Task(name, pool_chunks.run, *pool, definition.argument(engine), style, parcel, arguments)
             chunk.future = engine.submit(task, options.resources or {})
@@ -413,7 +410,7 @@ def _read(index: int, failed: bool, encoded: Any) -> _Outcome:
 
 
 class Job:
-    """The items of a map, or single calls, and their results. It has the interface of `PoolJob`."""
+    """The items of a map, or single calls, and their results. It has the interfaces of `PoolJob` and `PoolMap`."""
 
     chunk, is_sorted = 1, False
 
@@ -459,7 +456,7 @@ class Job:
         return max(0, min(most, window) - (self._offered - self._fetched))
 
     def receive(self, first: int, outcomes: list[_Outcome]) -> None:
-        """Take the results of a chunk. The lock is held."""
+        """Store the results of a chunk. The caller holds the lock."""
         self._finished += len(outcomes)
         if first in self._forgotten:
             self._forgotten.remove(first)
@@ -479,10 +476,13 @@ class Job:
                 return bool(self._results)
             return (self._fetched if call is None else call) in self._results
 
-        return self.wait_for(has_result, timeout)
+        return self._wait_for(has_result, timeout)
 
-    def wait_for(self, condition: Callable[[], bool], timeout: float | None) -> bool:
-        """Wait until a condition holds or no more results will come; return False if the time is up before."""
+    def advance(self, timeout: float | None) -> bool:
+        return self._wait_for(lambda: False, timeout)
+
+    def _wait_for(self, condition: Callable[[], bool], timeout: float | None) -> bool:
+        """Wait until a condition holds or no more results will come. Return False after a timeout."""
         with self._core.changed:
             return self._core.changed.wait_for(
                 lambda: condition() or self.is_over() or self.is_dropped or self._core.is_stopped(),
@@ -501,6 +501,15 @@ class Job:
                 indices = list(self._results)
             self._fetched += len(indices)
             return [(index, *self._results.pop(index)) for index in indices]
+
+    def results(self) -> tuple[list[object], object] | None:
+        if self.is_dropped or not self.is_over():
+            return None
+        outcomes = self.outcomes()  # in the order of their arrival
+        for _, failed, value in outcomes:
+            if failed:
+                return [], value
+        return [value for *_, value in sorted(outcomes, key=lambda outcome: outcome[0])], None
 
     def fetch(self) -> tuple[list[object], list[int]]:
         outcomes = self.outcomes()
@@ -528,9 +537,7 @@ class Job:
 
     def runners(self, item: int | None) -> list[_Chunk]:
         with self._core.changed:
-            return [
-                each for each in list(self._core.running) if each.job is self and item in (None, each.first)
-            ]
+            return [one for one in list(self._core.running) if one.job is self and item in (None, one.first)]
 
     def kill_runners(self, item: int | None) -> int:
         runners = self.runners(item)
@@ -549,22 +556,3 @@ class Job:
             self.is_dropped = True
             self.abandon()
             self._seal()
-
-
-class Map:
-    """The results of a map. It has the interface of `PoolMap`."""
-
-    def __init__(self, job: Job) -> None:
-        self._job = job
-
-    def advance(self, timeout: float | None) -> bool:
-        return self._job.wait_for(bool, timeout)
-
-    def results(self) -> tuple[list[object], object] | None:
-        if self._job.is_dropped or not self._job.is_over():
-            return None
-        outcomes = self._job.outcomes()  # in the order of their arrival
-        for _, failed, value in outcomes:
-            if failed:
-                return [], value
-        return [value for *_, value in sorted(outcomes, key=lambda outcome: outcome[0])], None

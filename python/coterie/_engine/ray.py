@@ -53,8 +53,7 @@ def connect(engine: str, processes: int | None) -> Cluster:
                 f"this program is already connected to a Ray cluster other than {engine}; engine='ray' uses that cluster"
             )
         if cluster is None:
-            # Either the program has connected to Ray on its own, or an earlier engine has not closed its connection
-            # yet.
+            # Either the program connected to Ray itself, or an earlier engine has not closed its connection yet.
             cluster = named["ray"] = RayCluster(None, _opened := _opened and object())
         return cluster
     try:
@@ -83,8 +82,8 @@ def _close(connection: object) -> None:
 class _Graph:
     """The tasks of one graph.
 
-    Each task returns an extra None. The reference to that None reveals the task's completion or exception, without
-    keeping a result in memory.
+    Each task returns an extra None as its completion marker. Waiting for the marker shows whether the task has
+    finished or failed, without keeping its real results in memory.
     """
 
     def __init__(self) -> None:

@@ -46,5 +46,5 @@ def has_default_client(address: str | None) -> bool:
 
 
 def is_submitting(client: Client) -> bool:
-    """Whether this thread is pickling a graph for a client, or runs its event loop. It then cannot wait for that loop."""
+    """Whether this thread must not wait for a client's event loop, because it runs that loop or is pickling a graph."""
     return bool(client.asynchronous or client._refcount_lock._is_owned())  # noqa: SLF001 - Dask has no public way to ask

@@ -20,7 +20,7 @@ from coterie.exceptions import ConfigError
 #: A pickled object: the pickle, and its large out-of-band buffers.
 Parcel = tuple[bytes, list[bytearray]]
 
-#: The name of the function with which each task starts. Its first parameter stays the same in all versions.
+#: The function with which each task starts. Its first parameter must never change, so that any version can check it.
 ENTRY = "coterie._engine.graph:enter"
 VERSIONS = f"Python {sys.version_info[0]}.{sys.version_info[1]} and coterie {version()}"
 #: The id of this process, if it has opened a cluster. Workers may be threads in this process.
@@ -84,10 +84,7 @@ def failure_in(carrier: BaseException) -> BaseException | None:
 
 @functools.cache
 def _limit_threads() -> None:
-    """Limit numeric libraries to one thread, unless the worker has its own setting.
-
-    Each CPU already runs a task.
-    """
+    """Limit numeric libraries to one thread, because each CPU runs a task. A worker's own setting takes precedence."""
     if client_process != os.getpid() and not limits.is_decided():
         limits.announce(1)
         limits.limit_openblas(1)
