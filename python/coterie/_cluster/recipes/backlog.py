@@ -168,7 +168,7 @@ class Layout:
 
     def __init__(self, name: str) -> None:
         self.home = home_of("queue", name).encode()
-        #: Consumers watch this prefix, which has the items and the consumers.
+        #: Consumers watch the prefix `live`, which contains the keys of the items and of the consumers.
         self.live, self.failed = self.home + b"live/", self.home + b"failed/"
         self.items, self.consumers = self.live + b"item/", self.live + b"consumer/"
 
@@ -200,7 +200,7 @@ class Layout:
         return failure._replace(key=_new_key(self.items + failure.name[:-32]), tries=0, consumer="", due=0.0)
 
     def addition(self, item: StoredItem) -> list[Step]:
-        """Return the steps that add an item and its ticket."""
+        """Return the steps that add an item and its ticket, a second key that `choosers` explains."""
         return [("put", item.key, item.record()), ("put", self.home + b"ticket/" + item.name, b"")]
 
     def removal(self, item: StoredItem) -> list[Step]:
@@ -235,7 +235,7 @@ def unchanged(item: StoredItem) -> Compare:
 
 
 def is_unwritable(item: StoredItem, error: RequestError) -> bool:
-    """Return whether the store is full, or an earlier release has accepted an item too large to be written again."""
+    """Return whether a write has failed because the store is full, or an earlier release's item is too large."""
     is_large = len(item.value) > REQUEST_MAX - REQUEST_OVERHEAD
     return isinstance(error, QuotaError) or (is_large and type(error) is RequestError)
 

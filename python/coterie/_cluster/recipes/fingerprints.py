@@ -68,8 +68,7 @@ class _Reader:
         self._files, self._needs_files = dict[str, str](), False
 
     def describe_classes(self, kinds: list[type]) -> list[object]:
-        # A class that was already described, or that belongs to a library, is described only by its name. Skip those
-        # classes.
+        # Skip the classes that `describe` only names: those of libraries, and those that were already described.
         parts: list[object] = [each for kind in kinds if not isinstance(each := self.describe("", kind), str)]
         for path, package in self._files.items() if self._needs_files else ():
             if (module := code_in(path)) is not None:
@@ -273,7 +272,10 @@ def _is_alias(value: object) -> bool:
 def _parts_of(hints: list[Any]) -> list[Any]:
     aliases = set()
     for hint in hints:
-        hints += [*typing.get_args(hint), *filter(None, [typing.get_origin(hint)])]  # this loop visits these
+        hints += [
+            *typing.get_args(hint),
+            *filter(None, [typing.get_origin(hint)]),
+        ]  # the loop visits these too
         if _is_alias(hint) and hint not in aliases:
             aliases.add(hint)
             with contextlib.suppress(Exception):  # its value may use names that only type checkers import

@@ -86,8 +86,7 @@ def reads(method: _F) -> _F:
     ...     print(bank.balance("bob"))
     3
     """
-    # The mark is an attribute rather than a registry entry, so that it survives `functools.wraps` and pickling by
-    # value.
+    # An attribute, unlike a registry entry, survives `functools.wraps` and pickling by value.
     method._coterie_reads = True  # type: ignore[attr-defined]  # noqa: SLF001 - on the user's function
     return method
 

@@ -154,6 +154,7 @@ class _Classes:
         self.whole, self._imports, self.unconverted, self._problem = kind, imports, unconverted, problem
         self._shapes, self.changed = json.loads(shapes_in(data) or "{}"), dict[type, Shape]()
         self.keys: dict[int, tuple[object, set[object]]] = {}
+        # The classes of the module that defines the shared object's class, by name.
         self._at_home: dict[str, object] = {}
 
     def persistent_load(self, name: str) -> object:
@@ -181,18 +182,16 @@ class _Classes:
         )
 
     def _compared(self, kind: Any, name: str) -> object:
-        """Return a class, and note whether its shape has changed."""
+        """Compare a class's shape with the stored one, and return the class or its stand-in."""
         shape = shape_of(kind) if isinstance(kind, type) else None
-        # No shape was stored if the class was a plain class at the time. Such values are matched by attribute
-        # name.
+        # No shape was stored if the class was a plain class then. Such values are matched by attribute name.
         stored = self._shapes.get(name, UNKNOWN if shape and shape[0] not in ("enum", "tuple") else shape)
         if stored == shape:
             return kind
         forms = {stored[0], shape[0] if shape else ""}
         is_another_kind = stored is not UNKNOWN and len(forms) > 1 and forms & {"enum", "tuple", "model"}
         if (migration := self.unconverted) is not None and migration.makes_stand_ins:
-            # The shared object's own class is exempt from the `can_hold` check, because it gets a subclass that accepts
-            # any attribute.
+            # Skip `can_hold` for the shared object's own class, which gets a subclass that accepts any attribute.
             if is_another_kind or (shape and kind is not self.whole and not can_hold(kind, stored)):
                 return migration.stand_in(kind, stored)
         elif is_another_kind:
@@ -229,8 +228,7 @@ class _DigestPickler(_StorePickler):
 
     def __init__(self, stream: io.BytesIO, home: str | None) -> None:
         super().__init__(stream, 4)
-        # Fast mode turns off the memo. With the memo, the bytes would depend on whether equal parts are the same
-        # object.
+        # Fast mode turns off the memo, which would make the bytes depend on whether equal parts are one object.
         self.fast, self._home = True, home
 
     def persistent_id(self, value: object) -> object:
@@ -346,11 +344,8 @@ def loads_number(data: bytes, kind: type) -> object:
     """Unpickle a counter's state or call, without importing or calling anything that the bytes name."""
     value = _Unpickler(data, kind, lambda _: False).load()
     if type(value) is tuple:
-        return (
-            value[0],
-            tuple(map(_number, value[1])),
-            {name: _number(each) for name, each in value[2].items()},
-        )
+        method, args, named = value
+        return method, tuple(map(_number, args)), {name: _number(each) for name, each in named.items()}
     tally = kind()
     tally.value = operator.index(value.state["value"])
     return tally
@@ -402,7 +397,7 @@ def copier_of(value: _T) -> Callable[[], _T] | None:
 
 
 def _copier(value: Any, seen: set[int]) -> Callable[[], Any] | None:
-    """Return a copier for nested built-in containers, or None if immutable. Raise `TypeError` for other values."""
+    """Return a copier for nested built-in containers; None if they are immutable. Raise `TypeError` for others."""
     if (kind := type(value)) not in (dict, list, set, tuple, frozenset) or id(value) in seen:
         raise TypeError
     if kind not in (tuple, frozenset):

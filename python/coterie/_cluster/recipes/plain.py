@@ -32,8 +32,7 @@ def loads(data: bytes, kind: type) -> object:
 
 
 def _encoded(value: Any, kind: type) -> object:
-    # Only exact types are supported, because an instance of a subclass would be decoded as an instance of its base
-    # class.
+    # Only exact types are supported, because an instance of a subclass would be decoded as its base class.
     value_type = type(value)
     if value_type in _AS_IT_IS:
         return value
@@ -54,8 +53,7 @@ def _encoded(value: Any, kind: type) -> object:
 
 
 def _decoded(members: dict[str, Any], kind: type) -> object:
-    [*names] = members
-    name = names[0] if len(names) == 1 else ""
+    name = next(iter(members)) if len(members) == 1 else ""
     if name in _MAKERS:
         return _MAKERS[name](members[name])
     if name != "$object":

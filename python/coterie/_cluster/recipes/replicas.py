@@ -88,7 +88,7 @@ _DEPLOY = "If a later release has changed it, deploy the newer code. Otherwise m
 
 
 class CannotFollowError(Exception):
-    """A call cannot be applied here, or a snapshot cannot be read. It needs a later snapshot, or the given remedy."""
+    """A call cannot be applied here, or a snapshot cannot be read. The copy needs a later snapshot or the `remedy`."""
 
     def __init__(self, reason: str, remedy: str = _REPLAY_IT) -> None:
         super().__init__(reason)
@@ -112,7 +112,7 @@ class _Reads:
     """
 
     def __init__(self) -> None:
-        #: The reads since the last call.
+        #: The read methods that have run since the last change.
         self.unchecked: set[str] = set()
         #: The read methods that may have changed the state, each mapped to the command count at the time it last ran.
         self.suspects: dict[str, int] = {}
@@ -168,7 +168,8 @@ class Replica:
             )
         #: Identifies the version and the code that this process runs. It is stored with each call and snapshot.
         self.tag = f"{self.version}.{fingerprint_of(self.kind, plain_attributes(self.state).values())}"
-        #: False for built-in classes, whose methods are the same in all releases of a program.
+        self._is_built_in = self.tag.endswith(".")
+        #: False for a built-in class without a version, which behaves the same in all releases of a program.
         self.has_code = self.tag != "0."
         # Track the declared attributes, because the stored state alone cannot distinguish a new attribute from one that
         # a method has deleted.
@@ -183,13 +184,13 @@ class Replica:
         # `_needs_migration` is true while `state` is out of date with respect to that input.
         self._unmigrated: _Unmigrated | None = None
         self._needs_migration = False
-        # A migration result that another process has stored, because this one cannot run it, and its command count.
+        # The stored result of a migration that this process cannot run itself, and the number of commands in it.
         self._stored_migration: _Unmigrated | None = None
         self._migrated_commands = -1
         # Whether the state may contain values that this process cannot read.
         self._is_partial = False
         self.commands, self.interval = 0, COMMANDS_MIN
-        # The size of the latest snapshot, and that of the calls since.
+        # The size of the latest snapshot, and the total size of the calls after it.
         self.state_bytes = self._log_bytes = 0
         # `_errors` counts the commands that had raised an exception as of the latest snapshot. `_failed` lists the
         # sequence numbers of the commands that have raised one since.
@@ -236,10 +237,8 @@ class Replica:
         if args and isinstance(args[-1], (set, frozenset)) and depends_on_order(self.kind, method, args[0]):
             args = (*args[:-1], list(args[-1]))  # The iteration order of a set differs between processes.
         if self.kind is Tally and method == "add":
-            args, named = (
-                tuple(map(operator.index, args)),
-                {key: operator.index(each) for key, each in named.items()},
-            )
+            args = tuple(map(operator.index, args))
+            named = {key: operator.index(each) for key, each in named.items()}
         try:
             command = self._dumps((method, args, named), self.kind)
             self._loads(command, self.kind)  # some values can be pickled, but not unpickled
@@ -277,9 +276,7 @@ class Replica:
             # Include enums, because their sort order may depend on their numeric values.
             return pickles.shapes_of(self.state, list)
         values = (
-            compared_arguments(self.kind, method, args)
-            if self.tag.endswith(".")
-            else [*args, *named.values()]
+            compared_arguments(self.kind, method, args) if self._is_built_in else [*args, *named.values()]
         )
         return {
             name: shape for name, shape in pickles.shapes_of(values, self.kind).items() if shape[0] != "enum"
@@ -341,9 +338,8 @@ class Replica:
         self._warn_of_class_attributes(sizes)
         self._log_bytes += len(batch)
         # Every process computes the digest, even if it does not save the state, because `adopt` compares digests.
-        if self.commands // self.interval > before or self._log_bytes > max(
-            _LOG_BYTES_MIN, 2 * self.state_bytes
-        ):
+        is_log_large = self._log_bytes > max(_LOG_BYTES_MIN, 2 * self.state_bytes)
+        if self.commands // self.interval > before or is_log_large:
             self._log_bytes = 0
             self._digests[self.commands] = self._digest()
         return outcomes
@@ -384,14 +380,14 @@ class Replica:
         if version > self.version:
             raise CannotFollowError(reason, f"This process has version={self.version}: deploy the newer code")
         # The methods of a built-in class are the same in all versions.
-        is_same = self.tag.endswith(".") and not tag.partition(".")[2]
+        is_same = self._is_built_in and not tag.partition(".")[2]
         if is_same:
             calls = [self._decoded(command, Unconverted()) for command in unpacked(batch)]
             for command, call in zip(unpacked(batch), calls, strict=True):
                 self._check_fields(command, call, _STORE_IT)
             is_same = self.is_forced or not self._runs_comparisons(calls)
         if self._migrates(version):
-            # Releases that had no tags did not store the initial state.
+            # Coterie releases without tags did not store the initial state, so start from the factory's state.
             if is_same and not (tag or self.commands or self._unmigrated or self.state):
                 self._unmigrated = _Unmigrated(0, self.saved(), None, [])
             # This code's methods expect the state after the migration, but the calls were made on the state before it.
@@ -402,10 +398,8 @@ class Replica:
 
     def _runs_comparisons(self, calls: list[_Call]) -> bool:
         """Return whether calls of a list or a deque compare more than plain data, and so run the program's code."""
-        methods, values = (
-            {method for method, _, _ in calls},
-            [value for _, args, _ in calls for value in args],
-        )
+        methods = {method for method, _, _ in calls}
+        values = [value for _, args, _ in calls for value in args]
         if not (issubclass(self.kind, Sequence) and methods & {"remove", "sort"}):
             return False
         if "sort" in methods:
@@ -456,7 +450,7 @@ class Replica:
     def _apply(self, revision: int, method: str, args: Arguments, named: Keywords) -> Outcome:
         self._called[method] = revision
         self.commands += 1
-        # While the name is set, this thread's requests to the cluster are refused.
+        # While `applying.name` is set, this thread's requests to the cluster are refused.
         applying.name = f"{self.name!r}.{method}"
         try:
             value = self._call(self.state, method, args, named)
@@ -501,8 +495,7 @@ class Replica:
             unique += f"-s{shapes}"
         if self.has_code:
             unique += f"-n{json.dumps(sorted(self._declared)).encode().hex()}"
-        # Pad the revision with zeros so that the prefixes sort by revision. The deletion of old snapshots relies on
-        # that order.
+        # Pad the revision with zeros, because the deletion of old snapshots needs the prefixes to sort by revision.
         prefix = f"state/{revision:020}-{unique}-e{self._errors + len(self._failed)}.{self.tag}/"
         return Snapshot(revision, self.commands, interval, self._digests[self.commands], prefix), data
 
@@ -534,14 +527,11 @@ class Replica:
         later = [number for number in self._failed if number > snapshot.commands]
         errors, tag = self._errors + len(self._failed) - len(later), tag_of(snapshot.folder)
         self._errors, self._failed = snapshot.errors, later
-        if self.is_foreign(tag) or (tag and errors != snapshot.errors):
-            return False
-        if self.is_of_earlier_version:
+        if self.is_foreign(tag) or (tag and errors != snapshot.errors) or self.is_of_earlier_version:
             return False
         self._reads.check(self.commands, self.saved)
         suspects = self._reads.suspects
-        # For a snapshot of an earlier state, a digest exists only if this process expected a snapshot at that
-        # point.
+        # This process has the digest of an earlier state only if it expected a snapshot of that state.
         digest = self._digest() if is_present else self._digests.get(snapshot.commands)
         if digest and snapshot.digest and digest != snapshot.digest and not self._is_partial:
             if not self.commands or self._has_other_shapes(snapshot):
@@ -584,7 +574,7 @@ class Replica:
             ) from error
 
     def checked(self, data: bytes) -> object:
-        """Load the bytes from `saved` to verify them, because an unreadable snapshot must not replace the calls."""
+        """Verify the result of `saved` by loading it, because an unreadable snapshot must not replace the calls."""
         try:
             return self._loads(data, self.kind)
         except Exception as error:
@@ -607,8 +597,7 @@ class Replica:
         try:
             if not migrates:
                 state = self._load(data, is_call=False)
-            # If a stored migration already covers this snapshot, skip loading it, because the old classes may no longer
-            # exist.
+            # Do not load a snapshot that a stored migration covers, because its classes may no longer exist.
             elif snapshot.commands > self._migrated_commands:
                 self._load_for_migration(data, Unconverted())
         except Exception as error:
@@ -637,7 +626,7 @@ class Replica:
         return self.version - (self._migrate is not None)
 
     def skipped_migrations(self) -> range:
-        """Return the versions whose migrations would be undone by this process's first call, if they are stored."""
+        """Return the versions whose stored migrations, if any, this process's first call would undo."""
         if self._migrate is not None or not self.is_of_earlier_version:
             return range(0)
         return range(self._stored_migration.version + 1 if self._stored_migration else 1, self.version + 1)
@@ -655,10 +644,8 @@ class Replica:
     def migrate(self) -> None:
         """Bring the state up to date with the snapshot and the calls of an earlier version."""
         is_stored = self.commands == self._migrated_commands
-        if (
-            not self._needs_migration
-            or (old := self._stored_migration if is_stored else self._unmigrated) is None
-        ):
+        old = self._stored_migration if is_stored else self._unmigrated
+        if not self._needs_migration or old is None:
             return
         if self._migrate is None and not is_stored:
             raise StoppedError(
