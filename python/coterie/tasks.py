@@ -37,7 +37,8 @@ from coterie._cluster.connect.jobs import (
 )
 from coterie._cluster.connect.synchronous import Client, WorkItem, WorkQueue
 from coterie._cluster.recipes.backlog import checked_delay, described, unchanged
-from coterie._cluster.recipes.synchronous.queues import follower_of, stored_item_of
+from coterie._cluster.recipes.consumers import stored_item_of
+from coterie._cluster.recipes.synchronous.queues import follower_of
 from coterie._pool import cpus
 from coterie._pool.executor import Executor
 from coterie.exceptions import (
@@ -409,14 +410,18 @@ class _Worker:
             try:
                 entry = self._store.client.kv.entry(key)
                 if entry is None or float(entry.value) < start:
-                    # One transaction adds the job and stores the period's start under `key`. It has no effect if
-                    # another worker has changed that key.
-                    follower_of(self._queue).put(
-                        task.encoded((), {}), note=(key, entry, repr(start).encode())
-                    )
+                    self._enqueue_once(task, key, entry.mod_revision if entry else 0, start)
             except (*OUTAGES, QuotaError) as error:
                 _log.warning("cannot enqueue %s now: %s", task.name, error)
         return pause
+
+    def _enqueue_once(self, task: TaskSpec, key: bytes, revision: int, start: float) -> None:
+        """Add a job and store its period's `start` under `key`, unless another worker has changed that key."""
+        follower, keys = follower_of(self._queue), self._store.keys
+        follower.check_usable()
+        steps = keys.addition(keys.new_item(task.encoded((), {}), 0, 0.0, b""))
+        steps.append(("put", key, repr(start).encode()))
+        follower.add([("mod_revision", "==", key, False, revision)], steps)
 
     def _consume(self) -> None:
         while True:
@@ -444,7 +449,7 @@ class _Worker:
             call = json.loads(item.value)
             task, args, kwargs = self._store.tasks[call["task"]], call["args"], call["kwargs"]
         except (ValueError, LookupError, TypeError):
-            # The job keeps its remaining tries, because a worker of a later release may know the task.
+            # Fail only this try, because a worker of a later release may know the task.
             name, outcome = "job", _Outcome("failed", f"no registered task matches {item.value[:200]!r}")
         else:
             name, outcome = task.name, self._call(task, args, kwargs)
@@ -481,8 +486,7 @@ class _Worker:
                     return _Outcome("postponed")
                 if isinstance(error, WorkerDiedError) or not isinstance(error, BrokenExecutor):
                     return _Outcome("failed", described(error))
-                # The pool gives up after many of its processes have died in a row. This job may not be the cause, so it
-                # is postponed.
+                # The pool breaks after many processes have died in a row. Postpone the job, which may not be at fault.
                 if self._executor is executor:
                     _log.error("starting new processes: %s", error)
                     self._executor = self._new_executor()
@@ -507,7 +511,7 @@ class _Worker:
     def _put_result(self, key: str, result: bytes) -> None:
         """Store a result that expires after `result_ttl`, or up to 1% later.
 
-        The results within that 1% share a lease, because members limit the leases of a connection.
+        Results that are stored at about the same time share a lease, because members limit a connection's leases.
         """
         context, ttl = context_of(self._store.client), self._store.result_ttl
         lease, until = self._result_lease
@@ -522,7 +526,7 @@ class _Worker:
 
 
 class _Outcome(NamedTuple):
-    """How a try has ended."""
+    """The outcome of one attempt to run a job."""
 
     kind: Literal["done", "postponed", "failed"]
     reason: str = ""
@@ -549,8 +553,8 @@ def _start_process(client: list[Client], modules: list[str]) -> None:
     # systemd sends SIGTERM to all processes. Ignore it with an empty handler instead of `SIG_IGN`, which a job's
     # subprocesses would inherit.
     signal.signal(signal.SIGTERM, lambda *_: None)
-    # Restore the default handler in a forked child. Block SIGTERM during the fork, so that the empty handler
-    # cannot swallow a signal before then.
+    # Restore the default handler in a forked child. Block SIGTERM during the fork, so that the child cannot lose
+    # a signal to the empty handler.
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     unblock = functools.partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, [signal.SIGTERM])
     block = functools.partial(signal.pthread_sigmask, signal.SIG_BLOCK, [signal.SIGTERM])

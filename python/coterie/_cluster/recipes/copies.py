@@ -6,13 +6,19 @@ import os
 import time
 import weakref
 from collections.abc import Callable, Iterator, Mapping
-from types import TracebackType
-from typing import Any, Generic, NoReturn, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, ClassVar, NoReturn, Protocol, TypeAlias, TypeVar
 
 from coterie._base.interrupts import Uninterrupted
 from coterie._cluster.client.holds import shown
 from coterie._cluster.client.values import Entries, Event, Key, RawEvent, events_of
 from coterie.exceptions import CoterieError, InternalError, StoppedError
+
+if TYPE_CHECKING:
+    from coterie._cluster.client import tasks, threads
+    from coterie._cluster.client.asynchronous.contexts import Context
+    from coterie._cluster.client.synchronous.contexts import Context as ThreadContext
+
+AnyContext: TypeAlias = "Context | ThreadContext"
 
 #: Seconds for which a queue or a counter stays open after its last use, even if nothing refers to it.
 LINGER = 2.0
@@ -22,16 +28,7 @@ class _Closable(Protocol):
     def close(self) -> None: ...
 
 
-class _Condition(Protocol):
-    def __enter__(self) -> object: ...
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None, /
-    ) -> None: ...
-    def notify_all(self) -> None: ...
-
-
 _T = TypeVar("_T")
-_W = TypeVar("_W", bound=_Closable)
 
 _copies: weakref.WeakValueDictionary[int, LocalCopy] = weakref.WeakValueDictionary()
 # By id: the objects to reset in a forked child, each with its reset function and the id of its client's core.
@@ -60,13 +57,13 @@ class View:
         """Note that the contents are no longer kept current."""
 
 
-class ReplaceableWatch(Generic[_W]):
+class ReplaceableWatch:
     """A watch whose underlying core watch can be replaced while its reader is waiting."""
 
-    def __init__(self, core: _W) -> None:
+    def __init__(self, core: _Closable) -> None:
         self.core, self.is_closed = core, False
 
-    def replace(self, core: _W) -> None:
+    def replace(self, core: _Closable) -> None:
         """Switch to another core watch, and close the current one."""
         previous, self.core = self.core, core
         # Check after the assignment, because another thread may close this watch at any moment.
@@ -83,19 +80,21 @@ class ReplaceableWatch(Generic[_W]):
 class LocalCopy(Uncopied):
     """The state of a local copy of all keys with a prefix. Its subclass `Follower` reads the keys and their events."""
 
+    _condition_type: ClassVar[type[tasks.Condition | threads.Condition]]
     #: Whether this copy stays open for `LINGER` seconds after its last use, because programs reopen it for each use.
     lingers = False
     #: `is_forked`: whether this copy was inherited from the parent process or from an event loop that has ended.
     #: `was_open`: whether the copy was still open at that point.
     is_forked, was_open = False, True
 
-    def __init__(self, core: object, prefix: bytes, changed: _Condition, view: View) -> None:
-        self.core, self.prefix, self._view = core, prefix, view
+    def __init__(self, context: AnyContext, prefix: bytes, view: View | None = None) -> None:
+        self.core, self.kv, self.timeout = context.core, context.kv, context.timeout
+        self.prefix, self._view = prefix, view or View()
         #: Guards the copy, and is notified of each change.
-        self.changed = changed
+        self.changed = self._condition_type()
         self.revision = 0
         self.failure: CoterieError | None = None
-        self.watch: _Closable | None = None
+        self.watch: ReplaceableWatch | None = None
         #: The event reader holds a reference to this list, so the copy stays alive while it is in the list.
         self.kept: list[LocalCopy] = []
         self.kept_until = 0.0
@@ -103,8 +102,7 @@ class LocalCopy(Uncopied):
     def check(self) -> None:
         """Raise the reason why the copy has stopped, if it has."""
         if self.failure is not None:
-            # Clear the traceback. The same exception is raised on every use, so its traceback would otherwise keep
-            # growing.
+            # Every use raises the same exception, so clear its traceback, which would otherwise keep growing.
             raise self.failure.with_traceback(None)
 
     def keep(self) -> None:
@@ -181,10 +179,8 @@ class MirrorView(View):
     """The values of a mirror, by their keys without the prefix."""
 
     def __init__(self, prefix: Key) -> None:
-        self.prefix, self._is_text = (
-            prefix.encode() if isinstance(prefix, str) else prefix,
-            isinstance(prefix, str),
-        )
+        self.prefix = prefix.encode() if isinstance(prefix, str) else prefix
+        self._is_text = isinstance(prefix, str)
         self.entries: dict[Key, bytes] = {}
 
     def install(self, entries: Entries) -> None:
@@ -287,8 +283,8 @@ def leave_loop(core: object) -> None:
     """Reset a client and its open objects, as in a forked child, because their event loop is finishing."""
     for copy in all_copies():
         if copy.core is core:
-            # Set `was_open` even if a task has closed the copy. The next task shares this object, and expects
-            # it to be open, as a freshly unpickled one would be.
+            # Set `was_open` even if a job has closed the copy. The pool's next job gets the same unpickled
+            # object, and expects it to be open.
             copy.was_open = copy.is_forked = True
             copy.fail(StoppedError("this object belongs to an event loop that has ended; open it again"))
     for reference, reset, core_id in [*_resets.values()]:

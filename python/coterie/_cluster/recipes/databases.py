@@ -1,6 +1,17 @@
-"""Database transaction code shared by the threaded and asyncio clients, and helpers for concurrent calls.
+"""All-or-nothing changes in several databases: two-phase commit, with the decision in the cluster.
 
-Where the asyncio client uses `Tasks`, the generated client for threads uses `Threads`.
+```text
+begin each part ── the program's statements ── prepare each part ── store the decision ── commit each part
+      roll back <── if the process dies before the decision          from here on: commit
+```
+
+A prepared part (one database's share of a transaction) survives the death of this process and of its database, and
+holds its locks until somebody ends it. `recover` asks the cluster for the decision, and rolls the part back if there is
+no decision. Before that, `recover` takes the lock that the dead process held. A decision is only stored together with a
+check of that lock, so a process that was merely paused can no longer decide.
+
+This module has the code that both clients share. For concurrent calls, the asyncio client uses `Tasks`, and the
+generated client for threads uses `Threads`.
 """
 
 from __future__ import annotations
@@ -13,12 +24,11 @@ import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 from queue import SimpleQueue
-from typing import Any, Literal, NamedTuple
+from typing import Literal, NamedTuple
 
 from coterie._base.exports import public
+from coterie.exceptions import UnknownOutcomeError
 
-# The transaction states of a libpq connection. `FAILED` means that a statement in the transaction has failed.
-IDLE, _IN_TRANSACTION, FAILED = 0, 2, 3
 # Seconds for which a canceled task keeps working. Cleanup then takes up to two more seconds: one more call to
 # the databases, one write to the cluster, the release of a lock, and two waits for canceled calls to end.
 _GRACE = 3.0
@@ -27,8 +37,6 @@ LAST_STEP = 0.5
 # Seconds to wait for a call to end after canceling it. A call is canceled up to twice.
 _UNWINDING = 0.1
 
-#: The id of a part as its driver lists it: a triple as in PEP 249, or a row of MariaDB's XA RECOVER.
-Xid = Sequence[Any]
 PartOutcome = Literal["committed", "rolled back", "in progress", "ended by hand", "of another cluster"]
 # A helper thread's queue of calls, each paired with a queue that receives its exception. A `None` entry stops the
 # thread.
@@ -67,49 +75,6 @@ class RecoveredPart(NamedTuple):
     outcome: PartOutcome
 
 
-def packages_of(connection: object) -> set[str]:
-    """Return the packages that define a connection's class and its bases."""
-    # Use `__class__` rather than `type`, so that a tracing library's proxy reports the class that it wraps.
-    return {kind.__module__.partition(".")[0] for kind in connection.__class__.__mro__}
-
-
-def name_in(xid: Xid) -> str:
-    """Return the transaction's name from an id, or from a row of XA RECOVER.
-
-    Such a row holds the format, two lengths, and the two names joined together.
-    """
-    name = xid[3][: xid[1]] if len(xid) == 4 else xid[1]
-    return name if isinstance(name, str) else name.decode(errors="replace")
-
-
-def other_kind(connection: object) -> str:
-    """Return the message for an asynchronous connection in a blocking function, or vice versa."""
-    return f"{connection!r} is the wrong kind of connection: asynchronous connections need coterie.aio.transaction and coterie.aio.recover, and blocking connections need coterie.transaction and coterie.recover"
-
-
-def watch_part(connection: object) -> Callable[[], bool]:
-    """Return a function that tells whether a statement has ended the connection's newly begun transaction part.
-
-    To avoid a round trip, the check relies on the driver's state, which only PostgreSQL drivers expose.
-    """
-    if status_of(connection) != _IN_TRANSACTION:
-        return lambda: False
-    # If an SQL statement ends the transaction, psycopg silently begins a new one, and caches its BEGIN
-    # statement. Clear that cache now, so that a refilled cache reveals the new transaction.
-    attributes = getattr(connection, "__dict__", {})
-    if type(attributes.get("_begin_statement")) is not bytes:
-        return lambda: status_of(connection) == IDLE
-    attributes["_begin_statement"] = b""
-    return lambda: status_of(connection) == IDLE or bool(attributes["_begin_statement"])
-
-
-def status_of(connection: object) -> int | None:
-    """Return the state of a connection's transaction, as libpq numbers it; None for other drivers."""
-    # Prefer `pgconn`. psycopg's `info` gives the same status, but creates two objects to do so.
-    source = getattr(connection, "pgconn", None) or getattr(connection, "info", None)
-    return getattr(source, "transaction_status", None)
-
-
 class Grace:
     """The first cancellation or Ctrl-C of a transaction, and the time that is left to commit or roll back."""
 
@@ -125,6 +90,15 @@ class Grace:
     def left(self) -> float | None:
         """Return the seconds that the next step may take; None if there was no interruption."""
         return None if self.interruption is None else max(self.end - time.monotonic(), LAST_STEP)
+
+    def unknown_outcome(self, message: str, cause: BaseException | None) -> BaseException:
+        """Return the exception for parts that are left to `recover`: the interruption with a note, if there was one."""
+        if self.interruption is not None:
+            self.interruption.add_note(message)
+            return self.interruption
+        error = UnknownOutcomeError(message)
+        error.__cause__ = cause
+        return error
 
 
 class Tasks:
@@ -202,8 +176,7 @@ class Threads:
 def _help(inbox: _Inbox, idle: deque[_Inbox]) -> None:
     for call, reply in iter(inbox.get, None):
         failure = _raised(call)
-        # Mark this thread as idle before replying, so that the caller's next call reuses it instead of starting
-        # another.
+        # Mark this thread as idle before replying, so that the next call reuses it instead of starting another.
         idle.append(inbox)
         reply.put(failure)
         del call, failure  # Drop these references, because they would keep a connection alive.

@@ -69,7 +69,7 @@ class Behind(NamedTuple):
 
 
 class Writer(NamedTuple):
-    """The key `writer`, as it was seen last."""
+    """The last known state of the key `writer`."""
 
     #: The tag of the code that may add calls; None if the key does not exist, and empty if all callers are stopped.
     tag: bytes | None
@@ -122,18 +122,19 @@ class Items(dict[object, object]):
 class Progress:
     """Distinguishes a slow snapshot, which is worth waiting for, from one that is stuck on an unresponsive cluster."""
 
-    def __init__(self, clock: Callable[[], float]) -> None:
-        self._clock, self._latest = clock, -inf
+    def __init__(self, clock: Callable[[], float], owner: Callable[[], object]) -> None:
+        self._clock, self._owner, self._latest = clock, owner, -inf
+        # The threads or tasks, as `owner` returns them, that are inside `computing` and inside `saving`.
         self._computing, self._saving = list[object](), list[object]()
 
     def note(self) -> None:
-        """Note that a step has ended."""
+        """Record that the snapshot has just made progress."""
         self._latest = self._clock()
 
     @contextlib.contextmanager
-    def computing(self, thread: object) -> Iterator[None]:
+    def computing(self) -> Iterator[None]:
         """Mark work on the state in this process, which counts as progress however long it takes."""
-        self._computing.append(thread)
+        self._computing.append(thread := self._owner())
         try:
             yield
         finally:
@@ -141,18 +142,18 @@ class Progress:
             self._computing.remove(thread)
 
     @contextlib.contextmanager
-    def saving(self, thread: object) -> Iterator[None]:
-        """Mark a thread that other snapshots have to wait for."""
-        self._saving.append(thread)
+    def saving(self) -> Iterator[None]:
+        """Mark this thread as storing a snapshot, which makes other snapshots wait."""
+        self._saving.append(thread := self._owner())
         try:
             yield
         finally:
             self._saving.remove(thread)
 
-    def is_worth_waiting(self, thread: object) -> bool:
-        """Return whether a thread should keep waiting for a snapshot."""
+    def is_worth_waiting(self) -> bool:
+        """Return whether this thread should keep waiting for a snapshot."""
         # A thread must not wait for itself, as it would if a signal handler closed the client during a snapshot.
-        if thread in self._computing or thread in self._saving:
+        if self._owner() in self._computing + self._saving:
             return False
         return bool(self._computing) or self._clock() < self._latest + _SILENCE
 
@@ -184,11 +185,11 @@ class CallLog:
         self._is_open = self._is_stopped = False
         # The calls that the latest snapshot does not contain.
         self._calls: list[Entry] = []
+        # The snapshot that lacked parts in the previous read.
         self._incomplete: Snapshot | None = None
         self._mixed_until = 0.0
         self._id, self._numbers = uuid.uuid4().hex, itertools.count()
-        # Calls that are waiting for this process to finish sending earlier calls. They are then sent together in one
-        # key.
+        # The calls that wait while this process sends earlier calls. They are then sent together in one key.
         self._unsent: deque[tuple[bytes, Caller]] = deque()
         self._is_sending = False
         #: For each key that was sent but not yet applied, the callers that are waiting for it.
@@ -388,7 +389,7 @@ class CallLog:
         elif entry.key == self.header_key:
             if entry.mod_revision > self.announced:
                 self._take_header(entry.mod_revision, Snapshot.of(entry.value))
-        elif not entry.value:
+        elif not entry.value:  # a process with different code requests a snapshot
             self._mixed_until = self._clock() + _MIXED
             self._effects.saves |= self.has_unsaved_calls()
             self._effects.is_asked = True
@@ -422,11 +423,9 @@ class CallLog:
             return
         if not (callers := self.callers.pop(key, None)):
             return
-        # If other processes cannot apply these calls, each call must wait for a snapshot that includes it before
-        # returning.
+        # If other processes may be unable to apply these calls, each caller stores a snapshot before it returns.
         is_urgent = self._is_mixed() or any(isinstance(each.error, LOCAL_ERRORS) for each in outcomes)
-        # Only the process whose call completes the snapshot interval saves the state, so there is usually a single
-        # writer.
+        # Only the process whose call completes the interval saves the state, so a snapshot usually has one writer.
         is_due = self.replica.is_at_snapshot() and not self.is_in_doubt()
         saved = self._snapshot(revision) if is_urgent or is_due else None
         for caller, outcome in zip(callers, outcomes, strict=True):

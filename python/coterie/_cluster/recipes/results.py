@@ -10,10 +10,11 @@ import logging
 import os
 import secrets
 import time
+import weakref
 from collections.abc import Callable, Iterable
 from math import inf
 from types import FunctionType, MethodType
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, Generic, NamedTuple, TypeVar, cast
 
 from coterie._base.sizes import parse_bytes
 from coterie._cluster.client.arguments import refused
@@ -40,6 +41,30 @@ _KEY_OVERHEAD = 100
 _EMPTY: dict[object, object] = {inspect.Parameter.VAR_POSITIONAL: (), inspect.Parameter.VAR_KEYWORD: {}}
 _DATA = (int, float, str, bytes, tuple, frozenset, list, dict)
 
+_Client = TypeVar("_Client")
+
+#: For each client that `connect` has created: its process id, and a function that creates an equivalent client.
+origins = weakref.WeakKeyDictionary[object, tuple[int, Callable[[], object]]]()
+# The clients that replace those of the parent in a forked child, by process id.
+_heirs = weakref.WeakKeyDictionary[object, dict[int, object]]()
+
+
+class Cache(Generic[_Client]):
+    """The settings of one cached function, and its state in this process. Each client's subclass makes the requests."""
+
+    def __init__(
+        self, client: _Client, home: str, ttl: float, stale: float, budget: Budget, keys: Keys
+    ) -> None:
+        self._origin, self._home, self._ttl, self._age_max = client, home, ttl, ttl + stale
+        self._budget, self._keys, self._is_closed = budget, keys, False
+        # In an outage: the id of the process that waits for its end. A plain flag would stay set in a forked child.
+        self._waiting: int | None = None
+        # The results that were computed during the outage. The dict is replaced, not cleared, so that calls in progress
+        # cannot refill it.
+        self._local: dict[str, bytes] = {}
+        # The keys that are being computed here, each with its thread or task.
+        self._computing: set[tuple[str, object]] = set()
+
 
 class Keys:
     """Maps all equivalent forms of a call to the same key. Otherwise `invalidate` would miss some of them."""
@@ -50,8 +75,7 @@ class Keys:
             self._signature = inspect.signature(function, follow_wrapped=False)
         names = [] if self._signature is None else [*self._signature.parameters]
         if not all(name in names for name in ignore):
-            # A decorator may add or drop arguments, so the parameter positions of the wrapped function cannot be relied
-            # on.
+            # The wrapped function's signature is not used, because a decorator may add or drop arguments.
             advice = "; put `cached` below the other decorators" if hasattr(function, "__wrapped__") else ""
             raise refused("ignore", ignore, f"some of the function's parameters, which are {names}{advice}")
         self._ending = _ending_of(function) + ",".join(sorted(ignore)).encode()
@@ -66,7 +90,7 @@ class Keys:
             raise ConfigError(
                 "an argument cannot be pickled or contains itself, so the call cannot be cached: name it in `ignore`"
             )
-        # Put the classes' shapes into the suffix. The key has only an enum's value, which a changed enum may reuse.
+        # The suffix covers the classes' shapes, because the key has only an enum's value, whose meaning may change.
         return self._home + digest, self._ending + _shapes_digest([*args, *named.values()])
 
     def _bind(self, signature: inspect.Signature, args: Arguments, named: Keywords) -> inspect.BoundArguments:
@@ -74,8 +98,7 @@ class Keys:
             bound = signature.bind_partial(*args, **named)
             for each in map(signature.parameters.__getitem__, self._ignore):
                 bound.arguments[each.name] = _EMPTY.get(each.kind)
-            # Apply the defaults, or an ignored parameter that follows a parameter with a default would lose its
-            # position.
+            # Fill in the defaults, so that an ignored parameter after an omitted one keeps its position.
             bound.apply_defaults()
             if not all(name in bound.arguments for name in signature.parameters):
                 signature.bind(*args, **named)  # raises the usual TypeError
@@ -108,9 +131,9 @@ class Call:
 
     def read(self, stored: bytes | None) -> float:
         """Load `result` from `stored` and return its age in seconds, or infinity if no usable result is stored."""
-        # Also accept a bare pickle, which ends with a period: earlier releases store no suffix, and ignore this one.
         if stored is None or (age := _age_of(stored)) >= self._age_max:
             return inf
+        # Also accept a bare pickle, which ends with a period. Earlier releases neither write nor read a suffix.
         if not stored.endswith((b".", self._ending)):
             return inf
         try:
@@ -161,8 +184,7 @@ class Budget:
             raise refused("budget", budget, 'a positive number of bytes, or a size such as "64 MiB"')
         #: The free bytes of the store, and when they were measured.
         self.free, self.measured = inf, -inf
-        # `_used` is the fraction of the budget that the process with the id `_process` has stored since its last
-        # eviction.
+        # A process id, and the fraction of the budget which that process has stored since its last eviction.
         self._process, self._used = 0, 0.0
 
     @property
@@ -173,8 +195,7 @@ class Budget:
     def spend(self, size: int) -> bool:
         """Count a new result, and return whether to evict before it is stored."""
         if self._process != os.getpid():
-            # Start from a random value, so that evictions happen often enough even if each process stores only a
-            # little.
+            # Start from a random value, so that evictions happen even if each process stores very little.
             self._process, self._used = os.getpid(), _SLACK * secrets.SystemRandom().random()
         share = size / self.limit
         is_due = self._used + share > _SLACK
@@ -228,6 +249,17 @@ class Method:
         for name in self._call.__qualname__.split("."):
             target = getattr(target, name, None)
         return self._call.__qualname__ if target is self else (Method, (self._call,))
+
+
+def heir_of(client: _Client) -> _Client:
+    """Return a forked child's replacement for its parent's client, because decorators run before the fork.
+
+    In all other cases, return the client itself.
+    """
+    if client not in origins or origins[client][0] == (here := os.getpid()):
+        return client
+    heirs = _heirs.setdefault(client, {})
+    return cast("_Client", heirs.get(here) or heirs.setdefault(here, origins[client][1]()))
 
 
 def is_in_class(function: Callable[..., object]) -> bool:

@@ -1,34 +1,151 @@
-"""Which addresses a service lists, and which ones its balancers use. Without I/O, clock or threads."""
+"""Which addresses a service lists, and which ones its balancers use. Nothing here does I/O or waits."""
 
 from __future__ import annotations
 
 import logging
+import os
+import time
+import warnings
 import weakref
-from collections.abc import Callable, Collection, Iterable
+from collections.abc import Callable, Collection, Iterable, Iterator
 from math import inf
 from typing import Any, Protocol
 
-from coterie._cluster.client.values import Entry, Event
-from coterie.exceptions import ConfigError, UnknownNodeError
+from coterie._cluster.client.connections import origin_of
+from coterie._cluster.client.holds import checked_ttl
+from coterie._cluster.client.keys import home_of
+from coterie._cluster.client.values import Entries, Entry, Event
+from coterie._cluster.recipes.copies import AnyContext, LocalCopy, Uncopied
+from coterie.exceptions import ConfigError, CoterieError, StoppedError, UnknownNodeError
 
 log = logging.getLogger("coterie.client")
 
-# How many seconds an address stays listed if its key vanishes just after an outage. The outage may have ended the lease
-# of a live process, which needs a moment to register again. If the list becomes empty, balancers keep its last
-# addresses for the same time.
+# The grace period, in seconds, for which an address stays listed if its key vanishes just after an outage. The outage
+# may have ended the lease of a live process, which needs a moment to register again. If the list becomes empty,
+# balancers keep its last addresses for the same time.
 _REPRIEVE = 2.0
+# The maximum interval between checks of a service's registrations, in seconds. A check contacts the cluster only
+# after a problem.
+_CHECK_INTERVAL = 0.1
+# The maximum interval between probes of the cluster, in seconds. A probe must detect a paused cluster within
+# two thirds of each registered server's `ttl`, which may be shorter than this object's own.
+_ASK_INTERVAL = 1.0
 
 
 class Balancer(Protocol):
     """The part of a `coterie.balance.Balancer` that a service uses."""
 
-    # The service that it follows.
+    # The service that the balancer follows.
     _source: Any
 
     @property
     def backends(self) -> Collection[object]: ...
     def add(self, backend: str, /) -> None: ...
     def remove(self, backend: str, /) -> None: ...
+
+
+class BaseService(Uncopied):
+    """The base class of `Service` in both clients."""
+
+    def __init__(self, follower: ServiceCopy) -> None:
+        self._follower = follower
+
+    def feed(self, balancer: Balancer, taken: Iterable[object] | None = None) -> None:
+        """Keep a balancer's backends equal to the addresses. A balancer created from a service calls this method.
+
+        `taken` lists the balancer's backends that came from this service, by default all of them. Its other
+        backends are left alone.
+        """
+        with self._follower.changed:
+            self._follower.check()
+            self._follower.roster.feed(balancer, balancer.backends if taken is None else taken)
+
+    def _resume(self, *, waits: bool) -> None:
+        """Let the balancers follow the service again in a forked child. They call this at their first use."""
+        self._follower.resume(waits=waits)
+
+    def __iter__(self) -> Iterator[str]:
+        return iter(self._follower.addresses())
+
+    def __len__(self) -> int:
+        return len(self._follower.addresses())
+
+    def __contains__(self, address: object) -> bool:
+        return address in self._follower.addresses()
+
+    def __repr__(self) -> str:
+        addresses = ", ".join(self._follower.roster.listed) or "no addresses"
+        return f"<{type(self).__name__} {self._follower.name!r}: {addresses}>"
+
+
+class ServiceCopy(LocalCopy):
+    """The base class of `ServiceFollower` in both clients. It keeps a `Roster` current."""
+
+    # The addresses that this object has registered.
+    _own: Collection[str]
+    resume: Callable[..., None]
+
+    def __init__(self, context: AnyContext, name: str, ttl: float) -> None:
+        super().__init__(context, home_of("service", name).encode())
+        self.name, self.ttl = name, checked_ttl(ttl)
+        self.check_interval = min(self.ttl / 10, _CHECK_INTERVAL)
+        self.ask_interval = min(self.ttl / 4, _ASK_INTERVAL)
+        self._answer_timeout = min(self.ask_interval, _ASK_INTERVAL / 2)
+        self.roster, self.is_ending, self._pid = Roster(name, self.ttl), False, os.getpid()
+        # The permission error that stopped the watch. It is set while this object waits to regain read access.
+        self._refusal: CoterieError | None = None
+
+    def fail(self, failure: CoterieError) -> None:
+        # Log an unexpected failure, because no caller would receive the error for balancers and registrations.
+        # A `StoppedError` is expected after a close or a fork, but not if the cluster was "put back" from a backup.
+        is_unexpected = self.failure is None and (
+            not isinstance(failure, StoppedError) or "put back" in str(failure)
+        )
+        if is_unexpected and (self._own or any(each() is not None for each in self.roster.balancers)):
+            log.error("the service %r is no longer followed or registered: %s", self.name, failure)
+        # After a fork or an unexpected failure, keep the balancers, because a forked child may resume them.
+        if not (self.is_forked or is_unexpected):
+            self.roster.balancers = []
+        super().fail(failure)
+
+    def addresses(self) -> list[str]:
+        """Return the listed addresses, or raise the reason why they are not current."""
+        self.check()
+        if (refusal := self._refusal) is not None:
+            raise refusal.with_traceback(None)
+        return self.roster.listed
+
+    def _install(self, entries: Entries) -> None:
+        self.roster.install(entries, time.monotonic())
+
+    def _apply(self, events: list[Event]) -> None:
+        self.roster.apply(events, time.monotonic())
+
+    def _end(self) -> None:
+        """End the background threads, because the program is exiting."""
+        with self.changed:
+            self.is_ending = True
+            self.changed.notify_all()
+
+    def _ender(self) -> Callable[[], None]:
+        """Return a function that calls `_end`, and does not keep this object alive."""
+        reference = weakref.WeakMethod(self._end)
+        return lambda: None if (end := reference()) is None else end()
+
+    def _take_inherited_balancers(self, *, is_blocking: bool) -> list[weakref.ref[Balancer]]:
+        """In a forked child, detach the balancers. Return them if the child can follow the service; otherwise warn."""
+        if self._pid == os.getpid():
+            return []
+        balancers, self.roster.balancers = self.roster.balancers, []
+        if not balancers or (is_blocking and origin_of(self.core) is not None):
+            return balancers
+        warnings.warn(
+            f"after a fork, this balancer no longer follows the service {self.name!r}; "
+            "create it in the child, or from a client of coterie.connect",
+            RuntimeWarning,
+            stacklevel=6,
+        )
+        return []
 
 
 class Roster:

@@ -22,9 +22,9 @@ from waiting import eventually
 import coterie
 import coterie.aio
 from coterie import _coterie
-from coterie._cluster.recipes import copies
+from coterie._cluster.recipes import consumers, copies
 from coterie._cluster.recipes.backlog import Backlog, Offer, StoredItem
-from coterie._cluster.recipes.synchronous import choosers, queues
+from coterie._cluster.recipes.synchronous import choosers
 from coterie.client import Client
 
 HOME, COUNT = "coterie/queue/jobs/", 40
@@ -286,7 +286,7 @@ def test_threads_that_give_items_back_never_share_one(
 ) -> None:
     jobs, tries = with_backlog(member, retry_delays=[0]), list[tuple[bytes, int]]()
     # So that the consumer starts and stops watching all the time.
-    monkeypatch.setattr(queues, "_EVENTS_MAX", 0)
+    monkeypatch.setattr(consumers, "_EVENTS_MAX", 0)
 
     def work(_: int) -> None:
         while jobs.qsize():

@@ -163,17 +163,17 @@ def test_stopping_fails_the_calls_that_are_on_their_way_and_forgets_reads() -> N
 
 
 def test_a_snapshot_is_given_up_only_after_seconds_without_work_or_answers() -> None:
-    now = [0]
-    progress = Progress(lambda: now[0])
-    with progress.computing("reader"):
-        now[0] = 100
-        assert progress.is_worth_waiting("main")
+    now, thread = [0], ["reader"]
+    progress = Progress(lambda: now[0], lambda: thread[0])
+    with progress.computing():
+        now[0], thread[0] = 100, "main"
+        assert progress.is_worth_waiting()
     now[0] = 101
-    assert progress.is_worth_waiting("main")
-    with progress.saving("main"):  # and then a signal handler closes the client
-        assert not progress.is_worth_waiting("main")
+    assert progress.is_worth_waiting()
+    with progress.saving():  # and then a signal handler closes the client
+        assert not progress.is_worth_waiting()
     now[0] = 103
-    assert not progress.is_worth_waiting("main")
+    assert not progress.is_worth_waiting()
 
 
 def test_an_incomplete_migration_is_passed_over() -> None:

@@ -360,7 +360,7 @@ def test_the_model_finds_calls_that_are_replayed_with_other_code(
 def test_the_model_finds_a_consumer_that_sleeps_through_a_delay(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    sleep = QueueFollower._sleep
-    monkeypatch.setattr(QueueFollower, "_sleep", lambda self, timeout, _due: sleep(self, timeout, inf))
+    sleep = QueueFollower._sleeping
+    monkeypatch.setattr(QueueFollower, "_sleeping", lambda self, timeout, _due: sleep(self, timeout, inf))
     with pytest.raises(AssertionError, match="a waiting consumer gets no item"):
         asyncio.run(Run(0, tmp_path, delay_timeout=0.5).run())

@@ -1,31 +1,22 @@
-"""Barriers: processes that wait for each other.
-
-Each participant sets a key that vanishes with its process. The participant that completes a group runs one transaction,
-which deletes the keys of the whole group and records the group's participants. The transaction fails if a participant
-has left.
-"""
+"""Barriers: processes that wait for each other. The module `arrivals` explains how they work."""
 
 from __future__ import annotations
 
+import functools
 import json
 import time
 import uuid
 
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import refused, wait_timeout, whole_number
+from coterie._cluster.client.arguments import wait_timeout
 from coterie._cluster.client.asynchronous.contexts import Context
 from coterie._cluster.client.asynchronous.leases import RecipeLease, open_lease
-from coterie._cluster.client.cores import STEPS_MAX
 from coterie._cluster.client.holds import checked_ttl
-from coterie._cluster.client.keys import home_of
 from coterie._cluster.client.tasks import Mutex
 from coterie._cluster.recipes.arrivals import Arrivals
 from coterie._cluster.recipes.asynchronous.mirrors import Follower
 from coterie._cluster.recipes.copies import Uncopied
-from coterie.exceptions import ConfigError, LockTimeoutError, UnknownOutcomeError
-
-# One transaction must delete the keys of all participants and set one more key.
-_PARTIES_MAX = STEPS_MAX - 1
+from coterie.exceptions import LockTimeoutError, UnknownOutcomeError
 
 
 @public("coterie.aio")
@@ -47,11 +38,8 @@ class ClusterBarrier(Uncopied):
     """
 
     def __init__(self, context: Context, name: str, parties: int, ttl: float) -> None:
-        self._arrivals = Arrivals(prefix := home_of("barrier", name).encode())
-        self._follower, self._kv = Follower(context, prefix, self._arrivals), context.kv
-        self._name, self._parties, self._ttl = name, whole_number("parties", parties, 1), checked_ttl(ttl)
-        if parties > _PARTIES_MAX:
-            raise refused("parties", parties, f"{_PARTIES_MAX} at most")
+        self._arrivals, self._ttl = Arrivals(name, parties), checked_ttl(ttl)
+        self._follower, self._kv = Follower(context, self._arrivals.prefix, self._arrivals), context.kv
         self._beginning = Mutex()
 
     async def wait(self, *, timeout: float | None = None) -> int:
@@ -71,21 +59,19 @@ class ClusterBarrier(Uncopied):
             if not follower.revision:
                 await follower.follow()
         while True:
-            me, lease = (
-                uuid.uuid4().hex,
-                await open_lease(RecipeLease, follower.core, self._ttl, follower.timeout),
-            )
+            lease = await open_lease(RecipeLease, follower.core, self._ttl, follower.timeout)
+            me = uuid.uuid4().hex
             arrivals.positions[me] = None
             try:
                 # Wait until the local copy has this arrival. Otherwise the key would seem to have vanished.
-                await follower.wait(await lease.put_unique(arrivals.key(me), str(self._parties)))
+                await follower.wait(await lease.put_unique(arrivals.key(me), str(arrivals.parties)))
                 if await self._is_complete(me, end):
                     return arrivals.positions[me] or 0
                 # This participant's key is gone. If its lease was lost, the participant arrives again. Otherwise the
                 # barrier may have opened in a part of the history that the local copy has missed.
                 if not await lease.lost.wait(self._ttl):
                     raise UnknownOutcomeError(
-                        f"the barrier {self._name!r} may or may not have opened: its history was discarded"
+                        f"the barrier {arrivals.name!r} may or may not have opened: its history was discarded"
                     )
             finally:
                 del arrivals.positions[me]
@@ -95,39 +81,21 @@ class ClusterBarrier(Uncopied):
         """Wait until the group of a participant is complete; return False if the participant's key has vanished."""
         # `tried` is the group that this caller last tried to release, so that the same group is not tried again.
         tried, follower, arrivals = list[str](), self._follower, self._arrivals
-
-        def is_over() -> bool:
-            return (
-                arrivals.positions[me] is not None
-                or me not in arrivals.waiting
-                or follower.failure is not None
-            )
-
-        def can_go_on() -> bool:
-            return (
-                is_over()
-                or arrivals.group(me, self._parties) not in ([], tried)
-                or arrivals.parties() != self._parties
-            )
-
         while True:
             with follower.changed:
                 left = None if end is None else end - time.monotonic()
-                await follower.changed.wait_for(can_go_on, left)
-                if is_over():
-                    follower.check()
+                await follower.wait_until(functools.partial(arrivals.has_to_act, me, tried), left)
+                follower.check()
+                if arrivals.is_over(me):
                     return arrivals.positions[me] is not None
-                if (wanted := arrivals.parties()) != self._parties:
-                    raise ConfigError(
-                        f"the first process at the barrier {self._name!r} waits for {wanted} parties, not {self._parties}; use the same number everywhere"
-                    )
-                group, count = arrivals.group(me, self._parties), len(arrivals.waiting)
+                arrivals.check_parties()
+                group, count = arrivals.group(me), len(arrivals.waiting)
             if group and group != tried:
                 tried = group if await self._open(group) else []
             # Leaving and opening both require this participant's key, so only one of them succeeds.
             elif end is not None and await self._leave(me):
                 raise LockTimeoutError(
-                    f"only {count} of {self._parties} parties arrived at the barrier {self._name!r} in time"
+                    f"only {count} of {arrivals.parties} parties arrived at the barrier {arrivals.name!r} in time"
                 )
             else:
                 end = None  # too late to leave: the barrier opened at the last moment

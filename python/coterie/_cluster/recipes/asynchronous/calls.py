@@ -1,26 +1,20 @@
-"""Sends a shared object's calls, and stores its snapshots.
-
-The module `logs` explains calls and snapshots, and makes the decisions.
-"""
+"""Sends a shared object's calls, and stores its snapshots. The module `logs` explains both, and makes the decisions."""
 
 from __future__ import annotations
 
 import contextlib
 import time
-import weakref
-from collections.abc import Callable
-from typing import Any, Self
+from typing import Self
 
-from coterie._base.interrupts import Uninterrupted
 from coterie._cluster.client.arguments import check_not_applying
 from coterie._cluster.client.asynchronous.contexts import Context
 from coterie._cluster.client.asynchronous.transactions import Transaction
 from coterie._cluster.client.tasks import Mutex, Reply, owner, run_later, spawn, try_spawn
-from coterie._cluster.client.values import Entries, Entry, Event, RawEvent
+from coterie._cluster.client.values import Entries, RawEvent
 from coterie._cluster.recipes.asynchronous.mirrors import Follower, delete_each, persist
-from coterie._cluster.recipes.logs import Answer, CallLog, Progress, Writer
+from coterie._cluster.recipes.logs import Answer, Progress, Writer
 from coterie._cluster.recipes.methods import Arguments, Keywords
-from coterie._cluster.recipes.pickles import copy_of
+from coterie._cluster.recipes.object_copies import ObjectCopy
 from coterie._cluster.recipes.records import HEADER, Saved, Snapshot, latest_migration, migrations_to
 from coterie._cluster.recipes.replicas import WHOLE, Replica, log as logger
 from coterie.exceptions import (
@@ -32,27 +26,18 @@ from coterie.exceptions import (
     UnknownOutcomeError,
 )
 
-# Seconds to wait for the caller's snapshot if another process's call raises an exception in this process.
-# After that, this process takes its own snapshot.
+# If another process's call raises an exception here, wait this many seconds for that process to store a snapshot,
+# before this process stores its own.
 _DOUBT = 0.5
 
 
-class ObjectFollower(Follower):
+class ObjectFollower(ObjectCopy, Follower):
     """Keeps the copy of a shared object current, and sends its changes."""
 
     def __init__(self, context: Context, kind: str, replica: Replica) -> None:
-        self.log = CallLog(kind, replica, context.timeout, time.monotonic)
-        super().__init__(context, self.log.prefix)
-        self.replica, self._home, self.lingers = replica, self.log.home, kind == "counter"
-        # A weak reference avoids a cycle, so that an unused follower is freed at once.
-        follower = weakref.proxy(self)
-        self.log.items.read = lambda key: follower.read_item(key)  # noqa: PLW0108 - a bound method would form a cycle
+        super().__init__(context, kind, replica, Progress(time.monotonic, owner))
         # `_saving` is held while a state is written. `_flushing` is held while it is pickled and written.
         self._saving, self._flushing = Mutex(), Mutex()
-        self._save_now: Callable[[], None] | None = None
-        self._progress = Progress(time.monotonic)
-        # Whether this process is deleting calls that a snapshot contains, and whether it has ever done so.
-        self._is_deleting = self._has_deleted = False
 
     async def open(self, *, replay: bool = False) -> Self:
         """Begin to follow the object. The first process that opens it records what kind of object it is."""
@@ -68,8 +53,7 @@ class ObjectFollower(Follower):
                 with contextlib.suppress(AuthError):
                     kind = self.replica.kind_name()
                     await self.core.compare_and_swap(self.log.kind_key, None, None, kind, self.timeout)
-                # Another process may have created the object first, with a different kind. Reading the key checks for
-                # that.
+                # Read the key again, in case another process has created the object first, with a different kind.
                 await self._read()
             if replay:
                 self.log.check_behind(has_waited=True)  # raises if the copy is still behind after the replay
@@ -103,24 +87,6 @@ class ObjectFollower(Follower):
 
     # Reading
 
-    def read(self, name: str, args: Arguments, named: Keywords) -> object:
-        """Return the result of a read-only method, or an attribute, from the copy in this process."""
-        with self.changed:
-            self.check()
-            return self.log.read(name, args, named)
-
-    def read_item(self, key: object) -> object:
-        """Return the value for a key of a dict."""
-        with self.changed:
-            self.check()
-            return self.log.read_item(key)
-
-    def whole(self) -> Any:
-        """Return a copy of the whole object."""
-        with self.changed:
-            self.check()
-            return copy_of(self.replica.state)
-
     async def read_latest(self, shared: object, name: str, args: Arguments, named: Keywords) -> object:
         """Call `read` once the copy contains all previously completed changes. This writes nothing."""
         await self.update()
@@ -130,7 +96,7 @@ class ObjectFollower(Follower):
     async def update(self) -> None:
         """Wait until the copy contains all changes that were completed before."""
         check_not_applying()
-        super().check()
+        self._check_running()
         await self._catch_up(self.log.latest_change(await self.kv.range(self.prefix, keys_only=True)))
 
     async def _catch_up(self, revision: int) -> None:
@@ -143,23 +109,18 @@ class ObjectFollower(Follower):
         """Wait until the copy contains all calls up to `revision`, which must be a revision that changed the log."""
         with self.changed:
             await self.wait_until(lambda: self.log.has_reached(revision), self.log.patience())
-            super().check()
+            self._check_running()
             if self.log.has_reached(revision):
                 return
             self.log.check_behind(has_waited=True)
         raise UnavailableError(f"the latest changes of {self.replica.name!r} did not arrive in time")
-
-    def check(self) -> None:
-        if self.log.is_troubled:
-            super().check()
-            self.log.check_behind()
 
     # Sending calls
 
     async def change(self, shared: object, method: str, args: Arguments, named: Keywords) -> object:
         """Have all processes call a method, and return its result in this process."""
         check_not_applying()
-        super().check()
+        self._check_running()
         self.keep()
         command = self.replica.command(method, args, named)
         reply: Reply[Answer] = Reply()
@@ -174,10 +135,10 @@ class ObjectFollower(Follower):
                 if self._goes_on_sending():
                     spawn(self._send_rest)
         try:
-            # The earlier calls and this call may each take one request timeout.
+            # Allow one request timeout for the calls ahead of this one, and one for this call.
             _, outcome, saved = await reply.take(2 * self.timeout)
         except TimeoutError:
-            super().check()
+            self._check_running()
             raise UnknownOutcomeError(
                 f"{method} may have changed {self.replica.name!r}: its result did not arrive here within {2 * self.timeout:g} seconds"
             ) from None
@@ -189,10 +150,6 @@ class ObjectFollower(Follower):
             raise outcome.error
         return shared if outcome.value is WHOLE else outcome.value
 
-    def _goes_on_sending(self) -> bool:
-        with self.changed:
-            return self.log.goes_on_sending()
-
     async def _send_rest(self) -> None:
         while self._goes_on_sending():
             await self._send()
@@ -202,18 +159,14 @@ class ObjectFollower(Follower):
             key, value = self.log.next_batch()
         try:
             # Check first, because a copy that has just stopped would leave these callers without a reply.
-            super().check()
+            self._check_running()
             revision = await self._append(key, value)
         except CoterieError as error:
             with self.changed:
                 self.log.fail_batch(key, error)
                 self._act()
-            return
-        with self.changed:
-            # If nothing else has changed since the last event, apply the calls at once instead of waiting for their
-            # event.
-            if self.revision == revision - 1:
-                self._take_events([Event("put", Entry(key, value, revision, revision, 1, 0), None)])
+        else:
+            self._take_sent(key, value, revision)
 
     async def _append(self, key: bytes, value: bytes) -> int:
         """Add calls to the log, and return their revision."""
@@ -244,7 +197,7 @@ class ObjectFollower(Follower):
         if succeeded:
             self.log.note_appended(writer, revision)
             return revision
-        super().check()  # the object may have been deleted
+        self._check_running()  # the object may have been deleted
         await self._read_writer()
         return 0
 
@@ -296,35 +249,10 @@ class ObjectFollower(Follower):
             entries = await self.kv.range(self.prefix)
             snapshot = self.log.needed_snapshot(entries)
             parts = await self.kv.range(self._home + snapshot.folder) if snapshot else ()
-            with self.changed, Uninterrupted(), self._progress.computing(owner()):
-                try:
-                    is_done = self.log.take_entries(entries, parts)
-                finally:
-                    self.revision = self.log.revision
-                    self._act()
-                    self.changed.notify_all()
-
-    def _take_events(self, events: list[Event]) -> None:
-        # This process's own calls arrive twice, as an answer and as an event. Skip the duplicate quickly, because the
-        # caller may need the GIL.
-        if events[-1].revision > self.revision:
-            super()._take_events(events)
-
-    def _apply(self, events: list[Event]) -> None:
-        with self._progress.computing(owner()):
-            self.log.take_events(events)
-        self._act()
-
-    def fail(self, failure: CoterieError) -> None:
-        with self.changed:
-            super().fail(failure)
-            self.log.stop(failure)
-            self._act()
-        if self._save_now is not None and not self.is_forked:
-            self._save_now()
+            is_done = self._take_log(entries, parts)
 
     def _act(self) -> None:
-        """Carry out the effects of the log. The answers come last, because the program may exit right after them."""
+        """Carry out the effects of the log. Answer callers last, because the program may then exit at once."""
         effects = self.log.take_effects()
         if self.failure is None and (effects.snapshots or (effects.saves and self._save_now is None)):
             with contextlib.suppress(RuntimeError):  # the program is exiting
@@ -339,11 +267,6 @@ class ObjectFollower(Follower):
 
     # Storing snapshots
 
-    def _plan_snapshot(self) -> None:
-        with self.changed:
-            self.log.plan_snapshot()
-            self._act()
-
     async def _save_later(self) -> None:
         with self.changed:
             self._save_now = None
@@ -351,9 +274,6 @@ class ObjectFollower(Follower):
             await self._save_changes()
         except (UnavailableError, UnknownOutcomeError):
             self._plan_snapshot()
-
-    def is_dirty(self) -> bool:
-        return self.log.is_dirty()
 
     async def flush(self) -> None:
         if self.log.callers:
@@ -363,29 +283,18 @@ class ObjectFollower(Follower):
             await self._read()
         await self._save_changes()
 
-    def is_progressing(self) -> bool:
-        return self._progress.is_worth_waiting(owner())
-
-    def report_unflushed(self) -> None:
-        if self.log.has_unsaved_calls() and self.log.is_dirty():
-            logger.warning(
-                "%r was closed without a snapshot. Its calls are stored, but open and close it once with this code before you deploy other code",
-                self.replica.name,
-            )
-
     async def _save_changes(self) -> None:
-        with self._progress.saving(owner()):
+        with self._progress.saving():
             async with self._flushing:
-                with self.changed:
-                    await self.wait_until(lambda: not self.log.is_in_doubt(), _DOUBT)
-                    await self.wait_until(lambda: not self.log.needs_read, self.timeout)
+                await self.wait_until(lambda: not self.log.is_in_doubt(), _DOUBT)
+                await self.wait_until(lambda: not self.log.needs_read, self.timeout)
                 if self.log.has_unsaved_calls():
                     await self._store()
                 await self._save_migration()
 
     async def _store(self) -> None:
         """Save the present state."""
-        with self.changed, self._progress.computing(owner()):
+        with self.changed, self._progress.computing():
             saved = self.log.snapshot()
         if saved is not None:
             await self._save(saved)
@@ -393,18 +302,17 @@ class ObjectFollower(Follower):
     async def _save(self, saved: Saved) -> None:
         """Store a state, and delete the calls that it contains. If this fails, the calls stay, and nothing is lost."""
         snapshot = saved.snapshot
-        with self._progress.saving(owner()):
+        with self._progress.saving():
             async with self._saving:
                 if self.log.stored >= snapshot.commands or not await self._put_parts(saved):
                     return
                 if not await self._announce(saved):
                     await self.kv.delete(prefix=self._home + snapshot.folder)
                     return
-        # Only the first deletion blocks the caller. Otherwise short-lived processes would never delete anything.
+        # Wait for the first deletion, so that short-lived processes delete too. Later ones run in the background.
         if self._has_deleted:
-            try_spawn(
-                self._delete_before, snapshot
-            )  # if the program is exiting, the next snapshot deletes the rest
+            # If the program is exiting, the next snapshot deletes the rest.
+            try_spawn(self._delete_before, snapshot)
         elif snapshot.commands:
             await self._delete_before(snapshot)
 
@@ -413,7 +321,7 @@ class ObjectFollower(Follower):
 
         The header is written later, so that it never refers to missing parts.
         """
-        with self._progress.computing(owner()):
+        with self._progress.computing():
             if not self.log.is_readable(saved):
                 return False
         for key, part in saved.parts():
@@ -436,8 +344,7 @@ class ObjectFollower(Follower):
             result = await change.put(key, saved.header()).commit()
             # Do not wait if the watch is closed, as it is after the event loop has canceled its reader at shutdown.
             timeout = 0 if self.watch is not None and self.watch.is_closed else self.timeout
-            with self.changed:
-                has_changed = await self.wait_until(lambda: self.log.announced != announced, timeout)  # noqa: B023 - used at once
+            has_changed = await self.wait_until(lambda: self.log.announced != announced, timeout)  # noqa: B023 - used at once
             if result or not has_changed:
                 return result.succeeded
 
@@ -451,9 +358,8 @@ class ObjectFollower(Follower):
             old = await self.kv.range(f"{self._home}state/", end=self._home + snapshot.folder, keys_only=True)
             if self.replica.version:
                 old += await self._migrations(self.replica.version, keys_only=True)
-            await delete_each(
-                self.kv, self.log.calls_until(snapshot.revision, calls) + [entry.key for entry in old]
-            )
+            keys = self.log.calls_until(snapshot.revision, calls) + [entry.key for entry in old]
+            await delete_each(self.kv, keys)
         finally:
             self._is_deleting = False
 
@@ -473,7 +379,7 @@ class ObjectFollower(Follower):
 
     async def _save_migration(self) -> None:
         """Store the result of `migrate`, if there is a new one."""
-        with self.changed, self._progress.computing(owner()):
+        with self.changed, self._progress.computing():
             saved = self.log.migration()
         if saved is None:
             return

@@ -1,15 +1,4 @@
-"""All-or-nothing changes in several databases: two-phase commit, with the decision in the cluster.
-
-```text
-begin each part ── the program's statements ── prepare each part ── store the decision ── commit each part
-      roll back <── if the process dies before the decision          from here on: commit
-```
-
-A prepared part (one database's share of a transaction) survives the death of this process and of its database, and
-holds its locks until somebody ends it. `recover` asks the cluster for the decision, and rolls the part back if there is
-no decision. Before that, `recover` takes the lock that the dead process held. A decision is only stored together with a
-check of that lock, so a process that was merely paused can no longer decide.
-"""
+"""Atomic changes in several databases. The module `recipes.databases` explains the protocol."""
 
 from __future__ import annotations
 
@@ -20,7 +9,7 @@ import time
 import uuid
 import weakref
 from collections import deque
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from functools import partial
 from types import TracebackType
 from typing import Self
@@ -33,7 +22,8 @@ from coterie._cluster.client.asynchronous.locks import RecipeLock
 from coterie._cluster.client.asynchronous.transactions import Transaction
 from coterie._cluster.client.tasks import Mutex, sleep, try_spawn
 from coterie._cluster.recipes.asynchronous.drivers import Part, part_of
-from coterie._cluster.recipes.databases import LAST_STEP, Grace, PartOutcome, RecoveredPart, Tasks, Xid
+from coterie._cluster.recipes.databases import LAST_STEP, Grace, PartOutcome, RecoveredPart, Tasks
+from coterie._cluster.recipes.parts import Xid, check_can_prepare, ended_early
 from coterie.exceptions import LockLostError, QuotaError, RequestError, UnavailableError, UnknownOutcomeError
 
 # The possible decisions. `_LEFT` means commit, but the coordinator, though still alive, leaves the work to `recover`.
@@ -49,7 +39,7 @@ _RETRY_INTERVAL = 0.2
 
 
 class _Coordinator:
-    """The identity under which a client decides about transactions, as long as it holds a lock."""
+    """A client's identity as the coordinator of transactions. It is valid as long as the client holds its lock."""
 
     def __init__(self, context: Context, cluster: str) -> None:
         self.id, self._numbers, self._cluster = uuid.uuid4().hex[:12], itertools.count(), cluster
@@ -88,8 +78,7 @@ class _Coordinator:
                 await sleep(_DELETION_INTERVAL)
             finally:
                 self._deleting.release()
-            # Release first and then check again, so that either this run or a new one sees a name that is added
-            # concurrently.
+            # Check again after the release, so that either this run or a new one sees a concurrently added name.
             if not (self._ended and self._deleting.acquire(blocking=False)):
                 return
 
@@ -119,7 +108,7 @@ def _lock_of(context: Context, coordinator: str) -> RecipeLock:
 
 
 async def _cluster_of(context: Context) -> str:
-    """Return a name for the data of the cluster. Another cluster does not know this cluster's decisions."""
+    """Return the cluster's random id, by which `recover` recognizes transactions that another cluster decides."""
     key = f"{_HOME}cluster"
     while (name := await context.kv.get(key)) is None:
         # If several clients race to create the name, one wins and all read that name.
@@ -216,8 +205,7 @@ async def recover(client: BaseClient, *connections: object, timeout: float = 60.
 
     is_locked = False
     try:
-        # Only one process recovers at a time, so a part that has vanished must have been ended by hand, not by another
-        # recovery.
+        # Only one process recovers at a time, so a part that vanishes meanwhile must have been ended by hand.
         async with context.lock("coterie/recovery", timeout):
             is_locked = True
             await end_all()
@@ -245,8 +233,7 @@ async def _end(context: Context, part: Part, name: str, xid: Xid) -> PartOutcome
         return "of another cluster"
     key = _HOME + name
     decision = await context.kv.get(key)
-    # With `_LEFT` or `_ROLL_BACK`, the coordinator has given up the part. Otherwise the coordinator may still be
-    # working on it.
+    # Without one of these two decisions, the coordinator may still be working on the part.
     if decision not in (_LEFT, _ROLL_BACK):
         if not await _is_free(context, coordinator):
             return "in progress"
@@ -315,7 +302,6 @@ class DatabaseTransaction:
         self.name = ""
         self._request_timeout = min(self._timeout, context_of(client).timeout)
         self._grace = Grace()
-        self._may_be_prepared = [False] * len(connections)
 
     async def __aenter__(self) -> Self:
         if self.name:
@@ -346,7 +332,7 @@ class DatabaseTransaction:
             await self._finish(error)
 
     async def _finish(self, error: BaseException | None) -> None:
-        """Finish all parts. `error` is propagating to the caller, and is more informative than a failure here."""
+        """Finish all parts. If `error` is already propagating, only an interruption here replaces it."""
         failures = []
         for part in self._parts:
             try:
@@ -363,7 +349,7 @@ class DatabaseTransaction:
     async def _conclude(self, error: BaseException | None) -> None:
         """Commit all parts, or roll them back."""
         if error is not None:
-            if ended := self._ended_early():
+            if ended := ended_early(self._parts):
                 error.add_note(ended)
             await self._roll_back(error)
             return
@@ -380,8 +366,7 @@ class DatabaseTransaction:
             raise
         except BaseException as unknown:  # noqa: BLE001 - raised after all databases have carried out the decision
             self._grace.notice(unknown)
-            # The decision may or may not be stored. Rolling back at this point could contradict what `recover` does
-            # later.
+            # The decision may or may not be stored, so a rollback now could contradict a later `recover`.
             is_decided = await self._settle(end)
             unexpected = None if isinstance(unknown, UnknownOutcomeError) else unknown
         if not is_decided:
@@ -397,36 +382,20 @@ class DatabaseTransaction:
             late.add_note("Everything was committed.")
             raise late
 
-    def _ended_early(self) -> str:
-        """Say which parts a statement in the block has ended, if any."""
-        ended = [str(number) for number, part in enumerate(self._parts) if part.has_ended()]
-        if not ended:
-            return ""
-        return f"a COMMIT or ROLLBACK in the block has ended the transaction of database {' and '.join(ended)}: what is committed there stays, and everything else is rolled back; remove the statement, or use a savepoint"
-
     async def _prepare(self) -> None:
         for part in self._parts:
             await part.flush()
-        # Check first, because PostgreSQL reports no error when it is asked to prepare a transaction that has ended or
-        # failed.
-        if ended := self._ended_early():
-            raise RequestError(ended)
-        for number, part in enumerate(self._parts):
-            if part.has_failed():
-                raise RequestError(
-                    f"everything was rolled back, because a statement has failed in database {number}, or its transaction was aborted"
-                )
+        check_can_prepare(self._parts)
         # Set the flags before the calls, because a database may prepare its part even if its answer is lost.
-        self._may_be_prepared = [True] * len(self._parts)
-        failures = await self._together([part.prepare for part in self._parts])
+        for part in self._parts:
+            part.may_be_prepared = True
+        failures = await self._on_all(lambda part: part.prepare())
         if self._grace.interruption is not None:
             raise self._grace.interruption
-        for number, (part, failure) in enumerate(zip(self._parts, failures, strict=True)):
-            if failure is not None:  # if the connection is still open, the failure is a refusal
-                self._may_be_prepared[number] = bool(getattr(part.driver, "closed", True))
-        for failure in failures:
-            if failure is not None:
-                raise failure
+        for part in failures:  # if the connection is still open, the database has refused to prepare
+            part.may_be_prepared = bool(getattr(part.driver, "closed", True))
+        if failures:
+            raise next(iter(failures.values()))
 
     async def _decide(self) -> bool:
         """Store the decision to commit, unless this process has lost its lock; return whether it is stored."""
@@ -461,17 +430,17 @@ class DatabaseTransaction:
         for part in self._parts:
             await part.close()
         await self._release()
-        raise self._unknown(
+        raise self._grace.unknown_outcome(
             "the cluster does not answer, so it is unknown whether the databases will commit or roll back; do not repeat the changes: coterie.aio.recover carries out the decision",
             cause,
         )
 
     async def _commit(self) -> None:
         try:
-            failures = await self._together([part.commit for part in self._parts])
-            if not any(failures) and not all(part.is_tested for part in self._parts):
+            failures = await self._on_all(lambda part: part.commit())
+            if not failures and not all(part.is_tested for part in self._parts):
                 # Confirm only after all commits, because a server also lists the prepared parts of its other databases.
-                failures = await self._together([partial(part.confirm, self.name) for part in self._parts])
+                failures = await self._on_all(lambda part: part.confirm(self.name))
         except BaseException as error:  # Ctrl-C arrived while a helper was still using its connection
             self._grace.notice(error)
             await self._hand_over(_LEFT)
@@ -479,57 +448,43 @@ class DatabaseTransaction:
                 "everything is committed, but not all databases have confirmed it; do not repeat the changes: coterie.aio.recover completes them"
             )
             raise
-        left = [failure for failure in failures if failure is not None]
-        if not left:
-            # Delete the decision only after all commits, because `recover` rolls back any part for which it finds no
-            # decision.
+        if not failures:
+            # Delete the decision only after all commits, because `recover` rolls back a part that has no decision.
             self._coordinator.forget(self._client.kv, self.name)
             return
         await self._hand_over(_LEFT)
-        for part, failure in zip(self._parts, failures, strict=True):
-            if failure is not None:
-                await part.close()
-        raise self._unknown(
-            f"everything is committed, but {len(left)} of {len(failures)} databases did not confirm it ({str(left[0]) or 'interrupted'}); do not repeat the changes: coterie.aio.recover completes them",
-            left[0],
+        for part in failures:
+            await part.close()
+        first = next(iter(failures.values()))
+        raise self._grace.unknown_outcome(
+            f"everything is committed, but {len(failures)} of {len(self._parts)} databases did not confirm it ({str(first) or 'interrupted'}); do not repeat the changes: coterie.aio.recover completes them",
+            first,
         )
-
-    def _unknown(self, message: str, cause: BaseException | None) -> BaseException:
-        """Return the exception to raise when parts are left to `recover`.
-
-        If there was an interruption, it is returned instead, with `message` as a note.
-        """
-        if self._grace.interruption is not None:
-            self._grace.interruption.add_note(message)
-            return self._grace.interruption
-        error = UnknownOutcomeError(message)
-        error.__cause__ = cause
-        return error
 
     async def _roll_back(self, cause: BaseException) -> None:
         """Roll back the parts that were begun. The caller raises `cause`, unless this raises an interruption."""
         self._grace.notice(cause)
-        is_left = False
-        for number, failure in enumerate(await self._together([part.roll_back for part in self._parts])):
-            if failure is not None:
-                is_left |= self._may_be_prepared[number]
-                # psycopg cannot use a connection again after its database has refused to prepare.
-                await self._parts[number].close()
-        if is_left:
+        failures = await self._on_all(lambda part: part.roll_back())
+        # psycopg cannot use a connection again after its database has refused to prepare.
+        for part in failures:
+            await part.close()
+        if is_left := any(part.may_be_prepared for part in failures):
             await self._hand_over(_ROLL_BACK)
         raised = self._grace.interruption or cause
         if is_left:
             raised.add_note(
                 "Nothing is committed, but a database may keep its prepared changes and their locks: call coterie.aio.recover."
             )
-        elif raised is self._grace.interruption and any(self._may_be_prepared):
+        elif raised is self._grace.interruption and any(part.may_be_prepared for part in self._parts):
             raised.add_note("Everything was rolled back.")
         if raised is not cause:
             raise raised
 
-    async def _together(self, calls: Sequence[Callable[[], Awaitable[object]]]) -> list[BaseException | None]:
-        """Make calls concurrently, and return the exception of each call, or None."""
-        return await self._coordinator.helpers.together(calls, self._grace)
+    async def _on_all(self, step: Callable[[Part], Awaitable[None]]) -> dict[Part, BaseException]:
+        """Run a step on all parts concurrently, and return the exceptions of the parts that have failed."""
+        calls = [partial(step, part) for part in self._parts]
+        errors = await self._coordinator.helpers.together(calls, self._grace)
+        return {part: error for part, error in zip(self._parts, errors, strict=True) if error is not None}
 
     async def _hand_over(self, decision: bytes) -> None:
         """Let `recover` end the parts that are left, although this process is still running."""
@@ -538,15 +493,12 @@ class DatabaseTransaction:
             await self._client.kv.put(_HOME + self.name, decision, timeout=timeout)
         except BaseException as error:  # noqa: BLE001 - the caller raises an interruption
             self._grace.notice(error)
-            # Once the lock is released, `recover` ends the parts according to the stored decision, or rolls them back
-            # if there is none.
+            # Once the lock is free, `recover` carries out the stored decision, or rolls back if there is none.
             await self._release()
 
     async def _release(self) -> None:
         """Give up the coordinator's lock, so that `recover` treats its parts as those of a dead process."""
         try:
-            await self._coordinator.lock.release_within(
-                LAST_STEP
-            )  # the client keeps trying to release the lock in the background
+            await self._coordinator.lock.release_within(LAST_STEP)  # retries in the background if it fails
         except BaseException as error:  # noqa: BLE001 - the caller raises an interruption
             self._grace.notice(error)

@@ -1,52 +1,27 @@
-"""Queues of work for consumers in several processes.
-
-An item is one key. Its value holds the consumer that has taken it, and the number of tries. A consumer announces
-itself with a key that vanishes with its process. So an item is free if nobody has taken it, or if the key of its
-consumer is gone.
-
-A consumer asks the members for the first free item (see `choosers`). If there is none, the consumer watches the queue,
-and asks again when an event may have freed an item, or when the next item is due. It stops watching while it has work.
-"""
+"""Queues of work for consumers in several processes. The module `consumers` explains how they work."""
 
 from __future__ import annotations
 
 import contextlib
-import functools
-import os
 import queue
 import time
-import warnings
 import weakref
-from collections.abc import Callable
+from collections.abc import Sequence
 from math import inf
 from types import TracebackType
 from typing import Self
 
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import (
-    check_not_applying,
-    text,
-    wait_timeout,
-)
+from coterie._cluster.client.arguments import check_not_applying, text, wait_timeout
 from coterie._cluster.client.asynchronous.contexts import Context
 from coterie._cluster.client.asynchronous.leases import NO_LEASES, RecipeLease, open_lease
-from coterie._cluster.client.cores import OUTAGES, Compare
-from coterie._cluster.client.holds import checked_ttl
+from coterie._cluster.client.cores import OUTAGES, Compare, Step
 from coterie._cluster.client.tasks import Mutex, is_shutdown, owner, sleep, spawn, try_spawn
-from coterie._cluster.client.values import Entry, RawEvent, Value
+from coterie._cluster.client.values import RawEvent, Value
 from coterie._cluster.recipes.asynchronous.choosers import CopyChooser, MemberChooser
-from coterie._cluster.recipes.asynchronous.mirrors import Follower, Source, persist
-from coterie._cluster.recipes.backlog import (
-    Layout,
-    Offer,
-    Retries,
-    Return,
-    StoredItem,
-    described,
-    due_after,
-    new_consumer_id,
-    unchanged,
-)
+from coterie._cluster.recipes.asynchronous.mirrors import Closing, Follower, Source, persist
+from coterie._cluster.recipes.backlog import Offer, Return, StoredItem, due_after, new_consumer_id, unchanged
+from coterie._cluster.recipes.consumers import Consumer, Settings, TakenItem
 from coterie._cluster.recipes.copies import Uncopied, at_fork
 from coterie.exceptions import (
     CoterieError,
@@ -58,17 +33,11 @@ from coterie.exceptions import (
     UnavailableError,
 )
 
-# A consumer stops watching if this many events arrive without it ever finding the queue empty.
-_EVENTS_MAX = 64
 # Seconds before a consumer that fell back to a local copy tries the members again, in case they were upgraded.
 _ASK_AGAIN = 60.0
 # Seconds between two attempts to take an item in an outage, and between two checks of the pending requests.
 _RETRY_INTERVAL, _SETTLE_INTERVAL = 0.1, 0.005
-# The longest wait before the clock is read again, because it may be adjusted; in seconds.
-_WAIT_MAX = 60.0
 
-#: The arguments `tries`, `ttl` and `retry_delays` of `Client.queue`.
-Settings = tuple[int, float, tuple[float, ...]]
 #: The followers of one queue in one client, by their settings.
 Siblings = weakref.WeakValueDictionary[Settings, "QueueFollower"]
 
@@ -77,15 +46,11 @@ _queues: weakref.WeakValueDictionary[int, WorkQueue] = weakref.WeakValueDictiona
 
 
 @public("coterie.aio")
-class WorkItem(Uncopied):
+class WorkItem(TakenItem):
     """An item that this process has taken from a `WorkQueue`. Use it in ``async with``, or call `done`.
 
-    If the block raises an exception or the process dies, the item is delivered again. Cancellation,
-    `KeyboardInterrupt` and `sys.exit` with the status 0, 130 or 143 do not use up a try. An unfinished item
-    that is garbage collected returns to the queue with a `ResourceWarning`.
-
-    If `done`, `give_back` or `postpone` fails during an outage, you can call it again. Otherwise, the end of the
-    block or your next `WorkQueue.get` completes the call.
+    If the block raises an exception or the process dies, the item is delivered again. "Stopping a consumer" in
+    :doc:`/objects` covers cancellation, outages and items that are never finished.
 
     Attributes
     ----------
@@ -110,12 +75,7 @@ class WorkItem(Uncopied):
     b'to: ann' 2
     """
 
-    def __init__(self, queue: QueueFollower, stored: StoredItem) -> None:
-        self._queue, self._stored = queue, stored
-        self.value, self.tries = stored.value, stored.tries
-        self._is_over, self._process = False, os.getpid()
-        # The argument of a failed `_end` call. It is wrapped in a tuple because it may itself be None.
-        self._decided: tuple[Return | None] | None = None
+    _queue: QueueFollower
 
     async def done(self) -> None:
         """Remove the item from the queue permanently.
@@ -165,28 +125,12 @@ class WorkItem(Uncopied):
         try:
             await self._queue.finish(self._stored, returned)
         except LockLostError:
-            # The item belongs to another consumer. After any other error it is still ours, and the call may be
-            # repeated.
-            self._is_over = True
+            self._is_over = True  # the item belongs to another consumer now
             raise
-        except CoterieError:
-            self._decided = (returned,)
-            self._queue.unfinished[self] = owner(), functools.partial(WorkItem._end_later, returned=returned)
+        except CoterieError:  # the item is still ours, so the call may be repeated
+            self._decided, self._queue.unfinished[self] = (returned,), owner()
             raise
         self._is_over = True
-
-    def _end_later(self, returned: Return | None) -> None:
-        """Finish or give back the item in the background.
-
-        Garbage collection may never do so, because a variable in the worker's loop may refer to this object forever.
-        """
-        self._is_over = self._is_over or self._queue.finish_later(self._stored, returned)
-
-    def _check(self) -> None:
-        if self._process != os.getpid():
-            raise StoppedError(f"{self!r} belongs to the process that this one was forked from")
-        if self._is_over:
-            raise RequestError(f"{self!r} was already done or given back: get another item")
 
     async def __aenter__(self) -> Self:
         self._check()
@@ -195,15 +139,9 @@ class WorkItem(Uncopied):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        if self._is_over or self._process != os.getpid():
+        if not self._is_pending():
             return
-        returned = None
-        if self._decided is not None:
-            [returned] = self._decided
-        elif error is not None and is_shutdown(error):
-            returned = Return(self._stored.untried())
-        elif error is not None:
-            returned = self._queue.retries.after_failure(self._stored, described(error))
+        returned = self._ending(error, is_shutdown)
         try:
             await self._end(returned)
         except BaseException as problem:
@@ -212,27 +150,9 @@ class WorkItem(Uncopied):
                 raise
             error.add_note(f"giving the item back to the queue also failed: {problem}")
 
-    def __del__(self) -> None:
-        if self._is_over or self._process != os.getpid():
-            return
-        if self._decided is not None:
-            self._end_later(*self._decided)
-        elif self._queue.finish_later(
-            self._stored, self._queue.retries.after_failure(self._stored, "garbage collected")
-        ):
-            warnings.warn(
-                f"{self!r} was neither done nor given back, so it goes back to the queue: use it in a with statement",
-                ResourceWarning,
-                stacklevel=2,
-                source=self,
-            )
-
-    def __repr__(self) -> str:
-        return f"{type(self).__name__}({self.value!r}, tries={self.tries})"
-
 
 @public("coterie.aio")
-class WorkQueue(Uncopied):
+class WorkQueue(Uncopied, Closing):
     """A work queue for consumers in several processes. Created by `coterie.aio.Client.queue`.
 
     Each item goes to one consumer at a time, until a consumer finishes it. Delivery is at least once: an item
@@ -274,9 +194,7 @@ class WorkQueue(Uncopied):
         delay
             Seconds until a consumer may take the item, measured by the machines' clocks.
         key
-            If an item with this key is already waiting, nothing is added. An item also counts as waiting before a
-            retry, and after its consumer has died. It does not count as waiting while a consumer works on it, or if the
-            dead consumer was on the item's last try or ran an earlier release of Coterie.
+            If an item with this key is already waiting, nothing is added. See "Avoiding duplicates" in :doc:`/objects`.
         """
         await self._follower.put(value, priority, delay, key)
 
@@ -357,17 +275,11 @@ class WorkQueue(Uncopied):
 
     async def retry_failures(self) -> int:
         """Put all failed items back into the queue with their tries reset, and return how many there were."""
-        count, follower = 0, self._follower
-        for entry in await self._kv.range(self._keys.failed):
-            # If several callers retry at once, the transaction's condition lets only one of them move the item.
-            failure = StoredItem.of(entry)
-            steps = [("delete", entry.key, False), *self._keys.addition(self._keys.revived(failure))]
-            succeeded, _, revision = await follower.core.transaction(
-                [unchanged(failure)], steps, [], follower.timeout
-            )
-            if succeeded:
-                follower.announce(revision)
-                count += 1
+        count = 0
+        for failure in map(StoredItem.of, await self._kv.range(self._keys.failed)):
+            steps = [("delete", failure.key, False), *self._keys.addition(self._keys.revived(failure))]
+            # If several callers retry at once, the condition lets only one of them move the item.
+            count += await self._follower.add([unchanged(failure)], steps)
         return count
 
     async def discard_failures(self) -> int:
@@ -397,12 +309,6 @@ class WorkQueue(Uncopied):
         """
         await self._follower.close()
 
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
-
     def __reduce_ex__(self, protocol: object) -> str | tuple[object, ...]:
         source = self._follower.source
         return super().__reduce_ex__(protocol) if source is None else (source.opener, (source.client,))
@@ -418,47 +324,19 @@ def follower_of(queue: WorkQueue) -> QueueFollower:
     return queue._follower  # noqa: SLF001 - the package's accessor for this private attribute
 
 
-def stored_item_of(item: WorkItem) -> StoredItem:
-    """Return an item as it is in the cluster."""
-    return item._stored  # noqa: SLF001 - the package's accessor for this private attribute
-
-
-class QueueFollower(Follower):
+class QueueFollower(Consumer, Follower):
     """The producer and the consumer behind a `WorkQueue`. It follows the queue's events, but keeps no copy."""
 
-    lingers = True
     _lease: RecipeLease | None = None
 
     def __init__(
         self, context: Context, name: str, settings: Settings, siblings: Siblings, source: Source | None
     ) -> None:
-        self.keys, (tries, ttl, delays) = Layout(name), settings
-        super().__init__(context, self.keys.live)
-        self._context, self._name, self._settings, self._siblings = context, name, settings, siblings
-        self.retries, self._ttl, self.source = Retries(tries, delays), checked_ttl(ttl), source
-        self._tries, self._has_leases = self.retries.tries, context.capabilities.has_leases
+        super().__init__(context, name, settings, siblings.valuerefs)
+        self._context, self._settings, self._siblings, self.source = context, settings, siblings, source
         self.members = MemberChooser(context, self.keys.home, self._tries, self._ttl)
         self._chooser: MemberChooser | CopyChooser = self.members
-        self._asks_again_at = inf
-        self._joining, self._consumer = Mutex(), ""
-        # `_taken` holds the items in progress, by key and revision. `_last_tries` holds the owning thread or task of
-        # each item that is on its last try.
-        self._taken: dict[tuple[bytes, int], StoredItem] = {}
-        self._last_tries: dict[tuple[bytes, int], object] = {}
-        # The pending requests for items, and those that got no answer but may have taken an item.
-        self._open_requests: set[object] = set()
-        self._lost_requests: set[object] = set()
-        #: The items whose `done` or `give_back` call failed. Each maps to its owning thread or task, and to a function
-        #: that retries the call during that owner's next `get`.
-        self.unfinished: weakref.WeakKeyDictionary[WorkItem, tuple[object, Callable[[WorkItem], None]]]
-        self.unfinished = weakref.WeakKeyDictionary()
-        # The latest known revision that may have freed an item.
-        self._freed_at = 0
-        # The number of events since the queue was last found empty; None while this consumer does not watch.
-        self._events: int | None = 0
-        self._has_new_watch, self._waiting = False, 0
-        # The time at which a waiting caller will look for items that have become due.
-        self._alarm = inf
+        self._asks_again_at, self._joining, self._consumer = inf, Mutex(), ""
         if source is not None:
             at_fork(self, QueueFollower._reset, self.core)
 
@@ -469,41 +347,28 @@ class QueueFollower(Follower):
             vars(self).clear()
             QueueFollower.__init__(self, *arguments)
 
-    async def put(
-        self,
-        value: Value,
-        priority: int = 0,
-        delay: float = 0.0,
-        key: str | None = None,
-        note: tuple[bytes, Entry | None, bytes] | None = None,
-    ) -> bytes:
-        """Add an item and return its name. If an item with the same `key` is waiting, return that item's name.
-
-        `note` is a tuple of another store key, its current entry, and its new value. That key is updated in the same
-        transaction, and the item is added only if the entry is still current.
-        """
-        self._check_usable()
+    async def put(self, value: Value, priority: int = 0, delay: float = 0.0, key: str | None = None) -> bytes:
+        """Add an item and return its name. If an item with the same `key` is waiting, return that item's name."""
+        self.check_usable()
         group = b"" if key is None else self.keys.group(key)
         item = self.keys.new_item(value, priority, delay, group)
-        steps = self.keys.addition(item)
         conditions: list[Compare] = []
-        if note is not None:
-            note_key, previous, note_value = note
-            steps.append(("put", note_key, note_value))
-            conditions = [("mod_revision", "==", note_key, False, previous.mod_revision if previous else 0)]
         while True:
             if group:
                 others = await self.kv.range(group)
-                for entry in others:
-                    if await self._is_waiting(other := StoredItem.of(entry)):
+                for other in map(StoredItem.of, others):
+                    if await self._is_waiting(other):
                         return other.name
                 conditions = [("mod_revision", "<", group, True, others.revision + 1)]
-            succeeded, _, revision = await self.core.transaction(conditions, steps, [], self.timeout)
-            if succeeded:
-                self.announce(revision)
+            if await self.add(conditions, self.keys.addition(item)):
                 return item.name
-            if note is not None:
-                return b""
+
+    async def add(self, conditions: Sequence[Compare], steps: Sequence[Step]) -> bool:
+        """Run a transaction that adds an item, and return whether its conditions held."""
+        succeeded, _, revision = await self.core.transaction(conditions, steps, [], self.timeout)
+        if succeeded:
+            self.announce(revision)
+        return succeeded
 
     async def _is_waiting(self, item: StoredItem) -> bool:
         """Return whether an item is waiting for its next try: no consumer holds it, or its consumer is gone."""
@@ -518,19 +383,16 @@ class QueueFollower(Follower):
     async def get(self, timeout: float | None) -> WorkItem:
         wait = wait_timeout(timeout)
         end = inf if wait is None else time.monotonic() + wait
-        self._check_usable()
-        # `keyrefs` makes a copy, because other threads may add items.
-        for reference in self.unfinished.keyrefs() if self.unfinished else ():
-            if (item := reference()) is not None and self.unfinished[item][0] == owner():
-                self.unfinished.pop(item)[1](item)
+        self.check_usable()
+        if self.unfinished:
+            self._retry_unfinished(owner())
         has_waited = False
         try:
             while True:
                 try:
                     offer = await self._take()
                 except OUTAGES:
-                    # Retry until the timeout. An idle `get` waits through an outage, so an item that becomes
-                    # due during the outage must not make `get` fail.
+                    # Retry until the timeout, or a waiting `get` would fail whenever an item became due in an outage.
                     if self.watch is None or time.monotonic() >= end:
                         raise
                     await sleep(_RETRY_INTERVAL)
@@ -545,8 +407,8 @@ class QueueFollower(Follower):
         finally:
             self.keep()
             if has_waited:
-                # Wake the next waiting caller. An event wakes only one caller, and only one waits for the
-                # next delayed item, so each must pass the wake-up on.
+                # Pass the wake-up on to the next waiting caller. An event wakes only one caller, and only one
+                # caller has a timer for the next delayed item.
                 with self.changed:
                     self.changed.notify()
 
@@ -561,14 +423,15 @@ class QueueFollower(Follower):
         if self._lease is not None and self.failure is None:
             try_spawn(persist, self._lease.release)
 
-    def _check_usable(self) -> None:
+    def check_usable(self) -> None:
+        """Raise an exception if the backend has no leases, or the caller is a method of a shared object."""
         check_not_applying()
         if not self._has_leases:
             raise RequestError(NO_LEASES)
 
     async def _join(self) -> str:
         """Announce this consumer on first use or after a lost lease. Return its id, or "" if the store is full."""
-        # This runs once for each item, so the usual case takes no lock.
+        # Avoid the lock in the usual case, because this method runs once for each item.
         if self.failure is None and (consumer := self._announced_id()):
             return consumer
         async with self._joining:
@@ -587,8 +450,7 @@ class QueueFollower(Follower):
                 try:
                     await lease.put_unique(self.keys.consumer(consumer), b"")
                 except BaseException:
-                    # Release the lease, or other consumers might leave items reserved for a consumer that does not
-                    # exist.
+                    # The key may exist. It would make other consumers leave items to a consumer that never runs.
                     try_spawn(lease.release)
                     raise
                 self._consumer, self._lease = consumer, lease
@@ -610,9 +472,6 @@ class QueueFollower(Follower):
             if self._lease is not None:
                 lease, self._lease = self._lease, None
                 await lease.release()
-
-    def is_dirty(self) -> bool:
-        return bool(self._taken or self._open_requests or self._lost_requests)
 
     async def flush(self) -> None:
         self.fail(StoppedError("the client is closed"))
@@ -637,8 +496,7 @@ class QueueFollower(Follower):
 
     async def _request(self, consumer: str) -> Offer:
         """Request an item, making sure that it is either recorded in `_taken` or given back."""
-        # No lock is taken, because its cost would be measurable here. Instead, `_leave` waits for the requests that
-        # have already passed `self.check()`.
+        # A lock would be too slow here. Instead, `_leave` waits for the requests that have passed `self.check()`.
         self._open_requests.add(request := object())
         try:
             self.check()
@@ -661,7 +519,8 @@ class QueueFollower(Follower):
 
     async def _ask(self, consumer: str) -> Offer:
         """Ask the members for an item. If they reject the request, choose one from a local copy of the queue."""
-        # A caller that already holds an item on its last try does not skip items, or it would wait for itself.
+        # With `isolates`, the last tries of dead consumers' items run one at a time. A caller that already holds a
+        # last try would wait for itself.
         isolates = owner() not in [*self._last_tries.values()]
         if self._chooser is self.members or time.monotonic() >= self._asks_again_at:
             try:
@@ -713,7 +572,7 @@ class QueueFollower(Follower):
             revision = await self._chooser.give_back(returned.item, has_failed=returned.has_failed) or 0
             succeeded = revision != 0
         self._taken.pop((item.key, item.revision), None)
-        # When a last try ends, the items that were skipped during that try become available.
+        # The end of a last try frees the items that were held back during it (see `_ask`).
         if self._last_tries.pop((item.key, item.revision), None) is not None or returned is not None:
             self.announce(revision if succeeded else 0)
         if self.failure is not None and not self._taken:
@@ -738,62 +597,18 @@ class QueueFollower(Follower):
         """Wait until an item may have become free after `offer` reported that none was."""
         with self.changed:
             self.check()
-            if self._events is None:
-                self._has_new_watch = True
-                self._replace_watch(offer.revision, is_prefix=True)
-            self._events = 0
+            self._resume_events(offer.revision)
             if self._freed_at <= offer.revision:
-                await self._sleep(timeout, offer.due)
-
-    async def _sleep(self, timeout: float, due: float) -> None:
-        """Wait for a notification. Only one of the waiting callers also waits for the next item to become due."""
-        if is_alarm := due < self._alarm:
-            self._alarm, timeout = due, min(timeout, due - time.time())
-        self._waiting += 1
-        try:
-            await self.changed.wait(min(timeout, _WAIT_MAX))
-        finally:
-            self._waiting -= 1
-            if is_alarm and self._alarm == due:
-                self._alarm = inf
-
-    def announce(self, revision: int) -> None:
-        """Notify this client's consumers of a change before its event arrives, so that their next `get` sees it."""
-        # `valuerefs` returns a copy, because other threads may add consumers.
-        for reference in self._siblings.valuerefs():
-            if (consumer := reference()) is not None and consumer.watch is not None:
-                consumer.wake(revision)
-
-    def wake(self, revision: int) -> None:
-        """Wake one waiting caller, because this revision may have freed an item."""
-        with self.changed:
-            self._freed_at = max(self._freed_at, revision)
-            self.changed.notify()
-
-    def _replace_watch(self, revision: int, *, is_prefix: bool) -> None:
-        if self.watch is not None:
-            self.watch.replace(self.core.watch(self.prefix, is_prefix, revision + 1, False))
+                with self._sleeping(timeout, offer.due) as wait:
+                    await self.changed.wait(wait)
 
     async def _read(self) -> None:
-        """Learn the revision after which the watch begins. Events before it may have been missed."""
+        """Read the revision after which the watch begins. Wake a caller, because events may have been missed."""
         entries = await self.kv.range(self.prefix, limit=1, keys_only=True)
         with self.changed:
             self.revision, self._events = entries.revision, 0
             if self.watch is not None:
                 self.wake(entries.revision)
-
-    def _take_batch(self, batch: list[RawEvent]) -> None:
-        freed_at = self.keys.last_freeing(batch)
-        with self.changed:
-            if freed_at > self._freed_at:
-                self.wake(freed_at)
-            if self._events is not None:
-                self._events += len(batch)
-                if self._events > _EVENTS_MAX and not self._waiting:
-                    # Pause the events by watching a key that never changes. The event reader is not stopped, because it
-                    # keeps this object alive for a while after its last use.
-                    self._replace_watch(Entry(*batch[-1][1]).mod_revision, is_prefix=False)
-                    self._events = None
 
     async def handle(self, batch: list[RawEvent] | None, failure: CoterieError | None) -> bool:
         if batch is None and failure is None and self._has_new_watch:

@@ -3,40 +3,23 @@
 from __future__ import annotations
 
 import contextlib
-import os
 import threading
 import time
 import uuid
-import warnings
 import weakref
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from typing import NamedTuple, Self
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import refused, text
 from coterie._cluster.client.asynchronous.contexts import Context
 from coterie._cluster.client.asynchronous.leases import RecipeLease, open_lease
-from coterie._cluster.client.connections import origin_of
-from coterie._cluster.client.holds import checked_ttl
-from coterie._cluster.client.keys import home_of
 from coterie._cluster.client.tasks import OPERATORS_WAIT, Mutex, sleep, spawn
-from coterie._cluster.client.values import Entries, Event, RawEvent
-from coterie._cluster.recipes.asynchronous.mirrors import Follower
-from coterie._cluster.recipes.copies import Uncopied
-from coterie._cluster.recipes.rosters import Balancer, Roster, log
-from coterie.exceptions import (
-    AuthError,
-    CoterieError,
-    RequestError,
-    StoppedError,
-)
+from coterie._cluster.client.values import RawEvent
+from coterie._cluster.recipes.asynchronous.mirrors import Closing, Follower
+from coterie._cluster.recipes.rosters import BaseService, ServiceCopy, log
+from coterie.exceptions import AuthError, CoterieError, RequestError, StoppedError
 
-# The maximum interval between checks of this object's registrations, in seconds. A check contacts the cluster only
-# after a problem.
-_CHECK_INTERVAL = 0.1
-# The maximum interval between probes of the cluster, in seconds. A probe must detect a paused cluster within
-# two thirds of each registered server's `ttl`, which may be shorter than this object's own.
-_ASK_INTERVAL = 1.0
 # How many seconds a balancer's first pick in a forked child waits for the current address list, before it falls back to
 # the inherited list.
 _RESUME_TIMEOUT = 1.0
@@ -48,7 +31,7 @@ class _Registration(NamedTuple):
 
 
 @public("coterie.aio")
-class Service(Uncopied):
+class Service(BaseService, Closing):
     """A collection of the addresses that offer a service, which stays up to date.
 
     Created by `coterie.aio.Client.service`. You can pass it as the `backends` of any balancer in
@@ -72,8 +55,7 @@ class Service(Uncopied):
     ['10.0.0.5:80'] 10.0.0.5:80
     """
 
-    def __init__(self, follower: ServiceFollower) -> None:
-        self._follower, self._core = follower, follower.core
+    _follower: ServiceFollower
 
     async def register(self, address: str) -> None:
         """Add this process's address. The address is removed when the process exits or the client is closed.
@@ -103,64 +85,25 @@ class Service(Uncopied):
         """
         await self._follower.close()
 
-    async def __aenter__(self) -> Self:
-        return self
 
-    async def __aexit__(self, *_: object) -> None:
-        await self.close()
-
-    def feed(self, balancer: Balancer, taken: Iterable[object] | None = None) -> None:
-        """Keep a balancer's backends equal to the addresses. A balancer created from a service calls this method.
-
-        `taken` lists the balancer's backends that came from this service, by default all of them. Its other
-        backends are left alone.
-        """
-        with self._follower.changed:
-            self._follower.check()
-            self._follower.roster.feed(balancer, balancer.backends if taken is None else taken)
-
-    def _resume(self, *, waits: bool) -> None:
-        """Let the balancers follow the service again in a forked child. They call this at their first use."""
-        self._follower.resume(waits=waits)
-
-    def __iter__(self) -> Iterator[str]:
-        return iter(self._follower.addresses())
-
-    def __len__(self) -> int:
-        return len(self._follower.addresses())
-
-    def __contains__(self, address: object) -> bool:
-        return address in self._follower.addresses()
-
-    def __repr__(self) -> str:
-        addresses = ", ".join(self._follower.roster.listed) or "no addresses"
-        return f"<{type(self).__name__} {self._follower.name!r}: {addresses}>"
-
-
-class ServiceFollower(Follower):
+class ServiceFollower(ServiceCopy, Follower):
     """Follows the addresses of a `Service`, and keeps the addresses that were added through it registered."""
 
     def __init__(self, context: Context, name: str, ttl: float, registered: set[ServiceFollower]) -> None:
-        super().__init__(context, home_of("service", name).encode())
-        self._context, self.name, self.ttl = context, name, checked_ttl(ttl)
-        self.roster, self._is_observing = Roster(name, self.ttl), False
+        super().__init__(context, name, ttl)
+        self._context, self._is_observing = context, False
         # The addresses that this object has registered, and its former keys that may still be in the store.
         self._own: dict[str, _Registration] = {}
         self._obsolete: list[_Registration] = []
         # This mutex is held during each change to `_own` and `_obsolete`, including the requests that the change makes.
         self._turn = Mutex()
-        self.is_ending = False
-        # The permission error that stopped the watch. It is set while this object waits to regain read access.
-        self._refusal: CoterieError | None = None
-        # The client keeps a reference to each service in which it has registered an address, because those services
-        # must register again after an outage.
+        # The client's services that have registrations. This set keeps them alive, to register again after an outage.
         self._registered = registered
-        self._pid = os.getpid()
 
     async def register(self, address: str) -> None:
         if not text("address", address):
             raise refused("address", address, "the address of this process")
-        # Check before waiting for the mutex too, because a forked child may have inherited it in the locked state.
+        # Also check before waiting for the mutex, because a forked child may have inherited a locked mutex.
         self.check()
         async with self._turn:
             self.check()
@@ -199,12 +142,11 @@ class ServiceFollower(Follower):
         """Register an address with a new key and lease. Its previous key is kept until the new key is written."""
         lease = await open_lease(RecipeLease, self.core, self.ttl, self.timeout)
         new = _Registration(self.prefix + uuid.uuid4().hex.encode(), lease)
-        # Treat the new key as obsolete until the write is confirmed, because a failed or interrupted call may still set
-        # it.
+        # The new key counts as obsolete until its write is confirmed, because even a failed write may set it.
         self._obsolete.append(new)
         if self not in self._registered:
-            # Only threads need `end`. An event loop cancels `_maintain` on shutdown, and would call `end` even if
-            # `_maintain` had already returned.
+            # Only a thread needs `end` to stop at exit. A task is canceled instead, and `spawn` would call its `end`
+            # even after a normal return.
             spawn(self._maintain, end=self._end if OPERATORS_WAIT else None)
             self._registered.add(self)
         await self.wait(await lease.put(new.key, address))
@@ -234,7 +176,7 @@ class ServiceFollower(Follower):
         is_reported = False
         while True:
             with self.changed:
-                await self.changed.wait_for(lambda: self.is_ending, min(self.ttl / 10, _CHECK_INTERVAL))
+                await self.changed.wait_for(lambda: self.is_ending, self.check_interval)
             async with self._turn:
                 if self.is_ending or self.core.is_closed() or not (self._own or self._obsolete):
                     self._registered.discard(self)
@@ -260,33 +202,21 @@ class ServiceFollower(Follower):
                 else:  # the lease is still valid, so somebody has deleted the key on purpose
                     self._obsolete.append(self._own.pop(address))
 
-    def _end(self) -> None:
-        """End `_maintain` and `_observe`, because the program is exiting."""
-        with self.changed:
-            self.is_ending = True
-            self.changed.notify_all()
-
     async def follow(self) -> Self:
         await super().follow()
         # A compaction calls `follow` again, which must not start a second observer.
         if not self._is_observing:
-            self._is_observing, reference = True, weakref.WeakMethod(self._end)
-
-            def end() -> None:
-                if (method := reference()) is not None:
-                    method()
-
-            spawn(_observe, weakref.ref(self), end=end if OPERATORS_WAIT else None)
+            self._is_observing = True
+            spawn(_observe, weakref.ref(self), end=self._ender() if OPERATORS_WAIT else None)
         return self
 
     async def handle(self, batch: list[RawEvent] | None, failure: CoterieError | None) -> bool:
         if batch or not isinstance(failure, AuthError):
             return await super().handle(batch, failure)
-        # Retry instead of failing, because a failure is permanent and this object's addresses would never be registered
-        # again.
+        # Wait for the permission to return. `fail` is permanent, so the addresses would never be registered again.
         self._refusal = failure
         while self._own and not (self.failure or self.is_ending or self.core.is_closed()):
-            await sleep(min(self.ttl / 4, _ASK_INTERVAL))
+            await sleep(self.ask_interval)
             with contextlib.suppress(CoterieError):
                 await self.follow()  # `follow` starts a new reader, so this reader ends.
                 self._refusal = None
@@ -301,7 +231,7 @@ class ServiceFollower(Follower):
         """Detect an outage, and remove addresses whose grace period has expired."""
         is_down = self.core.trouble() is not None
         if asks and not is_down:  # send a read, because a paused cluster leaves its connections open
-            self.roster.answer_due = time.monotonic() + min(self.ttl / 4, _ASK_INTERVAL / 2)
+            self.roster.answer_due = time.monotonic() + self._answer_timeout
             with contextlib.suppress(CoterieError):
                 await self.kv.get(self.prefix)
         # Read the time before taking the lock, so that waiting for the lock does not count as an outage.
@@ -309,26 +239,9 @@ class ServiceFollower(Follower):
         with self.changed:
             self.roster.note_probe(now, is_down=is_down)
 
-    def _install(self, entries: Entries) -> None:
-        self.roster.install(entries, time.monotonic())
-
-    def _apply(self, events: list[Event]) -> None:
-        self.roster.apply(events, time.monotonic())
-
     def resume(self, *, waits: bool) -> None:
         """In a forked child, hand the balancers over to a new object, which follows the service there."""
-        if self._pid == os.getpid():
-            return
-        balancers, self.roster.balancers = self.roster.balancers, []
-        if not balancers:
-            return
-        if not OPERATORS_WAIT or origin_of(self.core) is None:
-            warnings.warn(
-                f"after a fork, this balancer no longer follows the service {self.name!r}; "
-                "create it in the child, or from a client of coterie.connect",
-                RuntimeWarning,
-                stacklevel=5,
-            )
+        if not (balancers := self._take_inherited_balancers(is_blocking=OPERATORS_WAIT)):
             return
         successor = ServiceFollower(self._context, self.name, self.ttl, self._registered)
         successor.roster.balancers, successor.roster.backends = balancers, self.roster.backends
@@ -343,33 +256,13 @@ class ServiceFollower(Follower):
         if waits:
             is_current.wait(_RESUME_TIMEOUT)
 
-    def fail(self, failure: CoterieError) -> None:
-        # Log an unexpected failure, because balancers and registrations have no caller that would receive the error. A
-        # `StoppedError` is expected if the program caused it by closing the client or by forking.
-        is_unexpected = self.failure is None and (
-            not isinstance(failure, StoppedError) or "put back" in str(failure)
-        )
-        if is_unexpected and (self._own or any(each() is not None for each in self.roster.balancers)):
-            log.error("the service %r is no longer followed or registered: %s", self.name, failure)
-        # After a fork or an unexpected failure, keep the balancers, because a forked child may resume them.
-        if not (self.is_forked or is_unexpected):
-            self.roster.balancers = []
-        super().fail(failure)
-
-    def addresses(self) -> list[str]:
-        """Return the listed addresses, or raise the reason why they are not current."""
-        self.check()
-        if (refusal := self._refusal) is not None:
-            raise refusal.with_traceback(None)
-        return self.roster.listed
-
 
 async def _observe(service_of: Callable[[], ServiceFollower | None]) -> None:
     """Watch for outages as long as a service is in use. No strong reference to the service is held while sleeping."""
     asked = time.monotonic()
     while (service := service_of()) is not None and service.failure is None and not service.is_ending:
-        now, pause = time.monotonic(), min(service.ttl / 10, _CHECK_INTERVAL)
-        if asks := now - asked >= min(service.ttl / 4, _ASK_INTERVAL):
+        now, pause = time.monotonic(), service.check_interval
+        if asks := now - asked >= service.ask_interval:
             asked = now
         await service.probe(asks=asks)
         del service

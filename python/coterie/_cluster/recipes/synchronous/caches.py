@@ -9,7 +9,6 @@ import inspect
 import json
 import os
 import time
-import weakref
 from collections.abc import Callable, Iterable
 
 from coterie._cluster.client.arguments import refused, seconds
@@ -21,15 +20,9 @@ from coterie._cluster.client.synchronous.locks import RecipeLock
 from coterie._cluster.client.threads import OPERATORS_WAIT, owner, sleep, try_spawn
 from coterie._cluster.recipes import results
 from coterie._cluster.recipes.methods import Arguments, Keywords
-from coterie._cluster.recipes.results import Budget, Call, Keys, Stored, log
+from coterie._cluster.recipes.results import Budget, Cache, Call, Keys, Stored, log
 from coterie._cluster.recipes.synchronous.mirrors import delete_each
-from coterie.exceptions import (
-    CoterieError,
-    LockLostError,
-    QuotaError,
-    RequestError,
-    StoppedError,
-)
+from coterie.exceptions import CoterieError, LockLostError, QuotaError, RequestError, StoppedError
 
 # Each time a result is stored, this many other results are checked, and deleted if they have expired.
 _NEIGHBOURS = 2
@@ -46,12 +39,8 @@ _FAILED = b"failed"
 # The errors after which a cached function computes its result locally.
 _TROUBLE = (*OUTAGES, LockLostError, QuotaError)
 
-#: For each client that `connect` has created: its process id, and a function that creates an equivalent client.
-origins: weakref.WeakKeyDictionary[BaseClient, tuple[int, Callable[[], BaseClient]]] = (
-    weakref.WeakKeyDictionary()
-)
-# The clients that replace those of the parent in a forked child.
-_heirs: weakref.WeakKeyDictionary[BaseClient, dict[int, BaseClient]] = weakref.WeakKeyDictionary()
+#: `connect` records here how to create each client again in a forked child.
+origins = results.origins
 
 _Function = Callable[..., object]
 _Compute = Callable[[], None]
@@ -83,35 +72,8 @@ def cached(
     return decorate
 
 
-def _usable(client: BaseClient) -> Context:
-    """Return a client's context, or in a forked child the context of a replacement client.
-
-    The replacement is needed because decorators run before the fork.
-    """
-    if not (context := context_of(client)).core.is_closed() or client not in origins:
-        return context
-    (process, connect_again), here = origins[client], os.getpid()
-    if process == here:
-        return context
-    heirs = _heirs.setdefault(client, {})
-    return context_of(heirs.get(here) or heirs.setdefault(here, connect_again()))
-
-
-class _Cache:
+class _Cache(Cache[BaseClient]):
     """The results of one function."""
-
-    def __init__(
-        self, client: BaseClient, home: str, ttl: float, stale: float, budget: Budget, keys: Keys
-    ) -> None:
-        self._origin, self._home, self._ttl, self._age_max = client, home, ttl, ttl + stale
-        self._budget, self._keys, self._is_closed = budget, keys, False
-        # The id of the process that is waiting for an outage to end, if any. A forked child would inherit a plain flag.
-        self._waiting: int | None = None
-        # The results that were computed during the outage. The dict is replaced, not cleared, so that calls in progress
-        # cannot refill it.
-        self._local: dict[str, bytes] = {}
-        # The keys that are being computed here, each with its thread or task.
-        self._computing: set[tuple[str, object]] = set()
 
     def invalidate(self, /, *args: object, **named: object) -> None:
         """Delete the result for these arguments, in all processes. A result being computed will not be stored."""
@@ -182,7 +144,8 @@ class _Cache:
         return call.result
 
     def _context(self) -> Context:
-        context = _usable(self._origin)
+        if (context := context_of(self._origin)).core.is_closed():
+            context = context_of(results.heir_of(self._origin))
         if self._is_closed or context.core.is_closed():
             raise StoppedError(
                 "this cached function or its client is closed, or belongs to another process; a client also closes when its cluster is restored"
@@ -226,7 +189,7 @@ class _Cache:
             if not has_failed:
                 write.delete(call.marker).put(call.key, record).commit()
                 is_stored = True
-        except Exception as error:  # this excludes a cancellation, after which a waiting call takes over
+        except Exception as error:  # a cancellation is no failure, because a waiting call takes over
             has_failed = True
             if isinstance(error, RequestError) and call.is_computed:  # the result is too large, for instance
                 error.add_note(f"The result of a cached function could not be stored in {self._home}.")
@@ -241,8 +204,7 @@ class _Cache:
         # Delete a few expired results. Otherwise unused ones would stay until the budget runs out.
         for entry in context.kv.range(self._home, start=f"{call.key}\0", limit=_NEIGHBOURS):
             if Stored.of(entry).is_expired(self._age_max):
-                # Use compare-and-swap instead of a plain delete, because another process may have stored a new result
-                # since the read.
+                # Delete by compare-and-swap, because another process may have stored a new result since the read.
                 context.kv.compare_and_swap(entry.key, entry, None)
 
     def _make_room(self, context: Context, size: int) -> bool:

@@ -16,14 +16,7 @@ from coterie._cluster.client.cores import Step, TransactionReply
 from coterie._cluster.client.synchronous.contexts import Context
 from coterie._cluster.client.threads import Mutex
 from coterie._cluster.client.values import Entry
-from coterie._cluster.recipes.backlog import (
-    Backlog,
-    Layout,
-    Offer,
-    StoredItem,
-    is_unwritable,
-    unchanged,
-)
+from coterie._cluster.recipes.backlog import Backlog, Layout, Offer, StoredItem, is_unwritable, unchanged
 from coterie._cluster.recipes.synchronous.mirrors import Follower
 from coterie.exceptions import RequestError
 
@@ -51,7 +44,7 @@ class MemberChooser:
         return revision if succeeded else None
 
     def held(self, consumer: str) -> list[Entry]:
-        """Return the entries of a consumer's items, perhaps without values, after all earlier requests of this client."""
+        """Return a consumer's items once this client's earlier requests are applied. Values may be left out."""
         entries, *_ = self.core.held_items(self._home, consumer, self.timeout)
         return [Entry(*entry) for entry in entries]
 
@@ -113,9 +106,9 @@ class CopyChooser(Follower):
         if not consumer:
             return self._claim_ticket(item)
         taken = item._replace(tries=item.tries + 1, consumer=consumer)
-        session = self._keys.consumer(consumer)
+        write: Step = "put", item.key, taken.record()
         try:
-            succeeded, results, revision = self._change(item, [("put", item.key, taken.record())], session)
+            succeeded, results, revision = self._change(item, [write], consumer)
         except RequestError as error:
             if not is_unwritable(item, error):
                 raise
@@ -142,28 +135,24 @@ class CopyChooser(Follower):
         self._remember(item := item._replace(consumer="", due=due))
         return Offer("taken", item._replace(tries=item.tries + 1), inf, revision) if is_ours else None
 
-    def _change(self, item: StoredItem, steps: list[Step], session: bytes = b"") -> TransactionReply:
-        """Run `steps` if the item is unchanged and the key `session` exists. Otherwise read the key `session`."""
+    def _change(self, item: StoredItem, steps: list[Step], consumer: str = "") -> TransactionReply:
+        """Run `steps` if the item is unchanged and the consumer's key exists. Otherwise read the consumer's key."""
         conditions, otherwise = [unchanged(item)], list[Step]()
-        # Require the consumer's session key. If that key were missing, other consumers would at once treat
-        # the item as free.
-        if session:
-            conditions.append(("version", ">", session, False, 0))
-            otherwise.append(("get", session, False))
+        if consumer:  # if its key were missing, other consumers would treat the item as free at once
+            conditions.append(("version", ">", key := self._keys.consumer(consumer), False, 0))
+            otherwise.append(("get", key, False))
         return self.core.transaction(conditions, steps, otherwise, self.timeout)
 
     def _remember(self, item: StoredItem) -> None:
-        """Keep an item's state locally, when it cannot be stored, until the item changes."""
+        """Record a state that cannot be stored. The local copy keeps it until the stored item changes."""
         with self.changed:
             if (known := self._backlog.items.get(item.key)) is not None and known.revision <= item.revision:
                 self._backlog.store(item)
 
     def _reach(self, revision: int) -> None:
-        with self.changed:
-            self.wait_until(lambda: self.revision >= revision, _EVENT_TIMEOUT)
+        self.wait_until(lambda: self.revision >= revision, _EVENT_TIMEOUT)
         self.wait(revision)
 
     def _await_change(self, item: StoredItem) -> None:
-        with self.changed:
-            self.wait_until(lambda: self._backlog.items.get(item.key) is not item, _EVENT_TIMEOUT)
+        self.wait_until(lambda: self._backlog.items.get(item.key) is not item, _EVENT_TIMEOUT)
         self.check()

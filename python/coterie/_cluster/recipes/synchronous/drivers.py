@@ -4,29 +4,14 @@
 from __future__ import annotations
 
 import contextlib
-import inspect
 from collections.abc import Callable
-from importlib import import_module
-from typing import Any, Literal
+from typing import Any
 
 from coterie._cluster.client.threads import OPERATORS_WAIT
-from coterie._cluster.recipes.databases import (
-    FAILED,
-    IDLE,
-    Xid,
-    name_in,
-    other_kind,
-    packages_of,
-    status_of,
-    watch_part,
-)
-from coterie.exceptions import ConfigError, RequestError
+from coterie._cluster.recipes import parts
+from coterie._cluster.recipes.parts import FORMAT, IDLE, Xid, name_in, packages_of, status_of, watch_part
+from coterie.exceptions import RequestError
 
-# Marks our transactions among those of other programs.
-_FORMAT = 0x636F74
-_METHODS = ("xid", "tpc_begin", "tpc_prepare", "tpc_commit", "tpc_rollback", "tpc_recover")
-# The drivers whose `tpc_commit` is tested against real servers, and so is trusted.
-_TESTED = frozenset({"psycopg", "psycopg2", "mariadb"})
 # MariaDB's errors XAER_NOTA and XA_RBROLLBACK.
 _UNKNOWN_ID, _ROLLED_BACK = 1397, 1402
 
@@ -40,50 +25,29 @@ def part_of(connection: Any) -> Part:
     return _SqlalchemyPart(connection() if hasattr(connection, "session_factory") else connection)
 
 
-class Part:
+class Part(parts.BasePart):
     """The steps of a transaction or a recovery on one connection that has the two-phase methods of PEP 249."""
 
-    state: Literal["new", "open", "committed", "rolled back", "closed"] = "new"
-    #: Returns whether an SQL statement has ended this part's transaction.
-    has_ended: Callable[[], bool] = bool
-
-    def __init__(self, driver: object) -> None:
-        self._use(driver)
-
-    def _use(self, driver: Any) -> None:
-        if not all(callable(getattr(driver, method, None)) for method in _METHODS):
-            raise ConfigError(f"{driver!r} has no two-phase methods (PEP 249: tpc_begin and others)")
-        if "pg8000" in (packages := packages_of(driver)):
-            raise ConfigError(
-                "pg8000 cannot be used: it reports success without committing a prepared transaction; use psycopg or psycopg2"
-            )
-        if inspect.iscoroutinefunction(driver.tpc_begin) is OPERATORS_WAIT:
-            raise ConfigError(other_kind(driver))
-        self.driver, self.is_tested = driver, not _TESTED.isdisjoint(packages)
-        self._is_mariadb = hasattr(driver, "tpc_state")
+    _is_blocking = OPERATORS_WAIT
 
     def open(self) -> None:
-        """Find the driver's connection."""
+        """Find the driver's connection, if a library wraps it."""
 
     def flush(self) -> None:
         """Send the changes that a library still holds back."""
 
     def finish(self) -> None:
-        """Report the part's outcome to the library on top of the driver."""
+        """Report the part's outcome to the library that wraps the driver."""
 
     def begin(self, name: str, number: int) -> None:
         """Begin the part. The number keeps the ids apart if two databases are on one server."""
         self.state = "open"  # set first, because an interrupted call may still have begun the part
         try:
-            self.driver.tpc_begin(self.driver.xid(_FORMAT, name, str(number)))
+            self.driver.tpc_begin(self.driver.xid(FORMAT, name, str(number)))
         except Exception:
             self.state = "new"  # the connection may be in the program's own transaction, which must be kept
             raise
         self.has_ended = watch_part(self.driver)
-
-    def has_failed(self) -> bool:
-        """Return whether the part is known to be unable to commit."""
-        return self.state != "open" or status_of(self.driver) == FAILED
 
     def prepare(self) -> None:
         # False means XA's "read-only" vote, as in oracledb: the part has already ended, and a commit would fail.
@@ -105,8 +69,7 @@ class Part:
 
     def confirm(self, name: str) -> None:
         """Raise an exception if an untested driver has left a part of a transaction prepared."""
-        # Compare only the name, because some drivers, such as pg8000, ignore the given format id and list a
-        # different one.
+        # Compare only the name, because some drivers, such as pg8000, list another format id than they were given.
         if not self.is_tested and any(name == name_in(xid) for xid in self.driver.tpc_recover()):
             raise RequestError("the driver has reported success, but tpc_recover still lists the transaction")
 
@@ -117,7 +80,7 @@ class Part:
 
     def prepared(self) -> list[tuple[str, Xid]]:
         """Return the transaction name and the id of each prepared Coterie part that this connection can end."""
-        xids = [xid for xid in self.driver.tpc_recover() if xid[0] == _FORMAT]
+        xids = [xid for xid in self.driver.tpc_recover() if xid[0] == FORMAT]
         return [(name_in(xid), xid) for xid in xids if self._is_here(xid)]
 
     def _is_here(self, xid: Xid) -> bool:
@@ -128,7 +91,7 @@ class Part:
         """
         if (status := status_of(self.driver)) is None or not hasattr(xid, "database"):
             return True
-        # Ask the server, because the database name in the address may be a pgbouncer alias. The id is in base64.
+        # Ask the server, because the database name may be a pgbouncer alias. The id is base64 and needs no escaping.
         query = f"SELECT FROM pg_prepared_xacts WHERE gid = '{xid}' AND database = current_database()"
         with self.driver.cursor() as cursor:
             cursor.execute(query)
@@ -146,7 +109,7 @@ class Part:
         # Use SQL, because the driver ends only a part that it has begun itself. The server accepts this statement only
         # in autocommit mode.
         names = xid[3] if isinstance(xid[3], bytes | bytearray) else xid[3].encode()
-        statement = f"XA {'COMMIT' if commit else 'ROLLBACK'} X'{names[: xid[1]].hex()}', X'{names[xid[1] :].hex()}', {_FORMAT}"
+        statement = f"XA {'COMMIT' if commit else 'ROLLBACK'} X'{names[: xid[1]].hex()}', X'{names[xid[1] :].hex()}', {FORMAT}"
         if self.driver.server_status & 1:  # changing the autocommit mode would commit the open transaction
             raise RequestError("recover needs connections that are not in a transaction: commit or roll back")
         with self.driver.cursor() as cursor:
@@ -165,19 +128,8 @@ class Part:
         return True
 
 
-class _SqlalchemyPart(Part):
+class _SqlalchemyPart(parts.SqlalchemyHooks, Part):
     """A SQLAlchemy connection or session. SQLAlchemy sees an ordinary transaction, and the driver a two-phase one."""
-
-    def __init__(self, wrapper: Any) -> None:
-        if not hasattr(wrapper, "in_transaction"):
-            raise ConfigError(f"{wrapper!r} is neither a connection nor a session of SQLAlchemy")
-        if hasattr(wrapper, "run_sync") is OPERATORS_WAIT:
-            raise ConfigError(other_kind(wrapper))
-        self._wrapper, self._is_session = wrapper, hasattr(wrapper, "flush")
-        self._listeners: list[tuple[object, str, Callable[..., None]]] = []
-        # Whether the program had already begun a transaction on the wrapper. If so, `finish` does not roll it
-        # back, unless this part has joined it.
-        self._was_begun = wrapper.in_transaction()
 
     def _run(self, function: Callable[[Any], object]) -> None:
         """Call a function with the wrapper, or with the blocking object behind an asyncio wrapper."""
@@ -195,35 +147,7 @@ class _SqlalchemyPart(Part):
 
     def begin(self, name: str, number: int) -> None:
         super().begin(name, number)
-        self._listeners = [
-            (self._connection, "rollback", self._give_up),
-            (self._connection, "commit", self._refuse_commit),
-            *([(self._plain, "after_begin", self._refuse_other)] if self._is_session else []),
-        ]
-        for listener in self._listeners:
-            import_module("sqlalchemy.event").listen(*listener)
-
-    def _give_up(self, connection: Any) -> None:
-        """Roll the part back before SQLAlchemy calls `rollback`, as it does after a failed flush.
-
-        The driver would refuse that call during a two-phase transaction.
-        """
-        end = self.roll_back if self.state == "open" else self.driver.rollback
-        with contextlib.suppress(Exception):  # a broken connection, which SQLAlchemy discards
-            adapter = connection.connection.dbapi_connection
-            getattr(adapter, "run_async", lambda call: call(None))(lambda _: end())
-        # Do not touch the driver's connection again, because a session returns it to its pool.
-        self.state, self.has_ended = "rolled back", bool
-
-    def _refuse_commit(self, connection: object) -> None:
-        self._give_up(connection)
-        raise RequestError("commit() was called in the block, so everything is rolled back; remove the call")
-
-    def _refuse_other(self, _session: object, _transaction: object, connection: object) -> None:
-        if connection is not self._connection:
-            raise RequestError(
-                "a session can use only one connection in the block: pass a session for each database, and do not continue after a rollback"
-            )
+        self._listen()
 
     def flush(self) -> None:
         if self._is_session and self._plain.in_transaction() and not (self.has_failed() or self.has_ended()):
@@ -232,8 +156,7 @@ class _SqlalchemyPart(Part):
             self._run(lambda session: session.get_transaction()._prepare_impl())  # noqa: SLF001 - of SQLAlchemy
 
     def finish(self) -> None:
-        while self._listeners:
-            import_module("sqlalchemy.event").remove(*self._listeners.pop())
+        self._stop_listening()
         if self.state == "committed":
             self._wrapper.commit()  # nothing is left to send, but a session expires its objects
             return

@@ -7,7 +7,7 @@ import contextlib
 import time
 import weakref
 from collections.abc import Callable
-from typing import Any, NamedTuple, Self, TypeVarTuple
+from typing import Any, NamedTuple, Self, TypeVarTuple, cast
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import request_timeout, whole_number
@@ -15,18 +15,12 @@ from coterie._cluster.client.connections import Connection
 from coterie._cluster.client.cores import OUTAGES, STEPS_MAX, Core, WatchCore
 from coterie._cluster.client.holds import shown
 from coterie._cluster.client.mapping import KeyValue
-from coterie._cluster.client.synchronous.contexts import BaseClient, Context, context_of
+from coterie._cluster.client.synchronous.contexts import BaseClient, context_of
 from coterie._cluster.client.threads import Condition, sleep, spawn
 from coterie._cluster.client.values import RawEvent
 from coterie._cluster.recipes import copies
-from coterie._cluster.recipes.copies import LocalCopy, MirrorMapping, ReplaceableWatch, View, all_copies
-from coterie.exceptions import (
-    AuthError,
-    CompactedError,
-    CoterieError,
-    StoppedError,
-    UnavailableError,
-)
+from coterie._cluster.recipes.copies import LocalCopy, MirrorMapping, ReplaceableWatch, all_copies
+from coterie.exceptions import AuthError, CompactedError, CoterieError, StoppedError, UnavailableError
 
 # Seconds to wait for a revision's event before rereading the keys. A change of other keys produces no event.
 _SOON = 0.02
@@ -72,16 +66,25 @@ def delete_each(kv: KeyValue, keys: list[bytes]) -> None:
         transaction.commit()
 
 
+class Closing:
+    """Makes ``with`` call `close` at the end of the block."""
+
+    close: Callable[[], None]
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+
 class Follower(LocalCopy):
     """Follows the changes of all keys with a prefix, in the background."""
 
     core: Core
+    kv: KeyValue
     changed: Condition
-    watch: ReplaceableWatch[WatchCore] | None
-
-    def __init__(self, context: Context, prefix: bytes, view: View | None = None) -> None:
-        super().__init__(context.core, prefix, Condition(), view or View())
-        self.kv, self.timeout = context.kv, context.timeout
+    _condition_type = Condition
 
     def _read(self) -> None:
         """Read all keys, and install them."""
@@ -90,9 +93,10 @@ class Follower(LocalCopy):
     def flush(self) -> None:
         """Store state that exists only in this process, because its client is about to close."""
 
-    def wait_until(self, holds: Callable[[], bool], timeout: float) -> bool:
-        """Wait until `holds()` or the copy stops; return False after `timeout`. The caller must hold `changed`."""
-        return self.changed.wait_for(lambda: holds() or self.failure is not None, timeout)
+    def wait_until(self, holds: Callable[[], bool], timeout: float | None) -> bool:
+        """Wait until `holds()` is true or the copy stops; return False after `timeout`."""
+        with self.changed:
+            return self.changed.wait_for(lambda: holds() or self.failure is not None, timeout)
 
     def follow(self) -> Self:
         """Read all keys, and start following their changes."""
@@ -124,11 +128,11 @@ class Follower(LocalCopy):
         elif isinstance(failure, UnavailableError):
             sleep(_RETRY_INTERVAL)
         elif isinstance(failure, CompactedError):
-            # This starts another reader with a new watch, so the present one ends.
+            # `follow_again` starts another reader with a new watch, so this reader ends.
             self.follow_again()
             return False
         elif failure is None and not self.core.is_closed():
-            # The watch was closed, because the program is exiting, so waiting callers need no error.
+            # The program is exiting and has closed the watch. Waiting callers need no error.
             return False
         else:
             self.fail(failure or StoppedError("the client is closed"))
@@ -137,13 +141,11 @@ class Follower(LocalCopy):
     def wait(self, revision: int, timeout: float | None = None) -> None:
         """Wait until the copy contains all changes up to a revision."""
         wait = request_timeout(timeout, self.timeout)
-        with self.changed:
-            has_reached = self.wait_until(lambda: self.revision >= revision, min(wait, _SOON))
+        has_reached = self.wait_until(lambda: self.revision >= revision, min(wait, _SOON))
         if not has_reached:
             # A revision that changed only other keys produces no event.
             self._read()
-            with self.changed:
-                has_reached = self.wait_until(lambda: self.revision >= revision, wait)
+            has_reached = self.wait_until(lambda: self.revision >= revision, wait)
         self.check()
         if not has_reached:
             raise UnavailableError(
@@ -152,10 +154,7 @@ class Follower(LocalCopy):
 
 
 def _apply_events(
-    follower_of: Callable[[], Follower | None],
-    watch: ReplaceableWatch[WatchCore],
-    kept: list[LocalCopy],
-    lingers: bool,
+    follower_of: Callable[[], Follower | None], watch: ReplaceableWatch, kept: list[LocalCopy], lingers: bool
 ) -> None:
     """Apply the events of a watch until it ends. Only `kept` keeps the follower alive while it waits."""
     goes_on = True
@@ -164,14 +163,13 @@ def _apply_events(
         if any(each.kept_until < time.monotonic() for each in kept):
             kept.clear()
         try:
-            if (batch := watch.core.next(copies.LINGER if lingers else None)) == []:
+            if (batch := cast("WatchCore", watch.core).next(copies.LINGER if lingers else None)) == []:
                 continue
         except CoterieError as error:
             batch, failure = None, error
         follower = follower_of()
         goes_on = follower is not None and follower.handle(batch, failure)
-        # Otherwise this variable would keep the follower alive during the next wait.
-        del follower
+        del follower  # this variable must not keep the follower alive during the next wait
     watch.close()
 
 
@@ -182,30 +180,29 @@ def flush_all(core: Core) -> None:
         try:
             with contextlib.suppress(AuthError):  # a user who may only read has nothing of its own to store
                 follower.flush()
-            flushed.add(id(follower))
+            unflushed.remove(follower)
         finally:
             with ended:
-                pending.pop(id(follower))
+                pending.remove(follower)
                 ended.notify_all()
 
     own = [each for each in all_copies() if isinstance(each, Follower) and each.core is core]
     dirty = [each for each in own if not each.is_forked and each.is_dirty()]
-    pending, flushed = {id(each): each for each in dirty}, set[int]()
+    pending, unflushed = dirty.copy(), dirty.copy()
     ended, timeout = Condition(), _FLUSH_TIMEOUT
     with contextlib.suppress(RuntimeError), ended:  # `spawn` fails if the program is exiting
         for follower in dirty:
             spawn(flush_one, follower)
         while not ended.wait_for(lambda: not pending, timeout):
-            if not any(each.is_progressing() for each in pending.values()):
+            if not any(each.is_progressing() for each in pending):
                 break
             timeout = _RETRY_INTERVAL
-    for follower in dirty:
-        if id(follower) not in flushed:
-            follower.report_unflushed()
+    for follower in unflushed.copy():  # a late flush may still change the list
+        follower.report_unflushed()
 
 
 @public("coterie.client")
-class Mirror(MirrorMapping):
+class Mirror(MirrorMapping, Closing):
     """A read-only local copy of all keys that have a given prefix. Created by `coterie.client.Client.mirror`.
 
     Reads do not contact the cluster, and are about as fast as those of a dict. The copy follows the cluster
@@ -242,9 +239,3 @@ class Mirror(MirrorMapping):
     def close(self) -> None:
         """Stop following the store. Reads then raise `StoppedError`."""
         self._follower.stop(f"the mirror of {shown(self._view.prefix)}")
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        self.close()

@@ -1,0 +1,169 @@
+"""One database's part of a transaction: the checks and hooks that do not wait, shared by both clients."""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+from collections.abc import Callable, Sequence
+from importlib import import_module
+from typing import Any, ClassVar, Literal
+
+from coterie.exceptions import ConfigError, RequestError
+
+#: The XA format id that distinguishes Coterie's transactions from those of other programs.
+FORMAT = 0x636F74
+_METHODS = ("xid", "tpc_begin", "tpc_prepare", "tpc_commit", "tpc_rollback", "tpc_recover")
+# The drivers whose `tpc_commit` is tested against real servers, and so is trusted.
+_TESTED = frozenset({"psycopg", "psycopg2", "mariadb"})
+# The transaction states of a libpq connection. `_FAILED` means that a statement in the transaction has failed.
+IDLE, _IN_TRANSACTION, _FAILED = 0, 2, 3
+
+#: The id of a part as its driver lists it: a triple as in PEP 249, or a row of MariaDB's XA RECOVER.
+Xid = Sequence[Any]
+
+
+class BasePart:
+    """The base class of `Part` in both clients."""
+
+    state: Literal["new", "open", "committed", "rolled back", "closed"] = "new"
+    #: Returns whether an SQL statement has ended this part's transaction.
+    has_ended: Callable[[], bool] = bool
+
+    #: Whether the database may hold this part as prepared.
+    may_be_prepared = False
+    # These attributes differ between the threaded client and the asyncio client.
+    _is_blocking: ClassVar[bool]
+    roll_back: Callable[[], object]
+
+    def __init__(self, driver: object) -> None:
+        self._use(driver)
+
+    def _use(self, driver: Any) -> None:
+        if not all(callable(getattr(driver, method, None)) for method in _METHODS):
+            raise ConfigError(f"{driver!r} has no two-phase methods (PEP 249: tpc_begin and others)")
+        if "pg8000" in (packages := packages_of(driver)):
+            raise ConfigError(
+                "pg8000 cannot be used: it reports success without committing a prepared transaction; use psycopg or psycopg2"
+            )
+        self._check_kind(driver, is_asynchronous=inspect.iscoroutinefunction(driver.tpc_begin))
+        self.driver, self.is_tested = driver, not _TESTED.isdisjoint(packages)
+        self._is_mariadb = hasattr(driver, "tpc_state")
+
+    def _check_kind(self, connection: object, *, is_asynchronous: bool) -> None:
+        if is_asynchronous is self._is_blocking:
+            raise ConfigError(
+                f"{connection!r} is the wrong kind of connection: asynchronous connections need coterie.aio.transaction and coterie.aio.recover, and blocking connections need coterie.transaction and coterie.recover"
+            )
+
+    def has_failed(self) -> bool:
+        """Return whether the part is known to be unable to commit."""
+        return self.state != "open" or status_of(self.driver) == _FAILED
+
+
+class SqlalchemyHooks(BasePart):
+    """Keeps a SQLAlchemy connection or session from ending its part early."""
+
+    # The blocking connection or session behind the wrapper, and the connection that it uses.
+    _plain: Any
+    _connection: Any
+
+    def __init__(self, wrapper: Any) -> None:
+        if not hasattr(wrapper, "in_transaction"):
+            raise ConfigError(f"{wrapper!r} is neither a connection nor a session of SQLAlchemy")
+        self._check_kind(wrapper, is_asynchronous=hasattr(wrapper, "run_sync"))
+        self._wrapper, self._is_session = wrapper, hasattr(wrapper, "flush")
+        self._listeners: list[tuple[object, str, Callable[..., None]]] = []
+        # Whether the program had already begun a transaction on the wrapper. If so, `finish` does not roll it
+        # back, unless this part has joined it.
+        self._was_begun = wrapper.in_transaction()
+
+    def _listen(self) -> None:
+        self._listeners = [
+            (self._connection, "rollback", self._give_up),
+            (self._connection, "commit", self._refuse_commit),
+            *([(self._plain, "after_begin", self._refuse_other)] if self._is_session else []),
+        ]
+        for listener in self._listeners:
+            import_module("sqlalchemy.event").listen(*listener)
+
+    def _stop_listening(self) -> None:
+        while self._listeners:
+            import_module("sqlalchemy.event").remove(*self._listeners.pop())
+
+    def _give_up(self, connection: Any) -> None:
+        """Roll the part back before SQLAlchemy calls `rollback`, as it does after a failed flush.
+
+        The driver would refuse that call during a two-phase transaction.
+        """
+        end = self.roll_back if self.state == "open" else self.driver.rollback
+        with contextlib.suppress(Exception):  # a broken connection, which SQLAlchemy discards
+            adapter = connection.connection.dbapi_connection
+            getattr(adapter, "run_async", lambda call: call(None))(lambda _: end())
+        # Do not touch the driver's connection again, because a session returns it to its pool.
+        self.state, self.has_ended = "rolled back", bool
+
+    def _refuse_commit(self, connection: object) -> None:
+        self._give_up(connection)
+        raise RequestError("commit() was called in the block, so everything is rolled back; remove the call")
+
+    def _refuse_other(self, _session: object, _transaction: object, connection: object) -> None:
+        if connection is not self._connection:
+            raise RequestError(
+                "a session can use only one connection in the block: pass a session for each database, and do not continue after a rollback"
+            )
+
+
+def ended_early(parts: Sequence[BasePart]) -> str:
+    """Return a message that names the parts that a statement in the block has ended; "" if there are none."""
+    if not (ended := [str(number) for number, part in enumerate(parts) if part.has_ended()]):
+        return ""
+    return f"a COMMIT or ROLLBACK in the block has ended the transaction of database {' and '.join(ended)}: what is committed there stays, and everything else is rolled back; remove the statement, or use a savepoint"
+
+
+def check_can_prepare(parts: Sequence[BasePart]) -> None:
+    """Raise `RequestError` if a part has ended or failed. PostgreSQL would report no error when it is prepared."""
+    if ended := ended_early(parts):
+        raise RequestError(ended)
+    for number, part in enumerate(parts):
+        if part.has_failed():
+            raise RequestError(
+                f"everything was rolled back, because a statement has failed in database {number}, or its transaction was aborted"
+            )
+
+
+def packages_of(connection: object) -> set[str]:
+    """Return the packages that define a connection's class and its bases."""
+    # Use `__class__` rather than `type`, so that a tracing library's proxy reports the class that it wraps.
+    return {kind.__module__.partition(".")[0] for kind in connection.__class__.__mro__}
+
+
+def name_in(xid: Xid) -> str:
+    """Return the transaction's name from an id, or from a row of XA RECOVER.
+
+    Such a row holds the format, two lengths, and the two names joined together.
+    """
+    name = xid[3][: xid[1]] if len(xid) == 4 else xid[1]
+    return name if isinstance(name, str) else name.decode(errors="replace")
+
+
+def watch_part(connection: object) -> Callable[[], bool]:
+    """Return a function that tells whether a statement has ended the connection's newly begun transaction part.
+
+    To avoid a round trip, the check relies on the driver's state, which only PostgreSQL drivers expose.
+    """
+    if status_of(connection) != _IN_TRANSACTION:
+        return lambda: False
+    # If an SQL statement ends the transaction, psycopg silently begins a new one, and caches its BEGIN
+    # statement. Clear that cache now, so that a refilled cache reveals the new transaction.
+    attributes = getattr(connection, "__dict__", {})
+    if type(attributes.get("_begin_statement")) is not bytes:
+        return lambda: status_of(connection) == IDLE
+    attributes["_begin_statement"] = b""
+    return lambda: status_of(connection) == IDLE or bool(attributes["_begin_statement"])
+
+
+def status_of(connection: object) -> int | None:
+    """Return the state of a connection's transaction, as libpq numbers it; None for other drivers."""
+    # Prefer `pgconn`. psycopg's `info` gives the same status, but creates two objects to do so.
+    source = getattr(connection, "pgconn", None) or getattr(connection, "info", None)
+    return getattr(source, "transaction_status", None)
