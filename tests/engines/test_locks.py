@@ -29,7 +29,7 @@ from waiting import eventually
 import coterie
 import coterie.aio
 from coterie.__main__ import main
-from coterie._cluster.backends.queues import Ticket
+from coterie._cluster.backends.claims import Ticket
 
 Connect = Callable[..., coterie.client.Client]
 Server = Any  # the class is in conftest.py, which tests cannot import

@@ -12,8 +12,8 @@ from coterie._cluster.backends.core import now, should_stop, value_bytes
 from coterie._cluster.backends.renewals import Cleanups, Renewals, RenewedHold
 from coterie._cluster.backends.server import Server
 from coterie._cluster.client.keys import encoded
-from coterie._cluster.client.values import Key, Value
-from coterie.exceptions import CoterieError, UnavailableError
+from coterie._cluster.client.values import Entry, Key, Value
+from coterie.exceptions import CoterieError, StoppedError, UnavailableError
 
 # Seconds that a caller may spend on withdrawing its claim after its timeout has expired.
 _LEAVE_TIMEOUT = 0.5
@@ -28,7 +28,7 @@ class Claim(ABC):
 
     @abstractmethod
     def wait(self, until: float, stop: threading.Event | None) -> None:
-        """Wait until the lock may be free, until `until`, or until soon after `stop` is set."""
+        """Wait until the lock may be free, but at most until the deadline `until`, or soon after `stop` is set."""
 
     @abstractmethod
     def withdraw(self, timeout: float) -> None:
@@ -36,7 +36,7 @@ class Claim(ABC):
 
 
 class Claims(Server):
-    """The base class of backends with a server that grants locks for a time."""
+    """The base class of backends whose server grants locks that expire unless they are renewed."""
 
     def __init__(self, hosts: str, timeout: float, files: Sequence[str] = ()) -> None:
         super().__init__(hosts, timeout, files)
@@ -96,3 +96,66 @@ class Claims(Server):
         # Release the locks first, because a closed client sends no requests.
         self.renewals.release_all()
         super().close()
+
+
+class Ticket(Claim):
+    """A claim that joins a lock's queue as a waiter, and holds the lock once it is first in the queue."""
+
+    def __init__(self, core: Queues, queue: bytes, value: bytes, ttl: float) -> None:
+        self.core, self.queue, self.value, self.ttl = core, queue, value, ttl
+        #: The waiter, whether it holds the lock or not.
+        self.waiter: RenewedHold | None = None
+        self._before: Entry | None = None
+
+    @abstractmethod
+    def take(self, timeout: float) -> tuple[RenewedHold, list[Entry] | None]:
+        """Join the queue. Return the new waiter, and all waiters in order (or None if they are not known).
+
+        If an earlier request got no answer but added a waiter, that waiter is returned.
+        """
+
+    @abstractmethod
+    def drop(self, timeout: float) -> None:
+        """Remove the waiter that an unanswered request may have added."""
+
+    def attempt(self, timeout: float) -> RenewedHold | None:
+        while True:
+            if self.core.renewals.is_closing:
+                raise StoppedError("stopped: the client is closed")
+            waiters = None
+            if self.waiter is None:
+                self.waiter, waiters = self.take(timeout)
+            if waiters is None:
+                waiters = self.core.waiters(self.queue, timeout)
+            keys = [other.key for other in waiters]
+            if not self.waiter.is_lost() and self.waiter.key in keys:
+                break
+            # The waiter has expired, or an operator has deleted it.
+            self.waiter.release(timeout)
+            self.waiter = None
+        earlier = waiters[: keys.index(self.waiter.key)]
+        # Wait only for the waiter just before this one, so that a release wakes one client and not all.
+        self._before = earlier[-1] if earlier else None
+        return None if earlier else self.waiter
+
+    def wait(self, until: float, stop: threading.Event | None) -> None:
+        if self._before is not None:
+            self.core.await_change(self._before, until, stop)
+
+    def withdraw(self, timeout: float) -> None:
+        if self.waiter is None:
+            self.drop(timeout)
+        else:
+            self.waiter.release(timeout)
+
+
+class Queues(Claims):
+    """A backend whose locks are queues. A waiter in a queue is a `RenewedHold`."""
+
+    @abstractmethod
+    def waiters(self, queue: bytes, timeout: float) -> list[Entry]:
+        """Return all waiters in a queue, in order."""
+
+    @abstractmethod
+    def await_change(self, waiter: Entry, until: float, stop: threading.Event | None) -> None:
+        """Wait until a waiter has left, but at most until the deadline `until`, or soon after `stop` is set."""

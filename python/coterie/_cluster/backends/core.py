@@ -67,6 +67,13 @@ class Backend(StoppableCore):
 
     #: The backend's name and its features, for messages.
     product, serves = "", "locks and elections"
+    _closed = False
+
+    def is_closed(self) -> bool:
+        return self._closed
+
+    def close(self) -> None:
+        self._closed = True
 
     def trouble(self) -> str | None:
         return None
@@ -102,6 +109,7 @@ def _refusal(request: str) -> Callable[..., None]:
     return lambda backend, *_: backend.refuse(request.replace("_", " "))
 
 
+# By default, a backend refuses each request of `Core` that `Backend` does not define.
 for _request in vars(Core).keys() - vars(Backend).keys():
     if not _request.startswith("_"):
         setattr(Backend, _request, _refusal(_request))

@@ -61,7 +61,7 @@ class _File:
                 # Extend the file by writing a byte that is never read. `ftruncate` could cut off data that
                 # another process has written since.
                 os.pwrite(self.descriptor, b"\0", _HEAD - 1)
-            # No other file gets this inode while the descriptor is open.
+            # The inode identifies this file, because no other file gets it while the descriptor is open.
             self._status = os.fstat(self.descriptor)
             self.bell = self._map_bell()
         except BaseException:
@@ -93,22 +93,19 @@ class _File:
         else:
             self.bell.wait(rung, seconds)
 
-    def lock(self) -> bool:
+    def lock(self, mode: int = fcntl.LOCK_EX) -> bool:
         """Lock the file, and return True; return False if another process has locked it."""
         try:
-            fcntl.flock(self.descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            fcntl.flock(self.descriptor, mode | fcntl.LOCK_NB)
         except BlockingIOError:
             return False
         return True
 
     def is_only_probed(self) -> bool:
         """Return whether nobody holds the lock. If so, a failed `lock` call only collided with a leader query."""
-        try:
-            fcntl.flock(self.descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return False
-        fcntl.flock(self.descriptor, fcntl.LOCK_UN)
-        return True
+        if is_free := self.lock(fcntl.LOCK_SH):
+            fcntl.flock(self.descriptor, fcntl.LOCK_UN)
+        return is_free
 
     def size(self) -> int | None:
         """Return the file's size; None if the path no longer leads to this file."""
@@ -197,7 +194,7 @@ _IDLE: dict[Path, _File] = {}
 def _take_idle(path: Path) -> _File | None:
     """Return the open file of a lock that was released a moment ago, if there is one."""
     file = _IDLE.pop(path, None)
-    # Compare process ids, because a fork from C skips the hooks. With a shared open file, both would get the lock.
+    # A fork from C skips `_close_in_child`. If parent and child shared an open file, both would get the lock.
     if file is None or file.process != os.getpid():
         return None
     if now() < file.reusable_until:
@@ -244,7 +241,6 @@ class FilesCore(Backend):
         # Files on a disk are not reused, because syncing takes much longer than opening, and an open file would keep
         # its file system busy.
         self._reuse_for = _REUSE_FOR if parts.scheme == "shm" else 0.0
-        self._closed = False
         # For each election that had no leader when it was last probed, the `_state` of its file at that time.
         self._vacant: dict[Path, tuple[int, ...]] = {}
 
@@ -332,7 +328,7 @@ class FilesCore(Backend):
         try:
             with path.open("rb") as file:
                 # Probe only once until the file changes, which it does for each new leader. A probe briefly
-                # blocks candidates, and those that run an earlier release then give up.
+                # locks the file, which makes candidates that run an earlier release give up.
                 if self._vacant.get(path) == _state(file.fileno()):
                     return None
                 try:
@@ -349,12 +345,8 @@ class FilesCore(Backend):
             pass
         return None
 
-    def is_closed(self) -> bool:
-        """Return whether the client was closed."""
-        return self._closed
-
     def close(self) -> None:
-        self._closed = True
+        super().close()
         for hold, client in _HELD.copy().items():
             if client is self:
                 hold.release(0.0)

@@ -46,29 +46,26 @@ class Keys(Backend):
         """Set many keys in transactions of limited size, and return the last revision. `timeout` is per transaction."""
         # A transaction may not set a key twice, so only its last value is sent.
         latest = {encoded(key): value_bytes(value) for key, value in items}
-        revisions, some, size = list[int](), list[Step](), 0
+        replies, some, size = list[TransactionReply](), list[Step](), 0
         for key, value in latest.items():
             if some and (len(some) == self.puts_at_once or size + len(key) + len(value) > self.bytes_at_once):
-                revisions += self._in_pieces(some, timeout)[1]
+                replies += self._in_pieces(some, timeout)
                 some, size = [], 0
             some.append(("put", key, value))
             size += len(key) + len(value)
-        return max(revisions + (self._in_pieces(some, timeout)[1] if some else []), default=0)
+        if some:
+            replies += self._in_pieces(some, timeout)
+        return max((revision for _, _, revision in replies), default=0)
 
-    def _in_pieces(self, steps: Sequence[Step], timeout: float) -> tuple[list[int], list[int]]:
-        """Run steps in one transaction, or in several if the server refuses one of this size.
-
-        Returns the results, which matter only for deletions, and the revisions.
-        """
+    def _in_pieces(self, steps: Sequence[Step], timeout: float) -> list[TransactionReply]:
+        """Run steps in one transaction, or in several if the server refuses one of this size."""
         try:
-            _, results, revision = self._commit([], steps, [], timeout)
+            return [self._commit([], steps, [], timeout)]
         except TooLargeError:
             if len(steps) == 1:
                 raise
             half = len(steps) // 2
-            some, others = self._in_pieces(steps[:half], timeout), self._in_pieces(steps[half:], timeout)
-            return some[0] + others[0], some[1] + others[1]
-        return results, [revision]
+            return self._in_pieces(steps[:half], timeout) + self._in_pieces(steps[half:], timeout)
 
     def delete(self, key: Key, prefix: bool, timeout: float) -> int:
         """Delete a key, or all keys with a prefix, and return the number of deleted keys.
@@ -89,7 +86,7 @@ class Keys(Backend):
         """Delete keys in several transactions, and return how many were deleted. `timeout` is per transaction."""
         steps: list[Step] = [("delete", each, False) for each in names]
         pieces = [steps[at : at + self.puts_at_once] for at in range(0, len(steps), self.puts_at_once)]
-        return sum(sum(self._in_pieces(piece, timeout)[0]) for piece in pieces)
+        return sum(sum(counts) for piece in pieces for _, counts, _ in self._in_pieces(piece, timeout))
 
     def compare_and_swap(
         self, key: Key, expected: Value | None, revision: int | None, value: Value | None, timeout: float
@@ -108,7 +105,7 @@ class Keys(Backend):
     def transaction(
         self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
     ) -> TransactionReply:
-        """Run a transaction of a user, with the same limits for conditions and steps as in members."""
+        """Run a user's transaction, with the same limits on conditions and steps as Coterie's members have."""
         for part in (compares, success, failure):
             if len(part) > STEPS_MAX:
                 raise RequestError(

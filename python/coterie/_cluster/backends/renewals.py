@@ -43,7 +43,7 @@ class RenewedHold(ABC):
         self.key, self.token = key, token
         self._until, self._process = asked + ttl * (1 - DRIFT), os.getpid()
         self._news = threading.Condition()
-        # Renewing after a third of the time leaves two thirds for attempts through an outage.
+        # Renewing after a third of the time to live leaves two thirds for retries during an outage.
         self.core, self.ttl, self.renew_at = core, ttl, asked + ttl / 3
         self._is_released = False
 
@@ -113,18 +113,18 @@ class RenewedHold(ABC):
         except BaseException:
             self.free_later()
             raise
-        # If an answer was lost, the first request may have released the lock already.
+        # If a request got no answer meanwhile, `freed` may be false only because that request freed the lock.
         return freed or troubles != self.core.troubles
 
 
 class Background:
     """A thread that runs while it has work to do and the client is still referenced."""
 
-    def __init__(self) -> None:
-        self._begin()
-
     # Seconds that a new thread waits before it begins.
     _pause = 0.0
+
+    def __init__(self) -> None:
+        self._begin()
 
     def _begin(self) -> None:
         self._process = os.getpid()
@@ -226,8 +226,7 @@ class Renewals(Background):
         while due:
             try:
                 hold = due.pop()
-            except IndexError:
-                # Another thread has taken the last one.
+            except IndexError:  # another thread has popped the last lock
                 return
             hold.renew_at = now() + hold.ttl / 3
             if not hold.is_lost():

@@ -6,6 +6,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, TypeVar
 
@@ -38,6 +39,13 @@ class NoAnswer(Exception):  # noqa: N818 - never leaves the backends
         self.sent = sent
 
 
+@dataclass
+class Delivery:
+    """What `Server.ask` knows about the unanswered attempts of one request."""
+
+    may_have_arrived: bool = False
+
+
 class Server(Backend):
     """The base class of backends with a server."""
 
@@ -45,7 +53,7 @@ class Server(Backend):
     survives_fork = False
 
     def __init__(self, hosts: str, timeout: float, files: Sequence[str] = ()) -> None:
-        #: ``host:port`` of each server.
+        # `_shown` has ``host:port`` of each server, separated by commas.
         self._shown, self.timeout = hosts, timeout
         #: The paths of the client's certificate, its key, and the authority, if it has them.
         self.files = files
@@ -56,7 +64,7 @@ class Server(Backend):
         self._silent_since, self._is_reported = inf, False
         #: The number of requests that got no answer.
         self.troubles = 0
-        self._closed, self._process = False, os.getpid()
+        self._process = os.getpid()
         self._reporting = threading.Lock()
 
     def ask(
@@ -67,6 +75,7 @@ class Server(Backend):
         changes: bool = False,
         repeatable: bool = True,
         size: int = 0,
+        delivery: Delivery | None = None,
     ) -> _T:
         """Return the result of `call(seconds)`, retrying until a server answers or `timeout` seconds have passed.
 
@@ -74,9 +83,9 @@ class Server(Backend):
         time for another attempt. A request whose `size` in bytes is large gets all the time, because a retry would take
         just as long; the caller tests the connection with a small request first. If a request `changes` something and
         may have been received, its outcome after a timeout is unknown. A request that is not `repeatable` is retried
-        only if it was not sent.
+        only if it was not sent. `delivery` is updated after each unanswered attempt.
         """
-        until, limit, sent = now() + timeout, timeout, False
+        until, limit, delivery = now() + timeout, timeout, delivery or Delivery()
         if repeatable and size <= LARGE:
             limit /= 3
         while True:
@@ -88,7 +97,7 @@ class Server(Backend):
                 # A refused certificate can look like an outage, but retrying would never help.
                 self._check_certificate(min(1.0, until - now()))
                 # One attempt that may have arrived makes the outcome unknown, even if later ones are refused.
-                sent = sent or error.sent
+                sent = delivery.may_have_arrived = delivery.may_have_arrived or error.sent
                 if now() + PAUSE >= until or (sent and not repeatable):
                     if changes and sent:
                         raise UnknownOutcomeError(f"no answer came in time: {error}") from error
@@ -155,6 +164,3 @@ class Server(Backend):
     def is_closed(self) -> bool:
         """Return whether the client was closed, or belongs to another process."""
         return self._closed or not (self.survives_fork or os.getpid() == self._process)
-
-    def close(self) -> None:
-        self._closed = True

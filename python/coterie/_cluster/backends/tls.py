@@ -76,7 +76,7 @@ def hidden_refusal(host: str, files: Sequence[str], limit: float) -> str | None:
         ):
             encrypted.recv(1)
     except OSError as error:
-        # Only a TLS alert means that the server refused the certificate. Other refusals are this client's own.
+        # Only a TLS alert comes from the server. Without one, this client has refused the server's certificate.
         if "alert" in str(error) and is_refusal(str(error)):
             return str(error)
     return None

@@ -11,13 +11,14 @@ import functools
 import threading
 from math import ceil
 
+from coterie._cluster.backends.claims import Queues, Ticket
 from coterie._cluster.backends.core import next_wait, now, should_stop
 from coterie._cluster.backends.etcd.keys import EtcdKeys, key_question
 from coterie._cluster.backends.etcd.server import Json, text_of
 from coterie._cluster.backends.etcd.watch import decode_entry
-from coterie._cluster.backends.queues import Queues, Ticket
 from coterie._cluster.backends.renewals import CLOSE_TIMEOUT, DRIFT, RenewedHold
-from coterie._cluster.client.values import Entry
+from coterie._cluster.client.keys import encoded
+from coterie._cluster.client.values import Entry, Key, RawEntry
 from coterie.exceptions import CompactedError, CoterieError, RequestError, StoppedError, UnavailableError
 
 # Seconds after which a waiter rereads the queue, in case the server has lost the events that it watches for.
@@ -28,25 +29,26 @@ class _Lease:
     """A lease in etcd, which expires unless it is renewed. Successive locks with an equal ttl reuse leases."""
 
     def __init__(self, id: int, wanted: int, ttl: float, until: float) -> None:
+        # `wanted` is the requested time to live, `ttl` the granted one, and `until` the time of expiry.
         self.id, self.wanted, self.ttl, self.until = id, wanted, ttl, until
-        # Whether a request that uses this lease was retried. If so, a delayed duplicate could still create a key with
-        # the lease.
+        # Whether a request with this lease was retried, so that a delayed duplicate could still create a key.
         self.is_doubtful = False
 
 
 class _EtcdHold(RenewedHold):
     """A waiter in a lock's queue, or its holder, as long as its lease is renewed."""
 
+    core: EtcdCore
+
     def __init__(self, core: EtcdCore, lease: _Lease, key: bytes, token: int, asked: float) -> None:
         super().__init__(core, key, token, lease.ttl, asked)
-        self._etcd, self._lease = core, lease
-        self.lease = lease.id
+        self._lease, self.lease = lease, lease.id
         # A lease that is used again has less time left than a new one, and needs its renewal earlier.
         self.holds_until(lease.until)
         self.renew_at = min(self.renew_at, lease.until - lease.ttl * 2 / 3)
 
     def renew(self, timeout: float) -> None:
-        asked, etcd = now(), self._etcd
+        asked, etcd = now(), self.core
         response = etcd.request("lease/keepalive", {"ID": str(self.lease)}, timeout)
         # Check the key as well, because an operator may have deleted it without revoking the lease.
         held = int(response["result"].get("TTL", 0)) > 0 and etcd.entry(self.key, None, timeout) is not None
@@ -59,34 +61,32 @@ class _EtcdHold(RenewedHold):
         # lease and key.
         same = {"key": name, "target": "CREATE", "result": "EQUAL", "create_revision": str(self.token)}
         question = {"compare": [same], "success": [{"request_delete_range": {"key": name}}]}
-        freed = bool(self._etcd.request("kv/txn", question, timeout).get("succeeded", False))
+        freed = bool(self.core.request("kv/txn", question, timeout).get("succeeded", False))
         # Reuse the lease only if the key is known to be gone, because the next lock with this lease could have the same
         # key.
         if freed:
-            self._etcd.reuse(self._lease)
+            self.core.reuse(self._lease)
         return freed
 
 
 class _EtcdTicket(Ticket):
     """A claim to join a queue. The waiter's key contains the lease id, so a retry finds the same key."""
 
-    def __init__(self, core: EtcdCore, queue: bytes, value: bytes, ttl: float) -> None:
-        super().__init__(core, queue, value, ttl)
-        self._etcd = core
-        self._lease: _Lease | None = None
+    core: EtcdCore
+    _lease: _Lease | None = None
 
     def take(self, timeout: float) -> tuple[RenewedHold, list[Entry] | None]:
         until = now() + timeout
         if self._lease is not None and self._lease.until <= now():
             # Revoke the old lease, because its key would block the new waiter until etcd notices that the lease has
             # expired.
-            self._etcd.cleanups.add(functools.partial(self._etcd.revoke, self._lease.id))
+            self.core.cleanups.add(functools.partial(self.core.revoke, self._lease.id))
             self._lease = None
         while True:
             if self._lease is None:
-                self._lease = self._etcd.lend(self.ttl, max(0.0, until - now()))
+                self._lease = self.core.lend(self.ttl, max(0.0, until - now()))
             try:
-                taken = self._etcd.enqueue(self.queue, self.value, self._lease, until - now())
+                taken = self.core.enqueue(self.queue, self.value, self._lease, until - now())
             except RequestError as error:
                 if "lease not found" not in str(error):
                     raise
@@ -99,7 +99,7 @@ class _EtcdTicket(Ticket):
 
     def drop(self, timeout: float) -> None:
         if self._lease is not None:
-            self._etcd.revoke(self._lease.id, timeout)
+            self.core.revoke(self._lease.id, timeout)
             self._lease = None
 
 
@@ -110,8 +110,11 @@ class EtcdCore(EtcdKeys, Queues):
         super().__init__(url, timeout, tls)
         self._leasing, self._free_leases = threading.Lock(), list[_Lease]()
 
-    def _claim(self, name: bytes, value: bytes, ttl: float, *, elects: bool) -> Ticket:
-        return _EtcdTicket(self, self._queue_of(name, elects=elects), value, ttl)
+    def _claim(self, name: bytes, value: bytes, ttl: float, *, elects: bool) -> Ticket:  # noqa: ARG002 - elections are locks
+        return _EtcdTicket(self, name, value, ttl)
+
+    def holder(self, name: Key, timeout: float) -> RawEntry | None:
+        return next(iter(self.waiters(encoded(name), timeout)), None)
 
     def lend(self, ttl: float, timeout: float) -> _Lease:
         """Return an unused lease for this `ttl` with at least half of its time left, or a new one."""

@@ -71,9 +71,9 @@ class OldLoginError(CoterieError):
     """A login is no longer valid. The request had no effect."""
 
 
-# Parts of etcd's messages for each kind of error. Codes alone do not tell them apart.
+# Parts of etcd's messages for each kind of error, because different kinds share a status code.
 _ERRORS: dict[type[CoterieError], tuple[str, ...]] = {
-    # The token of a login has expired, or users have changed since.
+    # The login's token has expired, or etcd's users have changed since the login.
     OldLoginError: ("invalid auth token", "revision of auth store is old"),
     AuthError: ("authentication failed", "permission denied", "user name is empty"),
     TooLargeError: ("request is too large", "larger than max"),

@@ -90,7 +90,7 @@ class Stream:
     def _ask_for_progress(self) -> None:
         if now() - self._asked_at > _SILENT:
             raise NoAnswer("the connection has gone silent", sent=True)
-        # A member does not answer until it has caught up, so keep asking.
+        # A member ignores progress requests until the watch has caught up, so keep asking.
         if now() - self._heard_at >= _QUIET * 0.9:
             # The silence is measured from the first unanswered progress request.
             self._asked_at = min(self._asked_at, now())
@@ -138,7 +138,8 @@ class EtcdWatch(BackendWatch):
 
     def __init__(self, server: EtcdServer, question: Json, start: int | None) -> None:
         self._server, self._question, self.next_revision = server, question, start
-        # The latest revision up to which the member says that it has sent all events.
+        # `_reached` is the latest revision up to which the member says that it has sent all events. `_earlier` is how
+        # many revisions before `next_revision` the next stream begins.
         self._reached, self._earlier = 0, 1
         self._stream: Stream | None = None
         self._responses: deque[Json] = deque()

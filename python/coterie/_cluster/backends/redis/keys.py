@@ -7,6 +7,7 @@ is sent again, the script finds the id and does not repeat the change.
 
 from __future__ import annotations
 
+import contextlib
 import secrets
 from collections.abc import Sequence
 from typing import Any
@@ -15,7 +16,7 @@ from coterie._cluster.backends.core import covered, key_range, now, value_bytes
 from coterie._cluster.backends.keys import Keys
 from coterie._cluster.backends.records import RecordWatch, check_steps, condition, decode_record
 from coterie._cluster.backends.redis.server import BLOCK_MAX, RedisServer
-from coterie._cluster.backends.server import LARGE, NoAnswer
+from coterie._cluster.backends.server import LARGE, Delivery, NoAnswer
 from coterie._cluster.client.cores import Compare, RangeReply, Step, TransactionReply
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, RawEntry
@@ -251,9 +252,7 @@ class RedisKeys(RedisServer, Keys):
             lambda limit: self.run(_RANGE, limit, [_NAMES, _RECORDS, _REVISION], arguments), timeout
         )
         self._revision = max(self._revision, present)
-        entries = [
-            decode_record(name, record) for name, record in zip(listed[::2], listed[1::2], strict=True)
-        ]
+        entries = [decode_record(*pair) for pair in zip(listed[::2], listed[1::2], strict=True)]
         return entries, bool(limit) and count > limit, count, present
 
     def _commit(
@@ -265,25 +264,21 @@ class RedisKeys(RedisServer, Keys):
         for steps in (success, failure):
             arguments += [len(steps), *_steps(steps)]
         # After a lost answer, the script looks for this id among the changes since revision `seen`.
-        id, seen, may_have_arrived = secrets.token_bytes(12), self._revision, False
+        id, seen, delivery = secrets.token_bytes(12), self._revision, Delivery()
 
         def send(limit: float) -> Any:
-            nonlocal may_have_arrived
             # Searching the history takes time, so the script does it only for a request that is repeated.
-            again = seen if may_have_arrived else b""
-            try:
-                return self.run(_COMMIT, limit, _KEYS, [id, again, *arguments])
-            except NoAnswer as error:
-                may_have_arrived = may_have_arrived or error.sent
-                raise
+            again = seen if delivery.may_have_arrived else b""
+            return self.run(_COMMIT, limit, _KEYS, [id, again, *arguments])
 
         until, size = now() + timeout, sum(len(part) for part in arguments if isinstance(part, bytes))
         try:
-            # A large request gets only one attempt, so send a PING first to detect and replace a dead
-            # connection.
+            # A large request gets only one attempt, so send a PING first to detect and replace a dead connection.
             if size > LARGE:
                 self.ask(lambda limit: self._execute(limit, "PING"), timeout)
-            succeeded, results, revision = self.ask(send, until - now(), changes=True, size=size)
+            succeeded, results, revision = self.ask(
+                send, until - now(), changes=True, size=size, delivery=delivery
+            )
         except RequestError as error:
             if "FORGOTTEN" in str(error):
                 raise UnknownOutcomeError(
@@ -323,19 +318,13 @@ class RedisKeys(RedisServer, Keys):
         if not answer:
             # Check for data loss: a server that has lost data continues from a lower revision, and the watch would
             # silently miss those changes.
-            self._check_age(revision)
+            with contextlib.suppress(NoAnswer):
+                self.check_age(int(self._execute(self.timeout, "GET", _REVISION) or 1), revision)
             return []
         # The answer is a mapping with protocol RESP3, and a list of pairs with RESP2.
         [changes] = answer.values() if isinstance(answer, dict) else [part for _, part in answer]
         # `fields` alternates names and values, so index 5 is the value of the third field, "events".
         return [(int(id.partition(b"-")[0]), fields[5]) for id, fields in changes]
-
-    def _check_age(self, revision: int) -> None:
-        try:
-            present = int(self._execute(self.timeout, "GET", _REVISION) or 1)
-        except NoAnswer:
-            return
-        self.check_age(present, revision)
 
 
 def _bounds(low: bytes, high: bytes | None) -> tuple[bytes, bytes]:

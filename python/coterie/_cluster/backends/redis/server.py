@@ -176,7 +176,7 @@ class RedisServer(Server):
         return connection.read_response()
 
     def _translated(self, error: Exception, connection: Any) -> Exception:
-        """Translate a redis-py error into an exception, and keep or drop the connection on which it occurred."""
+        """Return Coterie's exception for a redis-py error, and keep or drop the connection on which it occurred."""
         errors, message = self._errors, str(error)
         is_elsewhere = isinstance(error, errors.ReadOnlyError) or _NOT_PRIMARY.search(message)
         # A refusal leaves the connection usable. But if its server is no longer the primary, a new

@@ -9,7 +9,6 @@ from __future__ import annotations
 import operator
 from collections.abc import Callable, Collection, Iterator, Sequence
 from concurrent.futures import Future
-from typing import Any
 
 from coterie._cluster.backends.core import is_within, key_range, now, value_bytes
 from coterie._cluster.backends.keys import TooLargeError
@@ -17,7 +16,7 @@ from coterie._cluster.backends.records import Change, Condition, decode_record, 
 from coterie._cluster.backends.renewals import Background
 from coterie._cluster.client.cores import Step, TransactionReply
 from coterie._cluster.client.keys import encoded
-from coterie._cluster.client.values import Key, RawEntry, Value
+from coterie._cluster.client.values import Entry, Key, RawEntry, Value
 from coterie.exceptions import RequestError, UnknownOutcomeError
 
 #: The bytes that each key adds to a request, in addition to its name and value.
@@ -70,7 +69,7 @@ class Commits(Background):
         super()._begin()
         self._waiting: list[Transaction] = []
 
-    def answers(self, transaction: Transaction) -> bool:
+    def submit(self, transaction: Transaction) -> bool:
         """Commit a transaction, and return whether it was answered in time."""
         self._check_process()
         with self._lock:
@@ -155,7 +154,7 @@ class Batch:
                 yield key, after, before
 
     def locks(self) -> Iterator[tuple[bytes, bool]]:
-        """Return the locks that must be held until the commit, and whether each is then taken from its holder."""
+        """Return the locks that must be held until the commit, and whether the commit frees each of them."""
         # Locks change without creating a revision, so checking the revision node's version would miss their changes.
         return ((key, not self._new[key]) for key in self._locks if self._old[key])
 
@@ -176,14 +175,8 @@ class _Draft:
         record = self._before.get(key, b"")
         if what == "value" and not record:
             return False
-        _, value, created, modified, version, _ = decode_record(key, record or b"0 0 0 ")
-        present: dict[str, Any] = {
-            "value": value,
-            "version": version,
-            "create_revision": created,
-            "mod_revision": modified,
-        }
-        return bool(_COMPARISONS[comparison](present[what], expected))
+        entry = Entry(*decode_record(key, record or b"0 0 0 "))
+        return bool(_COMPARISONS[comparison](getattr(entry, what), expected))
 
     def do(self, kind: str, key: Key, more: Value | bool) -> list[RawEntry] | int | None:
         """Apply a step, and return its result."""

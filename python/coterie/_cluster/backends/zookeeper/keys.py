@@ -14,14 +14,14 @@ import secrets
 import threading
 import time
 from abc import abstractmethod
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from coterie._cluster.backends.core import covered, is_within, key_range, now
 from coterie._cluster.backends.keys import Keys, TooLargeError
 from coterie._cluster.backends.records import RecordWatch, check_steps, condition, decode_record
-from coterie._cluster.backends.server import NoAnswer
+from coterie._cluster.backends.server import Delivery
 from coterie._cluster.backends.zookeeper.batch import BYTES_PER_KEY, Batch, Commits, Transaction, check_size
 from coterie._cluster.backends.zookeeper.server import Pending, ZookeeperServer, name_of, node_of
 from coterie._cluster.client.cores import Compare, RangeReply, Step, TransactionReply
@@ -95,9 +95,8 @@ class ZookeeperKeys(ZookeeperServer, Keys):
 
     def __init__(self, url: str, timeout: float, tls: object) -> None:
         super().__init__(url, timeout, tls)
-        self._keys, self._revision, self._changes = (
-            f"{self.root}/{name}" for name in ("keys", "revision", "changes")
-        )
+        self._keys, self._changes = f"{self.root}/keys", f"{self.root}/changes"
+        self._revision = f"{self.root}/revision"
         self.notifications = _Notifications()
         self._commits = Commits(self._commit_waiting)
         # Until this time, the client waits for its turn before each change, because other clients are changing the
@@ -159,8 +158,8 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         check_steps(failure)
         conditions = [condition(*compare) for compare in compares]
         transaction = Transaction(conditions, success, failure, now() + timeout)
-        if self._commits.answers(transaction):
-            # After conflicts, skip an `UnavailableError`, because the message below names the real cause.
+        if self._commits.submit(transaction):
+            # If conflicts have used up the time, replace the `UnavailableError` with the one below, which says so.
             if not (transaction.conflicted and isinstance(transaction.answer.exception(), UnavailableError)):
                 return transaction.answer.result()
         elif transaction.is_sent:
@@ -177,9 +176,8 @@ class ZookeeperKeys(ZookeeperServer, Keys):
     def _turn(self, timeout: float) -> AbstractContextManager[RenewedHold | None]:
         """Return a context manager that waits up to `timeout` seconds for this client's turn to commit.
 
-        During the turn, few other clients change the store.
-
-        The turn ends with the context, or earlier with a commit that deletes the key of the returned waiter.
+        During the turn, few other clients change the store. The turn ends with the context, or earlier with a commit
+        that deletes the key of the returned waiter.
         """
 
     def _commit_waiting(self, waiting: Sequence[Transaction]) -> None:
@@ -225,23 +223,18 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         # A read-only batch needs no commit, but its results are valid only if the revision has not changed.
         if not batch.history:
             return not batch.answers or self._latest(until - now()) == present
-        id, may_be_done = secrets.token_bytes(_ID_SIZE), False
+        id, delivery = secrets.token_bytes(_ID_SIZE), Delivery()
 
         def commit(limit: float) -> Any:
-            nonlocal may_be_done
-            try:
-                return self.send(lambda client: self._send(client, present, id, batch, turn), limit)
-            except NoAnswer as error:
-                may_be_done = may_be_done or error.sent
-                raise
+            return self.send(lambda client: self._send(client, present, id, batch, turn), limit)
 
-        done = self.ask(commit, max(0.0, until - now()), changes=True, size=batch.size)
+        done = self.ask(commit, max(0.0, until - now()), changes=True, size=batch.size, delivery=delivery)
         if turn is not None and isinstance(done[1], self.errors.NoNodeError):
             # The turn's lock node expired with its session. That is not a conflict, so commit without a turn.
             return self._try_commit(present, batch, until, None)
         if any(isinstance(result, Exception) for result in done):
             # The conflict may be with the first attempt of this same request, whose answer was lost.
-            return may_be_done and self._has_committed(present.revision + 1, id)
+            return delivery.may_have_arrived and self._has_committed(present.revision + 1, id)
         if turn is not None:
             turn.was_freed()
         for number in range(present.revision + 1, batch.revision + 1):
@@ -311,7 +304,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         until, records = now() + timeout, dict[bytes, bytes]()
         for at in range(0, len(names), _READ_BATCH):
             chunk = names[at : at + _READ_BATCH]
-            records |= self._decoded(chunk, self._nodes(map(self._path_of, chunk), until - now()))
+            records |= self._decoded(chunk, self._nodes(list(map(self._path_of, chunk)), until - now()))
         return records
 
     def _latest_records(self, names: Sequence[bytes], timeout: float) -> tuple[_Latest, dict[bytes, bytes]]:
@@ -325,9 +318,8 @@ class ZookeeperKeys(ZookeeperServer, Keys):
                 return _Latest(int(revision[0]), revision[1].version), records
             self._latest(until - now())  # this creates the node
 
-    def _nodes(self, paths: Iterable[str], timeout: float) -> list[_Node | None]:
-        listed = list(paths)
-        nodes: list[_Node | None] = self.read(lambda client: _ParallelRead(self, client, listed), timeout)
+    def _nodes(self, paths: list[str], timeout: float) -> list[_Node | None]:
+        nodes: list[_Node | None] = self.read(lambda client: _ParallelRead(self, client, paths), timeout)
         return nodes
 
     def _decoded(self, names: Sequence[bytes], nodes: Sequence[_Node | None]) -> dict[bytes, bytes]:
@@ -381,11 +373,7 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         except (UnavailableError, self.errors.NoNodeError):
             time.sleep(min(seconds, _PAUSE))
             return []
-        return [
-            (number, node[0][_ID_SIZE:])
-            for number, node in zip(numbers, nodes, strict=True)
-            if node is not None
-        ]
+        return [(number, node[0][_ID_SIZE:]) for number, node in zip(numbers, nodes, strict=True) if node]
 
 
 class _ParallelRead:

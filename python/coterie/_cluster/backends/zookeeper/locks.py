@@ -12,8 +12,8 @@ import threading
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any
 
+from coterie._cluster.backends.claims import Queues, Ticket
 from coterie._cluster.backends.core import next_wait, now, should_stop
-from coterie._cluster.backends.queues import Queues, Ticket
 from coterie._cluster.backends.renewals import CLOSE_TIMEOUT, RenewedHold
 from coterie._cluster.backends.server import NoAnswer
 from coterie._cluster.backends.zookeeper.keys import ZookeeperKeys
@@ -146,6 +146,7 @@ class ZookeeperCore(ZookeeperKeys, Queues):
         self._queues: set[str] = set()
 
     def _queue_of(self, name: bytes, *, elects: bool) -> bytes:
+        """Return the path of the queue of a lock or an election."""
         return f"{self.root}/{'elections' if elects else 'locks'}/{node_of(name)}".encode()
 
     def _claim(self, name: bytes, value: bytes, ttl: float, *, elects: bool) -> Ticket:
@@ -168,10 +169,8 @@ class ZookeeperCore(ZookeeperKeys, Queues):
         while not (should_stop(until, stop) or self.is_closed()):
             # The count is read before the watch is set, so that the wait below cannot miss its notification.
             count, timeout = self.notifications.count, min(until - now(), self.timeout)
-            if (
-                self.request(lambda client: client.exists_async(path, self.notifications.notify), timeout)
-                is None
-            ):
+            stat = self.request(lambda client: client.exists_async(path, self.notifications.notify), timeout)
+            if stat is None:
                 return
             self.notifications.wait(count, min(_POLL_INTERVAL, next_wait(until, stop)))
             if self.notifications.deleted == path:
@@ -204,8 +203,7 @@ class ZookeeperCore(ZookeeperKeys, Queues):
         return True
 
     def holder(self, name: Key, timeout: float) -> RawEntry | None:
-        queue = self._queue_of(encoded(name), elects=True)
-        for waiter in self.waiters(queue, timeout):
+        for waiter in self.waiters(self._queue_of(encoded(name), elects=True), timeout):
             # The entry is None if the waiter has left in the meantime.
             if (entry := self.entry(waiter.key, None, timeout)) is not None:
                 return entry
@@ -215,7 +213,7 @@ class ZookeeperCore(ZookeeperKeys, Queues):
         self.renewals.release_all()
         # Skip the deletions during an outage, because each would wait for its whole timeout.
         for parent in self._queues if self.trouble() is None else ():
-            # Other clients may still have waiters in the queue.
+            # The deletion fails if other clients still have waiters in the queue.
             with contextlib.suppress(self.errors.NoNodeError, CoterieError):
                 self.request(lambda client: client.delete_async(parent), CLOSE_TIMEOUT)  # noqa: B023 - called at once
         super().close()

@@ -117,7 +117,7 @@ class ZookeeperServer(Server):
             raise NoAnswer("there is no connection", sent=False)
         try:
             session.note_request()
-            answer = self._answer(call(session.client), until, limit, session)
+            return self._answer(call(session.client), until, limit, session)
         except self._lost as error:
             raise NoAnswer(repr(error), sent=True) from error
         except (self.errors.NoAuthError, self.errors.AuthFailedError) as error:
@@ -127,10 +127,9 @@ class ZookeeperServer(Server):
             raise
         except self.errors.ZookeeperError as error:
             raise RequestError(f"{self._shown}: {error!r}") from error
-        return answer
 
     def _answer(self, pending: Pending, until: float, limit: float, session: Session) -> Any:
-        """Wait for an answer until `until`, and then as long as data comes at least every `limit` seconds."""
+        """Wait for an answer until the deadline `until`, and then as long as data comes every `limit` seconds."""
         while True:
             try:
                 return pending.get(timeout=max(0.01, until - now()))

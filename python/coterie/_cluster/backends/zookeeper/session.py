@@ -30,7 +30,7 @@ _SILENT = 0.3
 class _Handler(SequentialThreadingHandler):  # type: ignore[misc] # kazoo has no types
     """Remembers the socket, so that a connection that has gone silent can be ended.
 
-    Kazoo itself looks for silence only while the client sends nothing.
+    Kazoo itself detects a silent connection only while the client sends nothing.
     """
 
     connection: socket.socket | None = None
@@ -143,9 +143,9 @@ class Session(logging.LoggerAdapter[logging.Logger]):
         # The time that connecting took serves as an estimate of the network latency.
         if now() - self._unanswered_since > max(_SILENT, 3 * self._connecting_took):
             self._unanswered_since = inf
-            self.reconnect()
+            self._reconnect()
 
-    def reconnect(self) -> None:
+    def _reconnect(self) -> None:
         """End the connection, which kazoo then replaces. The session goes on."""
         connection = self._handler.connection
         if connection is not None:
@@ -165,4 +165,4 @@ class Session(logging.LoggerAdapter[logging.Logger]):
         ending.start()
         ending.join(_END_TIMEOUT)
         if ending.is_alive():
-            self.reconnect()
+            self._reconnect()
