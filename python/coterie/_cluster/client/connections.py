@@ -19,8 +19,7 @@ _connections: weakref.WeakSet[Connection[Any]] = weakref.WeakSet()
 # closing a copy must not close the original.
 _clients: weakref.WeakValueDictionary[bytes, PortableClient] = weakref.WeakValueDictionary()
 _unpickled: dict[bytes, PortableClient] = {}
-#: Guards the opening of clients, cores and shared objects. The lock is in a list, so that a forked child can replace
-#: it.
+#: Guards the opening of clients, cores and shared objects. It is in a list, so that a forked child can replace it.
 opening = [threading.RLock()]
 # The cores inherited from the parent process. They are kept, because dropping them could close descriptors whose
 # numbers have been reused.
@@ -57,7 +56,7 @@ class Origin:
     def client(self) -> PortableClient:
         """Return this process's unpickled client.
 
-        A new client connects on first use, so that connection errors reach the task.
+        A new client connects on first use, so that a connection error is raised in the task, not during unpickling.
         """
         with opening[0]:
             client = _clients.get(self.token)

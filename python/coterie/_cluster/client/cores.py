@@ -56,8 +56,8 @@ class Capabilities(NamedTuple):
     is_in_memory: bool = False
 
 
-class Hold(Protocol):
-    """One acquisition of a lock."""
+class HoldState(Protocol):
+    """The part of a `Hold` that does not block."""
 
     @property
     def key(self) -> bytes:
@@ -74,6 +74,10 @@ class Hold(Protocol):
     def is_lost(self) -> bool:
         """Return whether the lock is lost."""
 
+
+class Hold(HoldState, Protocol):
+    """One acquisition of a lock."""
+
     def wait_lost(self, timeout: float | None, /) -> bool:
         """Wait until the lock is lost, for at most `timeout` seconds, and return whether it is lost."""
 
@@ -81,21 +85,25 @@ class Hold(Protocol):
         """Release the lock, and return whether it was held until then; None if it was released already."""
 
 
-class WatchCore(Protocol):
-    """The source of a watch's events."""
+class WatchState(Protocol):
+    """The part of a `WatchCore` that does not block."""
 
     @property
     def next_revision(self) -> int | None:
         """The revision from which a new watch would miss no event; None while it is unknown."""
+
+    def close(self) -> None:
+        """End the watch."""
+
+
+class WatchCore(WatchState, Protocol):
+    """The source of a watch's events."""
 
     def begun(self) -> None:
         """Wait until the first revision of the watch is known."""
 
     def next(self, timeout: float | None, /) -> list[RawEvent] | None:
         """Return the next batch of events; an empty list after `timeout`; None if the watch or its client is closed."""
-
-    def close(self) -> None:
-        """End the watch."""
 
 
 class Core(Protocol):

@@ -48,7 +48,8 @@ class Labels:
 
     def is_valid(self, key: bytes, label: bytes) -> bool:
         """Return whether the lock with this key, granted for a request with this label, may be used."""
-        # Other threads also set `_are_understood`, so the result uses a local variable instead.
+        # Only members that understand labels create keys with these prefixes. The result uses a local variable,
+        # because other threads also set `_are_understood`.
         self._are_understood = is_lock = key.startswith(_LABELED)
         return is_lock or not label
 

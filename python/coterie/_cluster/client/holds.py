@@ -3,22 +3,14 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from typing import Generic, Protocol, TypeVar
+from typing import Generic, TypeVar
 
 from coterie._cluster.client.arguments import refused, seconds
+from coterie._cluster.client.cores import HoldState
 from coterie._cluster.client.values import Key
 from coterie.exceptions import LockLostError, LockTimeoutError
 
-
-class _Hold(Protocol):
-    """One acquisition of a lock."""
-
-    @property
-    def token(self) -> int: ...
-    def is_lost(self) -> bool: ...
-
-
-_H = TypeVar("_H", bound=_Hold)
+_H = TypeVar("_H", bound=HoldState)
 
 
 class Holds(Generic[_H]):
@@ -32,10 +24,12 @@ class Holds(Generic[_H]):
         # The acquisitions, keyed by owner and token, from oldest to newest.
         self._held: dict[tuple[object, int], _H] = {}
         self._latest: _H | None = None
+        #: Whether any `acquire` has returned False.
+        self.was_refused = False
 
     def add(self, owner: object, hold: _H) -> None:
         """Record that `owner` has acquired the lock."""
-        # An owner may acquire a lost lock again without a release, and its old acquisitions must not pile up.
+        # Drop the owner's lost acquisitions, which would pile up if it acquires again without releasing them.
         # The loop runs over a copy, because other threads change the dict without a lock.
         for key, before in [*self._held.items()]:
             if key[0] == owner and before.is_lost():

@@ -74,9 +74,7 @@ def keys_after(
     if descending:
         return begin, last, False
     # Appending a zero byte to `last` gives the smallest key after it.
-    if not is_prefix:
-        return last + b"\0", end, False
-    return last + b"\0", prefix_end(encoded(begin)), False
+    return last + b"\0", prefix_end(encoded(begin)) if is_prefix else end, False
 
 
 def encoded(key: Key) -> bytes:

@@ -96,7 +96,7 @@ class ClientCore(_Requests):
         loop = asyncio.get_running_loop()
         if loop is not self.loop or self._queue is None:
             self.expect()
-        # `expect` is inlined, because a busy event loop spends most of its time here.
+        # The usual case of `expect` is inlined, because a busy event loop spends most of its time in this method.
         future = loop.create_future()
         method(*arguments[:-1], (arguments[-1], self._queue, future))
         return future
@@ -147,7 +147,7 @@ class ClientCore(_Requests):
             hold: _coterie.ClientHold | None = await future
         except asyncio.CancelledError:
             queueing.cancel()
-            # Cancel the future, or a late grant would stay in it and hold the lock while the exception exists.
+            # Cancel the future. Otherwise a late grant would stay in it, and the traceback would keep the lock held.
             future.cancel()
             if future.done() and not future.cancelled() and future.exception() is None:
                 # The lock was granted just before the cancellation.

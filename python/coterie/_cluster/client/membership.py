@@ -14,8 +14,6 @@ MemberName: TypeAlias = str | int | MemberInfo
 #: The methods of a client's core that change the membership.
 Change: TypeAlias = Literal["add", "promote", "demote", "remove", "transfer"]
 
-#: Seconds between two attempts, while a leader is elected or an observer catches up.
-RETRY_INTERVAL = 0.01
 # Seconds for a new leader to commit the first entry of its term. Until then it refuses membership changes.
 _SETTLING = 1.0
 
@@ -33,12 +31,6 @@ def id_among(known: Sequence[MemberInfo], name: MemberName) -> int:
     raise ConfigError(f"no member is named {name!r}; {others}")
 
 
-def leads_other_voters(known: Sequence[MemberInfo], member_id: MemberName) -> bool:
-    """Return whether the member with this id is the leader, and one of several voters."""
-    voters = [member for member in known if member.vote is not None]
-    return len(voters) > 1 and any(member.leads and member.id == member_id for member in voters)
-
-
 def name_leader(refusal: NotLeaderError, known: Sequence[MemberInfo]) -> None:
     """Add the leader's name and address to the error of a client that could not reach the leader."""
     if leader := next((member for member in known if member.id == refusal.leader), None):
@@ -47,16 +39,29 @@ def name_leader(refusal: NotLeaderError, known: Sequence[MemberInfo]) -> None:
 
 
 class Retries:
-    """Decides how long a refused change is retried."""
+    """Decides how long a refused change is retried, and whether its next attempt must begin with a demotion."""
 
-    def __init__(self, timeout: float, *, settles: bool) -> None:
+    #: Seconds between two attempts, while a leader is elected or an observer catches up.
+    interval = 0.01
+
+    def __init__(self, change: Change, timeout: float) -> None:
         now = time.monotonic()
         self._until, self._settled = now + timeout, now + min(timeout, _SETTLING)
-        self._settles = settles
+        # A promotion is refused until the observer has caught up, so it is retried for the whole timeout.
+        self._settles, self._may_demote = change != "promote", change == "remove"
 
-    def outlast_election(self) -> None:
-        """Retry for the whole timeout, because the next leader refuses changes at first."""
-        self._settles = False
+    def must_demote(self, known: Sequence[MemberInfo], member_id: MemberName) -> bool:
+        """Return whether the member to remove is the leader, and one of several voters.
+
+        The answer to a leader's own removal gets lost. A demoted leader instead picks an up-to-date successor.
+        """
+        voters = [member for member in known if member.vote is not None]
+        leads = any(member.leads and member.id == member_id for member in voters)
+        return self._may_demote and leads and len(voters) > 1
+
+    def note_demotion(self) -> None:
+        """Record the demotion, and retry for the whole timeout, because the next leader refuses changes at first."""
+        self._settles = self._may_demote = False
 
     def are_over(self, refusal: RequestError | ConfigError) -> bool:
         """Return whether to give up: the refusal is permanent, or the time for such retries has passed."""

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any, Literal, Self
+from typing import Any, Literal, Self, TypeVar
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import whole_number
+from coterie._cluster.client.bases import Requester
 from coterie._cluster.client.cores import Compare, Step, TransactionReply
 from coterie._cluster.client.keys import chosen_keys, frozen
 from coterie._cluster.client.values import Entry, Key, TransactionResult, Value
 from coterie.exceptions import ConfigError
+
+_Core = TypeVar("_Core")
 
 
 @public("coterie.client")
@@ -44,19 +47,16 @@ class Steps:
         self._steps.append(("get", key, False))
         return self
 
-    @staticmethod
-    def _list(steps: Steps) -> list[Step]:
-        return steps._steps
 
-
-class Conditional(Steps):
+class Conditional(Steps, Requester[_Core]):
     """Steps with conditions, and with other steps for when the conditions do not hold."""
 
-    def __init__(self) -> None:
-        super().__init__()
+    def __init__(self, core: _Core, timeout: float) -> None:
+        Steps.__init__(self)
+        Requester.__init__(self, core, timeout)
         self._compares: list[Compare] = []
         self._otherwise = Steps()
-        self._otherwise_steps = self._list(self._otherwise)
+        self._failure = self._otherwise._steps  # noqa: SLF001 - both objects are `Steps`
 
     def require(
         self,
@@ -114,11 +114,9 @@ class Conditional(Steps):
 
     def _result(self, reply: TransactionReply) -> TransactionResult:
         succeeded, raw_results, revision = reply
-        steps = self._steps if succeeded else self._otherwise_steps
-        results: list[Entry | int | None] = []
-        for (kind, _, _), result in zip(steps, raw_results, strict=True):
-            if kind == "get":
-                results.append(Entry(*result[0]) if result else None)
-            else:
-                results.append(result)
+        steps = self._steps if succeeded else self._failure
+        results = [
+            (Entry(*result[0]) if result else None) if kind == "get" else result
+            for (kind, _, _), result in zip(steps, raw_results, strict=True)
+        ]
         return TransactionResult(succeeded, results, revision)

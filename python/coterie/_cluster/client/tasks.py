@@ -68,7 +68,7 @@ def at_loop_end(method: weakref.WeakMethod[Callable[[], Awaitable[None]]]) -> ob
 
 
 def first_revision(_core: Core, start: int | None, _timeout: float) -> int | None:
-    """Return `start`. None stays None until ``async with`` is entered, because this function cannot wait."""
+    """Return `start`. This function cannot wait, so a watch without a start gets one when ``async with`` is entered."""
     return start
 
 
@@ -114,7 +114,7 @@ class _Scope:
             self._task.cancel()
 
     def close(self, kind: type[BaseException] | None) -> bool:
-        """Stop watching the lock, and return whether this object alone has canceled the task."""
+        """Stop watching the lock, and return whether the lock's loss is the only reason why the task was canceled."""
         # Remove the callback first, so that a later loss of the lock cancels nothing outside the block.
         self._lost.remove_done_callback(self._lose)
         self._lost.cancel()

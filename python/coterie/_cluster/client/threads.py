@@ -6,15 +6,16 @@ import atexit
 import contextlib
 import functools
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
 from threading import Thread
-from typing import Final, Generic, TypeVar, TypeVarTuple
+from typing import Final, Generic, TypeVar, TypeVarTuple, cast
 
+from coterie import _coterie
 from coterie._cluster.client.cores import PRESENT, Core, Hold
-from coterie._cluster.client.greenlets import beside_greenlets
 from coterie.exceptions import CoterieError
 
 _T = TypeVar("_T")
@@ -27,11 +28,52 @@ owner, sleep = threading.get_ident, time.sleep
 OPERATORS_WAIT: Final = True
 # Seconds that an exiting program waits for each background thread.
 _JOIN_TIMEOUT = 1.0
+# The pool for gevent is large because each waiting greenlet occupies a thread, and a greenlet that holds a lock needs a
+# free thread to release the lock.
+_GEVENT_THREADS = 1000
+_COMPILED = (_coterie.ClientCore, _coterie.ClientHold, _coterie.ClientQueue, _coterie.ClientWatch)
 
 
 def adapt_core(core: Core, _timeout: float) -> Core:
-    """Return a core whose methods block only their caller, even if the caller is a greenlet."""
-    return beside_greenlets(core)
+    """Return `core`, or under gevent a wrapper that runs its calls in threads, so that other greenlets continue."""
+    # The module is looked up, not imported, because a program that has applied the patch has already loaded it.
+    monkey = sys.modules.get("gevent.monkey")
+    if monkey is None or not monkey.is_module_patched("threading"):
+        return core
+    if not isinstance(core, _coterie.ClientCore):
+        return core  # this core is written in Python, so gevent's patch covers it
+    from gevent.threadpool import ThreadPool  # type: ignore[import-not-found,import-untyped,unused-ignore]  # noqa: PLC0415
+
+    return cast("Core", _Waiting(core, ThreadPool(_GEVENT_THREADS).apply))
+
+
+class _Waiting:
+    """A proxy for a compiled object, which calls the object's methods in a thread pool."""
+
+    def __init__(self, inner: object, apply: Callable[..., tuple[object, BaseException | None]]) -> None:
+        self._inner, self._apply = inner, apply
+
+    def __getattr__(self, name: str) -> object:
+        attribute = getattr(self._inner, name)
+        if not callable(attribute):
+            return attribute
+
+        def call(*args: object, **named: object) -> object:
+            result, error = self._apply(_outcome, (functools.partial(attribute, *args, **named),))
+            if error is not None:
+                raise error
+            # Locks and watches have methods that block, too.
+            return _Waiting(result, self._apply) if isinstance(result, _COMPILED) else result
+
+        return call
+
+
+def _outcome(call: Callable[[], object]) -> tuple[object, BaseException | None]:
+    """Return a call's result and exception as a pair, because gevent prints exceptions raised in its threads."""
+    try:
+        return call(), None
+    except BaseException as error:  # noqa: BLE001 - the greenlet raises it
+        return None, error
 
 
 def has_loop_ended(_core: Core) -> bool:

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from coterie._cluster.client.asynchronous.keyvalue import KeyValue
 from coterie._cluster.client.asynchronous.locks import RecipeLock
+from coterie._cluster.client.bases import Requester
 from coterie._cluster.client.cores import Capabilities
 from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.loops import Core
@@ -31,11 +32,12 @@ class Context(NamedTuple):
         return status_of(await self.core.member_status(timeout), await self.core.store_status(timeout))
 
 
-class BaseClient:
+class BaseClient(Requester[Core]):
     """The base class of `coterie.aio.Client`."""
 
     def __init__(self, core: Core, timeout: float, capabilities: Capabilities) -> None:
-        self._core, self._timeout, self._capabilities = core, timeout, capabilities
+        super().__init__(core, timeout)
+        self._capabilities = capabilities
         # Label locks only on Coterie's own members. On other backends, third-party software such as etcd's
         # election API may read a lock's value.
         self._labels = Labels() if capabilities.has_members else None

@@ -9,22 +9,21 @@ from typing import TYPE_CHECKING, NoReturn, Self
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import checked_name, wait_timeout, whole_number
+from coterie._cluster.client.bases import BaseLock, BaseLost, Reentrance
 from coterie._cluster.client.holders import Labels
-from coterie._cluster.client.holds import Holds, checked_ttl, lock_timeout, lost_error, shown, timeout_error
+from coterie._cluster.client.holds import checked_ttl, lock_timeout, lost_error, shown, timeout_error
 from coterie._cluster.client.loops import Core, Hold
 from coterie._cluster.client.tasks import Scopes, owner
 from coterie._cluster.client.values import Key
-from coterie.exceptions import CoterieError, LockTimeoutError, RequestError
+from coterie.exceptions import CoterieError, RequestError
 
 
 @public("coterie.aio")
-class Lost:
+class Lost(BaseLost[Hold]):
     """An event that is set when a lock is lost, with the reading methods of an `asyncio.Event`.
 
-    The event is set as soon as this process knows of the loss: when a member reports that the lease has expired, or
-    when the connection has ended and no other member was reached in time. Unless an operator frees the lock, the event
-    is set before any member could grant the lock to another client. If the cluster notices a broken connection and this
-    process does not, the fencing token protects the guarded resource.
+    The event is set as soon as this process knows of the loss, normally before another client can get the lock.
+    "Losing a lock" in :doc:`/coordination` lists the causes, and the cases in which only the fencing token helps.
 
     Examples
     --------
@@ -37,52 +36,16 @@ class Lost:
     False False
     """
 
-    def __init__(self, hold: Hold) -> None:
-        self._hold = hold
-
-    def is_set(self) -> bool:
-        """Whether the lock is lost."""
-        return self._hold.is_lost()
-
     async def wait(self, timeout: float | None = None) -> bool:
         """Wait until the lock is lost, for at most `timeout` seconds, and return whether it is lost."""
         return await self._hold.wait_lost(wait_timeout(timeout))
 
-    def __bool__(self) -> bool:
-        # Otherwise `if lock.lost:` would always be true.
-        raise TypeError("an event is neither true nor false; ask lost.is_set()")
 
-    def __repr__(self) -> str:
-        return f"<{type(self).__name__}: {'set' if self._hold.is_lost() else 'not set'}>"
+class _Lock(BaseLock[Core, Hold]):
+    """The methods that `Lock` and `RLock` have in common."""
 
-
-@public("coterie.aio")
-class Lock:
-    """A cluster-wide lock with the methods of an `asyncio.Lock`. Clients get it in the order of requests.
-
-    The lock belongs to the task that acquired it, but another task may release it through the same
-    object. A Rust thread renews the lease, even while Python code holds the GIL for long. When the process
-    dies, the lock is free within milliseconds. Tasks may share the object; each sees the `token` and `lost`
-    of its own acquisition.
-
-    If the lock is lost, the body of its ``async with`` is canceled, and `LockLostError` is raised.
-
-    Examples
-    --------
-    >>> import asyncio
-    >>> import coterie.aio
-    >>> async def main():
-    ...     async with coterie.aio.connect("memory:") as client:
-    ...         lock = client.lock("printer")
-    ...         async with lock:
-    ...             print(await client.lock("printer").acquire(blocking=False))
-    ...         print(await client.lock("printer").acquire(blocking=False))
-    >>> asyncio.run(main())
-    False
-    True
-    """
-
-    # The kind of lock to request, and the value that the lock's key gets if there is no label.
+    _owner = staticmethod(owner)
+    # The kind of lock to request, and the value of the lock's key if the client does not use `Labels`.
     _purpose, _value = "lock", b""
 
     def __init__(
@@ -94,65 +57,15 @@ class Lock:
         request_seconds: float,
         labels: Labels | None = None,
     ) -> None:
-        self._labels = labels
-        self._core, self._name, self._ttl = core, checked_name(name), checked_ttl(ttl)
-        # Seconds that `async with` waits for the lock, and seconds that a request to the cluster may take.
-        self._timeout, self._request_seconds = lock_timeout(timeout, blocking=True), request_seconds
-        self._holds: Holds[Hold] = Holds()
-        self._was_refused = False
+        super().__init__(core, name, ttl, request_seconds)
+        # Seconds that `async with` waits for the lock.
+        self._timeout, self._labels = lock_timeout(timeout, blocking=True), labels
         self._scopes = Scopes()
-
-    @property
-    def name(self) -> Key:
-        """The name of the lock."""
-        return self._name
-
-    @property
-    def token(self) -> int:
-        """The fencing token of the latest acquisition: greater than the token of any earlier holder.
-
-        The token is the `create_revision` of the lock's `key`. After an `acquire` that returned False it is
-        0, which every `Fence` rejects.
-
-        Raises
-        ------
-        RuntimeError
-            If `acquire` was never called.
-        """
-        if self._was_refused and self._holds.latest(owner()) is None:
-            return 0
-        return self._acquired().token
-
-    @property
-    def key(self) -> bytes:
-        """The key in the store that represents this acquisition. It exists as long as the lock is held.
-
-        A transaction that requires this key with `token` as its `create_revision` takes effect only under the
-        lock.
-
-        Examples
-        --------
-        >>> import asyncio
-        >>> import coterie.aio
-        >>> async def main():
-        ...     async with coterie.aio.connect("memory:") as client, client.lock("door") as lock:
-        ...         guarded = client.kv.transaction().require(lock.key, create_revision=lock.token)
-        ...         print((await guarded.put("open", "yes").commit()).succeeded)
-        >>> asyncio.run(main())
-        True
-        """
-        return self._acquired().key
 
     @property
     def lost(self) -> Lost:
         """An event that is set when the lock is lost."""
         return Lost(self._acquired())
-
-    def _acquired(self) -> Hold:
-        hold = self._holds.latest(owner())
-        if hold is None:
-            raise RuntimeError(f"{shown(self._name)} was not acquired by this object")
-        return hold
 
     async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
         """Acquire the lock, and return whether it was acquired.
@@ -178,11 +91,12 @@ class Lock:
             if labels is None or labels.is_valid(hold.key, value):
                 self._holds.add(owner(), hold)
                 return True
-            # Ignore a failed release, because the client keeps retrying it in the background.
+            # The members are too old for labels, so release the lock and ask again without one. If the release fails,
+            # the client retries it in the background.
             with contextlib.suppress(CoterieError):
                 await hold.release(self._request_seconds)
             value, wait = b"", wait and max(began + wait - time.monotonic(), 0.0)
-        self._was_refused = True
+        self._holds.was_refused = True
         return False
 
     async def release(self) -> None:
@@ -203,20 +117,18 @@ class Lock:
         if await hold.release(self._request_seconds) is False:
             raise lost_error(self._name, hold.token)
 
-    def locked(self) -> bool:
-        """Return whether this object holds the lock, as far as this process knows.
-
-        This says nothing about other holders. `Client.locks` lists them.
-        """
-        return self._holds.is_held()
-
     async def __aenter__(self) -> Self:
         if self._timeout is None:
             await self.acquire()
         elif not await self.acquire(timeout=self._timeout):
             raise timeout_error(self._name, self._timeout, self._core.trouble())
-        self._scopes.enter(self._acquired())
+        if self._is_outermost():
+            self._scopes.enter(self._acquired())
         return self
+
+    def _is_outermost(self) -> bool:
+        """Return whether the next release frees the lock. Only such a block is canceled when the lock is lost."""
+        return True
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -233,6 +145,40 @@ class Lock:
             error.add_note(f"releasing the lock failed, too: {problem}")
         if was_cancelled:
             raise lost_error(self._name, token)
+
+
+@public("coterie.aio")
+class Lock(_Lock):
+    """A cluster-wide lock with the methods of an `asyncio.Lock`. Clients get it in the order of requests.
+
+    The lock belongs to the task that acquired it, but another task may release it through the same
+    object. A Rust thread renews the lease, even while Python code holds the GIL for long. When the process
+    dies, the lock is free within milliseconds. Tasks may share the object; each sees the `token` and `lost`
+    of its own acquisition.
+
+    If the lock is lost, the body of its ``async with`` is canceled, and `LockLostError` is raised.
+
+    Examples
+    --------
+    >>> import asyncio
+    >>> import coterie.aio
+    >>> async def main():
+    ...     async with coterie.aio.connect("memory:") as client:
+    ...         lock = client.lock("printer")
+    ...         async with lock:
+    ...             print(await client.lock("printer").acquire(blocking=False))
+    ...         print(await client.lock("printer").acquire(blocking=False))
+    >>> asyncio.run(main())
+    False
+    True
+    """
+
+    def locked(self) -> bool:
+        """Return whether this object holds the lock, as far as this process knows.
+
+        This says nothing about other holders. `Client.locks` lists them.
+        """
+        return self._holds.is_held()
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({shown(self._name)}, {self._holds})"
@@ -262,13 +208,7 @@ class Semaphore(Lock):
     _purpose = "permit"
 
     def __init__(
-        self,
-        core: Core,
-        name: Key,
-        permits: int,
-        ttl: float,
-        timeout: float | None,
-        request_seconds: float,
+        self, core: Core, name: Key, permits: int, ttl: float, timeout: float | None, request_seconds: float
     ) -> None:
         super().__init__(core, name, ttl, timeout, request_seconds)
         self._permits = whole_number("permits", permits, least=1)
@@ -374,47 +314,8 @@ class RecipeLock(Lock):
         await self.release()
 
 
-class Reentrance(Lock):
-    """The lock that a client's `RLock` objects of one name share. It counts each owner's acquisitions.
-
-    An owner that has lost the lock still counts as an owner until it releases the lock.
-    """
-
-    def __init__(
-        self,
-        core: Core,
-        name: Key,
-        ttl: float,
-        request_seconds: float,
-        labels: Labels | None,
-        held: set[Reentrance],
-    ) -> None:
-        super().__init__(core, name, ttl, None, request_seconds, labels)
-        self.counts: dict[object, int] = {}
-        # The held locks, which the client must keep alive even if nothing refers to their `RLock` objects.
-        self._held = held
-
-    def timeout_error(self, timeout: float) -> LockTimeoutError:
-        """Return the exception for a wait that has timed out."""
-        return timeout_error(self._name, timeout, self._core.trouble())
-
-    def enter_scope(self) -> None:
-        """Do what `async with` does after it has acquired the lock."""
-        self._scopes.enter(self._acquired())
-
-    def count(self, owner: object, change: int) -> int:
-        """Add `change` to the acquisition count of `owner`, and return the new count."""
-        count = self.counts.pop(owner, 0) + change
-        if count:
-            self.counts[owner] = count
-        self._held.discard(self)
-        if self.counts:  # checked after `discard`, because another thread may have acquired the lock since
-            self._held.add(self)
-        return count
-
-
 @public("coterie.aio")
-class RLock:
+class RLock(_Lock):
     """A cluster-wide lock that its owning task may acquire again, with the methods of `asyncio.Lock`.
 
     All objects that one client returns for the same name share one lock.
@@ -431,28 +332,10 @@ class RLock:
     True False
     """
 
-    def __init__(self, state: Reentrance, timeout: float | None) -> None:
+    def __init__(self, state: Reentrance[Lock], timeout: float | None) -> None:
+        # Use the settings, acquisitions and scopes of the shared lock. Only the timeout belongs to this object.
+        vars(self).update(vars(state.lock))
         self._state, self._timeout = state, lock_timeout(timeout, blocking=True)
-
-    @property
-    def name(self) -> Key:
-        """The name of the lock."""
-        return self._state.name
-
-    @property
-    def token(self) -> int:
-        """The fencing token of the latest acquisition; see `Lock.token`."""
-        return self._state.token
-
-    @property
-    def key(self) -> bytes:
-        """The key in the store that represents this acquisition; see `Lock.key`."""
-        return self._state.key
-
-    @property
-    def lost(self) -> Lost:
-        """An event that is set when the lock is lost."""
-        return self._state.lost
 
     async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
         """Acquire the lock, or acquire it once more if this task owns it; return whether that succeeded.
@@ -467,9 +350,9 @@ class RLock:
         state, me = self._state, owner()
         if me in state.counts:
             # Incrementing the count would report success for a lock that another client may hold.
-            if state.lost.is_set():
-                raise lost_error(state.name, state.token)
-        elif not await state.acquire(blocking, timeout):
+            if self.lost.is_set():
+                raise lost_error(self._name, self.token)
+        elif not await super().acquire(blocking, timeout):
             return False
         state.count(me, 1)
         return True
@@ -480,25 +363,16 @@ class RLock:
         if me not in state.counts:
             raise RuntimeError("cannot release un-acquired lock")
         if not state.count(me, -1):
-            await state.release()
+            await super().release()
 
-    async def __aenter__(self) -> Self:
-        if self._timeout is None:
-            await self.acquire()
-        elif not await self.acquire(timeout=self._timeout):
-            raise self._state.timeout_error(self._timeout)
-        # Only the outermost block registers a scope, because the lock is released only when that block ends.
-        if self._state.counts[owner()] == 1:
-            self._state.enter_scope()
-        return self
+    def _is_outermost(self) -> bool:
+        return self._state.counts.get(owner()) == 1
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        state, me = self._state, owner()
-        if state.counts.get(me) == 1:
-            state.count(me, -1)
-            await state.__aexit__(kind, error, trace)
+        if self._is_outermost():
+            await super().__aexit__(kind, error, trace)
         else:
             await self.release()
 

@@ -5,24 +5,17 @@ from __future__ import annotations
 from collections.abc import AsyncIterator
 
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import address as checked_address, request_timeout, text
+from coterie._cluster.client.arguments import address as checked_address, text
+from coterie._cluster.client.bases import Requester
 from coterie._cluster.client.loops import Core
-from coterie._cluster.client.membership import (
-    RETRY_INTERVAL,
-    Change,
-    MemberName,
-    Retries,
-    id_among,
-    leads_other_voters,
-    name_leader,
-)
+from coterie._cluster.client.membership import Change, MemberName, Retries, id_among, name_leader
 from coterie._cluster.client.tasks import sleep
 from coterie._cluster.client.values import MemberInfo, members_of
 from coterie.exceptions import ConfigError, NotLeaderError, RequestError
 
 
 @public("coterie.aio")
-class Members:
+class Members(Requester[Core]):
     """The members of the cluster, and changes of the membership. The cluster makes one change at a time.
 
     A member is identified by its name, by its id, or by the `MemberInfo` that `list` returns. A change needs a leader
@@ -39,9 +32,6 @@ class Members:
     >>> asyncio.run(main())
     ['memory'] memory
     """
-
-    def __init__(self, core: Core, timeout: float) -> None:
-        self._core, self._timeout = core, timeout
 
     async def list(self, *, timeout: float | None = None) -> list[MemberInfo]:
         """Return all members, as known to the member to which the client is connected."""
@@ -81,7 +71,7 @@ class Members:
         RequestError
             The observer has not caught up in time, or another change is in progress.
         """
-        await self._change("promote", name, timeout=timeout, settles=False)
+        await self._change("promote", name, timeout=timeout)
 
     async def demote(self, name: MemberName, *, timeout: float | None = None) -> None:
         """Turn a voter into an observer. Like `remove`, raise `RequestError` if the majority would be lost."""
@@ -104,34 +94,26 @@ class Members:
         """Transfer leadership to this voter, and return when it leads. Retries until `timeout` has passed."""
         await self._change("transfer", name, timeout=timeout)
 
-    def _wait(self, timeout: float | None) -> float:
-        return request_timeout(timeout, self._timeout)
-
-    async def _change(
-        self, change: Change, name: MemberName, *more: str, timeout: float | None, settles: bool = True
-    ) -> None:
+    async def _change(self, change: Change, name: MemberName, *more: str, timeout: float | None) -> None:
         """Make a change, and retry it while there is no leader or another change is in progress."""
         wait = self._wait(timeout)
-        retries, is_demoted = Retries(wait, settles=settles), False
+        retries = Retries(change, wait)
         while True:
             try:
                 # A new member has no id yet. For any other change, look up the id on each attempt, because the member
                 # list may be out of date.
                 known = [] if change == "add" else await self.list()
                 member = name if change == "add" else id_among(known, name)
-                if change == "remove" and not is_demoted and leads_other_voters(known, member):
-                    # Demote a leader before removing it, because the answer to a leader's own removal gets lost. When
-                    # demoted, the leader picks an up-to-date successor.
+                if retries.must_demote(known, member):
                     await self._ask_leader("demote", member, wait)
-                    is_demoted = True
-                    retries.outlast_election()
+                    retries.note_demotion()
                 await self._ask_leader(change, member, *more, wait)
             except (RequestError, ConfigError) as refusal:
                 if retries.are_over(refusal):
                     if isinstance(refusal, NotLeaderError):
                         name_leader(refusal, await self.list())
                     raise
-                await sleep(RETRY_INTERVAL)
+                await sleep(retries.interval)
             else:
                 return
 

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import request_timeout
 from coterie._cluster.client.loops import Core
 from coterie._cluster.client.steps import Conditional
 from coterie._cluster.client.values import TransactionResult
 
 
 @public("coterie.aio")
-class Transaction(Conditional):
+class Transaction(Conditional[Core]):
     """A transaction: runs its steps if all its conditions hold, and the steps of `otherwise` if not.
 
     All steps take effect in one revision of the store.
@@ -30,10 +29,6 @@ class Transaction(Conditional):
     True False b'0'
     """
 
-    def __init__(self, core: Core, timeout: float) -> None:
-        super().__init__()
-        self._core, self._timeout = core, timeout
-
     async def commit(self, *, timeout: float | None = None) -> TransactionResult:
         """Run the transaction, and return its result. A transaction may be committed several times.
 
@@ -42,7 +37,5 @@ class Transaction(Conditional):
         RequestError
             If two steps of one branch change the same key, or a branch has more than 128 steps.
         """
-        wait = request_timeout(timeout, self._timeout)
-        return self._result(
-            await self._core.transaction(self._compares, self._steps, self._otherwise_steps, wait)
-        )
+        reply = await self._core.transaction(self._compares, self._steps, self._failure, self._wait(timeout))
+        return self._result(reply)

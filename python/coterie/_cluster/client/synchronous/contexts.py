@@ -5,6 +5,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from coterie._cluster.client.bases import Requester
 from coterie._cluster.client.cores import Capabilities, Core
 from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.mapping import KeyValue
@@ -31,11 +32,12 @@ class Context(NamedTuple):
         return status_of(self.core.member_status(timeout), self.core.store_status(timeout))
 
 
-class BaseClient:
+class BaseClient(Requester[Core]):
     """The base class of `coterie.client.Client`."""
 
     def __init__(self, core: Core, timeout: float, capabilities: Capabilities) -> None:
-        self._core, self._timeout, self._capabilities = core, timeout, capabilities
+        super().__init__(core, timeout)
+        self._capabilities = capabilities
         # Label locks only on Coterie's own members. On other backends, third-party software such as etcd's
         # election API may read a lock's value.
         self._labels = Labels() if capabilities.has_members else None

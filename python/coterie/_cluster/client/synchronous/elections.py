@@ -7,18 +7,19 @@ import contextlib
 from collections.abc import Iterator
 
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import checked_name, request_timeout, wait_timeout
+from coterie._cluster.client.arguments import request_timeout, wait_timeout
+from coterie._cluster.client.bases import BaseElection
 from coterie._cluster.client.cores import Core, Hold
-from coterie._cluster.client.holds import Holds, checked_ttl, lost_error, shown
+from coterie._cluster.client.holds import lost_error, shown
 from coterie._cluster.client.synchronous.locks import Lost
 from coterie._cluster.client.synchronous.watches import Watch
 from coterie._cluster.client.threads import first_revision, owner
-from coterie._cluster.client.values import Key, Leader, Value, leader_of
+from coterie._cluster.client.values import Leader, Value, leader_of
 from coterie.exceptions import UnavailableError
 
 
 @public("coterie.client")
-class Election:
+class Election(BaseElection[Core, Hold]):
     """A leader election: a cluster-wide lock whose holder publishes a value about itself.
 
     Examples
@@ -34,37 +35,12 @@ class Election:
     None
     """
 
-    def __init__(self, core: Core, name: Key, ttl: float, request_seconds: float) -> None:
-        self._core, self._name, self._ttl = core, checked_name(name), checked_ttl(ttl)
-        self._request_seconds = request_seconds
-        self._holds: Holds[Hold] = Holds()
-
-    @property
-    def name(self) -> Key:
-        """The name of the election."""
-        return self._name
-
-    @property
-    def term(self) -> int:
-        """The term in which this object leads: a fencing token, greater than the term of any earlier leader.
-
-        Raises
-        ------
-        RuntimeError
-            If this object does not lead.
-        """
-        return self._leading().token
+    _owner = staticmethod(owner)
 
     @property
     def lost(self) -> Lost:
         """An event that is set when the leadership is lost."""
         return Lost(self._leading())
-
-    def _leading(self) -> Hold:
-        hold = self._holds.of(owner())
-        if hold is None:
-            raise RuntimeError(f"this object does not lead {shown(self._name)}")
-        return hold
 
     def campaign(self, value: Value = b"", *, timeout: float | None = None) -> int | None:
         """Wait until this candidate is elected, and return its term; None if `timeout` has passed first.
@@ -129,8 +105,3 @@ class Election:
             # No pause is needed: the error comes only after the client's timeout.
             with contextlib.suppress(UnavailableError):
                 return self.leader()
-
-    def __repr__(self) -> str:
-        hold = self._holds.of(None)
-        state = f"term={hold.token}" if hold is not None else "does not lead"
-        return f"{type(self).__name__}({shown(self._name)}, {state})"

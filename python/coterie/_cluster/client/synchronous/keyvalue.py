@@ -9,7 +9,8 @@ from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Any, SupportsIndex, TypeVar, overload
 
-from coterie._cluster.client.arguments import applying, request_timeout, whole_number
+from coterie._cluster.client.arguments import whole_number
+from coterie._cluster.client.bases import Requester
 from coterie._cluster.client.connections import Origin, origin_of
 from coterie._cluster.client.cores import Core
 from coterie._cluster.client.holds import checked_key_ttl
@@ -21,7 +22,7 @@ from coterie.exceptions import CoterieError, RequestError
 _T = TypeVar("_T")
 
 
-class KeyValue:
+class KeyValue(Requester[Core]):
     """The key-value store of a cluster, ordered by key. It is the attribute `kv` of `coterie.client.Client`.
 
     Keys and values may be str or bytes; the store returns bytes. All operations are linearizable: a read sees
@@ -42,14 +43,6 @@ class KeyValue:
     ...     print(client.kv.get("color"), client.kv.get("size"), client.kv.count("key-"))
     b'red' None 1000
     """
-
-    def __init__(self, core: Core, timeout: float) -> None:
-        self._core, self._timeout = core, timeout
-
-    def _wait(self, timeout: float | None) -> float:
-        if timeout is None and not applying.name:  # the usual case, which saves a function call
-            return self._timeout
-        return request_timeout(timeout, self._timeout)
 
     def put(
         self, key: Key, value: Value, *, ttl: float | timedelta | None = None, timeout: float | None = None
@@ -81,7 +74,7 @@ class KeyValue:
         return self._core.put(key, value, 0, wait)
 
     def _put_expiring(self, key: Key, value: Value, ttl: float, wait: float) -> int:
-        """Set a key with a lease of its own, which nobody renews and no connection ends."""
+        """Set a key with its own lease, which is never renewed and outlives the client's connection."""
         began = time.monotonic()
         lease = self._core.grant(ttl, wait)
         try:
@@ -175,8 +168,7 @@ class KeyValue:
                 begin, stop, is_prefix, left, descending, keys_only, limit == 0, revision, self._wait(timeout)
             )
             entries += [Entry(*entry) for entry in part]
-            # Later parts are read as of the same revision, so that concurrent writes do not mix into the
-            # result.
+            # Later parts are read as of the same revision, so that concurrent writes do not mix into the result.
             revision = entries.revision = seen if revision is None else revision
             if not more or not part or len(entries) == limit:
                 return entries

@@ -3,17 +3,16 @@
 
 from __future__ import annotations
 
-import os
 import uuid
 from typing import Self, TypeVar
 
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import request_timeout
+from coterie._cluster.client.bases import BaseLease
 from coterie._cluster.client.cores import Core, Hold
 from coterie._cluster.client.holds import checked_ttl, lost_error
 from coterie._cluster.client.synchronous.locks import Lost
 from coterie._cluster.client.values import Key, Value
-from coterie.exceptions import RequestError, StoppedError, UnavailableError
+from coterie.exceptions import RequestError, UnavailableError
 
 _L = TypeVar("_L", bound="KeyLease")
 
@@ -21,7 +20,7 @@ NO_LEASES = "keys that vanish with their owner exist only in Coterie's members a
 
 
 @public("coterie.client")
-class KeyLease:
+class KeyLease(BaseLease[Core, Hold]):
     """Sets keys that vanish with this process, as ZooKeeper's ephemeral nodes do. Made by `coterie.client.Client.lease`.
 
     The keys are deleted when the lease is released, when the client is closed, or when the process dies: the
@@ -38,13 +37,6 @@ class KeyLease:
     b'up'
     None
     """
-
-    def __init__(self, core: Core, name: str, hold: Hold, timeout: float) -> None:
-        self._core, self._name, self._hold, self._timeout = core, name, hold, timeout
-        # The revision at which this lease set each of its keys. A key that somebody else has set since then
-        # no longer belongs to the lease. None marks an unconfirmed write to a key that nobody else sets.
-        self._revisions: dict[Key, int | None] = {}
-        self._process = os.getpid()
 
     @property
     def lost(self) -> Lost:
@@ -64,7 +56,7 @@ class KeyLease:
         self._check_process()
         if self._hold.is_lost():
             raise lost_error(self._name, self._hold.token)
-        wait = request_timeout(timeout, self._timeout)
+        wait = self._wait(timeout)
         try:
             revision = self._core.put(key, value, self._hold.lease, wait)
         except RequestError as error:
@@ -88,21 +80,11 @@ class KeyLease:
             self._revisions.pop(key, None)
         self._hold.release(self._timeout)
 
-    def _check_process(self) -> None:
-        if self._process != os.getpid():
-            raise StoppedError(
-                "this lease belongs to the process that this one was forked from; open another one"
-            )
-
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.release()
-
-    def __repr__(self) -> str:
-        state = "lost" if self._hold.is_lost() else f"{len(self._revisions)} keys"
-        return f"<{type(self).__name__}: {state}>"
 
 
 class RecipeLease(KeyLease):

@@ -6,24 +6,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import address as checked_address, request_timeout, text
+from coterie._cluster.client.arguments import address as checked_address, text
+from coterie._cluster.client.bases import Requester
 from coterie._cluster.client.cores import Core
-from coterie._cluster.client.membership import (
-    RETRY_INTERVAL,
-    Change,
-    MemberName,
-    Retries,
-    id_among,
-    leads_other_voters,
-    name_leader,
-)
+from coterie._cluster.client.membership import Change, MemberName, Retries, id_among, name_leader
 from coterie._cluster.client.threads import sleep
 from coterie._cluster.client.values import MemberInfo, members_of
 from coterie.exceptions import ConfigError, NotLeaderError, RequestError
 
 
 @public("coterie.client")
-class Members:
+class Members(Requester[Core]):
     """The members of the cluster, and changes of the membership. The cluster makes one change at a time.
 
     A member is identified by its name, by its id, or by the `MemberInfo` that `list` returns. A change needs a leader
@@ -37,9 +30,6 @@ class Members:
     ...     print([member.name for member in client.members], client.members.leader().name)
     ['memory'] memory
     """
-
-    def __init__(self, core: Core, timeout: float) -> None:
-        self._core, self._timeout = core, timeout
 
     def list(self, *, timeout: float | None = None) -> list[MemberInfo]:
         """Return all members, as known to the member to which the client is connected."""
@@ -79,7 +69,7 @@ class Members:
         RequestError
             The observer has not caught up in time, or another change is in progress.
         """
-        self._change("promote", name, timeout=timeout, settles=False)
+        self._change("promote", name, timeout=timeout)
 
     def demote(self, name: MemberName, *, timeout: float | None = None) -> None:
         """Turn a voter into an observer. Like `remove`, raise `RequestError` if the majority would be lost."""
@@ -102,34 +92,26 @@ class Members:
         """Transfer leadership to this voter, and return when it leads. Retries until `timeout` has passed."""
         self._change("transfer", name, timeout=timeout)
 
-    def _wait(self, timeout: float | None) -> float:
-        return request_timeout(timeout, self._timeout)
-
-    def _change(
-        self, change: Change, name: MemberName, *more: str, timeout: float | None, settles: bool = True
-    ) -> None:
+    def _change(self, change: Change, name: MemberName, *more: str, timeout: float | None) -> None:
         """Make a change, and retry it while there is no leader or another change is in progress."""
         wait = self._wait(timeout)
-        retries, is_demoted = Retries(wait, settles=settles), False
+        retries = Retries(change, wait)
         while True:
             try:
                 # A new member has no id yet. For any other change, look up the id on each attempt, because the member
                 # list may be out of date.
                 known = [] if change == "add" else self.list()
                 member = name if change == "add" else id_among(known, name)
-                if change == "remove" and not is_demoted and leads_other_voters(known, member):
-                    # Demote a leader before removing it, because the answer to a leader's own removal gets lost. When
-                    # demoted, the leader picks an up-to-date successor.
+                if retries.must_demote(known, member):
                     self._ask_leader("demote", member, wait)
-                    is_demoted = True
-                    retries.outlast_election()
+                    retries.note_demotion()
                 self._ask_leader(change, member, *more, wait)
             except (RequestError, ConfigError) as refusal:
                 if retries.are_over(refusal):
                     if isinstance(refusal, NotLeaderError):
                         name_leader(refusal, self.list())
                     raise
-                sleep(RETRY_INTERVAL)
+                sleep(retries.interval)
             else:
                 return
 

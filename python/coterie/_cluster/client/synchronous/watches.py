@@ -3,17 +3,17 @@
 
 from __future__ import annotations
 
-from collections import deque
 from typing import Self
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import wait_timeout
+from coterie._cluster.client.bases import BaseWatch
 from coterie._cluster.client.cores import WatchCore
 from coterie._cluster.client.values import Event, events_of
 
 
 @public("coterie.client")
-class Watch:
+class Watch(BaseWatch[WatchCore]):
     """A watch of keys: an iterator over their events, in order and without gaps, until the watch is closed.
 
     A watch buffers at most one batch of events. If the reader is so slow that the cluster has discarded the
@@ -34,19 +34,6 @@ class Watch:
     put b'color/1'
     delete b'color/1'
     """
-
-    def __init__(self, core: WatchCore) -> None:
-        self._core = core
-        self._ready: deque[Event] = deque()
-
-    @property
-    def next_revision(self) -> int | None:
-        """The revision from which a new watch would miss no event; None until a member has reported it.
-
-        If only some events of a revision were read, the new watch repeats all events of that revision.
-        """
-        # The core has gone past the buffered events, but the reader has not seen them.
-        return self._ready[0].revision if self._ready else self._core.next_revision
 
     def __iter__(self) -> Self:
         return self
@@ -75,11 +62,6 @@ class Watch:
             return events
         return events_of(self._core.next(wait_timeout(timeout)) or [])
 
-    def close(self) -> None:
-        """End the watch. A caller that waits for its events stops waiting."""
-        self._core.close()
-        self._ready.clear()
-
     def __enter__(self) -> Self:
         if self._core.next_revision is None:
             # Wait for the first revision, so that the watch sees every later change, by any client.
@@ -88,7 +70,3 @@ class Watch:
 
     def __exit__(self, *_: object) -> None:
         self.close()
-
-    def __repr__(self) -> str:
-        start = "now on" if self.next_revision is None else f"revision {self.next_revision} on"
-        return f"<{type(self).__name__} from {start}>"

@@ -13,14 +13,15 @@ from operator import methodcaller
 from typing import Any, Literal, Self, SupportsIndex, cast
 
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import File, refused, request_timeout, text, whole_number
+from coterie._cluster.client.arguments import File, refused, text, whole_number
 from coterie._cluster.client.asynchronous.contexts import BaseClient
 from coterie._cluster.client.asynchronous.elections import Election
 from coterie._cluster.client.asynchronous.leases import KeyLease, open_lease
-from coterie._cluster.client.asynchronous.locks import Lock, Reentrance, RLock, RWLock, Semaphore
+from coterie._cluster.client.asynchronous.locks import Lock, RLock, RWLock, Semaphore
 from coterie._cluster.client.asynchronous.members import Members
 from coterie._cluster.client.asynchronous.roles import Roles
 from coterie._cluster.client.asynchronous.watches import Watch
+from coterie._cluster.client.bases import Reentrance
 from coterie._cluster.client.connections import Connection, Origin, connection_of, origin_of
 from coterie._cluster.client.holders import PLACES, lock_infos
 from coterie._cluster.client.keys import encoded, home_of, watched_keys
@@ -73,10 +74,8 @@ def connect(
         - ``shm://name`` (shared memory) and ``file:///run/lock/app`` (a directory) offer only locks and
           elections, for the processes of one machine.
 
-        If `url` is None, the address comes from ``COTERIE_URL``. In that case, all omitted options also come
-        from the environment: ``COTERIE_TIMEOUT``, ``COTERIE_GRACE``, ``COTERIE_CLUSTER``, ``COTERIE_SECRET``
-        or ``COTERIE_SECRET_FILE``, and ``COTERIE_TLS_CERTIFICATE`` with ``COTERIE_TLS_KEY`` and
-        ``COTERIE_TLS_AUTHORITY``.
+        If `url` is None, the address comes from ``COTERIE_URL``, and all omitted options also come from the
+        environment. "Settings from the environment" in :doc:`/commands` lists the variables.
     timeout
         Seconds that each request may take, unless you pass a `timeout` to the method. Waiting for a lock has
         a separate limit.
@@ -184,9 +183,9 @@ class Client(BaseClient):
         self._url = url
         # The references are weak, so that a program that uses many lock names does not keep state for each name.
         # `_reentered` keeps the held locks alive.
-        self._reentrances: weakref.WeakValueDictionary[bytes, Reentrance] = weakref.WeakValueDictionary()
+        self._reentrances = weakref.WeakValueDictionary[bytes, Reentrance[Lock]]()
         self._reentrances_lock = threading.Lock()
-        self._reentered: set[Reentrance] = set()
+        self._reentered: set[Reentrance[Lock]] = set()
         self._registered: set[ServiceFollower] = set()
         # The queues, keyed by name and then by settings. Each queue keeps the inner dictionary for its name alive.
         self._queues: weakref.WeakValueDictionary[str, Siblings] = weakref.WeakValueDictionary()
@@ -202,7 +201,7 @@ class Client(BaseClient):
         client = cls(origin.url, cast("Core", connection), origin.options["timeout"])
         at_fork(client, Client._leave_parent, connection)
         if is_unpickled:
-            # Reset the client when its loop ends: a pool's items share this client, and each may run its own loop.
+            # Reset the client when its event loop ends: all calls in a pool's worker share it, and each may run a loop.
             hook = weakref.WeakMethod(client._hook_loop_end)
             connection.on_open = lambda: (method := hook()) and method()
         return client
@@ -260,7 +259,7 @@ class Client(BaseClient):
         The parameters are those of `lock`. All objects that this client returns for the same name share one
         lock, which has the `ttl` of the first call.
         """
-        fresh = Reentrance(self._core, name, ttl, self._timeout, self._labels, self._reentered)
+        fresh = Reentrance(Lock(self._core, name, ttl, None, self._timeout, self._labels), self._reentered)
         with self._reentrances_lock:  # a weak dictionary's `setdefault` is not atomic
             return RLock(self._reentrances.setdefault(encoded(name), fresh), timeout)
 
@@ -495,8 +494,7 @@ class Client(BaseClient):
         """
         if not isinstance(retry_delays, Iterable):
             raise refused("retry_delays", retry_delays, "a list of seconds, such as [1, 10, 60]")
-        # Reuse the object for the same name and settings, because each object is a consumer with its own lease and
-        # watch.
+        # Reuse the object for the same name and settings, because each object costs a lease and a watch.
         settings = tries, ttl, tuple(retry_delays)
         with self._reentrances_lock:
             siblings = self._queues.get(name)
@@ -604,8 +602,7 @@ class Client(BaseClient):
 
     async def status(self, *, timeout: float | None = None) -> Status:
         """Return the status of the cluster, as seen from the member to which the client is connected."""
-        wait = request_timeout(timeout, self._timeout)
-        return await self._context().status(wait)
+        return await self._context().status(self._wait(timeout))
 
     async def compact(self, revision: int, *, timeout: float | None = None) -> None:
         """Discard the history before `revision`.
@@ -619,7 +616,7 @@ class Client(BaseClient):
             If the history before `revision` was already discarded, unless `revision` is the current revision.
         """
         revision = whole_number("revision", revision, 1)
-        await self._core.compact(revision, request_timeout(timeout, self._timeout))
+        await self._core.compact(revision, self._wait(timeout))
 
     async def disarm(self, *, timeout: float | None = None) -> None:
         """Clear the out-of-space alarm, so that a store that has reached its quota accepts new data again.
@@ -647,7 +644,7 @@ class Client(BaseClient):
         ...         member.disarm()
         ...     member.kv["much"] = "no more"
         """
-        await self._core.disarm(request_timeout(timeout, self._timeout))
+        await self._core.disarm(self._wait(timeout))
 
     async def close(self) -> None:
         """Release all locks and close the client. It is safe to call this method twice.

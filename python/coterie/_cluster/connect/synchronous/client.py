@@ -14,7 +14,8 @@ from operator import methodcaller
 from typing import Any, Literal, Self, SupportsIndex, cast
 
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import File, refused, request_timeout, text, whole_number
+from coterie._cluster.client.arguments import File, refused, text, whole_number
+from coterie._cluster.client.bases import Reentrance
 from coterie._cluster.client.connections import Connection, Origin, connection_of, origin_of
 from coterie._cluster.client.cores import Core
 from coterie._cluster.client.holders import PLACES, lock_infos
@@ -22,7 +23,7 @@ from coterie._cluster.client.keys import encoded, home_of, watched_keys
 from coterie._cluster.client.synchronous.contexts import BaseClient
 from coterie._cluster.client.synchronous.elections import Election
 from coterie._cluster.client.synchronous.leases import KeyLease, open_lease
-from coterie._cluster.client.synchronous.locks import Lock, Reentrance, RLock, RWLock, Semaphore
+from coterie._cluster.client.synchronous.locks import Lock, RLock, RWLock, Semaphore
 from coterie._cluster.client.synchronous.members import Members
 from coterie._cluster.client.synchronous.roles import Roles
 from coterie._cluster.client.synchronous.watches import Watch
@@ -74,10 +75,8 @@ def connect(
         - ``shm://name`` (shared memory) and ``file:///run/lock/app`` (a directory) offer only locks and
           elections, for the processes of one machine.
 
-        If `url` is None, the address comes from ``COTERIE_URL``. In that case, all omitted options also come
-        from the environment: ``COTERIE_TIMEOUT``, ``COTERIE_GRACE``, ``COTERIE_CLUSTER``, ``COTERIE_SECRET``
-        or ``COTERIE_SECRET_FILE``, and ``COTERIE_TLS_CERTIFICATE`` with ``COTERIE_TLS_KEY`` and
-        ``COTERIE_TLS_AUTHORITY``.
+        If `url` is None, the address comes from ``COTERIE_URL``, and all omitted options also come from the
+        environment. "Settings from the environment" in :doc:`/commands` lists the variables.
     timeout
         Seconds that each request may take, unless you pass a `timeout` to the method. Waiting for a lock has
         a separate limit.
@@ -179,9 +178,9 @@ class Client(BaseClient):
         self._url = url
         # The references are weak, so that a program that uses many lock names does not keep state for each name.
         # `_reentered` keeps the held locks alive.
-        self._reentrances: weakref.WeakValueDictionary[bytes, Reentrance] = weakref.WeakValueDictionary()
+        self._reentrances = weakref.WeakValueDictionary[bytes, Reentrance[Lock]]()
         self._reentrances_lock = threading.Lock()
-        self._reentered: set[Reentrance] = set()
+        self._reentered: set[Reentrance[Lock]] = set()
         self._registered: set[ServiceFollower] = set()
         # The queues, keyed by name and then by settings. Each queue keeps the inner dictionary for its name alive.
         self._queues: weakref.WeakValueDictionary[str, Siblings] = weakref.WeakValueDictionary()
@@ -197,7 +196,7 @@ class Client(BaseClient):
         client = cls(origin.url, cast("Core", connection), origin.options["timeout"])
         at_fork(client, Client._leave_parent, connection)
         if is_unpickled:
-            # Reset the client when its loop ends: a pool's items share this client, and each may run its own loop.
+            # Reset the client when its event loop ends: all calls in a pool's worker share it, and each may run a loop.
             hook = weakref.WeakMethod(client._hook_loop_end)
             connection.on_open = lambda: (method := hook()) and method()
         return client
@@ -255,7 +254,7 @@ class Client(BaseClient):
         The parameters are those of `lock`. All objects that this client returns for the same name share one
         lock, which has the `ttl` of the first call.
         """
-        fresh = Reentrance(self._core, name, ttl, self._timeout, self._labels, self._reentered)
+        fresh = Reentrance(Lock(self._core, name, ttl, None, self._timeout, self._labels), self._reentered)
         with self._reentrances_lock:  # a weak dictionary's `setdefault` is not atomic
             return RLock(self._reentrances.setdefault(encoded(name), fresh), timeout)
 
@@ -484,8 +483,7 @@ class Client(BaseClient):
         """
         if not isinstance(retry_delays, Iterable):
             raise refused("retry_delays", retry_delays, "a list of seconds, such as [1, 10, 60]")
-        # Reuse the object for the same name and settings, because each object is a consumer with its own lease and
-        # watch.
+        # Reuse the object for the same name and settings, because each object costs a lease and a watch.
         settings = tries, ttl, tuple(retry_delays)
         with self._reentrances_lock:
             siblings = self._queues.get(name)
@@ -590,8 +588,7 @@ class Client(BaseClient):
 
     def status(self, *, timeout: float | None = None) -> Status:
         """Return the status of the cluster, as seen from the member to which the client is connected."""
-        wait = request_timeout(timeout, self._timeout)
-        return self._context().status(wait)
+        return self._context().status(self._wait(timeout))
 
     def compact(self, revision: int, *, timeout: float | None = None) -> None:
         """Discard the history before `revision`.
@@ -605,7 +602,7 @@ class Client(BaseClient):
             If the history before `revision` was already discarded, unless `revision` is the current revision.
         """
         revision = whole_number("revision", revision, 1)
-        self._core.compact(revision, request_timeout(timeout, self._timeout))
+        self._core.compact(revision, self._wait(timeout))
 
     def disarm(self, *, timeout: float | None = None) -> None:
         """Clear the out-of-space alarm, so that a store that has reached its quota accepts new data again.
@@ -633,7 +630,7 @@ class Client(BaseClient):
         ...         member.disarm()
         ...     member.kv["much"] = "no more"
         """
-        self._core.disarm(request_timeout(timeout, self._timeout))
+        self._core.disarm(self._wait(timeout))
 
     def close(self) -> None:
         """Release all locks and close the client. It is safe to call this method twice.

@@ -1,0 +1,212 @@
+"""The parts of the client's classes that never wait, and so are the same for threads and for event loops."""
+
+from __future__ import annotations
+
+import os
+from collections import deque
+from collections.abc import Callable
+from typing import Generic, TypeVar
+
+from coterie._cluster.client.arguments import applying, checked_name, request_timeout
+from coterie._cluster.client.cores import HoldState, WatchState
+from coterie._cluster.client.holds import Holds, checked_ttl, shown
+from coterie._cluster.client.values import Event, Key
+from coterie.exceptions import StoppedError
+
+_Core = TypeVar("_Core")
+_H = TypeVar("_H", bound=HoldState)
+_L = TypeVar("_L")
+_W = TypeVar("_W", bound=WatchState)
+
+
+class Requester(Generic[_Core]):
+    """Sends requests through a core, with a default timeout."""
+
+    def __init__(self, core: _Core, timeout: float) -> None:
+        self._core, self._timeout = core, timeout
+
+    def _wait(self, timeout: float | None) -> float:
+        """Return the seconds that a request may take, like `request_timeout`."""
+        if timeout is None and not applying.name:  # the usual case, which saves a function call
+            return self._timeout
+        return request_timeout(timeout, self._timeout)
+
+
+class Acquirer(Generic[_Core, _H]):
+    """The settings and acquisitions of a lock or an election."""
+
+    #: Returns the running thread or task.
+    _owner: Callable[[], object]
+
+    def __init__(self, core: _Core, name: Key, ttl: float, request_seconds: float) -> None:
+        self._core, self._name, self._ttl = core, checked_name(name), checked_ttl(ttl)
+        self._request_seconds = request_seconds
+        self._holds: Holds[_H] = Holds()
+
+
+class BaseLock(Acquirer[_Core, _H]):
+    """The base class of all locks."""
+
+    @property
+    def name(self) -> Key:
+        """The name of the lock."""
+        return self._name
+
+    @property
+    def token(self) -> int:
+        """The fencing token of the latest acquisition: greater than the token of any earlier holder.
+
+        The token is the `create_revision` of the lock's `key`. After an `acquire` that returned False it is
+        0, which every `Fence` rejects.
+
+        Raises
+        ------
+        RuntimeError
+            If `acquire` was never called.
+        """
+        if self._holds.was_refused and self._holds.latest(self._owner()) is None:
+            return 0
+        return self._acquired().token
+
+    @property
+    def key(self) -> bytes:
+        """The key in the store that represents this acquisition. It exists as long as the lock is held.
+
+        A transaction that requires this key with `token` as its `create_revision` takes effect only under the
+        lock.
+
+        Examples
+        --------
+        >>> import coterie
+        >>> with coterie.connect("memory:") as client, client.lock("door") as lock:
+        ...     guarded = client.kv.transaction().require(lock.key, create_revision=lock.token)
+        ...     print(guarded.put("open", "yes").commit().succeeded)
+        True
+        """
+        return self._acquired().key
+
+    def _acquired(self) -> _H:
+        hold = self._holds.latest(self._owner())
+        if hold is None:
+            raise RuntimeError(f"{shown(self._name)} was not acquired by this object")
+        return hold
+
+
+class Reentrance(Generic[_L]):
+    """The lock that a client's `RLock` objects of one name share, with the acquisition count of each owner.
+
+    An owner that has lost the lock still counts as an owner until it releases the lock.
+    """
+
+    def __init__(self, lock: _L, held: set[Reentrance[_L]]) -> None:
+        self.lock = lock
+        self.counts: dict[object, int] = {}
+        # The held locks, which the client must keep alive even if nothing refers to their `RLock` objects.
+        self._held = held
+
+    def count(self, owner: object, change: int) -> int:
+        """Add `change` to the acquisition count of `owner`, and return the new count."""
+        count = self.counts.pop(owner, 0) + change
+        if count:
+            self.counts[owner] = count
+        self._held.discard(self)
+        if self.counts:  # checked after `discard`, because another thread may have acquired the lock since
+            self._held.add(self)
+        return count
+
+
+class BaseElection(Acquirer[_Core, _H]):
+    """The base class of `Election`."""
+
+    @property
+    def name(self) -> Key:
+        """The name of the election."""
+        return self._name
+
+    @property
+    def term(self) -> int:
+        """The term in which this object leads: a fencing token, greater than the term of any earlier leader.
+
+        Raises
+        ------
+        RuntimeError
+            If this object does not lead.
+        """
+        return self._leading().token
+
+    def _leading(self) -> _H:
+        hold = self._holds.of(self._owner())
+        if hold is None:
+            raise RuntimeError(f"this object does not lead {shown(self._name)}")
+        return hold
+
+    def __repr__(self) -> str:
+        hold = self._holds.of(None)
+        state = f"term={hold.token}" if hold is not None else "does not lead"
+        return f"{type(self).__name__}({shown(self._name)}, {state})"
+
+
+class BaseLost(Generic[_H]):
+    """The base class of `Lost`."""
+
+    def __init__(self, hold: _H) -> None:
+        self._hold = hold
+
+    def is_set(self) -> bool:
+        """Whether the lock is lost."""
+        return self._hold.is_lost()
+
+    def __bool__(self) -> bool:
+        # Otherwise `if lock.lost:` would always be true.
+        raise TypeError("an event is neither true nor false; ask lost.is_set()")
+
+    def __repr__(self) -> str:
+        return f"<{type(self).__name__}: {'set' if self._hold.is_lost() else 'not set'}>"
+
+
+class BaseLease(Requester[_Core], Generic[_Core, _H]):
+    """The base class of `KeyLease`."""
+
+    def __init__(self, core: _Core, name: str, hold: _H, timeout: float) -> None:
+        super().__init__(core, timeout)
+        self._name, self._hold = name, hold
+        # The revision at which this lease set each of its keys. A key that somebody else has set since then
+        # no longer belongs to the lease. None marks an unconfirmed write to a key that nobody else sets.
+        self._revisions: dict[Key, int | None] = {}
+        self._process = os.getpid()
+
+    def _check_process(self) -> None:
+        if self._process != os.getpid():
+            raise StoppedError(
+                "this lease belongs to the process that this one was forked from; open another one"
+            )
+
+    def __repr__(self) -> str:
+        state = "lost" if self._hold.is_lost() else f"{len(self._revisions)} keys"
+        return f"<{type(self).__name__}: {state}>"
+
+
+class BaseWatch(Generic[_W]):
+    """The base class of `Watch`."""
+
+    def __init__(self, core: _W) -> None:
+        self._core = core
+        self._ready: deque[Event] = deque()
+
+    @property
+    def next_revision(self) -> int | None:
+        """The revision from which a new watch would miss no event; None until a member has reported it.
+
+        If only some events of a revision were read, the new watch repeats all events of that revision.
+        """
+        # The core has gone past the buffered events, but the reader has not seen them.
+        return self._ready[0].revision if self._ready else self._core.next_revision
+
+    def close(self) -> None:
+        """End the watch. A caller that waits for its events stops waiting."""
+        self._core.close()
+        self._ready.clear()
+
+    def __repr__(self) -> str:
+        start = "now on" if self.next_revision is None else f"revision {self.next_revision} on"
+        return f"<{type(self).__name__} from {start}>"
