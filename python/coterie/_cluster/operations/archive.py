@@ -33,7 +33,7 @@ from coterie._cluster.operations.archive_files import (
     decode_state,
     milliseconds,
 )
-from coterie._cluster.operations.archive_reader import state_at
+from coterie._cluster.operations.archive_reader import Archive
 from coterie.exceptions import (
     CompactedError,
     ConfigError,
@@ -168,7 +168,7 @@ class _RoleChanges:
         # The revision up to which all changes have arrived, and whether roles existed at that revision.
         self._seen, self._exist = archived, False
         self._watch = client.watch(ROLES_KEY, start_revision=archived + 1)
-        with contextlib.suppress(CompactedError):  # the watches detect lost changes
+        with contextlib.suppress(CompactedError):  # if changes were lost, the watches raise this error too
             self._exist = client.kv.entry(ROLES_KEY, revision=archived) is not None
 
     def receive(self, timeout: float) -> bool:
@@ -176,7 +176,7 @@ class _RoleChanges:
         try:
             events = self._watch.next_batch(timeout)
         except CompactedError:
-            # Restart the watch, because a watch without events may have fallen further behind than the archive.
+            # An idle watch may be at a revision that is compacted but already archived. Restart it after `_seen`.
             self._watch.close()
             self._watch = self._client.watch(ROLES_KEY, start_revision=self._seen + 1)
             events = self._watch.next_batch(max(timeout, _BATCH_TIME))
@@ -204,7 +204,7 @@ class _RoleChanges:
 
 
 class _Samples:
-    """The latest changes of an archive, which the cluster's history must have, too.
+    """A sample of an archive's latest changes, which is compared with the cluster's history.
 
     A cluster can lose writes through `accept-loss`, or by starting from older copies of its directories. It then reuses
     the revisions of the lost writes. Applying its changes on top of the archived changes would give a state that never
@@ -212,7 +212,7 @@ class _Samples:
     """
 
     def __init__(self) -> None:
-        # Each sample is paired with a revision at which the key was in that state.
+        # Each entry is a change, preceded by a revision at which its key had that value.
         self._writes: list[tuple[int, Change]] = []
         self._deletions: list[tuple[int, Change]] = []
 
@@ -269,7 +269,7 @@ class Archiver:
         self._readings, self._samples = _Readings(client), _Samples()
         # The content of the file `identity`. The revision is 0 until there is a full copy.
         self._identity = Identity("", 0, 0)
-        # When the last full copy was made. This outlasts an outage, so that resuming does not trigger another copy.
+        # The monotonic time of the last full copy. It is kept across outages, so that resuming makes no extra copy.
         self._copied = -math.inf
         # The keys that the cluster was too full to store.
         self._unstored: dict[bytes, str] = {}
@@ -413,13 +413,13 @@ class Archiver:
             self._refuse()
 
     def _check_copy(self, content: bytes) -> None:
-        """Refuse a full copy after a gap, unless it agrees with the archive on all keys that last changed before the gap."""
+        """Check a full copy that follows a gap. Keys that last changed before the gap must match the archive."""
         try:
-            archived = state_at(self._location, self._identity.revision)
+            archived = Archive(self._location).state(self._identity.revision)
         except ConfigError:
             return  # a damaged archive needs a new copy, and `verify` reports the damage
         for key, change in decode_state(content)[1].items():
-            # Files of earlier releases lack the other fields.
+            # Compare only revision, key and value, because files of earlier releases lack the other fields.
             if change.revision <= self._identity.revision and archived.get(key, ())[:3] != change[:3]:
                 self._refuse()
 
@@ -528,7 +528,7 @@ class Archiver:
             identity = self._location.find_identity()
             if identity is not None and identity.revision > self._identity.revision:
                 self._identity = identity
-            if self._identity.revision:  # without a full copy, changes restore nothing
+            if self._identity.revision:  # changes are useless without a full copy
                 self._catch_up()
         except CoterieError as error:
             _log.warning("the last changes are not archived before the next start: %s", error)
@@ -561,7 +561,7 @@ class Archiver:
         self._check_history(revision)
         readings = self._readings.unwritten()
         self._check_location()
-        # The file comes first, so that a checkpoint never promises more than the archive has.
+        # Write the changes before the checkpoint, so that a checkpoint never names a revision that is missing.
         self._location.add_changes(self._identity.revision, revision, changes, readings)
         self._samples.add(changes)
         self._readings.forget(readings)
@@ -603,7 +603,7 @@ class Archiver:
             self._pause = 0.0
 
     def _check_location(self) -> None:
-        """Refuse to continue if the archive has vanished: changes alone restore nothing."""
+        """Refuse to continue if the archive has vanished, because changes are useless without its full copy."""
         if self._identity.revision and self._location.read("identity") is None:
             raise ConfigError(
                 f"the archive at {self._location.address} is gone: bring it back, or start this command again to create a new one"

@@ -47,8 +47,7 @@ OWN_KEYS = (IDENTITY_KEY, LOCATION_KEY, GAP_KEY)
 
 _NAME = re.compile(r"(full|changes)-([0-9]{16,20})-([0-9]{16,20})-([0-9]{14})-([0-9a-f]{64})")
 _REMEDY = "copy it from another copy of the archive"
-# The minimum transfer speed, in bytes per second. The time that a file takes at this speed is added to the location's
-# timeout.
+# The slowest expected transfer, in bytes per second. A write's timeout grows by its size divided by this speed.
 _SPEED_MIN = 100_000
 
 _T = TypeVar("_T")
@@ -87,7 +86,7 @@ class Change(NamedTuple):
 
 
 class Reading(NamedTuple):
-    """The revision that the cluster had at some moment between two times. Changes themselves carry no time."""
+    """The cluster's revision at some moment between `asked` and `answered`. Changes have no timestamps of their own."""
 
     asked: int
     answered: int
@@ -160,11 +159,11 @@ class Location:
             return self._in_time(action, None if size is None else self.timeout + size / _SPEED_MIN)
         except CoterieError:
             raise
-        except Exception as error:  # the library of each store has errors of its own
+        except Exception as error:  # each storage library has its own exception classes
             raise StorageError(f"{self.address}: {str(error) or repr(error)}", path=self.address) from error
 
     def _in_time(self, action: Callable[[], _T], timeout: float | None) -> _T:
-        """Call a function in another thread, because a call that hangs cannot be ended."""
+        """Call a function with a timeout. It runs in another thread, because a hanging call cannot be interrupted."""
         outcome: Future[_T] = Future()
 
         def run() -> None:
@@ -296,18 +295,15 @@ class Location:
         The changes of each key are in order. The readings are None if an earlier release wrote the file.
         """
         content, readings = self._content(piece), None
-        try:
+        with contextlib.suppress(zlib.error, ValueError, TypeError, LookupError):
             lines = [json.loads(line) for line in zlib.decompress(content).splitlines()]
             if isinstance(lines[0], dict):
                 readings = [Reading(*each) for each in lines.pop(0)["readings"]]
             changes = [_change(*line) for line in lines]
-            # The checksum does not cover the revisions in the name.
-            is_named_right = max(change.revision for change in changes) == piece.revision
-        except (zlib.error, ValueError, TypeError, LookupError):
-            raise self._damaged(piece.name) from None
-        if not is_named_right:
-            raise self._damaged(piece.name)
-        return changes, readings
+            # Check the revision in the file's name, because the checksum covers only the content.
+            if max(change.revision for change in changes) == piece.revision:
+                return changes, readings
+        raise self._damaged(piece.name)
 
     def is_intact(self, piece: Piece) -> bool:
         """Return whether a file's content matches the checksum in its name."""

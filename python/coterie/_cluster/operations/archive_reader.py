@@ -12,7 +12,7 @@ from coterie.exceptions import ConfigError
 
 _log = logging.getLogger("coterie.archive")
 
-# The maximum time, in milliseconds, by which the state that `--at TIME` restores may be older than `TIME`.
+# `--at TIME` restores a state that is at most this many milliseconds older than `TIME`.
 _PRECISION = 2000
 # The assumed maximum time, in milliseconds, that an earlier release's archiver takes to catch up after an outage.
 _CATCH_UP_MAX = 60_000
@@ -23,7 +23,7 @@ def extract(address: str, at: str | None) -> tuple[int, dict[bytes, Change]]:
 
     `at` is a time or a revision. None selects the latest revision.
     """
-    archive = _Archive(Location(address))
+    archive = Archive(Location(address))
     if at is None:
         revision = archive.end
         for after, _ in archive.identity.gaps[-1:]:
@@ -40,16 +40,11 @@ def extract(address: str, at: str | None) -> tuple[int, dict[bytes, Change]]:
     return revision, archive.state(revision)
 
 
-def state_at(location: Location, revision: int) -> dict[bytes, Change]:
-    """Return the last change of each key that exists at a revision."""
-    return _Archive(location).state(revision)
-
-
 def verify(address: str, *, accepts_gaps: bool = False) -> tuple[list[str], str]:
     """Read all files of an archive as a restore does. Return the problems, and a description of the restorable revisions."""
-    archive = _Archive(Location(address))
+    archive = Archive(Location(address))
     location, copies, problems = archive.location, archive.copies, []
-    for piece in [*copies, *archive.changes]:
+    for piece in archive.pieces:
         try:
             (location.read_copy if piece.kind == "full" else location.read_changes)(piece)
         except ConfigError as damage:
@@ -68,7 +63,7 @@ def verify(address: str, *, accepts_gaps: bool = False) -> tuple[list[str], str]
         else:
             why = ": they were never archived, which --accept-gaps accepts" if is_known else ""
             problems.append(f"the changes {gap}, are missing{why}")
-    # The changes just before the last full copy are written after that copy, so they may still be missing.
+    # The archiver writes a full copy before the changes that lead up to it, so those changes may still be missing.
     reached = max(archive.identity.revision, copies[0].revision, *(it.revision for it in archive.changes))
     if reached < archive.end:
         accepted += f", but not yet between {reached} and {archive.end}"
@@ -77,7 +72,7 @@ def verify(address: str, *, accepts_gaps: bool = False) -> tuple[list[str], str]
     return problems, f"{location.address}: {first} to {end}{accepted}"
 
 
-class _Archive:
+class Archive:
     """The files that an archive has at one moment."""
 
     def __init__(self, location: Location) -> None:
@@ -86,8 +81,9 @@ class _Archive:
         # to it.
         self.identity = self.location.identity()
         self.copies, self.changes = self.location.pieces()
+        self.pieces = [*self.copies, *self.changes]
         # An archiver that was killed may have written a file without updating `identity`.
-        self.end = max([self.identity.revision, *(it.revision for it in [*self.copies, *self.changes])])
+        self.end = max([self.identity.revision, *(it.revision for it in self.pieces)])
 
     def holes(self) -> Iterator[tuple[int, int]]:
         """Yield the pairs of revisions between which changes are missing, from the first full copy to the end."""
@@ -107,14 +103,14 @@ class _Archive:
                 state.pop(change.key, None)
             elif change.version:
                 state[change.key] = change
-            elif (before := state.get(change.key)) is None:
+            else:
                 # Earlier releases archived every change, but without `create_revision` and `version`. Derive both
                 # numbers as the store does.
-                state[change.key] = change._replace(create_revision=change.revision, version=1)
-            else:
-                state[change.key] = change._replace(
-                    create_revision=before.create_revision, version=before.version + 1
+                before = state.get(change.key)
+                created, version = (
+                    (before.create_revision, before.version) if before else (change.revision, 0)
                 )
+                state[change.key] = change._replace(create_revision=created, version=version + 1)
         return state
 
     def _latest_copy(self, revision: int) -> tuple[int, dict[bytes, Change]]:
@@ -154,7 +150,7 @@ class _Archive:
             )
 
     def revision_at(self, moment: int) -> int:
-        """Return a revision with no changes after `moment`, and with all changes up to `_PRECISION` before it."""
+        """Return a revision with no change after `moment`, and with all changes before `moment - _PRECISION`."""
         if moment > self.identity.time:
             raise ConfigError(
                 f"the archive ends at {_date(self.identity.time)}, before {_date(moment)}. Without --at, that state comes back"
@@ -166,7 +162,7 @@ class _Archive:
             )
         readings = self._readings_around(moment)
         # A file's time is only an upper bound for the times of its changes.
-        bounds = [(piece.revision, piece.time) for piece in [*self.copies, *self.changes]]
+        bounds = [(piece.revision, piece.time) for piece in self.pieces]
         bounds += [(it.revision, it.answered) for it in readings if it.revision <= self.end]
         revision, since = max(bound for bound in bounds if bound[1] <= moment)
         later = self._later_bound(moment, readings)
@@ -212,7 +208,7 @@ class _Archive:
         """
         for after, revision in self.identity.gaps:
             copy = next((copy for copy in self.copies if copy.revision == revision), None)
-            last = max((it.time for it in [*self.copies, *self.changes] if it.revision <= after), default=0)
+            last = max((it.time for it in self.pieces if it.revision <= after), default=0)
             if copy is not None and last <= moment < copy.time:
                 return revision, copy.time
         is_deleted = False

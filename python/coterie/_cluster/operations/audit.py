@@ -75,7 +75,7 @@ def verify(paths: list[str]) -> Verdict:
         if number - last.line > is_there:
             verdict.notes.append(f"no file has the lines {last.line + 1} to {number - is_there} of the trail")
         last, count = head, count + is_there
-    # A file may end early if another one begins where it ends, as after a rotation.
+    # A file is not truncated if another file continues it, as after a log rotation.
     continued = {file.begins_after for file in files} - {0}
     for file in files:
         if file.head.line < last.line and file.head.line not in continued:
@@ -151,7 +151,7 @@ def _parse(text: bytes) -> tuple[_Head | None, str | None]:
 
 
 def _check_gap(where: str, text: bytes, before: _Head, head: _Head, verdict: Verdict) -> None:
-    """Check a line with ``missing_lines``. No hash covers it, but the lines around it determine all its fields."""
+    """Check a line with ``missing_lines``. No hash protects it, so rebuild it from its neighbors and compare."""
     lines, revisions = [before.line + 1, head.line], [before.revision + 1, head.revision]
     expected = (
         f'{{"line":{head.line},"revision":{head.revision},"missing_lines":{lines},"missing_revisions":{revisions},'

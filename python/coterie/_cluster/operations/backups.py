@@ -22,29 +22,26 @@ _RESTORED_BY = 10**12
 
 def back_up(url: str, file: str, dialer: Dialer) -> tuple[int, int, int]:
     """Write a full backup of a running cluster. Return its revision, and the number of keys and bytes."""
-
-    def members_at(target: str) -> set[int]:
-        with contextlib.closing(dialer.open(target, stays=True)) as core:
-            return {member.id for member in members_of(core.members(dialer.timeout))}
-
     with contextlib.closing(dialer.open(url)) as core:
         if url.startswith("coterie:"):
-            core.store_status(dialer.timeout)  # makes the client switch to a cluster with a majority
-            _check_cluster(url, {it.id for it in members_of(core.members(dialer.timeout))}, members_at)
+            core.store_status(
+                dialer.timeout
+            )  # needs a majority, so the client moves to a member that has one
+            _check_cluster(url, {it.id for it in members_of(core.members(dialer.timeout))}, dialer)
         return core.backup(file, dialer.timeout)
 
 
-def _check_cluster(url: str, serving: set[int], members_at: Callable[[str], set[int]]) -> None:
-    """Refuse a cluster to which none of the addresses belongs.
+def _check_cluster(url: str, serving: set[int], dialer: Dialer) -> None:
+    """Raise `ConfigError` if the members with the ids `serving` are not the cluster that `url` names.
 
     This check is needed because a client moves to a member's peers if that member has no leader, and a restored cluster
     may have taken over the peers' addresses.
     """
     addresses, has_other_cluster = member_addresses(url), False
-    # A member that lost its directory may have formed an empty cluster on its own. Check for the real cluster.
+    # A single member may have lost its directory and formed an empty cluster. Look for the real one at each address.
     for address in addresses if len(serving) == 1 < len(addresses) else ():
         try:
-            members = members_at(f"coterie://{address}")
+            members = _member_ids(f"coterie://{address}", dialer)
         except (AuthError, UnavailableError):
             continue
         if len(members) > 1 and members.isdisjoint(serving):
@@ -54,7 +51,7 @@ def _check_cluster(url: str, serving: set[int], members_at: Callable[[str], set[
     # Try all addresses together first, so that an unresponsive member does not cost a timeout.
     for each in (url, *(f"coterie://{address}" for address in addresses)):
         with contextlib.suppress(UnavailableError):
-            members = members_at(each)
+            members = _member_ids(each, dialer)
             if members & serving:
                 return
             has_other_cluster |= bool(members)
@@ -63,6 +60,11 @@ def _check_cluster(url: str, serving: set[int], members_at: Callable[[str], set[
             f"no backup was written: {url} has no majority, and another cluster answers at the addresses of its peers. To save "
             "this member's keys, stop it, and name its directory in place of the address"
         )
+
+
+def _member_ids(url: str, dialer: Dialer) -> set[int]:
+    with contextlib.closing(dialer.open(url, stays=True)) as core:
+        return {member.id for member in members_of(core.members(dialer.timeout))}
 
 
 def back_up_difference(
@@ -120,10 +122,10 @@ def restore(
 def record_restore(source: str, member: str, revision: int, *, is_archive: bool) -> int | None:
     """Record a restore next to its backup or archive.
 
-    Return the first revision of an earlier restore, if that revision is close to `revision` or higher.
+    Return the first revision of an earlier restore, if its fencing tokens may overlap with those from `revision` on.
 
-    A restore cannot skip past the earlier revision automatically, because the members are restored one by one and must
-    all begin at the same revision.
+    The caller can only warn. It cannot choose a higher revision itself, because the members are restored one by one
+    and must all begin at the same revision.
     """
     file = Path(source).resolve()
     location = Location(source if is_archive else str(file.parent))

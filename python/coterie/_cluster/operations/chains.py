@@ -19,7 +19,7 @@ class Certificate(NamedTuple):
 
 
 def chain_at(address: str, tls: list[str], timeout: float) -> list[Certificate]:
-    """Return the certificate of a member, which a client has just verified, and the others that it sends."""
+    """Return the certificate chain that a member sends. The caller has already verified the member."""
     (host, _, port), (certificate, key, _) = address.rpartition(":"), tls
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     # Only the dates are read, and nothing is sent over this connection.
@@ -43,7 +43,7 @@ def certificates_in(file: str) -> list[Certificate]:
 
 
 def path_of(chain: list[Certificate], authorities: list[Certificate]) -> list[Certificate]:
-    """Return the first certificate of a chain, and each issuer up to an authority. The expiry of any others does not matter."""
+    """Return a chain's first certificate and its issuers up to an authority. Only their expiry dates matter."""
     path = chain[:1]
     while path and path[-1] not in authorities:
         issuers = [it for it in [*authorities, *chain] if it.subject == path[-1].issuer and it not in path]

@@ -21,7 +21,7 @@ _POLL_INTERVAL = 0.25
 
 
 class Record(NamedTuple):
-    """A record of a log, with its time by the clock of this machine."""
+    """A log record. Its time is converted to this machine's clock."""
 
     time: float
     member: str
@@ -67,8 +67,9 @@ class _Reader:
         self.name, self.address, self.core, self._warn = address, address, dialer.open_member(address), warn
         # Why the member did not answer the last request.
         self.trouble: CoterieError | None = None
+        # The names of all members that this member knows, keyed by address.
         self.others: dict[str, str] = {}
-        # A member numbers its records from 0 again each time it starts.
+        # The member's id and start number. After each start, a member numbers its records from 0 again.
         self._start: tuple[int, int] | None = None
         self._next = 0
 
@@ -132,7 +133,7 @@ class _Logs:
         except CoterieError as error:
             reader.trouble = error
             return []
-        # Only the first address of a member counts, or its records would be printed twice.
+        # Use only the first address of each member. Otherwise its records would be printed twice.
         return records if self._read_at.setdefault(reader.name, reader.address) == reader.address else []
 
     def close(self) -> None:

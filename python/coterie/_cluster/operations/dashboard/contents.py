@@ -20,7 +20,7 @@ Row = dict[str, Any]
 ROWS, _EXAMPLES, _CLIENTS, _SHOWN = 50, 8, 1000, 200
 # The longest key that may be part of a URL, in bytes.
 _LINKED = 8192
-# Readers and writers share a row.
+# The readers and the writers of a read-write lock share one row.
 _KINDS = {"reader": "read-write lock", "writer": "read-write lock"}
 
 
@@ -82,7 +82,7 @@ class Contents:
             prefix = b"%s%s/%s\0" % (PLACES, purpose.encode(), name)
             # The values of an election may be large, and only the leader's is shown.
             entries = self._range(prefix, limit=_CLIENTS + 1, keys_only=purpose == "election")
-            if len(entries) > _CLIENTS:  # the oldest request may be among those that were not read
+            if len(entries) > _CLIENTS:  # the holder is unknown, because it may be among the unread entries
                 kind = _KINDS.get(purpose, PURPOSES[purpose][0])
                 return [{"name": shown(name), "kind": kind, "holders": [], "waiting": self._count(prefix)}]
             places |= {entry.key: entry for entry in entries}
@@ -104,13 +104,12 @@ class Contents:
         return [*rows.values()]
 
     def _recipes(self, kind: str, search: bytes, describe: Callable[[bytes], Row]) -> Row:
+        """Return a table of queues or services. `describe` gets the key prefix of each, and returns its columns."""
         area = f"coterie/{kind}/".encode()
-        homes = [
-            *self._groups(area + quote(search, safe="").encode(), lambda it: _through_slash(it, len(area)))
-        ]
+        homes = self._groups(area + quote(search, safe="").encode(), lambda it: _through_slash(it, len(area)))
         rows = [
             {"name": shown(unquote_to_bytes(it[len(area) :].rstrip(b"/"))), **describe(it)}
-            for it in homes[:ROWS]
+            for it in [*homes][:ROWS]
         ]
         return {"rows": rows, "more": len(homes) > ROWS}
 
@@ -139,7 +138,7 @@ class Contents:
         self.requests += 1
         try:
             return self._kv.range(prefix, start=start, limit=limit, keys_only=keys_only)
-        except AuthError:  # the role may read nothing of this range
+        except AuthError:  # the client's role may not read any key in this range
             return []
 
     def _count(self, prefix: bytes) -> int | None:

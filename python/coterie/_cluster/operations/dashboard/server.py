@@ -69,11 +69,8 @@ class _Handler(BaseHTTPRequestHandler):
             )
         name, _, query = self.path[len(root) :].partition("?")
         if name in _FILES:
-            return (
-                HTTPStatus.OK,
-                _FILES[name],
-                (files(__package__) / (name or "page.html")).read_text("utf-8"),
-            )
+            file = files(__package__) / (name or "page.html")
+            return HTTPStatus.OK, _FILES[name], file.read_text("utf-8")
         if name == "state":
             return self._state(dict(parse_qsl(query)))
         return HTTPStatus.NOT_FOUND, "text/plain", "There is no such page.\n"
