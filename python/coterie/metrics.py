@@ -26,15 +26,14 @@ from typing import Any, Literal, NamedTuple, Self, TypeAlias
 from urllib.parse import parse_qs
 
 from coterie._cluster.client.arguments import address as checked_address, refused
-from coterie._cluster.member import measurements
-from coterie._cluster.member.member import Member
-from coterie._cluster.member.reports import Latency
+from coterie._cluster.member import health, reports
+from coterie._cluster.member.member import Member, runtime_of
 from coterie._pool.asynchronous import Pool as AsyncPool
 from coterie._pool.executor import Executor
 from coterie._pool.pool import Pool
 from coterie.balance import BackendStats, Balancer
 from coterie.balance._proxy import Proxy
-from coterie.exceptions import ConfigError
+from coterie.exceptions import ConfigError, CoterieError
 
 __all__ = ["MetricsServer", "register", "serve"]
 
@@ -42,11 +41,13 @@ __all__ = ["MetricsServer", "register", "serve"]
 #: The objects that can be measured.
 Source: TypeAlias = Member | Pool | AsyncPool | Executor | Balancer[Any] | Proxy
 
-# Each probe returns a member's problem, or an empty string.
+# Seconds to wait for a majority. Prometheus gives a scrape ten seconds by default.
+_TIMEOUT = 1.0
+# The health checks by URL path. Each returns a member's problem, or an empty string if there is none.
 _PROBES = {
-    "/health": measurements.why_not_healthy,
-    "/livez": measurements.why_not_alive,
-    "/readyz": measurements.why_not_ready,
+    "/health": health.why_not_healthy,
+    "/livez": health.why_not_alive,
+    "/readyz": health.why_not_ready,
 }
 
 
@@ -68,7 +69,7 @@ class _Metric(NamedTuple):
 
 
 class _Measured(NamedTuple):
-    """A source, the label and the name that distinguish it, and the function that reads it."""
+    """A source of metrics and the function that reads it. Its samples have the label ``label="name"``."""
 
     # The reference is weak, because a registry lives as long as the program and must not keep a pool's processes alive.
     source: weakref.ref[Source]
@@ -244,27 +245,8 @@ class MetricsServer:
             address_family = socket.AF_INET6 if ":" in host else socket.AF_INET
 
         class Handler(BaseHTTPRequestHandler):
-            """Answers one request."""
-
             def do_GET(self) -> None:
-                """Answer with the metrics, or with the health of the members."""
-                path, _, query = self.path.partition("?")
-                match path:
-                    case "/metrics":
-                        names = parse_qs(query).get("name[]")
-                        text = "".join(_text(metric, names) for metric in [*_process(), *collector.read()])
-                        self._answer(HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", text)
-                    case _ if path in _PROBES:
-                        reason = "; ".join(filter(None, map(_PROBES[path], members)))
-                        status = HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK
-                        health = json.dumps({"health": "false" if reason else "true", "reason": reason})
-                        self._answer(status, "application/json", health)
-                    case _:
-                        self._answer(
-                            HTTPStatus.NOT_FOUND, "text/plain", "try /metrics, /health, /livez or /readyz\n"
-                        )
-
-            def _answer(self, status: HTTPStatus, kind: str, text: str) -> None:
+                status, kind, text = _answer(self.path, collector, members)
                 body = text.encode()
                 self.send_response(status)
                 self.send_header("Content-Type", kind)
@@ -300,14 +282,27 @@ class MetricsServer:
         self.close()
 
 
+def _answer(target: str, collector: _Collector, members: list[Member]) -> tuple[HTTPStatus, str, str]:
+    """Return the status, the content type and the body of the response to a GET request."""
+    path, _, query = target.partition("?")
+    if path == "/metrics":
+        names = parse_qs(query).get("name[]")
+        text = "".join(_text(metric, names) for metric in [*_process(), *collector.read()])
+        return HTTPStatus.OK, "text/plain; version=0.0.4; charset=utf-8", text
+    if path not in _PROBES:
+        return HTTPStatus.NOT_FOUND, "text/plain", "try /metrics, /health, /livez or /readyz\n"
+    reason = "; ".join(filter(None, map(_PROBES[path], members)))
+    body = json.dumps({"health": "false" if reason else "true", "reason": reason})
+    return HTTPStatus.SERVICE_UNAVAILABLE if reason else HTTPStatus.OK, "application/json", body
+
+
 def _measure(source: Source, name: str) -> _Measured:
     match source:
         case Member():
             if name:
                 raise ConfigError("name= is for pools and balancers: a member has its own name")
-            values = measurements.read(source)
             # Count leader changes from the current term, so that the counter starts at 0, as Prometheus expects.
-            read = partial(_member, first_term=values.status["term"] if values else 0)
+            read = partial(_member, first_term=runtime_of(source).last_status()["term"])
             return _Measured(weakref.ref(source), "member", source.name, read)
         case Pool() | AsyncPool() | Executor():
             return _Measured(weakref.ref(source), "pool", name or source.stats().name, _pool)
@@ -328,7 +323,7 @@ def _counter(name: str, text: str, value: float | None, /, **labels: str) -> _Me
     return _Metric(name, "counter", text, samples)
 
 
-def _latency(latency: Latency | None, /, **labels: str) -> _Metric:
+def _latency(latency: reports.Latency | None, /, **labels: str) -> _Metric:
     """Return the histogram of a member's reads and writes."""
     name, samples = "coterie_request_duration_seconds", []
     if latency is not None:
@@ -345,10 +340,15 @@ def _latency(latency: Latency | None, /, **labels: str) -> _Metric:
 
 def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
     """Return a member's own metrics, and the store's metrics as confirmed by a majority."""
-    values = measurements.read(member)
-    if values is None:
-        return  # the member has stopped, which /health reports
-    status, report, store, archive = values
+    runtime, store, archive = runtime_of(member), None, None
+    try:
+        status, report = runtime.status(), reports.report(runtime.client, _TIMEOUT) or {}
+    except CoterieError:
+        return  # the member has stopped; /health reports that
+    # These requests need a majority. If they fail, still return the member's own metrics.
+    with contextlib.suppress(CoterieError):
+        store = reports.store_status(runtime.client, _TIMEOUT)
+        archive = reports.archive_state(runtime.client, _TIMEOUT)
     labels = {"member": name}
     gauge, counter = partial(_gauge, **labels), partial(_counter, **labels)
     yield gauge("etcd_server_has_leader", "Whether the member knows a leader.", status["leader"] is not None)
@@ -397,18 +397,16 @@ def _member(member: Member, name: str, first_term: int) -> Iterator[_Metric]:
 
 def _pool(pool: Pool | AsyncPool | Executor, name: str) -> Iterator[_Metric]:
     stats = pool.stats()
-    labels = {"pool": name}
-    yield _counter("coterie_pool_items", "Items that are done.", stats.done, **labels)
-    yield _gauge("coterie_pool_waiting", "Items that wait.", stats.waiting, **labels)
-    yield _gauge("coterie_pool_workers", "Workers that run.", len(stats.workers), **labels)
-    yield _counter("coterie_pool_deaths", "Workers that have died.", stats.deaths, **labels)
+    gauge, counter = partial(_gauge, pool=name), partial(_counter, pool=name)
+    yield counter("coterie_pool_items", "Items that are done.", stats.done)
+    yield gauge("coterie_pool_waiting", "Items that wait.", stats.waiting)
+    yield gauge("coterie_pool_workers", "Workers that run.", len(stats.workers))
+    yield counter("coterie_pool_deaths", "Workers that have died.", stats.deaths)
     for kind in ("user_code", "pickling", "transport"):
         text = f"Seconds that workers have spent on {kind.replace('_', ' ')}."
-        yield _counter(f"coterie_pool_{kind}_seconds", text, getattr(stats, kind), **labels)
-    yield _gauge("coterie_pool_memory_bytes", "Shared memory in use.", stats.memory_used, **labels)
-    yield _gauge(
-        "coterie_pool_memory_limit_bytes", "Limit of the shared memory.", stats.memory_limit, **labels
-    )
+        yield counter(f"coterie_pool_{kind}_seconds", text, getattr(stats, kind))
+    yield gauge("coterie_pool_memory_bytes", "Shared memory in use.", stats.memory_used)
+    yield gauge("coterie_pool_memory_limit_bytes", "Limit of the shared memory.", stats.memory_limit)
 
 
 def _balancer(balancer: Balancer[str], name: str) -> Iterator[_Metric]:
@@ -432,16 +430,14 @@ def _is_active(backend: BackendStats) -> bool:
 
 def _proxy(proxy: Proxy, name: str) -> Iterator[_Metric]:
     """Return the metrics of a proxy, of its balancer (under the proxy's name), and of its routes' balancers."""
-    proxy_stats = proxy.stats()
+    stats = proxy.stats()
     gauge, counter = partial(_gauge, proxy=name), partial(_counter, proxy=name)
-    yield counter("coterie_proxy_connections", "Connections of clients.", proxy_stats.connections)
-    yield gauge("coterie_proxy_open_connections", "Open connections.", proxy_stats.connections_open)
-    yield counter("coterie_proxy_requests", "Requests.", proxy_stats.requests)
-    yield gauge("coterie_proxy_open_requests", "Requests that have not ended.", proxy_stats.requests_open)
-    yield counter(
-        "coterie_proxy_repeated", "Requests that were retried on another backend.", proxy_stats.repeated
-    )
-    yield counter("coterie_proxy_refused", "Requests that no backend answered.", proxy_stats.refused)
+    yield counter("coterie_proxy_connections", "Connections of clients.", stats.connections)
+    yield gauge("coterie_proxy_open_connections", "Open connections.", stats.connections_open)
+    yield counter("coterie_proxy_requests", "Requests.", stats.requests)
+    yield gauge("coterie_proxy_open_requests", "Requests that have not ended.", stats.requests_open)
+    yield counter("coterie_proxy_repeated", "Requests that were retried on another backend.", stats.repeated)
+    yield counter("coterie_proxy_refused", "Requests that no backend answered.", stats.refused)
     yield from _balancer(proxy.balancer, name)
     for route, balancer in proxy.routes.items():
         yield from _balancer(balancer, f"{name} {route}")

@@ -20,6 +20,9 @@ from coterie.exceptions import ConfigError
 
 DEFAULT_URL = "coterie://127.0.0.1:7433"
 
+#: The attributes that the options of `add_trust` set.
+TRUST_OPTIONS = ("secret_file", "tls_certificate", "tls_key", "tls_authority")
+
 # The options whose names differ from those of their Python parameters.
 _OPTION_FOR = {
     "secret": "--secret-file",
@@ -28,7 +31,7 @@ _OPTION_FOR = {
 }
 # A parameter in an error message: the first word before a colon, a word in backticks, or one with an underscore.
 _PARAMETER = re.compile(r"^(?P<first>\w+): |`(?P<quoted>\w+)`|\b(?P<long>[a-z]+(?:_[a-z]+)+)\b")
-# The core's advice after a wrong secret, which is meant for Python programs.
+# Matches the advice in the error about a wrong secret. That advice suits Python programs, but not commands.
 _PYTHON_ADVICE = re.compile(r"pass it as `secret`; `connect` reads COTERIE_SECRET( [a-z]+)*")
 
 
@@ -69,22 +72,22 @@ def default_url() -> str:
     return variable("URL") or DEFAULT_URL
 
 
-def add_notes(command: argparse.ArgumentParser, notes: str) -> None:
-    """Add paragraphs below the options in the help. Call it after setting the description.
+def add_help(command: argparse.ArgumentParser, text: str) -> None:
+    """Set a command's help. The first paragraph appears above the options, and the others below them.
 
     Blank lines separate paragraphs, and a line that starts with ``- `` starts a list item.
     """
     # argparse would join all paragraphs into one, so they are wrapped here.
     width = min(max(shutil.get_terminal_size().columns - 2, 40), 100)
 
-    def wrap(text: str) -> str:
-        indent = "  " if text.startswith("- ") else ""
-        return textwrap.fill(" ".join(text.split()), width, subsequent_indent=indent, break_on_hyphens=False)
+    def wrap(item: str) -> str:
+        indent = "  " if item.startswith("- ") else ""
+        return textwrap.fill(" ".join(item.split()), width, subsequent_indent=indent, break_on_hyphens=False)
 
-    paragraphs = [re.split(r"\n(?=- )", paragraph) for paragraph in notes.strip().split("\n\n")]
+    description, *notes = text.strip().split("\n\n")
     command.formatter_class = argparse.RawDescriptionHelpFormatter
-    command.description = wrap(command.description or "")
-    command.epilog = "\n\n".join("\n".join(map(wrap, items)) for items in paragraphs)
+    command.description = wrap(description)
+    command.epilog = "\n\n".join("\n".join(map(wrap, re.split(r"\n(?=- )", note))) for note in notes)
 
 
 def add_cluster_name(command: argparse.ArgumentParser) -> None:
@@ -117,9 +120,9 @@ def add_source(command: argparse.ArgumentParser, dest: str, *, metavar: str, tex
 
 
 def with_url_option(command: argparse.ArgumentParser, words: Sequence[str]) -> list[str]:
-    """Return a command's words with `--url` in place of a first argument that begins with coterie://.
+    """Return a command's words, after rewriting a first argument ``coterie://…`` to ``--url=coterie://…``.
 
-    Also remove the argument that `add_source` added from the parser, if `words` has no value for that argument.
+    If `words` has no value for the positional argument of `add_source`, also remove that argument from the parser.
     """
     # The address cannot be an optional positional argument, because argparse would misread an option between the
     # address and the next argument.
@@ -155,7 +158,7 @@ def _arguments(command: argparse.ArgumentParser, words: Sequence[str]) -> list[i
 
 def add_settings(command: argparse.ArgumentParser, cls: type, *, without: tuple[str, ...]) -> None:
     """Add an option for each setting of a class, with the setting's type, default and documentation."""
-    # The keys are strings, because annotations are not evaluated.
+    # The keys are strings, because the class's annotations are strings (`from __future__ import annotations`).
     types = {"float": positive, "float | None": _seconds, "int": whole_number, "int | None": whole_number}
     # In numpydoc, a parameter is a line "name : type" followed by indented text. `getdoc` removes the
     # docstring's common indentation, which only Python 3.13 and later do by themselves.
@@ -245,14 +248,16 @@ def whole_number(text: str) -> int:
 
 def peers_of(text: str) -> dict[str, str]:
     """Return names and addresses from the value of `--peers`."""
-    return dict(_pair(peer.strip()) for peer in text.split(",") if peer.strip())
+    peers = [peer.partition("=") for peer in comma_separated([text])]
+    for name, separator, _ in peers:
+        if not separator:
+            raise ConfigError(f"--peers has {name!r}, which is not name=host:port")
+    return {name: address for name, _, address in peers}
 
 
-def _pair(peer: str) -> tuple[str, str]:
-    name, separator, address = peer.partition("=")
-    if not separator:
-        raise ConfigError(f"--peers has {peer!r}, which is not name=host:port")
-    return name, address
+def comma_separated(texts: list[str]) -> list[str]:
+    """Return the items in the values of an option that takes lists such as ``a,b``."""
+    return [item.strip() for text in texts for item in text.split(",") if item.strip()]
 
 
 def with_variables(message: str, args: argparse.Namespace) -> str:
@@ -287,8 +292,13 @@ def counted(number: int, noun: str, plural: str = "") -> str:
     return f"{number:,} {noun if number == 1 else plural or f'{noun}s'}"
 
 
+def complain(args: argparse.Namespace, message: str) -> None:
+    """Print a warning or an error on standard error, after the command's name."""
+    print(f"coterie {args.command}: {message}", file=sys.stderr, flush=True)
+
+
 def log_to_stderr() -> None:
-    """Print the log of a command that keeps running. A line is dropped if a full pipe holds it up for a second."""
+    """Send log records to standard error. Drop a record if standard error is a pipe that stays full for a second."""
 
     def has_room(_: logging.LogRecord) -> bool:
         poll = select.poll()

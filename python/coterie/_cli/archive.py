@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import argparse
-import sys
 from pathlib import Path
 
 from coterie._cli._shared import (
     add_cluster_name,
-    add_notes,
+    add_help,
     add_source,
     add_trust,
+    complain,
     counted,
     dialer_of,
     log_to_stderr,
@@ -19,7 +19,11 @@ from coterie._cli._shared import (
 from coterie._cluster.operations import archive, archive_reader, backups
 from coterie.exceptions import ConfigError
 
-_NOTES = """
+_HELP = """
+Writes a full copy of all keys, and then each change within a second, until SIGTERM or Ctrl-C. After a
+restart, it continues where it stopped. `coterie restore LOCATION --at TIME` restores any archived state.
+`coterie archive verify LOCATION` finds damaged, missing and swapped files, and also checks a full backup.
+
 Only the current user can read the files in a local archive. Unrelated files in the location are ignored. An
 object store needs fsspec and the package for that store, such as s3fs.
 
@@ -49,13 +53,7 @@ delete the key coterie/archive/place.
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = (
-        "Writes a full copy of all keys, and then each change within a second, until SIGTERM or Ctrl-C. "
-        "After a restart, it continues where it stopped. `coterie restore LOCATION --at TIME` restores "
-        "any archived state. `coterie archive verify LOCATION` finds damaged, missing and swapped files, "
-        "and also checks a full backup."
-    )
-    add_notes(command, _NOTES)
+    add_help(command, _HELP)
     add_source(command, "source", metavar="URL|verify", text="coterie://host:port,…; or the word verify")
     command.add_argument(
         "place", metavar="LOCATION", help="a directory, or a URL such as s3://bucket/directory"
@@ -100,6 +98,6 @@ def run(args: argparse.Namespace) -> int:
         return 0
     problems, restorable = archive_reader.verify(args.place, accepts_gaps=args.accept_gaps)
     for problem in problems:
-        print(f"coterie archive: {problem}", file=sys.stderr)
+        complain(args, problem)
     print(restorable + (", except for what is missing or damaged" if problems else ""))
     return 1 if problems else 0

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import argparse
-import sys
 
-from coterie._cli._shared import add_notes
+from coterie._cli._shared import add_help, complain
 from coterie._cluster.operations.audit import verify
 
-_NOTES = """
+_HELP = """
+Finds changed, missing, added and reordered lines. Given the files of several members, it also finds a
+truncated file. The exit status is 1 if it finds a problem.
+
 You can pass all parts of a rotated file together, even if they are compressed with gzip. Files that were
 copied at different moments end differently, which is reported as a truncation.
 
@@ -27,11 +29,7 @@ field roles consists of the permissions, the prefix in hexadecimal, and the user
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = (
-        "Finds changed, missing, added and reordered lines. Given the files of several members, it also "
-        "finds a truncated file. The exit status is 1 if it finds a problem."
-    )
-    add_notes(command, _NOTES)
+    add_help(command, _HELP)
     command.add_argument("action", choices=["verify"])
     command.add_argument("files", nargs="+", metavar="FILE", help="audit files of one cluster")
 
@@ -40,7 +38,7 @@ def run(args: argparse.Namespace) -> int:
     """Run the command."""
     verdict = verify(args.files)
     for problem in verdict.problems:
-        print(f"coterie audit: {problem}", file=sys.stderr)
+        complain(args, problem)
     for note in verdict.notes:
         print(f"note: {note}")
     print("the trail is not intact" if verdict.problems else f"intact: {verdict.summary}")

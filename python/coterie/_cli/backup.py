@@ -7,12 +7,25 @@ from functools import partial
 from pathlib import Path
 
 from coterie import _coterie
-from coterie._cli._shared import add_notes, add_source, add_trust, counted, dialer_of, positive, whole_number
+from coterie._cli._shared import (
+    TRUST_OPTIONS,
+    add_help,
+    add_source,
+    add_trust,
+    counted,
+    dialer_of,
+    positive,
+    whole_number,
+)
 from coterie._cluster.connect.environment import variable
 from coterie._cluster.operations import backups
 from coterie.exceptions import ConfigError
 
-_NOTES = """
+_HELP = """
+Writes all keys at one revision to a file, while the cluster keeps serving requests. If a majority of the
+members is lost for good, pass the data directory of a surviving member instead of a URL, and create a new
+cluster with `coterie restore`. The backup has no locks, no leases, and no keys that are attached to a lease.
+
 The backup keeps each key's value, create revision, modification revision and version. A checksum lets
 `coterie restore` and `coterie archive verify FILE` detect damage.
 
@@ -25,13 +38,7 @@ that member's peers. It ignores COTERIE_TIMEOUT.
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = (
-        "Writes all keys at one revision to a file, while the cluster keeps serving requests. If a "
-        "majority of the members is lost for good, pass the data directory of a surviving member instead "
-        "of a URL, and create a new cluster with `coterie restore`. The backup has no locks, no leases, "
-        "and no keys that are attached to a lease."
-    )
-    add_notes(command, _NOTES)
+    add_help(command, _HELP)
     # The argument is called `data_dir` to match the name in error messages. `with_options` then recognizes
     # the name as a positional argument, and strips it from the message.
     add_source(
@@ -65,12 +72,11 @@ def declare(command: argparse.ArgumentParser) -> None:
 
 def run(args: argparse.Namespace) -> int:
     """Write all keys as of one revision into a file."""
+    write_full = partial(_back_up, args)
     if args.since is None:
-        revision, keys, size = _back_up(args, args.file)
+        revision, keys, size = write_full(args.file)
     else:
-        revision, keys, size = backups.back_up_difference(
-            Path(args.file), args.since, partial(_back_up, args)
-        )
+        revision, keys, size = backups.back_up_difference(Path(args.file), args.since, write_full)
     since = "" if args.since is None else f" that differ from {args.since}"
     print(f"{args.file}: {counted(keys, 'key')} of revision {revision}, {size:,} bytes{since}")
     return 0
@@ -94,9 +100,8 @@ def _back_up(args: argparse.Namespace, file: str) -> tuple[int, int, int]:
 
 def _back_up_directory(args: argparse.Namespace, file: str) -> tuple[int, int, int]:
     """Back up the directory of a stopped member, and warn first about writes that may be lost."""
-    unused = ("cluster", "timeout", "secret_file", "tls_certificate", "tls_key", "tls_authority")
     # Reject options that have no effect on a directory, because they suggest that the user meant a running cluster.
-    for name in unused:
+    for name in ("cluster", "timeout", *TRUST_OPTIONS):
         if getattr(args, name) is not None:
             option = "--" + name.replace("_", "-")
             raise ConfigError(f"{option} is for a running cluster, and {args.data_dir} is a directory")

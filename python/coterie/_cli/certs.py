@@ -5,11 +5,15 @@ from __future__ import annotations
 import argparse
 from pathlib import Path
 
-from coterie._cli._shared import add_notes
+from coterie._cli._shared import add_help
 from coterie._cluster.client.arguments import directory_path
 from coterie._cluster.operations.certificates import LOOPBACK, issue
 
-_NOTES = """
+_HELP = """
+Creates a certificate and a key for each name, signed by the certificate authority in the directory. If the
+directory has no authority, the command creates one. Members and clients may share a certificate, but separate
+certificates are safer.
+
 A member's certificate must be valid for every host name or address by which peers and clients reach it. A
 wildcard, as in 'db=*.db.example', matches every host directly below that domain. The domain needs at least
 two labels.
@@ -21,12 +25,7 @@ server and client authentication in each certificate.
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = (
-        "Creates a certificate and a key for each name, signed by the certificate authority in the "
-        "directory. If the directory has no authority, the command creates one. Members and clients may "
-        "share a certificate, but separate certificates are safer."
-    )
-    add_notes(command, _NOTES)
+    add_help(command, _HELP)
     command.add_argument(
         "directory", metavar="DIRECTORY", help="directory for the certificates; keep authority-key.pem secret"
     )

@@ -36,23 +36,15 @@ def _options(command: argparse.ArgumentParser) -> list[argparse.Action]:
 
 
 def _positional_choices(command: argparse.ArgumentParser) -> list[str]:
-    return [
-        choice
-        for action in actions_of(command)
-        if not action.option_strings
-        for choice in action.choices or ()
-    ]
-
-
-def _takes_value(action: argparse.Action) -> bool:
-    return action.nargs != 0
+    positionals = [action for action in actions_of(command) if not action.option_strings]
+    return [choice for action in positionals for choice in action.choices or ()]
 
 
 def _bash(commands: Mapping[str, argparse.ArgumentParser]) -> str:
     cases = []  # each pattern has the form "command:previous word:current word"
     for name, command in commands.items():
         options = _options(command)
-        valued = [action for action in options if _takes_value(action)]
+        valued = [action for action in options if action.nargs != 0]
         cases += [(f"{name}:{each.option_strings[-1]}:*", each.choices) for each in valued if each.choices]
         files = [f"{name}:{action.option_strings[-1]}:*" for action in valued if not action.choices]
         if files:
@@ -84,12 +76,11 @@ def _fish(commands: Mapping[str, argparse.ArgumentParser]) -> str:
     for name, command in commands.items():
         lines.append(f"complete -c coterie -n __fish_use_subcommand -f -a {name} -d {quoted(COMMANDS[name])}")
         seen = f"complete -c coterie -n '__fish_seen_subcommand_from {name}'"
-        positional = _positional_choices(command)
-        if positional:
+        if positional := _positional_choices(command):
             lines.append(f"{seen} -f -a {quoted(' '.join(positional))}")
         for action in _options(command):
             # An option's value is completed as a file name, unless the option has choices.
-            value = " -r" if _takes_value(action) else ""
+            value = " -r" if action.nargs != 0 else ""
             if action.choices:
                 value = f" -x -a {quoted(' '.join(map(str, action.choices)))}"
             explained = (action.help or "").replace("%(default)s", str(action.default))

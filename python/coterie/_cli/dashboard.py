@@ -5,12 +5,14 @@ from __future__ import annotations
 import argparse
 import json
 
-from coterie._cli._shared import add_cluster, add_notes, add_trust, dialer_of, whole_number
+from coterie._cli._shared import add_cluster, add_help, add_trust, dialer_of, whole_number
 from coterie._cluster.operations.dashboard.overview import Overview
 from coterie._cluster.operations.dashboard.server import DashboardServer
 from coterie.exceptions import ConfigError
 
-_NOTES = """
+_HELP = """
+Prints the URL of a read-only page on 127.0.0.1, and serves the page until Ctrl-C.
+
 With --json, the URL is printed as {"url": …}. While a member is unreachable, each update waits up to
 --timeout for it. The charts do not count the dashboard's own reads. The tooltip of a fencing token shows its
 lease.
@@ -33,8 +35,7 @@ Security:
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = "Prints the URL of a read-only page on 127.0.0.1, and serves the page until Ctrl-C."
-    add_notes(command, _NOTES)
+    add_help(command, _HELP)
     add_cluster(command, timeout=2.0)
     command.add_argument("--port", type=whole_number, help="the port of the page (default: any free one)")
     add_trust(command)

@@ -6,11 +6,15 @@ import argparse
 import json
 from pathlib import Path
 
-from coterie._cli._shared import add_cluster, add_notes, add_trust, dialer_of, positive
-from coterie._cluster.operations import doctor
+from coterie._cli._shared import add_cluster, add_help, add_trust, dialer_of, positive
+from coterie._cluster.operations.doctor import diagnose
+from coterie._cluster.operations.examination import UPGRADE_TIME, gather
 from coterie.exceptions import ConfigError
 
-_NOTES = """
+_HELP = """
+Asks all members, even without a majority, and prints each problem with a suggested command. The root cause
+comes first. The exit status is 1 if there is a problem, and 0 otherwise.
+
 With --json, each finding has one of these faults:
 - wrong cluster, wrong secret, wrong version, wrong certificate, no credentials, certificate expired: A member
   and this client do not accept each other. If other members accept the client, that member was started with
@@ -52,11 +56,7 @@ Members report on their own disks, clocks and connections only from format 4 on.
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = (
-        "Asks all members, even without a majority, and prints each problem with a suggested command. The "
-        "root cause comes first. The exit status is 1 if there is a problem, and 0 otherwise."
-    )
-    add_notes(command, _NOTES)
+    add_help(command, _HELP)
     add_cluster(command, timeout=1.0)
     command.add_argument(
         "--data-dir",
@@ -67,7 +67,7 @@ def declare(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--upgrade-time",
         type=positive,
-        default=doctor.UPGRADE_TIME,
+        default=UPGRADE_TIME,
         help="seconds for which members may run different releases (default %(default)s)",
     )
     add_trust(command)
@@ -78,25 +78,30 @@ def run(args: argparse.Namespace) -> int:
     for data_dir in args.data_dir:
         if not Path(data_dir, "member.json").is_file():
             raise ConfigError(f"--data-dir is {data_dir!r}, which is not the data directory of a member")
-    findings, summary = doctor.examine(args.url, dialer_of(args), args.data_dir, args.upgrade_time)
+    facts = gather(args.url, dialer_of(args), args.data_dir)
+    facts.upgrade_time = args.upgrade_time
+    findings, leader = diagnose(facts), facts.leader.name if facts.leader else None
+    members = [member.name for member in facts.members]
+    others = sorted(facts.silences.keys() - {it.address for it in facts.members}) if facts.answers else []
+    unchecked = [answer.name for answer in facts.member_answers if answer.report is None]
     if args.json:
-        print(
-            json.dumps(
-                {"healthy": not findings, "findings": [each._asdict() for each in findings], **summary}
-            )
-        )
-    elif not findings:
-        print(
-            f"healthy: the leader is {summary['leader']}, and all members answer: {', '.join(summary['members'])}"
-        )
-    for number, finding in enumerate(() if args.json else findings, 1):
+        verdict = {"healthy": not findings, "findings": [finding._asdict() for finding in findings]}
+        summary = {
+            "other_addresses": others,
+            "members": members,
+            "leader": leader,
+            "unchecked_disks": unchecked,
+        }
+        print(json.dumps({**verdict, **summary}))
+        return 1 if findings else 0
+    if not findings:
+        print(f"healthy: the leader is {leader}, and all members answer: {', '.join(members)}")
+    for number, finding in enumerate(findings, 1):
         print(f"{number}. {finding.text}.\n     {finding.command}")
-    if summary["other_addresses"] and not args.json:
+    if others:
+        print(f"The URL also names {', '.join(others)}, where no member of this cluster answers.")
+    if unchecked:
         print(
-            f"The URL also names {', '.join(summary['other_addresses'])}, where no member of this cluster answers."
-        )
-    if summary["unchecked_disks"] and not args.json:
-        print(
-            f"Not checked: the disks, clocks and connections of {', '.join(summary['unchecked_disks'])}, which use an earlier format."
+            f"Not checked: the disks, clocks and connections of {', '.join(unchecked)}, which use an earlier format."
         )
     return 1 if findings else 0

@@ -7,22 +7,22 @@ import os
 import sys
 
 from coterie._cli._keys import ENTRY_NOTES, add_client, client_of, escaped, print_entry
-from coterie._cli._shared import add_notes
+from coterie._cli._shared import add_help, complain
 
 # The exit status for a missing key. It is neither 1 nor 2, so that a script can tell a missing key from a failure or a
 # wrong option.
 _MISSING = 3
 
+_HELP = f"""
+Prints the value of a key. The exit status is {_MISSING} if the key does not exist. A file or a pipe gets the
+exact bytes without an added line break, so `coterie get KEY > file` and `coterie put KEY - < file` copy
+binary values. A terminal gets escaped text, which keeps line breaks and tabs.
+"""
+
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = (
-        f"Prints the value of a key. The exit status is {_MISSING} if the key does not exist. A file or a "
-        "pipe gets the exact bytes without an added line break, so `coterie get KEY > file` and `coterie "
-        "put KEY - < file` copy binary values. A terminal gets escaped text, which keeps line breaks and "
-        "tabs."
-    )
-    add_notes(command, ENTRY_NOTES)
+    add_help(command, _HELP + ENTRY_NOTES)
     command.add_argument("key", type=os.fsencode)
     add_client(command)
 
@@ -32,7 +32,7 @@ def run(args: argparse.Namespace) -> int:
     with client_of(args) as client:
         entry = client.kv.entry(args.key)
     if entry is None:
-        print(f"coterie get: the key '{escaped(args.key)}' does not exist", file=sys.stderr)
+        complain(args, f"the key '{escaped(args.key)}' does not exist")
         return _MISSING
     if args.json:
         print_entry(args, entry)

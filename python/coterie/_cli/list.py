@@ -6,16 +6,17 @@ import argparse
 import os
 
 from coterie._cli._keys import ENTRY_NOTES, add_client, client_of, print_entry
-from coterie._cli._shared import add_notes, whole_number
+from coterie._cli._shared import add_help, whole_number
+
+_HELP = """
+Prints one line for each key, with a tab between the key and its value. The keys are sorted, and all come from
+the same revision.
+"""
 
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = (
-        "Prints one line for each key, with a tab between the key and its value. The keys are sorted, and "
-        "all come from the same revision."
-    )
-    add_notes(command, ENTRY_NOTES)
+    add_help(command, _HELP + ENTRY_NOTES)
     command.add_argument("prefix", nargs="?", default="", type=os.fsencode, help="only keys with this prefix")
     command.add_argument("--keys-only", action="store_true", help="leave the values out")
     command.add_argument("--limit", type=whole_number, help="print at most this many keys")

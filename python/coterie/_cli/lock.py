@@ -7,11 +7,10 @@ import contextlib
 import os
 import signal
 import subprocess
-import sys
 import time
 
 from coterie._cli._keys import add_client, client_of
-from coterie._cli._shared import add_notes, positive, with_variables
+from coterie._cli._shared import add_help, complain, positive, with_variables
 from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.synchronous import Lock
 from coterie.exceptions import ConfigError, CoterieError, LockLostError
@@ -24,7 +23,10 @@ _POLL_INTERVAL = 0.02
 # lock` gets SIGKILL, its lock is freed, so the command must not keep running.
 _GUARD = 'read target && { read _; kill -s KILL -- "$target"; } 2>/dev/null'
 
-_NOTES = """
+_HELP = f"""
+Acquires a lock, runs the command with the fencing token in COTERIE_LOCK_TOKEN, and releases the lock. The
+exit status is the command's, or {_BUSY} if the lock was busy, or {_LOST} if the lock was lost.
+
 If a signal ends the command, the exit status is 128 plus the signal's number. It is 126 if the command could
 not be started, 127 if it was not found, and 1 if the cluster did not answer or refused the client.
 
@@ -42,12 +44,7 @@ children get only the terminal's signals.
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
     command.usage = "%(prog)s [options] NAME -- COMMAND [ARGUMENT ...]"
-    command.description = (
-        "Acquires a lock, runs the command with the fencing token in COTERIE_LOCK_TOKEN, and releases the "
-        f"lock. The exit status is the command's, or {_BUSY} if the lock was busy, or {_LOST} if the lock "
-        "was lost."
-    )
-    add_notes(command, _NOTES)
+    add_help(command, _HELP)
     command.add_argument("name", metavar="NAME", help="the lock's name")
     # Unlike "+", `argparse.PARSER` keeps a further -- among the command's arguments in all versions of Python.
     command.add_argument(
@@ -74,29 +71,24 @@ def run(args: argparse.Namespace) -> int:
         lock = client.lock(os.fsencode(args.name), ttl=args.ttl)
         if not lock.acquire(not args.no_wait, args.wait):
             if (trouble := context_of(client).core.trouble()) is not None:
-                return _complain(f"{args.name!r} could not be acquired: {with_variables(trouble, args)}", 1)
-            return _complain(f"{args.name!r} is held by another client, so the command was not run", _BUSY)
-        status = _supervise(words, lock, args.kill_after)
+                complain(args, f"{args.name!r} could not be acquired: {with_variables(trouble, args)}")
+                return 1
+            complain(args, f"{args.name!r} is held by another client, so the command was not run")
+            return _BUSY
+        status = _supervise(args, words, lock)
         try:
             if status is not None:
                 lock.release()
         except LockLostError:
             status = None
         except CoterieError as error:  # the command ran under the lock, so its exit status is still returned
-            _complain(f"the lock is released when it expires: {error}", 0)
+            complain(args, f"the lock is released when it expires: {error}")
     if status is None:
-        return _complain(
-            f"{args.name!r} was lost while the command ran: others may have held it since", _LOST
-        )
-    return status
+        complain(args, f"{args.name!r} was lost while the command ran: others may have held it since")
+    return _LOST if status is None else status
 
 
-def _complain(message: str, status: int) -> int:
-    print(f"coterie lock: {message}", file=sys.stderr)
-    return status
-
-
-def _supervise(words: list[str], lock: Lock, kill_after: float) -> int | None:
+def _supervise(args: argparse.Namespace, words: list[str], lock: Lock) -> int | None:
     """Run the command, and return its exit status as a shell would, or None if losing the lock ended it."""
     # Give the command its own process group, so that signals reach all its children. The exception is when
     # stdin is a terminal, because another group can use the terminal only after a handover.
@@ -114,22 +106,22 @@ def _supervise(words: list[str], lock: Lock, kill_after: float) -> int | None:
     ):
 
         def announce() -> None:
-            # This runs in the child, so that the guard has the process id before the command starts.
+            # This runs in the child before `exec`, so that the guard knows the process id before the command starts.
             os.write(guard.stdin.fileno(), b"%d\n" % (sign * os.getpid()))  # type: ignore[union-attr]
 
         try:
             child = subprocess.Popen(  # noqa: S603 - the user's own command
                 words,
                 env=environment,
-                # Pass on inherited descriptors, as `cat <(…)` needs. Those that this process opened still close.
+                # Pass on inherited descriptors, which `cat <(…)` needs. This process's own have close-on-exec.
                 close_fds=False,
                 process_group=0 if has_group else None,
                 preexec_fn=announce,  # noqa: PLW1509 - it takes no lock
             )
         except OSError as error:
             guard.kill()
-            status = 127 if isinstance(error, FileNotFoundError) else 126
-            return _complain(f"cannot run {words[0]!r}: {error.strerror}", status)
+            complain(args, f"cannot run {words[0]!r}: {error.strerror}")
+            return 127 if isinstance(error, FileNotFoundError) else 126
         target = sign * child.pid
         stack.callback(_pass_terminal, child.pid, os.getpgrp())
         while (stop := _poll(child)) is not None:
@@ -140,7 +132,7 @@ def _supervise(words: list[str], lock: Lock, kill_after: float) -> int | None:
                 if (pending := received.pop(0)) == signal.SIGTERM or has_group:
                     _signal(target, pending)
             if lock.lost.wait(_POLL_INTERVAL):
-                _end(child, target, kill_after)
+                _end(child, target, args.kill_after)
                 guard.kill()
                 return None
             # Resume the command only after checking the lock, because the lock may have expired while this process was

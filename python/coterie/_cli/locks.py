@@ -8,10 +8,13 @@ import os
 from datetime import datetime
 
 from coterie._cli._keys import add_client, client_of, escaped, json_fields
-from coterie._cli._shared import add_notes
+from coterie._cli._shared import add_help
 from coterie._cluster.client.values import LockInfo
 
-_NOTES = """
+_HELP = """
+Prints one line for each client that holds or waits for a lock, a semaphore or an election, sorted by name and
+then in the order of the requests.
+
 The time is when the client asked for the lock, by that client's clock. Semaphores, elections, and clients of
 release 0.4.0 or earlier have no host, process and time.
 
@@ -22,11 +25,7 @@ With --json, each client is one line with the fields name, kind, holds, token, h
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = (
-        "Prints one line for each client that holds or waits for a lock, a semaphore or an election, sorted by "
-        "name and then in the order of the requests."
-    )
-    add_notes(command, _NOTES)
+    add_help(command, _HELP)
     command.add_argument(
         "prefix", nargs="?", default="", type=os.fsencode, help="only names with this prefix"
     )

@@ -12,14 +12,18 @@ import time
 from collections import Counter
 from collections.abc import Callable
 from datetime import datetime, timedelta
+from functools import partial
 
-from coterie._cli._shared import add_cluster, add_notes, add_trust, dialer_of
+from coterie._cli._shared import add_cluster, add_help, add_trust, complain, dialer_of
 from coterie._cluster.operations.logs import LEVELS, Record, read
 from coterie.exceptions import ConfigError
 
 _UNITS = {"": 1, "s": 1, "m": 60, "h": 3600, "d": 86_400}
 
-_NOTES = """
+_HELP = """
+Prints the log records of all members, merged by time. Each member keeps its last 1,000 records of each level
+in memory. The command needs no majority, and names the members that do not answer.
+
 The level warning has refusals and failures, info adds elections and lost members, and debug adds client
 connections. A repeated refusal is logged once a minute.
 
@@ -30,12 +34,7 @@ Times are converted to this machine's clock. --follow continues across restarts 
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = (
-        "Prints the log records of all members, merged by time. Each member keeps its last 1,000 records "
-        "of each level in memory. The command needs no majority, and names the members that do not "
-        "answer."
-    )
-    add_notes(command, _NOTES)
+    add_help(command, _HELP)
     add_cluster(command, timeout=2.0)
     command.add_argument("--since", metavar="SPAN|TIME", help="90s, 10m, 2h, 1d; or 23:59, 2020-12-31T23:59")
     command.add_argument(
@@ -60,7 +59,7 @@ def run(args: argparse.Namespace) -> int:
     if args.count and args.follow:
         raise ConfigError("--count and --follow exclude each other")
     is_wanted = _filter(args)
-    batches = read(args.url, dialer_of(args), follow=args.follow, warn=_warn)
+    batches = read(args.url, dialer_of(args), follow=args.follow, warn=partial(complain, args))
     with contextlib.closing(batches):
         for records in batches:
             _print([record for record in records if is_wanted(record)], args)
@@ -116,7 +115,3 @@ def _print(records: list[Record], args: argparse.Namespace) -> None:
             )
     # Flush, because the output of `--follow` would otherwise be buffered when it goes to a pipe.
     sys.stdout.flush()
-
-
-def _warn(text: str) -> None:
-    print(f"coterie logs: {text}", file=sys.stderr, flush=True)

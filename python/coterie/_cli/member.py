@@ -15,7 +15,7 @@ from collections.abc import Mapping
 
 from coterie._cli._shared import (
     actions_of,
-    add_notes,
+    add_help,
     add_settings,
     add_trust,
     log_to_stderr,
@@ -25,23 +25,24 @@ from coterie._cli._shared import (
 )
 from coterie._cluster.client.synchronous.contexts import context_of
 from coterie._cluster.connect.environment import secret_in
-from coterie._cluster.member import measurements, reports
+from coterie._cluster.member import health, reports
 from coterie._cluster.member.member import Member, runtime_of
-from coterie._cluster.member.runtime import MemberRuntime
 from coterie.exceptions import ConfigError, CoterieError
 
 _log = logging.getLogger("coterie.node")
 
-# Seconds between the main thread's checks whether the member has failed.
+# Seconds between checks of whether the member has failed.
 _POLL_INTERVAL = 0.1
 # Seconds between checks of whether the member was removed from the cluster.
 _REMOVAL_INTERVAL = 2.0
 # Seconds that sending a notification may block while systemd's socket is full.
 _NOTIFY_TIMEOUT = 1.0
-# The values that the environment variable of a flag may have.
+# The accepted values of the environment variable for a flag, such as COTERIE_INSECURE.
 _SWITCH = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
 
-_NOTES = """
+_HELP = """
+Runs one member until SIGTERM or Ctrl-C. The reference of coterie.Member has the details of each setting.
+
 --grace, --history and --read-lease also accept the value none.
 
 Each missing argument comes from the environment. Empty variables are ignored.
@@ -62,11 +63,7 @@ cluster. The exit status is 0 after SIGTERM, Ctrl-C or a removal, and 1 after a 
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = (
-        "Runs one member until SIGTERM or Ctrl-C. The reference of coterie.Member has the details of each "
-        "setting."
-    )
-    add_notes(command, _NOTES)
+    add_help(command, _HELP)
     command.add_argument("name", nargs="?", help="the member's name, unique in the cluster")
     add_settings(
         command, Member, without=("name", "client_listen", "timeout", "secret", "next_secret", "tls")
@@ -144,12 +141,12 @@ def _supervise(member: Member, signals: list[int]) -> None:
             signals.remove(signal.SIGHUP)
             _reload(member)
         if time.monotonic() > checked + _REMOVAL_INTERVAL:
-            if measurements.was_removed(member):
+            if health.was_removed(member):
                 text = "%s stops, because it was removed from the cluster; to add it again, start it with an empty directory"
                 _log.warning(text, member.name)
                 return
             checked = time.monotonic()
-        if must_notify and not measurements.why_not_ready(member):
+        if must_notify and not health.why_not_ready(member):
             must_notify = False
             _notify("READY=1")
         time.sleep(_POLL_INTERVAL)
@@ -169,7 +166,7 @@ def _reload(member: Member) -> None:
 
 
 def _notify(state: str) -> None:
-    """Send a state to systemd, if it has asked for that (`Type=notify`)."""
+    """Send a state to systemd, if the service has `Type=notify`."""
     if path := os.environ.get("NOTIFY_SOCKET"):
         try:
             with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as notices:
@@ -196,28 +193,23 @@ def _serve_parent(name: str) -> int:
         # Wait for a command first, because the parent reads only after sending one. If this process exited earlier, the
         # parent would get a closed pipe instead of this error.
         sys.stdin.readline()
-        print(json.dumps({"error": type(error).__name__, "complaint": str(error)}), flush=True)
+        _answer_error(error)
         return 1
     with member:
         for line in sys.stdin:
-            print(json.dumps(_run_command(runtime_of(member), line.split())), flush=True)
+            try:
+                status = runtime_of(member).execute(line.strip())
+                runtime_of(member).raise_if_failed()
+            except CoterieError as error:
+                _answer_error(error)
+            else:
+                print(json.dumps(status), flush=True)
     return 0
+
+
+def _answer_error(error: Exception) -> None:
+    print(json.dumps({"error": type(error).__name__, "complaint": str(error)}), flush=True)
 
 
 def _with_bytes(fields: dict[str, str]) -> object:
     return bytes.fromhex(fields["$bytes"]) if "$bytes" in fields else fields
-
-
-def _run_command(runtime: MemberRuntime, words: list[str]) -> Mapping[str, object]:
-    try:
-        match words:
-            case ["partition", name]:
-                runtime.core.partition(name)
-            case ["heal"]:
-                runtime.core.heal()
-            case _:
-                pass  # "status": the answer below is all it needs
-        runtime.raise_if_failed()
-        return runtime.last_status()
-    except CoterieError as error:
-        return {"error": type(error).__name__, "complaint": str(error)}

@@ -6,7 +6,7 @@ import argparse
 import json
 
 from coterie._cli._keys import add_client, client_of
-from coterie._cli._shared import add_notes
+from coterie._cli._shared import add_help
 from coterie._cli.status import fields_of, role_of
 from coterie.exceptions import ConfigError
 
@@ -19,7 +19,9 @@ _CHANGES = {
     "transfer": "is the leader",
 }
 
-_NOTES = """
+_HELP = """
+Lists the members, or changes the membership. With --json, each member or change is one line.
+
 Actions:
 - add: Adds a running member as an observer. Start that member first, with an empty directory, and with the
   cluster's members and itself in --peers.
@@ -38,10 +40,7 @@ you close it.
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = (
-        "Lists the members, or changes the membership. With --json, each member or change is one line."
-    )
-    add_notes(command, _NOTES)
+    add_help(command, _HELP)
     command.add_argument("action", nargs="?", default="list", choices=("list", *_CHANGES))
     command.add_argument("name", nargs="?", help="the member's name")
     command.add_argument("address", nargs="?", help="for add: host:port where the new member listens")
@@ -57,16 +56,13 @@ def run(args: argparse.Namespace) -> int:
     with client_of(args) as client:
         if args.action != "list":
             getattr(client.members, args.action)(*words)
-            # The new member list is not printed, because the member that would supply it may be the removed one, or may
-            # not know of the change yet.
+            # Do not print the new member list. The connected member may have just been removed, or may not know of
+            # the change yet.
             done = json.dumps({"action": args.action, "name": args.name})
             print(done if args.json else f"{args.name} {_CHANGES[args.action]}")
             return 0
         members = sorted(client.members, key=lambda member: member.name)
     for member in members:
-        print(
-            json.dumps(fields_of(member))
-            if args.json
-            else f"{member.name}\t{member.address}\t{role_of(member)}"
-        )
+        row = f"{member.name}\t{member.address}\t{role_of(member)}"
+        print(json.dumps(fields_of(member)) if args.json else row)
     return 0

@@ -18,8 +18,10 @@ from typing import TYPE_CHECKING, Any, cast
 
 from coterie import balance
 from coterie._cli._shared import (
+    TRUST_OPTIONS,
     add_settings,
     add_trust,
+    comma_separated,
     counted,
     log_to_stderr,
     positive,
@@ -98,7 +100,7 @@ def declare(command: argparse.ArgumentParser) -> None:
     command.add_argument(
         "--trusted-proxies",
         action="extend",
-        type=lambda text: [] if text == "none" else _split([text]),
+        type=lambda text: [] if text == "none" else comma_separated([text]),
         metavar="NETWORK,…",
         help="addresses or networks whose X-Forwarded-* fields are passed on, or none; those of other clients are removed",
     )
@@ -137,7 +139,8 @@ def _configured(args: argparse.Namespace) -> argparse.Namespace:
         )
     if args.to is None:
         command.error("the following arguments are required: --to")
-    # Fill in the default, so that setting it explicitly does not count as a change.
+    # Fill in the defaults, so that a reload does not see a change if the file sets them explicitly.
+    args.policy = args.policy or ("client" if _needs_hash(args) else "least-connections")
     args.timeout = args.timeout or (3600.0 if args.tcp else 60.0)
     if args.listen is None:
         raise ConfigError("listen: it is missing; name the address for clients, such as 127.0.0.1:8000")
@@ -153,7 +156,7 @@ def _words(line: str) -> list[str]:
 
 
 class _Running:
-    """The proxy for some options, and the sources of its backends."""
+    """The running proxy, its current options, and the services that supply its backends."""
 
     def __init__(self, args: argparse.Namespace, stack: contextlib.ExitStack) -> None:
         self._args = args
@@ -163,9 +166,11 @@ class _Running:
         _raise_descriptor_limit(args.connections)
         default, routes = self._routes(args, {})
         settings = {
-            name: one for name, one in settings_of(args, balance.Proxy).items() if name not in CHECK_SETTINGS
+            name: value
+            for name, value in settings_of(args, balance.Proxy).items()
+            if name not in CHECK_SETTINGS
         }
-        settings |= {"listen": _split(args.listen), "routes": routes}
+        settings |= {"listen": comma_separated(args.listen), "routes": routes}
         self.proxy = stack.enter_context(balance.Proxy(balancer=default, **settings))
 
     def reload(self) -> None:
@@ -174,13 +179,15 @@ class _Running:
             args = _configured(self._args)
             for name, value in vars(args).items():
                 old = getattr(self._args, name)
-                is_same = {*_split(value)} == {*_split(old)} if name == "listen" else value == old
+                is_same = (
+                    {*comma_separated(value)} == {*comma_separated(old)} if name == "listen" else value == old
+                )
                 if not (is_same or name in (*_RELOADED, "given")):
                     raise ConfigError(f"{name}: a change needs a restart")
             if self._args.certificate and not args.certificate:
                 raise ConfigError("certificate: its removal needs a restart")
             present = dict([*self.proxy.routes.items(), (None, self.proxy.balancer)])
-            default, routes = self._routes(args, present if _policy(args) == _policy(self._args) else {})
+            default, routes = self._routes(args, present if args.policy == self._args.policy else {})
             self.proxy.reload(default, routes=routes, certificate=args.certificate, key=args.key)
         except (CoterieError, OSError, SystemExit) as error:
             cause = "see the error above" if isinstance(error, SystemExit) else str(error)
@@ -195,7 +202,8 @@ class _Running:
     ) -> tuple[balance.Route, dict[str, balance.Route] | None]:
         """Return the proxy's `balancer` and `routes` arguments.
 
-        A list of addresses updates one of the existing balancers in `present`.
+        `present` has the existing balancers by route. If a route has one, return only its addresses, so that the
+        proxy updates that balancer.
         """
         texts: dict[str | None, list[str]] = {None: args.to}
         checks: dict[str | None, dict[str, Any]] = {None: {}}
@@ -206,7 +214,7 @@ class _Running:
             own = checks.setdefault(name, {})
             if any(own.setdefault(option, value) != value for option, value in map(_route_option, words)):
                 raise ConfigError(f"routes: an option of {name} has two values")
-        if _needs_hash(args) and args.policy not in (None, "client"):
+        if _needs_hash(args) and args.policy != "client":
             raise ConfigError(f"sticky: it needs --policy client, not {args.policy}")
         if args is self._args:  # startup only: a reload may remove the last backend that an option applies to
             _check(args, [each for some in texts.values() for each in some])
@@ -228,27 +236,21 @@ class _Running:
     def _backends(
         self, args: argparse.Namespace, option: str, texts: list[str], present: balance.Balancer[str] | None
     ) -> Iterable[str]:
-        policy = _policy(args)
         if url := next(filter(None, map(_SERVICE.fullmatch, texts)), None):
             if len(texts) > 1:
                 raise ConfigError(f"{option}: the service {url[0]} cannot be combined with other backends")
-            if (url[0], policy) not in self.sources:
-                self.sources[url[0], policy] = _Source(url[1], url[2], args, _POLICIES[policy])
-            return self.sources[url[0], policy].balancer
-        if not _split(texts):
+            if (url[0], args.policy) not in self.sources:
+                self.sources[url[0], args.policy] = _Source(url[1], url[2], args)
+            return self.sources[url[0], args.policy].balancer
+        if not (addresses := comma_separated(texts)):
             raise ConfigError(f"{option}: it names no backend")
         is_updated = present is not None and service_of(present) is None
-        return _split(texts) if is_updated else _POLICIES[policy](_split(texts))
+        return addresses if is_updated else _POLICIES[args.policy](addresses)
 
     def _close_sources(self, used: Iterable[balance.Balancer[str]]) -> None:
         for key, source in [*self.sources.items()]:
             if not any(source.balancer is each for each in used):
                 self.sources.pop(key).close()
-
-
-def _policy(args: argparse.Namespace) -> str:
-    policy: str = args.policy or ("client" if _needs_hash(args) else "least-connections")
-    return policy
 
 
 def _needs_hash(args: argparse.Namespace) -> bool:
@@ -267,20 +269,14 @@ def _route_option(word: str) -> tuple[str, object]:
 class _Source:
     """A service and its balancer. It reconnects after a restore of the cluster, which closes every client."""
 
-    def __init__(
-        self,
-        url: str,
-        name: str,
-        args: argparse.Namespace,
-        policy: Callable[[Iterable[str]], balance.Balancer[str]],
-    ) -> None:
+    def __init__(self, url: str, name: str, args: argparse.Namespace) -> None:
         self._connect, self._name = functools.partial(connect, url, **trust(args)), name
         self._client = self._connect()
         self._next: Service | None = None
         self._is_following = True
         with contextlib.ExitStack() as on_error:
             on_error.callback(self.close)
-            self.balancer = policy(self._client.service(name))
+            self.balancer = _POLICIES[args.policy](self._client.service(name))
             on_error.pop_all()
 
     def renew(self) -> None:
@@ -325,7 +321,7 @@ def _serve_until_signal(running: _Running) -> None:
             running.reload()
         for source in running.sources.values():
             source.renew()
-    # `close` is not used, because a second signal could not interrupt its wait.
+    # Wait here instead of in `proxy.close`, whose wait a second signal could not interrupt.
     is_busy, began = signals[0], time.monotonic()
     if count := proxy.stats().requests_open:
         _log.info(
@@ -341,24 +337,20 @@ def _serve_until_signal(running: _Running) -> None:
         _log.warning("closed the connections of %s", counted(count, "unfinished request"))
 
 
-def _split(texts: list[str]) -> list[str]:
-    return [each.strip() for text in texts for each in text.split(",") if each.strip()]
-
-
 def _check(args: argparse.Namespace, backends: list[str]) -> None:
     """Refuse options that would have no effect."""
     if any(map(_SERVICE.fullmatch, backends)):
         return
-    if args.secret_file or args.tls_certificate or args.tls_key or args.tls_authority:
+    if any(getattr(args, name) for name in TRUST_OPTIONS):
         raise ConfigError(
             "--secret-file and --tls-… are for a cluster, as in --to coterie://HOST:PORT/NAME; clients get --certificate"
         )
-    if args.server_name and not any(re.match(r"https://(\[|[\d.]+:)", each) for each in _split(backends)):
+    encrypted = [each for each in comma_separated(backends) if each.startswith("https://")]
+    if args.server_name and not any(re.match(r"https://(\[|[\d.]+:)", each) for each in encrypted):
         raise ConfigError("server_name: it is for https:// backends with an IP address, and there is none")
-    if not any(each.startswith("https://") for each in _split(backends)):
-        for name in ("authorities", "backend_alpn"):
-            if getattr(args, name):
-                raise ConfigError(f"{name}: it is for backends with https:// addresses, and there is none")
+    for name in ("authorities", "backend_alpn"):
+        if getattr(args, name) and not encrypted:
+            raise ConfigError(f"{name}: it is for backends with https:// addresses, and there is none")
 
 
 def _raise_descriptor_limit(connections: int) -> None:
@@ -367,7 +359,7 @@ def _raise_descriptor_limit(connections: int) -> None:
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     if soft == resource.RLIM_INFINITY or soft >= wanted:
         return
-    # Fall back to 10,240, because macOS has another limit that the hard limit does not reflect.
+    # Fall back to 10,240, because macOS may refuse a higher value even if the hard limit allows it.
     for limit in (wanted if hard == resource.RLIM_INFINITY else min(wanted, hard), 10_240):
         with contextlib.suppress(ValueError, OSError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (max(soft, limit), hard))

@@ -6,7 +6,7 @@ import argparse
 import sys
 from pathlib import Path
 
-from coterie._cli._shared import add_cluster_name, add_notes, peers_of, whole_number
+from coterie._cli._shared import add_cluster_name, add_help, peers_of, whole_number
 from coterie._cluster.connect.environment import variable
 from coterie._cluster.operations import archive_reader, backups
 from coterie._cluster.operations.archive_files import encode_state
@@ -14,10 +14,14 @@ from coterie.exceptions import ConfigError
 
 # The maximum of `--above`. It keeps revisions far below 2**64, even after a restore has increased them.
 _ABOVE_MAX = 1 << 62
-# Warn above this fraction of the quota, because each key takes more bytes in the store than in the backup.
+# Warn if the backup exceeds this fraction of the quota. Keys take more bytes in the store than in a backup.
 _QUOTA_WARNING = 2 / 3
 
-_NOTES = """
+_HELP = """
+Creates the data directory of one member of a new cluster, from a backup or an archive. Run it once for each
+member, with the same source and the same --peers, and then start all members. Do not restore a single member
+that has lost its directory. Start it with an empty directory and its usual --peers or --join instead.
+
 As for `coterie member`, missing options come from COTERIE_NAME, COTERIE_DATA_DIR, COTERIE_PEERS,
 COTERIE_CLUSTER and COTERIE_QUOTA.
 
@@ -50,13 +54,7 @@ You can restore and continue archives of releases before 0.4.0. Their files are 
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = (
-        "Creates the data directory of one member of a new cluster, from a backup or an archive. Run it "
-        "once for each member, with the same source and the same --peers, and then start all members. Do "
-        "not restore a single member that has lost its directory. Start it with an empty directory and "
-        "its usual --peers or --join instead."
-    )
-    add_notes(command, _NOTES)
+    add_help(command, _HELP)
     command.add_argument(
         "file", help="a file written by `coterie backup`, or the location of a `coterie archive`"
     )
@@ -127,7 +125,7 @@ def run(args: argparse.Namespace) -> int:
 
 
 def _state_of_archive(args: argparse.Namespace) -> bytes:
-    """Return the full backup that is restored."""
+    """Return the selected state of an archive, encoded as a full backup."""
     if args.base is not None:
         raise ConfigError("--base is for differential backups, and an archive has its own full copies")
     revision, state = archive_reader.extract(args.file, args.at)

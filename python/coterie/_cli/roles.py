@@ -10,7 +10,7 @@ from coterie import _coterie
 from coterie._cli._shared import (
     DEFAULT_URL,
     add_cluster_name,
-    add_notes,
+    add_help,
     add_trust,
     default_url,
     dialer_of,
@@ -30,7 +30,10 @@ _RIGHTS = {
     "lock": "names of locks, semaphores and elections",
 }
 
-_NOTES = """
+_HELP = """
+Shows and changes the permissions of users. A user is the name in a client's certificate or named secret.
+Roles never restrict members, or clients that have a member's certificate or the cluster's own secret.
+
 Actions:
 - list: Prints the rules.
 - grant, revoke: Add or remove permissions. Without options, revoke removes all of them.
@@ -79,12 +82,7 @@ def declare(command: argparse.ArgumentParser) -> None:
     command.usage = (
         "%(prog)s [URL] {list | grant NAME | revoke NAME | enable | disable | secret NAME | whoami} [options]"
     )
-    command.description = (
-        "Shows and changes the permissions of users. A user is the name in a client's certificate or "
-        "named secret. Roles never restrict members, or clients that have a member's certificate or the "
-        "cluster's own secret."
-    )
-    add_notes(command, _NOTES)
+    add_help(command, _HELP)
     command.add_argument(
         "words",
         nargs="*",

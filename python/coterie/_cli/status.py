@@ -5,11 +5,10 @@ from __future__ import annotations
 import argparse
 import contextlib
 import json
-import sys
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 
-from coterie._cli._shared import add_cluster, add_notes, add_trust, counted, dialer_of
+from coterie._cli._shared import add_cluster, add_help, add_trust, complain, counted, dialer_of
 from coterie._cluster.client.rules import ROLES_KEY
 from coterie._cluster.client.values import MemberInfo, Status
 from coterie._cluster.connect.synchronous import Client
@@ -21,7 +20,10 @@ from coterie.exceptions import AuthError, CoterieError, UnavailableError
 # The id fields. The JSON output repeats them as strings, because JavaScript and jq round numbers above 2**53.
 _IDS = ("id", "cluster", "member", "leader")
 
-_NOTES = """
+_HELP = """
+Prints the members, how far each one lags, and the size of the store. Without a majority, it still shows which
+members answer, and exits with status 1.
+
 The list of members comes from the leader, or else from the member with the most recent log. Below the table,
 the command reports a full store, and running members that were removed, are waiting for their peers, or
 belong to another cluster. Users who are restricted by roles do not see the number of keys.
@@ -33,11 +35,7 @@ above 2**53.
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = (
-        "Prints the members, how far each one lags, and the size of the store. Without a majority, it "
-        "still shows which members answer, and exits with status 1."
-    )
-    add_notes(command, _NOTES)
+    add_help(command, _HELP)
     add_cluster(command, timeout=5.0)
     command.add_argument(
         "--check",
@@ -48,19 +46,7 @@ def declare(command: argparse.ArgumentParser) -> None:
 
 
 def run(args: argparse.Namespace) -> int:
-    """Print a table or JSON."""
-    complaints = _show(args)
-    if not (args.check and complaints):
-        return 0
-    print(f"coterie status: {'; '.join(complaints)}", file=sys.stderr)
-    return 1
-
-
-def _show(args: argparse.Namespace) -> list[str]:
-    """Print the members of a cluster as a table or as JSON. Return the problems that `--check` reports.
-
-    If the cluster has no majority, the error about the missing leader is raised after the members are printed.
-    """
+    """Print a table or JSON. Without a majority, raise the error only after the members are printed."""
     dialer = dialer_of(args)
     with Client(args.url, dialer.open(args.url), args.timeout) as client:
         # Listing the members needs no majority, so the table is printed during an outage, too.
@@ -80,14 +66,13 @@ def _show(args: argparse.Namespace) -> list[str]:
     # Compare the ids, because a different member may have taken over an address.
     views = [it if (it := answers.get(member.address)) and it.id == member.id else None for member in members]
     silent = [member.name for member, view in zip(members, views, strict=True) if view is None]
-    complaints = [f"no answer from {', '.join(silent)}"] if silent else []
     if args.json:
         applied = [view.applied if view else None for view in views]
         rows = [fields_of(member) | {"applied": each} for member, each in zip(members, applied, strict=True)]
         print(json.dumps({"status": status and fields_of(status), "members": rows}))
         if trouble is not None:
             raise trouble
-        return complaints
+        return _check(args, silent)
     if members:
         _print_table(members, views, status)
     _print_others(members, answers)
@@ -101,7 +86,15 @@ def _show(args: argparse.Namespace) -> list[str]:
     quota = latest.report.get("quota") if latest and latest.report else None
     if is_full(status.bytes, quota, alarm=status.alarm):
         print("the store is full, and refuses writes that add data: `coterie doctor` says what to do")
-    return complaints
+    return _check(args, silent)
+
+
+def _check(args: argparse.Namespace, silent: list[str]) -> int:
+    """Return the exit status. With `--check`, members that did not answer count as a failure."""
+    if args.check and silent:
+        complain(args, f"no answer from {', '.join(silent)}")
+        return 1
+    return 0
 
 
 def _store_status(client: Client) -> tuple[Status | None, str, UnavailableError | None]:

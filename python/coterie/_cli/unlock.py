@@ -4,14 +4,16 @@ from __future__ import annotations
 
 import argparse
 import os
-import sys
 
 from coterie._cli._keys import add_client, client_of, escaped
-from coterie._cli._shared import add_notes, whole_number
+from coterie._cli._shared import add_help, complain, whole_number
 from coterie._cli.locks import print_lock
 from coterie.exceptions import ConfigError
 
-_NOTES = """
+_HELP = """
+Takes a lock, a permit of a semaphore or the leadership of an election from its holder, and prints that holder
+as `coterie locks` does. The next client gets it. The exit status is 3 if there is no such holder.
+
 The former holder keeps running, and learns of the loss within a third of its ttl. Only its fencing token keeps
 it from writing until then, so end its process instead if you can.
 
@@ -21,11 +23,7 @@ With roles, the command needs the permission to administer.
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = (
-        "Takes a lock, a permit of a semaphore or the leadership of an election from its holder, and prints that "
-        "holder as `coterie locks` does. The next client gets it. The exit status is 3 if there is no such holder."
-    )
-    add_notes(command, _NOTES)
+    add_help(command, _HELP)
     command.add_argument("name", metavar="NAME", type=os.fsencode, help="the lock's name")
     text = "free only the holder with this token of `coterie locks`; required if there are several holders"
     command.add_argument("--token", type=whole_number, help=text)
@@ -49,5 +47,5 @@ def run(args: argparse.Namespace) -> int:
                 print_lock(args, holder, "freed")
                 return 0
     which = "that holder any more" if holders or args.token else "a holder"
-    print(f"coterie unlock: {name} does not have {which}, so nothing was freed", file=sys.stderr)
+    complain(args, f"{name} does not have {which}, so nothing was freed")
     return 3

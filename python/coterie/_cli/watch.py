@@ -8,16 +8,17 @@ import os
 import sys
 
 from coterie._cli._keys import ENTRY_NOTES, add_client, client_of, print_entry
-from coterie._cli._shared import add_notes, whole_number
+from coterie._cli._shared import add_help, whole_number
+
+_HELP = """
+Prints one line for each change until Ctrl-C. A line has the revision, the word put or delete, the key and the
+value. With --json, that word is in the field kind.
+"""
 
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = (
-        "Prints one line for each change until Ctrl-C. A line has the revision, the word put or delete, "
-        "the key and the value. With --json, that word is in the field kind."
-    )
-    add_notes(command, ENTRY_NOTES)
+    add_help(command, _HELP + ENTRY_NOTES)
     keys = command.add_mutually_exclusive_group()
     keys.add_argument("prefix", nargs="?", type=os.fsencode, help="only keys with this prefix")
     keys.add_argument("--key", type=os.fsencode, help="only this key")

@@ -10,22 +10,23 @@ from pathlib import Path
 
 from coterie import tasks
 from coterie._cli._keys import add_client, client_of
-from coterie._cli._shared import add_notes, log_to_stderr, positive, whole_number
+from coterie._cli._shared import TRUST_OPTIONS, add_help, log_to_stderr, positive, whole_number
 from coterie._cluster.connect.jobs import worker_client, worker_modules
 from coterie.exceptions import ConfigError
 
-_NOTES = """
+_HELP = """
+Runs the jobs of a coterie.tasks.Tasks object in worker processes.
+
 After SIGTERM or Ctrl-C, the worker takes no more jobs, and exits with status 0 when the running ones have
 ended. A second signal kills them, and returns them to the queue without using up a try.
 """
 # The options of `add_client`.
-_CLIENT_OPTIONS = "url", "cluster", "timeout", "secret_file", "tls_certificate", "tls_key", "tls_authority"
+_CLIENT_OPTIONS = "url", "cluster", "timeout", *TRUST_OPTIONS
 
 
 def declare(command: argparse.ArgumentParser) -> None:
     """Add the command's description and arguments."""
-    command.description = "Runs the jobs of a coterie.tasks.Tasks object in worker processes."
-    add_notes(command, _NOTES)
+    add_help(command, _HELP)
     text = "the module with the object, in this directory or on Python's path; MODULE:NAME if it has several"
     command.add_argument("module", metavar="MODULE", help=text)
     command.add_argument("--concurrency", type=whole_number, help="jobs at a time (default: one per CPU)")

@@ -36,7 +36,7 @@ class Proxy:
     """
 
     def __init__(self, listen: str | Iterable[str], balancer: Backends, **options: Any) -> None:
-        # An unknown option is reported here, and an invalid value when the proxy starts.
+        # Check the option names now. Their values are checked when the proxy starts.
         inspect.signature(balance.Proxy.__new__).bind(None, listen, balancer, **options)
         self._open = functools.partial(balance.Proxy, listen, balancer, **options)
         self._running: balance.Proxy | None = None

@@ -25,7 +25,7 @@ from coterie import ConfigError, Member, metrics
 from coterie.__main__ import main
 from coterie._base.ports import free_ports
 from coterie._cli import member as command
-from coterie._cluster.member import measurements
+from coterie._cluster.member import health
 from coterie._cluster.operations.certificates import issue
 
 SECRET = "the secret of this test"
@@ -141,7 +141,7 @@ def probe(url: str) -> str:
 def test_a_member_that_waits_for_the_others_is_alive_and_ready_but_not_healthy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(measurements, "_TIMEOUT", 0.1)
+    monkeypatch.setattr(health, "_TIMEOUT", 0.1)
     with (
         refusing_address() as nowhere,
         Member("a", data_dir=tmp_path, peers={"a": "127.0.0.1:0", "b": nowhere}) as member,
@@ -156,14 +156,14 @@ def test_a_member_that_waits_for_the_others_is_alive_and_ready_but_not_healthy(
 def test_a_removed_member_that_still_runs_is_alive_but_not_ready(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(measurements, "_TIMEOUT", 0.3)
+    monkeypatch.setattr(health, "_TIMEOUT", 0.3)
     with coterie.Cluster(3, timeout=TIMEOUT) as cluster:
         leader = cluster.wait_for_leader()
         removed = cluster.member((leader + 1) % 3)
         cluster.member(leader).remove(removed.name)
-        eventually(lambda: measurements.why_not_healthy(removed))
-        eventually(lambda: "was removed" in measurements.why_not_ready(removed))
-        eventually(lambda: measurements.why_not_alive(removed) == "")
+        eventually(lambda: health.why_not_healthy(removed))
+        eventually(lambda: "was removed" in health.why_not_ready(removed))
+        eventually(lambda: health.why_not_alive(removed) == "")
 
 
 @pytest.mark.slow
@@ -185,27 +185,25 @@ def test_the_command_exits_after_its_member_was_removed(tmp_path: Path) -> None:
 
 
 def test_a_member_that_its_peer_refuses_is_not_ready(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(measurements, "_TIMEOUT", 0.1)
+    monkeypatch.setattr(health, "_TIMEOUT", 0.1)
     with coterie.Cluster(1) as cluster:
         peers = {"n0": cluster.member(0).address, "b": "127.0.0.1:0"}
         with Member("b", data_dir=tmp_path, peers=peers, secret=bytes(32)) as member:
-            eventually(
-                lambda: "cannot connect to n0: it refuses: the secret" in measurements.why_not_ready(member)
-            )
-            assert "`connect`" not in measurements.why_not_ready(member)
+            eventually(lambda: "cannot connect to n0: it refuses: the secret" in health.why_not_ready(member))
+            assert "`connect`" not in health.why_not_ready(member)
 
 
 def test_a_member_is_not_ready_until_it_has_caught_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(measurements, "_TIMEOUT", 0.1)
+    monkeypatch.setattr(health, "_TIMEOUT", 0.1)
     # A follower that is cut off knows its leader for as long as the election timeout.
     with coterie.Cluster(3, election_timeout=2 * TIMEOUT, timeout=TIMEOUT) as cluster:
         number = (cluster.wait_for_leader() + 1) % 3
         follower = cluster.member(number)
-        eventually(lambda: measurements.why_not_ready(follower) == "")
+        eventually(lambda: health.why_not_ready(follower) == "")
         cluster.isolate(number)
-        eventually(lambda: "catching up" in measurements.why_not_ready(follower))
+        eventually(lambda: "catching up" in health.why_not_ready(follower))
         cluster.heal()
-        eventually(lambda: measurements.why_not_ready(follower) == "")
+        eventually(lambda: health.why_not_ready(follower) == "")
 
 
 @pytest.mark.slow

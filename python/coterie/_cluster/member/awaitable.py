@@ -41,7 +41,7 @@ class Member(Client):
     """
 
     def __init__(self, name: str, **options: Any) -> None:
-        # An unknown option is reported here, and an invalid value when the member starts.
+        # Check the option names now. Their values are checked when the member starts.
         arguments = inspect.signature(blocking.Member).bind(name, **options)
         arguments.apply_defaults()
         self._name, self._options, self._grace = name, options, arguments.arguments["grace"]

@@ -17,7 +17,7 @@ import time
 import weakref
 from multiprocessing import connection
 from pathlib import Path
-from typing import Any, Self, TypeAlias
+from typing import IO, Any, Self, TypeAlias, cast
 
 from coterie import exceptions
 from coterie._base.ports import free_ports
@@ -115,8 +115,7 @@ class Cluster:
         self._addresses = _stored_addresses(self._directory, self.names)
         self._host: type[_Host] = _Child if processes else _Thread
         self._members: list[_Host | None] = [None] * members
-        self._paused: set[int] = set()
-        # Also ends the members if the cluster is dropped without `close`, or at the end of the program.
+        # A finalizer, so that the members also stop if the cluster is garbage collected or the program exits.
         self._end = weakref.finalize(
             self, _end, self._members, self._directory, data_dir is None, os.getpid()
         )
@@ -180,10 +179,8 @@ class Cluster:
         """
         until = time.monotonic() + seconds("timeout", timeout, or_zero=True)
         while (leader := self.leader) is None:
-            for member in self._members:
-                if member is not None:
-                    # The error of a failed member is more useful than a timeout.
-                    member.check()
+            for member in filter(None, self._members):
+                member.check()  # the error of a failed member is more useful than a timeout
             if time.monotonic() > until:
                 raise UnavailableError(f"there is no leader after {timeout:g} s: {self!r}")
             time.sleep(0.002)
@@ -238,17 +235,13 @@ class Cluster:
         StoppedError
             The member is not running.
         """
-        number = self._number(number)
         self._running(number).kill()
-        self._members[number] = None
-        self._paused.discard(number)
+        self._members[self._number(number)] = None
 
     def stop(self, number: MemberName | None) -> None:
         """Shut a member down cleanly. It transfers its leadership and notifies members and clients."""
-        number = self._number(number)
         self._running(number).close()
-        self._members[number] = None
-        self._paused.discard(number)
+        self._members[self._number(number)] = None
 
     def restart(self, number: MemberName) -> None:
         """Start a killed or stopped member again, with the data in its directory."""
@@ -265,21 +258,17 @@ class Cluster:
         ConfigError
             The members run in threads of this process.
         """
-        number = self._number(number)
         self._running(number).signal(signal.SIGSTOP)
-        self._paused.add(number)
 
     def resume(self, number: MemberName) -> None:
         """Let a paused member continue."""
-        number = self._number(number)
         self._running(number).signal(signal.SIGCONT)
-        self._paused.discard(number)
 
     def partition(self, one: MemberName, other: MemberName) -> None:
         """Drop all messages between two members, in both directions. Their connections stay open."""
         one, other = self._number(one), self._number(other)
-        self._running(one).partition(self.names[other])
-        self._running(other).partition(self.names[one])
+        self._running(one).ask(f"partition {self.names[other]}")
+        self._running(other).ask(f"partition {self.names[one]}")
 
     def isolate(self, number: MemberName | None) -> None:
         """Drop all messages between a member and all other members; see `partition`."""
@@ -290,15 +279,15 @@ class Cluster:
 
     def heal(self) -> None:
         """End all partitions."""
-        for member in self._members:
-            if member is not None:
-                member.heal()
+        for member in filter(None, self._members):
+            member.ask("heal")
 
     def close(self) -> None:
         """Shut all members down cleanly, and delete the directory if it is temporary."""
         # A suspended process does not handle SIGTERM, and would have to be killed.
-        for number in tuple(self._paused):
-            self.resume(number)
+        for member in self._members:
+            if member is not None and member.is_paused:
+                member.signal(signal.SIGCONT)
         self._end()
 
     # Internals
@@ -316,7 +305,7 @@ class Cluster:
             time.sleep(0.002)
 
     def _number(self, member: MemberName | None) -> int:
-        """Return a member's number, from its number, name or `MemberInfo`; None stands for a missing leader."""
+        """Convert a number, a name or a `MemberInfo` to a number. None is the value of `leader` if no member leads."""
         if not self._end.alive:
             raise StoppedError("the cluster is closed; start another one, which can use the same data_dir")
         if member is None:
@@ -331,7 +320,7 @@ class Cluster:
             f"no member is named {name!r}; there are {', '.join(self.names)}, or 0 to {len(self.names) - 1}"
         )
 
-    def _running(self, number: MemberName) -> _Host:
+    def _running(self, number: MemberName | None) -> _Host:
         number = self._number(number)
         member = self._members[number]
         if member is None:
@@ -339,17 +328,14 @@ class Cluster:
         return member
 
     def _statuses(self) -> list[MemberStatus | None]:
-        return [
-            # A paused member would not answer.
-            None if member is None or number in self._paused else member.status()
-            for number, member in enumerate(self._members)
-        ]
+        # A paused member would not answer.
+        return [member.ask("status") if member and not member.is_paused else None for member in self._members]
 
     def _rows(self) -> list[tuple[str, str, str, str, str]]:
         rows = []
         for number, status in enumerate(self._statuses()):
             if status is None:
-                state = "paused" if number in self._paused else "stopped", "", ""
+                state = "paused" if self._members[number] else "stopped", "", ""
             else:
                 state = status["role"], f"term {status['term']}", f"{status['applied']:,}"
             rows.append((self.names[number], self._addresses[number], *state))
@@ -379,48 +365,36 @@ class Cluster:
 class _Thread:
     """A member in threads of this process."""
 
+    is_paused = False
+
     def __init__(self, name: str, settings: dict[str, Any]) -> None:
         self.pid = os.getpid()
         self.member = Member(name, **settings)
-        self._runtime = runtime_of(self.member)
-
-    def status(self) -> MemberStatus:
-        return self._runtime.last_status()
-
-    def check(self) -> None:
-        self._runtime.raise_if_failed()
-
-    def kill(self) -> None:
-        self._runtime.core.kill()
-
-    def close(self) -> None:
-        self.member.close()
+        runtime = runtime_of(self.member)
+        self.ask, self.check = runtime.execute, runtime.raise_if_failed
+        self.kill, self.close = runtime.core.kill, self.member.close
 
     def signal(self, number: signal.Signals) -> None:  # noqa: ARG002 - the signature of `_Child.signal`
         raise ConfigError("members that are threads cannot be paused; create the cluster with processes=True")
-
-    def partition(self, name: str) -> None:
-        self._runtime.core.partition(name)
-
-    def heal(self) -> None:
-        self._runtime.core.heal()
 
 
 class _Child:
     """A member in a child process, which reads one command per line until its standard input is closed."""
 
+    is_paused = False
+
     def __init__(self, name: str, settings: dict[str, object]) -> None:
         command = [sys.executable, "-m", "coterie", "member", name, "--from-parent"]
-        # The child reports errors as answers on its standard output. A new session protects it from Ctrl-C.
+        # The child gets its own session, so that Ctrl-C in the terminal does not reach it.
         self._process = subprocess.Popen(
             command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, start_new_session=True
         )
         self.pid = self._process.pid
+        self._input, self._output = (
+            cast("IO[bytes]", it) for it in (self._process.stdin, self._process.stdout)
+        )
         # The settings go through the pipe, because they contain the secret, and other users can read a command line.
         self._send(json.dumps(settings, default=_encode_setting))
-
-    def status(self) -> MemberStatus:
-        return self._ask("status")
 
     def check(self) -> None:
         if self._process.poll() is not None:
@@ -428,69 +402,53 @@ class _Child:
 
     def kill(self) -> None:
         self._process.kill()
-        self._reap()
+        self._process.wait()
+        # Closing flushes the buffer, which fails because the child has exited.
+        with contextlib.suppress(BrokenPipeError):
+            self._input.close()
+        self._output.close()
 
     def close(self) -> None:
         self._process.terminate()
         self._process.send_signal(signal.SIGCONT)  # a suspended process does not handle SIGTERM
-        try:
+        with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(_STOP_TIMEOUT)
-        except subprocess.TimeoutExpired:
-            self._process.kill()
-        self._reap()
-
-    def _reap(self) -> None:
-        self._process.wait()
-        for pipe in (self._process.stdin, self._process.stdout):
-            if pipe is not None:
-                # Closing flushes the buffer, which fails if the child has exited.
-                with contextlib.suppress(BrokenPipeError):
-                    pipe.close()
+        self.kill()  # sends no signal if the process has exited
 
     def signal(self, number: signal.Signals) -> None:
         self._process.send_signal(number)
-
-    def partition(self, name: str) -> None:
-        self._ask(f"partition {name}")
-
-    def heal(self) -> None:
-        self._ask("heal")
+        self.is_paused = number == signal.SIGSTOP
 
     def _send(self, line: str) -> None:
-        pipe = self._process.stdin
-        assert pipe is not None  # noqa: S101 - `Popen` has opened this pipe
         try:
-            pipe.write(line.encode() + b"\n")
-            pipe.flush()
+            self._input.write(line.encode() + b"\n")
+            self._input.flush()
         except BrokenPipeError:
             self.check()
 
-    def _ask(self, line: str) -> MemberStatus:
-        self._send(line)
-        pipe = self._process.stdout
-        assert pipe is not None  # noqa: S101 - `Popen` has opened this pipe
+    def ask(self, command: str) -> MemberStatus:
+        """Run `MemberRuntime.execute` in the child."""
+        self._send(command)
         # Use `connection.wait` for the timeout: `readline` has none, and `select` refuses descriptors above 1,023.
-        answer = pipe.readline() if connection.wait([pipe.fileno()], _ANSWER_TIMEOUT) else b""
+        answer = self._output.readline() if connection.wait([self._output.fileno()], _ANSWER_TIMEOUT) else b""
         if not answer:
             self.check()
             raise UnavailableError(f"a member's process gave no answer within {_ANSWER_TIMEOUT:g} s")
         reply = json.loads(answer)
         if "error" in reply:
             # Raise the same exception that a member in this process would raise.
-            kind = getattr(exceptions, reply["error"], None) or getattr(
-                builtins, reply["error"], CoterieError
-            )
+            name = reply["error"]
+            kind = getattr(exceptions, name, None) or getattr(builtins, name, CoterieError)
             raise kind(reply["complaint"])
-        status: MemberStatus = reply
-        return status
+        return cast("MemberStatus", reply)
 
 
-#: A running member. Both classes have the same methods.
+#: A running member. Both classes have the same interface.
 _Host: TypeAlias = _Thread | _Child
 
 
 def _encode_setting(value: object) -> object:
-    """Return a path or bytes in a form for `json.dumps`. Bytes are marked, because a string stands for a path."""
+    """Return a path or bytes in a form for `json.dumps`. Bytes get a tag, because a plain string means a path."""
     if isinstance(value, os.PathLike):
         return os.fspath(value)
     if isinstance(value, bytes):

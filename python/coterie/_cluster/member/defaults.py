@@ -17,7 +17,7 @@ _PORT = 7433
 def listen_address(
     name: str, peers: Mapping[str, str], advertise: str | None, cluster: Sequence[str], data_dir: Path
 ) -> str:
-    """Return the default of `listen`. `cluster` has the addresses of the cluster that the member joins, if any."""
+    """Return the default of `listen`. `cluster` has the addresses from `join`, or is empty."""
     # With `advertise`, the member's entry in `peers` is the address of a forwarded port, which may be on another
     # machine.
     if name in peers and advertise is None:

@@ -22,7 +22,7 @@ class Dialer(NamedTuple):
         core = open_core(
             url, self.timeout, None, self.cluster, self.secret, self.tls, waits=waits, stays=stays
         )
-        return cast("ClientCore", core)  # the URL names Coterie members, not another backend
+        return cast("ClientCore", core)  # callers pass only URLs of Coterie members, not of other backends
 
     def open_member(self, address: str) -> ClientCore:
         """Return the core of a client that asks only the member at ``host:port``, and does not move to the leader."""

@@ -22,7 +22,7 @@ from coterie.exceptions import ConfigError, CoterieError
 
 _log = logging.getLogger("coterie.node")
 
-# Seconds between two attempts to take the directory's lock. A blocking `flock` would stop all of gevent's greenlets.
+# Seconds between two attempts to lock the directory. It is polled, because a blocking `flock` would stop gevent.
 _POLL_INTERVAL = 0.05
 # The initial and the maximum delay, in seconds, before a failed member is restarted.
 _RESTART_DELAY, _RESTART_DELAY_MAX = 0.2, 30.0
@@ -70,14 +70,14 @@ def open_embedded(
     kind: Any, plain: type, name: str, data_dir: str | os.PathLike[str], options: dict[str, Any]
 ) -> Any:
     """Implement `embed` with a client of the class `kind`, whose base class is `plain`."""
-    # Check the options now, and not only in the process that runs the member.
+    # Check the option names in every process, including those that only stand by.
     inspect.signature(Member).bind(name, data_dir=data_dir, **options)
     if options.get("join") is None:
         options = options | {"join": variable("JOIN")}
     shared = {each: options.get(each, DEFAULTS.get(each)) for each in (*DEFAULTS, "secret", "tls")}
     shared = anchored(completed("coterie:", **shared))
     host = Host(name, Path(directory_path("data_dir", data_dir)).absolute(), options | shared)
-    # `Origin` gets the plain class, so that a pickle of the client does not include the member.
+    # `Origin` gets the base class, so that the client is pickled as an ordinary client without the member.
     client = Origin(plain, _url(name, options), shared).new_client(kind)
     client._host = host  # noqa: SLF001 - the subclasses have no constructor of their own
     host.start()
@@ -93,7 +93,7 @@ def open_embedded(
 
 
 def _url(name: str, options: dict[str, Any]) -> str:
-    """Return the address for clients: this machine's member first, then the others, which serve during a takeover."""
+    """Return the URL for clients. The local member comes first. The others serve while the local one restarts."""
     peers = peer_addresses(options.get("peers"))
     listen = address("listen", options.get("listen") or peers.get(name) or "127.0.0.1:7433")
     host, _, port = listen.rpartition(":")

@@ -26,7 +26,7 @@ _log = logging.getLogger("coterie.node")
 #: A marker file that stays in a data directory until the member has joined. Without this marker, every restart would
 #: join again, and so undo a `demote` or a `remove`.
 MARKER = "joining"
-# Seconds between two attempts.
+# Seconds between two attempts to join.
 _RETRY_INTERVAL = 0.2
 # Seconds after which a single member that does not answer counts as stopped.
 _ANSWER_TIMEOUT = 2.0
@@ -55,7 +55,7 @@ def refuse_copy(data_dir: Path, listen: str, dialer: Dialer) -> None:
         [address] = [each["address"] for each in identity["members"] if each["id"] == own]
     except (OSError, ValueError, KeyError, TypeError):
         return  # the member has never run in a cluster
-    # Skip the check if a running original would make the start fail anyway, by holding this address or directory.
+    # Skip the check if the original would hold this same address or directory, because the start then fails anyway.
     if listen in (address, f"{address.rpartition(':')[0]}:0") or _is_locked(data_dir):
         return
     try:
@@ -80,14 +80,14 @@ def _is_locked(data_dir: Path) -> bool:
     return False
 
 
-def may_have_to_join(data_dir: Path) -> bool:
-    """Return whether a member without `join` may have to join the cluster of its peers. A restored one never does."""
-    return not (data_dir / "restored").exists()
+def is_restored(data_dir: Path) -> bool:
+    """Return whether `coterie restore` created the directory. A restored member never joins an existing cluster."""
+    return (data_dir / "restored").exists()
 
 
 def must_join(known: Sequence[MemberInfo], url: str, data_dir: Path, dialer: Dialer, *, forms: bool) -> bool:
     """Return whether a member has yet to join the cluster at `url`. `known` are the members in its log."""
-    if not known and (data_dir / "restored").exists():
+    if not known and is_restored(data_dir):
         if forms:
             return False
         raise ConfigError(
@@ -96,7 +96,8 @@ def must_join(known: Sequence[MemberInfo], url: str, data_dir: Path, dialer: Dia
         )
     if not known or (data_dir / MARKER).exists():
         return True
-    # A member that was first started without `join` has formed its own cluster, whose writes the others would never get.
+    # A member that was first started without `join` has formed its own cluster. Refuse to join, because the
+    # other cluster would never get this member's writes.
     for address in member_addresses(url) if len(known) == 1 else ():
         others = _members_at(address, dialer)
         if others and all(each.id != known[0].id for each in others):
@@ -109,7 +110,7 @@ def must_join(known: Sequence[MemberInfo], url: str, data_dir: Path, dialer: Dia
 def _ask(address: str, dialer: Dialer, question: Callable[[ClientCore], _T]) -> _T | None:
     """Return the answer of the member at an address; None if there is none."""
     core = dialer._replace(timeout=_ANSWER_TIMEOUT).open_member(address)
-    # A process that refuses this client is not a member: another cluster has the address now.
+    # An `AuthError` counts as no answer: it means that another cluster uses the address now.
     with contextlib.closing(core), contextlib.suppress(UnavailableError, AuthError):
         return question(core)
     return None
@@ -183,7 +184,7 @@ class Joining:
                     core = self._dialer.open(self._url, waits=True)
                     self._client = Client(self._url, core, self._dialer.timeout)
                 self._keep_trying(self._client)
-        except Exception as error:  # noqa: BLE001 - the member raises it
+        except Exception as error:  # noqa: BLE001 - the member's methods raise the error later
             _log.error("%s cannot join %s: %s", self._member.name, self._url, error)
             self.failure = error
             self._member.close()
@@ -193,7 +194,8 @@ class Joining:
     def _meets_cluster(self) -> bool:
         """Wait until it is known whether the member must join a cluster, and return whether it must."""
         while not self._marker.exists():
-            # A founding member sees the new cluster just before it gets the log, so pause before checking for it.
+            # An initial member meets its new cluster just before it receives the log. Wait before calling
+            # `_was_added`, so that this member does not try to join the cluster that it has just formed.
             has_met_cluster = self._member.status()["has_met_cluster"]
             if self._stopping.wait(_POLL_INTERVAL) or self._member.has_ended() or self._was_added():
                 return False
@@ -211,7 +213,11 @@ class Joining:
                 self.obstacle = ""
                 return
             try:
-                has_joined = self._attempt(client)
+                if self._attempt(client):
+                    self._marker.unlink()
+                    self.obstacle = ""
+                    _log.info("%s has joined the cluster", self._member.name)
+                    return
             except CoterieError as error:
                 # An `AuthError` is not fatal for a member that was started with only `peers`. Such a member may lack
                 # the right to add itself, but an administrator may still add it.
@@ -222,15 +228,7 @@ class Joining:
                 if str(error) != self.obstacle and not self._stopping.is_set():
                     _log.warning("%s has not joined %s yet: %s", self._member.name, self._url, error)
                 self.obstacle = str(error)
-                self._stopping.wait(_RETRY_INTERVAL)
-            else:
-                if not has_joined:
-                    self._stopping.wait(_RETRY_INTERVAL)
-                    continue
-                self._marker.unlink()
-                self.obstacle = ""
-                _log.info("%s has joined the cluster", self._member.name)
-                return
+            self._stopping.wait(_RETRY_INTERVAL)
 
     def _attempt(self, client: Client) -> bool:
         """Take the remaining steps of joining.

@@ -26,7 +26,7 @@ from coterie._cluster.connect.synchronous import Client, Members
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member import defaults
 from coterie._cluster.member.dialer import Dialer
-from coterie._cluster.member.joining import Joining, may_form, may_have_to_join, must_join, refuse_copy
+from coterie._cluster.member.joining import Joining, is_restored, may_form, must_join, refuse_copy
 from coterie._cluster.member.runtime import MemberRuntime, MemberStatus
 from coterie._coterie import ClientCore, MemberCore
 from coterie.exceptions import AuthError, ConfigError, NotLeaderError, UnavailableError
@@ -43,20 +43,15 @@ class Member(Client):
     name : str
         The member's name, which must be unique in the cluster.
     listen : str, optional
-        The ``host:port`` on which the member listens. The default is this member's entry in `peers`. Set `listen` if
-        that entry is not an address of this machine, or is a name that ``/etc/hosts`` maps to loopback. If there is
-        no such entry, or if you set `advertise`, the default is ``127.0.0.1:7433``. With `join`, the default host is
-        instead the address from which this machine reaches the cluster. Port 0 picks a free port at the first start,
-        and later starts reuse that port.
+        The ``host:port`` on which the member listens. The default is this member's entry in `peers`, or else
+        ``127.0.0.1:7433``. Port 0 picks a free port at the first start, and later starts reuse that port.
     advertise : str, optional
         The ``host:port`` at which other members and clients reach this member, if it differs from `listen`. When a
         member's address changes, the member tells the others.
     peers : mapping of str to str, optional
         The names and addresses of all initial members, including this one. A member with an empty directory forms the
-        cluster if all initial members are empty, and otherwise joins the existing cluster. After that, the replicated
-        log holds the membership, and `peers` only helps to find members whose addresses have changed. If all addresses
-        change, restart the members with the new addresses in `peers`. Without `peers` or `join`, a new member forms a
-        cluster of its own.
+        cluster if all initial members are empty, and otherwise joins the existing cluster. Without `peers` or `join`,
+        a new member forms a cluster of its own.
     join : str, optional
         The URL of a running cluster, ``coterie://host:port,…``, to which a new member adds itself. The member catches
         up and takes its `role`, and `wait_for_leader` waits for that.
@@ -68,15 +63,11 @@ class Member(Client):
         The cluster's name. The member refuses members and clients that use another name.
     secret : bytes, path-like or False, optional
         The shared secret with which members and clients authenticate, or the path of a file that contains it. It must
-        have at least 16 bytes, and ``coterie secret`` creates one. False disables the secret. A file is reread for each
-        connection, and a line ``also-accept: SECRET`` in the file names another secret to accept.
+        have at least 16 bytes, and ``coterie secret`` creates one. False disables the secret.
 
-        On loopback, the default is the file ``~/.local/state/coterie/CLUSTER.secret``, or the same file under
-        ``$XDG_STATE_HOME``. The first member or client creates that file, and only the current user can read it.
-
-        On other addresses, a member without `tls` and `insecure` requires a secret and encrypts all connections with
-        TLS 1.3. The default then comes from ``COTERIE_SECRET`` or ``COTERIE_SECRET_FILE``. A member reads no other
-        variables of ``coterie member``.
+        On loopback, the default is a secret that Coterie creates for the current user. On other addresses, a member
+        without `tls` and `insecure` requires a secret and encrypts all connections with TLS 1.3. The default then comes
+        from ``COTERIE_SECRET`` or ``COTERIE_SECRET_FILE``.
     next_secret : bytes or path-like, optional
         An additional secret that is sufficient to connect over TLS. It lets a cluster with certificates, or without any
         protection, move to a secret without downtime.
@@ -100,9 +91,8 @@ class Member(Client):
         response from other members. All members must have the same value. Their clocks need not show the same time,
         but must run at the same speed to within a tenth.
     grace : float or None, default 0.03
-        Seconds that a client keeps its locks and leaderships after it has closed all its connections. For a distant
-        client or a busy machine, this period grows to 16 round trips, up to a maximum of 3 seconds. With None, locks
-        are released only when their time to live has passed.
+        Seconds that a client keeps its locks and leaderships after it has closed all its connections. With None,
+        locks are released only when their time to live has passed.
     history : float or None, default 3600.0
         Seconds for which old revisions stay readable. They are discarded earlier if they exceed an eighth of `quota`.
         With None, revisions stay until a client compacts them.
@@ -113,9 +103,7 @@ class Member(Client):
         The size of each file of the write-ahead log, in bytes. Files are preallocated, so choose a small value for a
         small disk.
     snapshot_entries : int, default 100,000
-        The number of writes after which the member takes a snapshot and deletes the older log. The member takes the
-        snapshot earlier if the writes reach 32 MiB. After a snapshot that is larger than that, the member waits until
-        the log is as large as that snapshot.
+        The number of writes after which the member takes a snapshot and deletes the older log.
     format_version : int, optional
         The newest version of the network and file formats that this member writes; by default the version of this
         release. During a rolling upgrade, set it to the version of the old release to keep a downgrade possible.
@@ -220,7 +208,7 @@ class Member(Client):
         directory = Path(directory_path("data_dir", data_dir)).absolute()
         listen = _listen(name, listen, advertise, peers, join, directory)
         if join is not None and name not in peers:
-            peers = {}  # `peers` describes the cluster's first start, without this member
+            peers = {}  # ignore `peers`: it lists the initial members, and this member is not one of them
         forms = may_form(name, peers, join)
         # Read `COTERIE_SECRET` only if the member could not start without it, so that the variable never
         # changes the behavior of a working program.
@@ -243,7 +231,7 @@ class Member(Client):
         }
         dialer = Dialer(timeout, cluster, secret, tls)
         refuse_copy(directory, listen, dialer)
-        # The names are those of the fields of `Config` in src/net/node/config.rs.
+        # The keys match the field names of `Config` in src/net/node/config.rs.
         self._member = MemberCore(
             {
                 "name": name,
@@ -267,14 +255,14 @@ class Member(Client):
             }
         )
         # Also try the next secret, because the leader may have switched to it and accept no other.
-        moved = [] if next_secret is None else [dialer._replace(secret=next_secret, tls=None)]
-        self._runtime = runtime = MemberRuntime(self._member, grace, [dialer, *moved])
+        fallback = [] if next_secret is None else [dialer._replace(secret=next_secret, tls=None)]
+        self._runtime = runtime = MemberRuntime(self._member, grace, [dialer, *fallback])
         super().__init__(f"member:{name}", runtime.client, timeout)
         self.members = _Members(runtime.client, timeout, runtime.dialers)
         others = [each for peer, each in peers.items() if peer != name]
         try:
             if join is None:
-                joins = bool(others) and may_have_to_join(directory)
+                joins = bool(others) and not is_restored(directory)
             else:
                 joins = must_join(self.members.list(), join, directory, dialer, forms=forms)
             if joins:
@@ -329,12 +317,9 @@ class Member(Client):
                 if each["id"] == status["leader"] and not obstacle:
                     return each["name"]
             if time.monotonic() > until:
-                problem = (
-                    f"not joined after {timeout:g} s: {obstacle}"
-                    if obstacle
-                    else f"found no leader after {timeout:g} s"
-                )
-                raise UnavailableError(f"{self!r} has {problem}")
+                if obstacle:
+                    raise UnavailableError(f"{self!r} has not joined after {timeout:g} s: {obstacle}")
+                raise UnavailableError(f"{self!r} has found no leader after {timeout:g} s")
             time.sleep(0.002)
 
     # Membership changes
@@ -421,12 +406,8 @@ def _listen(
     cluster = [] if join is None else member_addresses(join)
     if listen is None:
         listen = defaults.listen_address(name, peers, advertise, cluster, directory)
-    if (
-        defaults.is_wildcard(address("listen", listen))
-        and cluster
-        and advertise is None
-        and name not in peers
-    ):
+    is_advertised = advertise is not None or name in peers
+    if defaults.is_wildcard(address("listen", listen)) and cluster and not is_advertised:
         raise ConfigError(f"listen: the cluster cannot reach a member at {listen}: give `advertise`, too")
     return listen
 
@@ -437,7 +418,7 @@ def ask_leader(members: Members, change: str, *arguments: object) -> None:
 
 
 class _Members(Members):
-    """The attribute `members` of a `Member`: forwards changes to the leader, which the core does not do."""
+    """The attribute `members` of a `Member`. It forwards changes to the leader, because the Rust core does not."""
 
     def __init__(self, core: ClientCore, timeout: float, dialers: list[Dialer]) -> None:
         super().__init__(core, timeout)

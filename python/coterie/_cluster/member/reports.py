@@ -76,7 +76,7 @@ class Report(TypedDict, total=False):
     caller_is_trusted: bool
     #: The number, time, level and text of each log record; None if the caller may not read them.
     records: list[tuple[int, float, str, str]] | None
-    #: Added by `report`: the seconds by which the member's clock is provably ahead of the local clock (or behind).
+    #: Added by `report`: the member's clock is at least this many seconds ahead of ours. Negative if it is behind.
     ahead: float
 
 
@@ -100,7 +100,7 @@ class ArchiveState(NamedTuple):
 
     location: str
     runs: bool
-    #: The changes that the archive lacks, in words; empty if there are none.
+    #: A description of the changes that the archive lacks; empty if there are none.
     gap: str
 
 
@@ -142,7 +142,7 @@ def report(core: ClientCore, timeout: float, first_record: int = NO_RECORDS) -> 
         if NO_REPORT in str(error):
             return None
         raise
-    # The member read its clock between the request and the response. The offset is its distance from that interval.
+    # The member read its clock between our request and its response. Only a time outside that interval shows an offset.
     fields["ahead"] = fields["time"] - min(max(fields["time"], asked), time.time())
     return fields
 
@@ -150,7 +150,7 @@ def report(core: ClientCore, timeout: float, first_record: int = NO_RECORDS) -> 
 def is_full(size: int, quota: int | None, *, alarm: bool) -> bool:
     """Return whether a store refuses new data.
 
-    The alarm alone is not enough, because after a restore or with a lower quota, only the next write raises it.
+    Check the size too: after a restore or a lowered quota, the alarm stays off until the next write.
     """
     return alarm or (quota is not None and size >= quota)
 
@@ -171,5 +171,5 @@ def archive_state(core: ClientCore, timeout: float) -> ArchiveState | None:
         return None
     if "place" not in stored:
         return None
-    # The archiving process holds a lock, whose keys are in the store's namespace for queues.
+    # A running archiver holds a lock. The keys of all locks begin with `\0queue/lock/`.
     return ArchiveState(stored["place"], bool(under(f"\0queue/lock/{ARCHIVE}")), stored.get("gap", ""))

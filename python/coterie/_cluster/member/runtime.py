@@ -1,4 +1,4 @@
-"""The running parts of a `Member`, which the commands, the metrics and `Cluster` use, too."""
+"""The running parts of a `Member`. The commands, the metrics and `Cluster` also use them."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ class MemberRuntime:
 
     def __init__(self, core: MemberCore, grace: float | None, dialers: list[Dialer]) -> None:
         self.core, self.client = core, core.client(grace)
-        #: The credentials for other members, in the order in which to try them.
+        #: The credentials with which to connect to other members, in the order in which to try them.
         self.dialers = dialers
         self.joining: Joining | None = None
         _open.add(self)
 
     def last_status(self) -> MemberStatus:
-        """Return the member's status. A member that has ended reports its last one forever."""
+        """Return the member's status. After the member has ended, this is its final status."""
         return cast("MemberStatus", self.core.status())
 
     def status(self) -> MemberStatus:
@@ -63,6 +63,14 @@ class MemberRuntime:
         failure = self.core.failure() or (self.joining.failure if self.joining else None)
         if failure is not None:
             raise failure
+
+    def execute(self, command: str) -> MemberStatus:
+        """Run a command of `Cluster`: ``partition NAME``, ``heal`` or ``status``. Return the status after it."""
+        if command.startswith("partition "):
+            self.core.partition(command.removeprefix("partition "))
+        elif command == "heal":
+            self.core.heal()
+        return self.last_status()
 
     def stop_joining(self) -> None:
         """End the thread that joins a cluster, if there is one."""

@@ -7,18 +7,14 @@ import shlex
 import statistics
 import time
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Literal, NamedTuple, TypedDict
+from typing import Literal, NamedTuple
 
-from coterie._cluster.client.values import MemberInfo
-from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.member.reports import ARCHIVE, Report, is_full
 from coterie._cluster.operations.chains import path_of
-from coterie._cluster.operations.examination import DEBIAN_LOOPBACK, REFUSALS, Facts, Silence, gather
+from coterie._cluster.operations.examination import DEBIAN_LOOPBACK, REFUSALS, Facts, Silence
 
-#: Seconds for which members may run different releases, by default.
-UPGRADE_TIME = 3600.0
 # A certificate is reported this many days before it expires.
 _WARNED_DAYS = 30
 # A disk is nearly full if its free space is below `_SPARE` times what the next log file and snapshot need.
@@ -32,6 +28,11 @@ _SLOW_SYNC, _HANGING_SYNC = 0.2, 2.0
 _SKEW = 1.0
 # The first format in which the quota can change: `LOGGED_QUOTA_FROM` in `src/core/store`.
 _LOGGED_QUOTA_FROM = 5
+# The settings that must be equal on all members, and the risk if they differ.
+_SHARED_SETTINGS: dict[Literal["quota", "read_lease"], str] = {
+    "quota": "their stores diverge when one is full",
+    "read_lease": "reads may be stale",
+}
 _RENEW = "coterie certs DIRECTORY NAME=HOST  # or your own authority; then replace the files, which needs no restart"
 
 
@@ -43,7 +44,7 @@ class Finding(NamedTuple):
     fault : str
         The kind of fault, for programs.
     member : str or None
-        The name or the address of the member that has the fault; None: the cluster.
+        The name or the address of the member that has the fault; None for a fault of the whole cluster.
     text : str
         The problem and its consequences.
     command : str
@@ -54,38 +55,6 @@ class Finding(NamedTuple):
     member: str | None
     text: str
     command: str
-
-
-class Summary(TypedDict):
-    """The state of a cluster besides its problems."""
-
-    other_addresses: list[str]
-    members: list[str]
-    leader: str | None
-    unchecked_disks: list[str]
-
-
-def examine(
-    url: str, dialer: Dialer, data_dirs: Iterable[str], upgrade_time: float
-) -> tuple[list[Finding], Summary]:
-    """Ask all members of a cluster, and return the findings and a summary.
-
-    `data_dirs` are the directories of stopped members on this machine. Members may use different formats for
-    `upgrade_time` seconds.
-    """
-    facts = gather(url, dialer, data_dirs)
-    facts.upgrade_time = upgrade_time
-    leader = facts.leader
-    known = {member.address for member in facts.members}
-    summary: Summary = {
-        "other_addresses": sorted(set(facts.silences) - known) if facts.answers else [],
-        "members": [member.name for member in facts.members],
-        "leader": leader.name if leader else None,
-        "unchecked_disks": [
-            answer.name for answer in facts.answers_of(facts.members) if answer.report is None
-        ],
-    }
-    return diagnose(facts), summary
 
 
 def diagnose(facts: Facts) -> list[Finding]:
@@ -103,7 +72,7 @@ def diagnose(facts: Facts) -> list[Finding]:
 
 
 def _access(facts: Facts) -> Iterator[Finding]:
-    """Members that refuse this client, or that it refuses."""
+    """Members that refuse this client, or that this client refuses."""
     for address, silence in facts.silences.items():
         if silence.fault not in REFUSALS:
             continue
@@ -147,7 +116,7 @@ def _loopback(facts: Facts) -> Iterator[Finding]:
 
 
 def _lost_majority(facts: Facts) -> Iterator[Finding]:
-    """So many voters have lost their data that the others can never be a majority."""
+    """So many voters have lost their data that the remaining voters can never form a majority."""
     wiped = [member.name for member in facts.voters if facts.is_wiped(member)]
     if wiped and 2 * len(wiped) >= len(facts.voters):
         yield Finding(
@@ -169,9 +138,8 @@ def _silent_members(facts: Facts) -> Iterator[Finding]:
     for member in facts.members:
         silence = facts.silence_of(member)
         # Other rules report members that have moved, refuse this client, still lead, or are empty.
-        if member.id in answering or silence is None or silence.fault in REFUSALS or _leads(facts, member):
-            continue
-        if facts.is_wiped(member):
+        has_other_rule = member.id in answering or member == facts.majority_leader or facts.is_wiped(member)
+        if silence is None or silence.fault in REFUSALS or has_other_rule:
             continue
         fault, why, command = silence.fault, silence.why, _remedy(silence, member.address, member.name)
         local = facts.local.get(member.id)
@@ -189,11 +157,6 @@ def _silent_members(facts: Facts) -> Iterator[Finding]:
         )
         # The lost majority is mentioned once, with the first member.
         follows = ""
-
-
-def _leads(facts: Facts, member: MemberInfo) -> bool:
-    """Return whether a majority still follows this member."""
-    return facts.has_majority and facts.leader == member
 
 
 def _leader(facts: Facts) -> Iterator[Finding]:
@@ -221,13 +184,12 @@ def _leader(facts: Facts) -> Iterator[Finding]:
 
 def _cut_off(facts: Facts) -> Iterator[Finding]:
     """Members that answer here, but follow no leader, although there is one."""
-    leader = facts.leader
-    if leader is None or not facts.has_majority:
+    if (leader := facts.majority_leader) is None:
         return
-    for answer in facts.answers_of(facts.members):
+    for answer in facts.member_answers:
         # Skip the leader: if other members follow it, it was elected, even though its own answer may predate the
         # election.
-        if answer.id in (facts.leaderless or ()) and answer.id != leader.id:
+        if answer.id in facts.leaderless and answer.id != leader.id:
             yield Finding(
                 "cut off",
                 answer.name,
@@ -239,14 +201,14 @@ def _cut_off(facts: Facts) -> Iterator[Finding]:
 
 def _refusals(facts: Facts) -> Iterator[Finding]:
     """Members that answer here, but do not accept each other."""
-    names = {answer.id: answer.name for answer in facts.answers_of(facts.members)}
+    names = {answer.id: answer.name for answer in facts.member_answers}
     pairs = {
         (report["name"], names[peer["id"]]): peer["trouble"]
         for report in facts.reports
         for peer in report["peers"]
         if peer["id"] in names and re.search("certificate|it refuses|this end refused", peer["trouble"] or "")
     }
-    # The member that is in most of these pairs is at fault.
+    # Blame the member that occurs in the most pairs.
     for name, _ in Counter(name for pair in pairs for name in pair).most_common(1):
         (one, other), trouble = next(each for each in pairs.items() if name in each[0])
         yield Finding(
@@ -259,12 +221,12 @@ def _refusals(facts: Facts) -> Iterator[Finding]:
 
 def _one_way(facts: Facts) -> Iterator[Finding]:
     """Members that follow the leader, but whose messages do not arrive."""
-    members = {member.id: member for member in facts.members if member.id not in (facts.leaderless or ())}
-    for ids in sorted(facts.broken or ()) if facts.leader else ():
+    members = {member.id: member for member in facts.members if member.id not in facts.leaderless}
+    for ids in sorted(facts.broken) if facts.leader else ():
         if set(ids) <= set(members):
             sender, receiver = (members[id] for id in ids)
             yield Finding(
-                "one-way partition" if ids[::-1] not in (facts.broken or ()) else "partition",
+                "one-way partition" if ids[::-1] not in facts.broken else "partition",
                 sender.name,
                 f"nothing that {sender.name} sends arrives at {receiver.name}, although both answer here. The cluster works, but may "
                 "not survive the loss of another member. A firewall can be the cause",
@@ -277,7 +239,8 @@ def _unformed(facts: Facts) -> Iterator[Finding]:
     by_backup: dict[int | None, list[str]] = {}
     for answer in facts.answers.values():
         if not answer.members:
-            # A restored member's id identifies its backup; see `backup_of` in `src/net/node/backup.rs`.
+            # A restored member has an even id, whose upper half identifies the backup.
+            # See `backup_of` in `src/net/node/backup.rs`.
             by_backup.setdefault(None if answer.id & 1 else answer.id >> 32, []).append(answer.name)
     if len(by_backup) > 1:
         groups = "; ".join(", ".join(sorted(names)) for names in by_backup.values())
@@ -309,7 +272,7 @@ def _unformed(facts: Facts) -> Iterator[Finding]:
 def _unjoined(facts: Facts) -> Iterator[Finding]:
     """Empty members that have not joined the existing cluster."""
     for address, answer in facts.answers.items() if facts.members else ():
-        if not answer.members and answer.id & 1:
+        if not answer.members and answer.id & 1:  # an odd id means that the member was not restored
             yield Finding(
                 "not joined",
                 answer.name,
@@ -348,7 +311,7 @@ def _foreign_members(facts: Facts) -> Iterator[Finding]:
             f"{answer.name} ({address}) does not belong to the cluster of {', '.join(names)}, but to another one, which {state}: "
             f"{cause}. Its directory may have the only copy of some writes, so do not delete or empty it. Save its keys, and decide "
             f"which cluster to keep. To add {answer.name} to the other one, move its directory aside, and start it with a new one",
-            # Back up the directory and not the address, because a member without a majority serves no backup.
+            # Suggest a backup from the directory, because a member without a majority refuses a backup by URL.
             f"coterie backup DIRECTORY FILE --accept-loss  # on its machine, after you have stopped {answer.name}; the directory keeps its data",
         )
 
@@ -367,8 +330,8 @@ def _moved(facts: Facts) -> Iterator[Finding]:
 
 
 def _late(facts: Facts) -> Iterator[Finding]:
-    leader = facts.leader
-    for answer in facts.late if facts.has_majority and leader else ():
+    leader = facts.majority_leader
+    for answer in facts.late:
         if leader is not None and answer.leader == leader.id:
             yield Finding(
                 "behind",
@@ -380,7 +343,7 @@ def _late(facts: Facts) -> Iterator[Finding]:
 
 
 def _pinned_quota(facts: Facts) -> Iterator[Finding]:
-    """Members whose --format-version keeps the quota that all members were given from taking effect."""
+    """Members whose --format-version blocks a new quota, although all members were started with that quota."""
     for report in _pinned(facts):
         yield Finding(
             "different settings",
@@ -393,7 +356,7 @@ def _pinned_quota(facts: Facts) -> Iterator[Finding]:
 
 
 def _pinned(facts: Facts) -> list[Report]:
-    # Members of earlier releases report only the quota in effect.
+    # `quota_setting` is missing in the reports of earlier releases, which have only the quota in effect.
     wanted = {report.get("quota_setting") for report in facts.reports}
     if len(wanted) > 1 or None in wanted:
         return []
@@ -464,7 +427,9 @@ def _slow_disk(facts: Facts) -> Iterator[Finding]:
 
 def _clocks(facts: Facts) -> Iterator[Finding]:
     """Members whose clock differs from that of most machines, including this machine."""
-    usual = _common_offset([0, *(report["ahead"] for report in facts.reports)])
+    offsets = [0, *(report["ahead"] for report in facts.reports)]
+    # Choose the offset that agrees with the most others. On a tie, the first one wins, so this machine is preferred.
+    usual = max(offsets, key=lambda offset: sum(abs(other - offset) <= _SKEW for other in offsets))
     for report in facts.reports:
         if abs(ahead := report["ahead"] - usual) > _SKEW:
             yield Finding(
@@ -476,13 +441,8 @@ def _clocks(facts: Facts) -> Iterator[Finding]:
             )
 
 
-def _common_offset(offsets: list[float]) -> float:
-    """Return the clock offset that agrees with the most other offsets. On a tie, return the first."""
-    return max(offsets, key=lambda offset: sum(abs(other - offset) <= _SKEW for other in offsets))
-
-
 def _settings(facts: Facts) -> Iterator[Finding]:
-    """Members that differ from most others in a setting that all must have in common, or from the cluster's quota."""
+    """Members whose --quota differs from the cluster's, or whose shared settings differ from those of most members."""
     for report in () if _pinned(facts) else facts.reports:
         if (wanted := report.get("quota_setting")) not in (None, report["quota"]):
             yield Finding(
@@ -492,8 +452,7 @@ def _settings(facts: Facts) -> Iterator[Finding]:
                 "all members use format 5. Give all members the same value, or the quota changes with the leader",
                 f"coterie member {report['name']} … --quota {report['quota']}  # or restart the others with --quota {wanted}",
             )
-    settings: tuple[Literal["quota", "read_lease"], ...] = ("quota", "read_lease")
-    for setting in settings:
+    for setting, risk in _SHARED_SETTINGS.items():
         usual = statistics.mode([report[setting] for report in facts.reports] or [None])
         for report in facts.reports:
             if report[setting] != usual:
@@ -501,12 +460,7 @@ def _settings(facts: Facts) -> Iterator[Finding]:
                 yield Finding(
                     "different settings",
                     report["name"],
-                    f"{report['name']} has {option} {report[setting]}, and other members have {usual}. All must have the same, or "
-                    + (
-                        "their stores diverge when one is full"
-                        if setting == "quota"
-                        else "reads may be stale"
-                    ),
+                    f"{report['name']} has {option} {report[setting]}, and other members have {usual}. All must have the same, or {risk}",
                     f"coterie member {report['name']} … {option} {str(usual).lower()}",
                 )
 
@@ -570,6 +524,7 @@ def _files(facts: Facts) -> Iterator[Finding]:
 def _certificates(facts: Facts) -> Iterator[Finding]:
     for report in facts.reports:
         name = report["name"]
+        recheck = f"coterie doctor URL  # again, after you have corrected the file of {name}"
         if trouble := report["certificate_trouble"]:
             is_of_authority = trouble.startswith("the authority")
             yield Finding(
@@ -577,16 +532,14 @@ def _certificates(facts: Facts) -> Iterator[Finding]:
                 name,
                 f"{name} cannot use the files of its certificate ({trouble}). It keeps running for now, but would not start again"
                 + (", and ignores all changes in that file, revocations too" if is_of_authority else ""),
-                f"coterie doctor URL  # again, after you have corrected the file of {name}"
-                if is_of_authority
-                else _RENEW,
+                recheck if is_of_authority else _RENEW,
             )
         if trouble := report.get("secret_trouble"):  # members of 0.3 do not report it
             yield Finding(
                 "secret unusable",
                 name,
                 f"{name} cannot use the file of its secret ({trouble}). It keeps the earlier one, but would not start again",
-                f"coterie doctor URL  # again, after you have corrected the file of {name}",
+                recheck,
             )
 
 

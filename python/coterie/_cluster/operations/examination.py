@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import math
 import os
 import re
 import socket
@@ -37,6 +36,8 @@ from coterie._cluster.member.reports import (
 from coterie._cluster.operations.chains import Certificate, certificates_in, chain_at
 from coterie.exceptions import AuthError, CoterieError
 
+#: The default number of seconds for which members may run different releases.
+UPGRADE_TIME = 3600.0
 # The number of members that are asked at the same time.
 _THREADS = 16
 # Seconds that the cluster gets to elect a leader before a missing leader is reported.
@@ -87,9 +88,9 @@ class Facts:
     local: dict[int, _Local] = field(default_factory=dict)
     # The last entry that was committed when the first answers came.
     committed: int = 0
-    # The members that followed no leader every time they were asked.
-    leaderless: set[int] | None = None
-    # By address: the certificates that a member sends.
+    # The ids of the members that had no leader at every check.
+    leaderless: set[int] = field(default_factory=set)
+    # The certificates that each member sends, keyed by address.
     chains: dict[str, list[Certificate]] = field(default_factory=dict)
     # The certificates in this client's certificate file, and those in the authority's file.
     chain: list[Certificate] = field(default_factory=list)
@@ -98,9 +99,9 @@ class Facts:
     store: StoreStatus | None = None
     archive: ArchiveState | None = None
     # The sender and receiver ids of each link that was broken at every check.
-    broken: set[tuple[int, int]] | None = None
+    broken: set[tuple[int, int]] = field(default_factory=set)
     # Seconds for which members may use different formats.
-    upgrade_time: float = math.inf
+    upgrade_time: float = UPGRADE_TIME
     # The addresses of members whose names this machine resolves to `DEBIAN_LOOPBACK`.
     loopback_names: set[str] = field(default_factory=set)
 
@@ -122,7 +123,7 @@ class Facts:
         return Silence("replaced", f"another member answers there, {other.name} with the id {other.id:016x}")
 
     def is_wiped(self, member: MemberInfo) -> bool:
-        """Return whether an empty member of the same name answers in this member's place."""
+        """Return whether an empty member with the same name answers at this member's address."""
         other = self.replies.get(member.address)
         return other is not None and other.id != member.id and other.name == member.name and not other.members
 
@@ -143,6 +144,11 @@ class Facts:
         return [answer for answer in self.answers.values() if answer.id in ids]
 
     @property
+    def member_answers(self) -> list[MemberView]:
+        """The answers of the current members. Other processes may answer too, such as removed members."""
+        return self.answers_of(self.members)
+
+    @property
     def has_majority(self) -> bool:
         """Whether more than half of the voters answer."""
         return 2 * len(self.answers_of(self.voters)) > len(self.voters)
@@ -150,33 +156,34 @@ class Facts:
     @property
     def leader(self) -> MemberInfo | None:
         """The leader according to the answer with the latest term, among the answers that name a leader."""
-        following = [answer for answer in self.answers_of(self.members) if answer.leader is not None]
+        following = [answer for answer in self.member_answers if answer.leader is not None]
         latest = max(following, key=lambda answer: answer.term, default=None)
         return next((member for member in self.members if latest and member.id == latest.leader), None)
 
     @property
+    def majority_leader(self) -> MemberInfo | None:
+        """The leader; None unless a majority answers."""
+        return self.leader if self.has_majority else None
+
+    @property
     def is_settled(self) -> bool:
         """Whether a leader answers, and all members that answer follow it. Otherwise an election may be under way."""
-        answers, leader = self.answers_of(self.members), self.leader
+        answers, leader = self.member_answers, self.leader
         return (
             leader is not None
             and any(answer.id == leader.id for answer in answers)
             and all(answer.leader == leader.id for answer in answers)
         )
 
-    def note_leaderless(self) -> None:
-        """Note the members that follow no leader now. A member that follows one from time to time is not cut off."""
-        leaderless = {answer.id for answer in self.answers.values() if answer.leader is None}
-        self.leaderless = leaderless if self.leaderless is None else self.leaderless & leaderless
-
     @property
     def reports(self) -> list[Report]:
         """The reports of the members, in the order of their names."""
-        by_name = {answer.name: answer.report for answer in self.answers_of(self.members) if answer.report}
+        by_name = {answer.name: answer.report for answer in self.member_answers if answer.report}
         return [by_name[name] for name in sorted(by_name)]
 
-    def note_links(self) -> None:
-        """Note which members that answer here do not reach each other now."""
+    def check_network(self, *, is_first: bool) -> None:
+        """Update `leaderless` and `broken` from the latest answers."""
+        leaderless = {answer.id for answer in self.answers.values() if answer.leader is None}
         answering, broken = {answer.id for answer in self.answers.values()}, set()
         for member_report in self.reports:
             leads = self.leader is not None and self.leader.id == member_report["id"]
@@ -187,33 +194,36 @@ class Facts:
                     broken.add((peer["id"], member_report["id"]))
                 if not peer["connected"]:
                     broken.add((member_report["id"], peer["id"]))
-        # A link counts only if it was broken at every check, so that a reconnect is not reported.
-        self.broken = broken if self.broken is None else self.broken & broken
+        # Keep only the faults that every check has seen, so that an election or a reconnect is not reported.
+        self.leaderless = leaderless if is_first else self.leaderless & leaderless
+        self.broken = broken if is_first else self.broken & broken
 
     @property
     def late(self) -> list[MemberView]:
         """The members that have not yet applied the entries that were committed when the first answers came."""
-        return [answer for answer in self.answers_of(self.members) if answer.applied < self.committed]
+        return [answer for answer in self.member_answers if answer.applied < self.committed]
 
 
-def gather(url: str, dialer: Dialer, data_dirs: Iterable[str]) -> Facts:
-    """Ask all members of a cluster. If a problem may be transient, keep asking for a short time."""
+def gather(url: str, dialer: Dialer, data_dirs: Iterable[str] = ()) -> Facts:
+    """Ask all members of a cluster. If a problem may be transient, keep asking for a short time.
+
+    `data_dirs` are the directories of stopped members on this machine.
+    """
     facts = Facts()
     until = time.monotonic() + max(dialer.timeout, _ELECTION)
     _ask_all(facts, member_addresses(url), dialer)
-    # Fix the target index here, because under load followers are always a little behind the current commit index.
-    facts.committed = max((answer.committed for answer in facts.answers_of(facts.members)), default=0)
-    is_late = False
+    # Compare the followers with this fixed index, because under load they always trail the current commit index.
+    facts.committed = max((answer.committed for answer in facts.member_answers), default=0)
+    is_late, is_first = False, True
     while facts.has_majority:
-        facts.note_leaderless()
-        facts.note_links()
+        facts.check_network(is_first=is_first)
         if (facts.is_settled or is_late) and facts.store is None and facts.leader is not None:
             _read_store(facts, facts.leader.address, dialer)
         if is_late or (facts.store is not None and not facts.late and not facts.broken):
             break
         # Ask again, because the first answers may predate an election that took place during the wait for a silent
         # member.
-        is_late = time.monotonic() > until
+        is_late, is_first = time.monotonic() > until, False
         time.sleep(0.1)
         _ask_all(facts, list(facts.replies), dialer)
     # Check only members without a leader, because loopback names work if all members are on one machine.
@@ -281,16 +291,19 @@ def _read_store(facts: Facts, address: str, dialer: Dialer) -> None:
 
 
 def _tls_paths(dialer: Dialer) -> list[str]:
-    """Return the paths of the certificate, the key and the authority. Commands never pass their contents."""
+    """Return the paths of the certificate, the key and the authority. Commands always pass paths, never bytes."""
     return [os.fsdecode(file) for file in dialer.tls or ()]
 
 
 def _explain(address: str, trouble: str) -> Silence:
     """Return why a member does not answer. A plain connection shows whether its process or its machine is gone."""
     host, _, port = address.rpartition(":")
+    is_closed = False
     try:
-        with socket.create_connection((host.strip("[]"), int(port)), _CONNECT) as connection:
-            is_closed = _is_closed(connection)
+        connection = socket.create_connection((host.strip("[]"), int(port)), _CONNECT)
+        # A forwarded port without a server behind it accepts the connection, and closes it at once.
+        with connection, contextlib.suppress(TimeoutError):
+            is_closed = connection.recv(1) == b""
     except ConnectionRefusedError:
         why = "it does not run, because nothing listens there"
         if _is_name(host):
@@ -299,7 +312,7 @@ def _explain(address: str, trouble: str) -> Silence:
             )
         return Silence("stopped", why)
     except ConnectionError:
-        # A port forwarder accepted the connection, and reset it before the connect call returned.
+        # A port forwarder may also reset the connection, even before the connect call has returned.
         is_closed = True
     except socket.gaierror as error:
         return Silence("unknown host", f"the name of its host cannot be resolved ({error.strerror})")
@@ -323,21 +336,11 @@ def _is_loopback_name(address: str) -> bool:
     host, _, port = address.rpartition(":")
     try:
         if _is_name(host) and socket.gethostbyname(host) == DEBIAN_LOOPBACK:
-            # A member that listens on all interfaces accepts this connection.
+            # If the member listens on all interfaces, this connection succeeds, and there is no problem.
             socket.create_connection(("127.0.0.1", int(port)), _CONNECT).close()
     except OSError as error:
         return isinstance(error, ConnectionRefusedError)
     return False
-
-
-def _is_closed(connection: socket.socket) -> bool:
-    """Return whether the other end closes the connection at once, as a forwarded port without a server does."""
-    try:
-        return connection.recv(1) == b""
-    except TimeoutError:
-        return False
-    except ConnectionError:
-        return True
 
 
 # Members on this machine

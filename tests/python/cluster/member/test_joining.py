@@ -16,7 +16,7 @@ import coterie
 from coterie import AuthError, ConfigError, Member, RequestError, UnavailableError
 from coterie.__main__ import main
 from coterie._base.ports import free_ports
-from coterie._cluster.member import defaults, joining, measurements
+from coterie._cluster.member import defaults, health, joining
 from coterie._cluster.member.member import runtime_of
 from coterie._cluster.operations.certificates import issue
 
@@ -225,10 +225,10 @@ def test_a_wiped_member_is_not_ready_until_a_majority_lets_it_join(
     settings: dict[str, Any] = {"join": None, "peers": peers} if given == "peers" else {}
     with joiner(three, tmp_path, "n1", listen=peers["n1"], **settings) as member:
         eventually(
-            lambda: "not joined the cluster: no majority of the voters" in measurements.why_not_ready(member)
+            lambda: "not joined the cluster: no majority of the voters" in health.why_not_ready(member)
         )
         three.restart(2)
-        eventually(lambda: measurements.why_not_ready(member) == "")
+        eventually(lambda: health.why_not_ready(member) == "")
         assert member.kv.get("number", timeout=TIMEOUT) == b"49"
 
 
@@ -260,7 +260,7 @@ def test_a_replaced_member_learns_of_its_removal_while_its_successor_is_down(
         successor.wait_for_leader(TIMEOUT)
     three.restart(2)
     eventually(lambda: three.member(2)._status()["leader"])
-    eventually(lambda: measurements.was_removed(three.member(2)))
+    eventually(lambda: health.was_removed(three.member(2)))
 
 
 @pytest.mark.slow
@@ -337,7 +337,7 @@ def test_without_a_majority_a_member_waits_and_forms_nothing(three: coterie.Clus
     three.restart(1)
     with joiner(three, tmp_path) as member:
         member.wait_for_leader(TIMEOUT)
-        eventually(lambda: measurements.why_not_ready(member) == "")
+        eventually(lambda: health.why_not_ready(member) == "")
         assert votes(three)["d"]
 
 

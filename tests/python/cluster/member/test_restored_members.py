@@ -15,7 +15,7 @@ from waiting import TIMEOUT, eventually
 import coterie
 from coterie.__main__ import main
 from coterie._base.ports import free_ports
-from coterie._cluster.member import measurements
+from coterie._cluster.member import health
 from coterie._cluster.member.member import runtime_of
 
 SECRET = b"s" * 32
@@ -111,7 +111,7 @@ def test_an_old_member_that_a_restored_cluster_refuses_is_not_ready(restores: Re
     shutil.rmtree(restores.directory / "c")
     (restores.directory / "before").rename(restores.directory / "c")
     returned = restores.start("c")
-    eventually(lambda: "it refuses" in measurements.why_not_ready(returned))
+    eventually(lambda: "it refuses" in health.why_not_ready(returned))
 
 
 @pytest.mark.slow
@@ -262,7 +262,7 @@ def test_a_restore_above_the_quota_is_reported_until_the_store_has_room_and_is_d
         return next(it["command"] for it in findings if it["fault"] == "store full")
 
     with restores.start("a") as member:
-        eventually(lambda: "quota" in measurements.why_not_healthy(member))
+        eventually(lambda: "quota" in health.why_not_healthy(member))
         assert "--quota" in advice()
         for refused in (member.disarm, lambda: member.kv.put("x", "1")):
             with pytest.raises(coterie.QuotaError):

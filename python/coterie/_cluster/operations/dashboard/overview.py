@@ -7,14 +7,13 @@ import math
 import threading
 import time
 from collections import deque
-from collections.abc import Callable, Iterable
-from typing import NamedTuple
+from collections.abc import Iterable
 
 from coterie._cluster.client.synchronous.keyvalue import KeyValue
 from coterie._cluster.connect.urls import member_addresses
 from coterie._cluster.member.dialer import Dialer
 from coterie._cluster.operations.dashboard.contents import Contents, Row
-from coterie._cluster.operations.doctor import UPGRADE_TIME, diagnose
+from coterie._cluster.operations.doctor import diagnose
 from coterie._cluster.operations.examination import REFUSALS, Facts, gather
 from coterie.exceptions import AuthError, CoterieError
 
@@ -24,11 +23,8 @@ _REUSE, _REUSE_MAX, _HISTORY = 1.0, 30.0, 600
 _REST = 20
 
 
-class _Table(NamedTuple):
-    """A table of the page: a method of `Contents`, and its arguments."""
-
-    method: Callable[..., Row]
-    arguments: tuple[bytes, ...]
+# A table of the page: the name of a method of `Contents`, and its arguments.
+_Table = tuple[str, tuple[bytes, ...]]
 
 
 class Overview:
@@ -37,12 +33,13 @@ class Overview:
     def __init__(self, url: str, dialer: Dialer) -> None:
         self._given, self._dialer = member_addresses(url), dialer
         self._lock = threading.Lock()
-        # The last facts with a list of members, which the page keeps showing while all members are down.
+        # The latest facts that included a member list. The page keeps showing that list while all members are down.
         self._known = Facts()
         self._history: deque[Row] = deque(maxlen=_HISTORY)
         # The totals of each member since it started: reads, writes, and the seconds spent on writes.
         self._totals: dict[tuple[int, int], tuple[int, int, float]] = {}
         self._own_reads, self._examined = 0, -math.inf
+        # The cached tables, each with the time at which it expires.
         self._tables: dict[_Table, tuple[float, Row]] = {}
         self._examine()
         refusals = [it.why for it in self._facts.silences.values() if it.fault in REFUSALS]
@@ -50,11 +47,9 @@ class Overview:
             raise AuthError(refusals[0])
 
     def read(self, search: bytes = b"", prefix: bytes = b"", start: bytes = b"") -> Row:
-        """Return all data for the page. `search` is a prefix of the names of locks, queues and services; see `Contents.keys`."""
-        wanted = [
-            _Table(method, (search,)) for method in (Contents.locks, Contents.queues, Contents.services)
-        ]
-        wanted.append(_Table(Contents.keys, (prefix, start)))
+        """Return all data for the page. `Contents` describes the arguments."""
+        wanted: list[_Table] = [(name, (search,)) for name in ("locks", "queues", "services")]
+        wanted.append(("keys", (prefix, start)))
         with self._lock:
             if time.monotonic() > self._examined + _REUSE:
                 self._examine()
@@ -63,23 +58,21 @@ class Overview:
             trouble = self._read_tables([table for table in wanted if table not in self._tables])
             return {
                 "cluster": self._dialer.cluster,
-                "available": facts.has_majority and facts.leader is not None,
+                "available": facts.majority_leader is not None,
                 "findings": [finding._asdict() for finding in diagnose(facts)],
                 "members": self._members(),
                 "store": facts.store and {**facts.store._asdict(), "digest": None},
                 "quota": min((report["quota"] for report in facts.reports), default=None),
                 "history": [it for it in self._history if it["time"] > self._examined - _HISTORY],
                 "trouble": trouble,
-                **{
-                    table.method.__name__: self._tables[table][1] for table in wanted if table in self._tables
-                },
+                **{table[0]: self._tables[table][1] for table in wanted if table in self._tables},
             }
 
     def _examine(self) -> None:
         # Also ask the members that were discovered earlier, because the given ones may be down.
         addresses = dict.fromkeys([*self._given, *(it.address for it in self._known.members if it.address)])
-        self._facts = facts = gather(_url(addresses), self._dialer, ())
-        facts.upgrade_time, self._known = UPGRADE_TIME, facts if facts.members else self._known
+        self._facts = facts = gather(_url(addresses), self._dialer)
+        self._known = facts if facts.members else self._known
         now, totals = time.monotonic(), {}
         for report in (report for report in facts.reports if "latency" in report):
             read, write = report["latency"]["read"], report["latency"]["write"]
@@ -99,41 +92,38 @@ class Overview:
         self._totals, self._examined = totals, now
 
     def _members(self) -> list[Row]:
-        facts, rows = self._facts, []
-        answers = {answer.id: answer for answer in facts.answers_of(facts.members)}
+        facts, leader, rows = self._facts, self._facts.majority_leader, []
+        answers = {answer.id: answer for answer in facts.member_answers}
         committed = max((answer.committed for answer in answers.values()), default=0)
         for member in self._known.members:
-            leads = facts.has_majority and facts.leader == member
-            role = "leader" if leads else "observer" if member.vote is None else "voter"
+            role = "leader" if member == leader else "observer" if member.vote is None else "voter"
             row: Row = {"name": member.name, "address": member.address, "role": role}
             if answer := answers.get(member.id):
-                row |= {
-                    "term": answer.term,
-                    "lag": committed - answer.applied,
-                    "follows": answer.leader is not None,
-                }
-                row |= {
-                    it: (answer.report or {}).get(it) for it in ("connections", "resident_bytes", "disk_free")
-                }
+                report = answer.report or {}
+                row.update(
+                    term=answer.term, lag=committed - answer.applied, follows=answer.leader is not None
+                )
+                row |= {it: report.get(it) for it in ("connections", "resident_bytes", "disk_free")}
             rows.append(row)
         return rows
 
     def _read_tables(self, tables: list[_Table]) -> str | None:
         """Read these tables. Return the reason if reading fails, and otherwise None."""
-        if not self._facts.has_majority or self._facts.leader is None:
+        if self._facts.majority_leader is None:
             self._tables.clear()
             return "reading needs a leader and a majority"
         if not tables:
             return None
-        members = self._facts.answers_of(self._facts.members)
+        members = self._facts.member_answers
         url = _url(address for address, answer in self._facts.answers.items() if answer in members)
         try:
             with contextlib.closing(self._dialer.open(url)) as core:
-                for table in tables:
+                for name, arguments in tables:
                     contents, began = Contents(KeyValue(core, self._dialer.timeout)), time.monotonic()
-                    rows = table.method(contents, *table.arguments)
+                    rows = getattr(contents, name)(*arguments)
                     now = time.monotonic()
-                    self._tables[table] = now + max(_REUSE, min(_REST * (now - began), _REUSE_MAX)), rows
+                    expires = now + max(_REUSE, min(_REST * (now - began), _REUSE_MAX))
+                    self._tables[name, arguments] = expires, rows
                     self._own_reads += contents.requests
         except CoterieError as error:
             return str(error)

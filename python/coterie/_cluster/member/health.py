@@ -1,43 +1,16 @@
-"""The measurements of a member of this process, for `coterie.metrics`."""
+"""The health checks of a member in this process, for `coterie.metrics` and `coterie member`."""
 
 from __future__ import annotations
 
 import contextlib
-from typing import NamedTuple
 
 from coterie._cluster.connect.synchronous import connect
 from coterie._cluster.member import reports
 from coterie._cluster.member.member import Member, runtime_of
-from coterie._cluster.member.runtime import MemberStatus
 from coterie.exceptions import AuthError, CoterieError
 
-# Seconds to wait for a majority. Prometheus gives a scrape ten seconds by default.
+# Seconds to wait for each request of a check.
 _TIMEOUT = 1.0
-
-
-class Measurements(NamedTuple):
-    """The state of a member, its disk and its store."""
-
-    status: MemberStatus
-    report: reports.Report
-    #: None if no majority confirms the leader.
-    store: reports.StoreStatus | None
-    archive: reports.ArchiveState | None
-
-
-def read(member: Member) -> Measurements | None:
-    """Return the measurements of a member; None if it has stopped."""
-    runtime, store, archive = runtime_of(member), None, None
-    try:
-        status, report = runtime.status(), _report(member)
-    except CoterieError:
-        return None
-    # These requests need a majority. Without a majority, still return the member's own measurements, which then matter
-    # even more.
-    with contextlib.suppress(CoterieError):
-        store = reports.store_status(runtime.client, _TIMEOUT)
-        archive = reports.archive_state(runtime.client, _TIMEOUT)
-    return Measurements(status, report, store, archive)
 
 
 def why_not_healthy(member: Member) -> str:
@@ -66,7 +39,8 @@ def why_not_ready(member: Member) -> str:
     """Return why a supervisor should not continue with the next member yet; an empty string if it may."""
     runtime = runtime_of(member)
     joining, status = runtime.joining, runtime.last_status()
-    # This check does not block a cluster's first start, because no cluster can be met until all members run.
+    # An empty member is unready only after it has met a cluster. That cannot block the first start, because no
+    # cluster exists until all members run.
     if not status["members"] and (status["has_met_cluster"] or (joining and joining.has_met_cluster)):
         obstacle = f": {joining.obstacle}" if joining and joining.obstacle else ""
         return (
