@@ -15,7 +15,7 @@ from coterie.sim._diagram import drawing, story, terminal
 from coterie.sim._diagram.choice import choose
 from coterie.sim._rows import COLUMNS, MarkedStep, Row, VerbName
 
-# Events that change a lasting state, which later rows do not repeat.
+# Events whose effect lasts, such as a crash or a new role. A slice of a trace needs the earlier ones to draw its start.
 _LASTING = frozenset({"start", "crash", "begin", "end", "become"})
 
 
@@ -160,11 +160,8 @@ class Trace(Sequence[Row]):
 
     def to_json(self) -> str:
         """Return the rows with one JSON object per line."""
-        lines = (dict(zip(COLUMNS, values, strict=True)) for values in self._rows())
-        return "".join(f"{json.dumps(line)}\n" for line in lines)
-
-    def _rows(self) -> Iterator[tuple[Any, ...]]:
-        return zip(*self._columns.values(), strict=True)
+        rows = zip(*self._columns.values(), strict=True)
+        return "".join(f"{json.dumps(dict(zip(COLUMNS, row, strict=True)))}\n" for row in rows)
 
     def __len__(self) -> int:
         return len(self._columns["at"])
@@ -185,7 +182,7 @@ class Trace(Sequence[Row]):
         return Row(*[values[index] for values in self._columns.values()])
 
     def __iter__(self) -> Iterator[Row]:
-        return (Row(*values) for values in self._rows())
+        return (Row(*values) for values in zip(*self._columns.values(), strict=True))
 
     def __str__(self) -> str:
         return "\n".join(map(str, self))
@@ -277,7 +274,7 @@ class Diagram:
             check_int("width", width, 200, 100_000)
         if scale not in ("events", "time"):
             raise ConfigError(f'scale is {scale!r}; it must be "events" or "time"')
-        contents = story.read(trace.columns(), trace.before.columns())
+        contents = story.Story(trace.columns(), trace.before.columns())
         shown = contents.nodes if nodes is None else list(dict.fromkeys(node.__index__() for node in nodes))
         for node in shown:
             if node not in contents.nodes:
@@ -310,7 +307,7 @@ class Diagram:
     @property
     def svg(self) -> str:
         """The picture as a self-contained SVG document, without scripts, fonts or links."""
-        return drawing.draw(self._choice, self._width, linear=self._linear)
+        return drawing.Drawing(self._choice, self._width, linear=self._linear).svg()
 
     def text(self, *, width: int = 100, ascii: bool = False) -> str:  # noqa: A002 - the usual name of this character set
         """Return the diagram as text: a column for each process, a line for each event.
@@ -365,7 +362,7 @@ class Diagram:
         return f'<div style="overflow-x:auto">{self.svg}</div>'
 
     def _repr_svg_(self) -> str:
-        return drawing.draw(self._choice, self._width, linear=self._linear, alone=True)
+        return drawing.Drawing(self._choice, self._width, linear=self._linear).svg(alone=True)
 
     def __str__(self) -> str:
         return self.text()

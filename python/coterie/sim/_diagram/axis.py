@@ -8,7 +8,7 @@ is kept, quick exchanges stay close together, and the labels show the real times
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from itertools import accumulate, pairwise
 from math import log1p
 from statistics import median
@@ -39,27 +39,15 @@ class Axis:
         paces = [gap / width for gap, width in zip(gaps, widths, strict=True)]
         self.is_stretched = not linear and bool(paces) and max(paces) > 3 * min(paces)
 
-    def x(self, time: float) -> float:
-        """Return the position of a time in seconds."""
-        return self.position(time / NANOSECOND)
-
     def position(self, at: float) -> float:
         """Return the position of a time in nanoseconds."""
         if len(self.times) < 2:
             return (self.left + self.right) / 2
-        number = min(max(bisect_right(self.times, at), 1), len(self.times) - 1)
-        before, after = self.times[number - 1], self.times[number]
-        share = min(max((at - before) / (after - before), 0.0), 1.0)
-        return self.positions[number - 1] + share * (self.positions[number] - self.positions[number - 1])
+        return interpolate(at, self.times, self.positions)
 
     def time(self, x: float) -> float:
-        """Return the time at a position, in nanoseconds."""
-        if len(self.times) < 2:
-            return float(self.times[0])
-        number = min(max(bisect_right(self.positions, x), 1), len(self.positions) - 1)
-        before, after = self.positions[number - 1], self.positions[number]
-        share = min(max((x - before) / (after - before), 0.0), 1.0) if after > before else 0.0
-        return self.times[number - 1] + share * (self.times[number] - self.times[number - 1])
+        """Return the time at a position, in nanoseconds. The axis must have at least two times."""
+        return interpolate(x, self.positions, self.times)
 
     def ticks(self, distance: float) -> list[int]:
         """Return times for labels, at least `distance` apart.
@@ -80,16 +68,15 @@ class Axis:
                 self.time(left + distance), self.time(right - distance), self.time((left + right) / 2)
             )
             position = self.position(tick)
-            # Skip a tick that falls outside the gap. On a very short axis, the gap may contain no whole nanosecond.
-            if not left + distance - 1 <= position <= right - distance + 1:
-                continue
-            ticks.append(tick)
-            spaces += [(left, position), (position, right)]
+            # On a very short axis, the gap may contain no whole nanosecond, so the tick may fall outside of it.
+            if left + distance - 1 <= position <= right - distance + 1:
+                ticks.append(tick)
+                spaces += [(left, position), (position, right)]
         return sorted(ticks)
 
     def labels(self, ticks: list[int]) -> tuple[str, list[str]]:
         """Return a base time as text, and the labels of the ticks relative to it. The base time may be empty."""
-        first, last = (self.times[0], self.times[-1]) if self.times else (0, 0)
+        first, last = self.times[0], self.times[-1]
         span = max(last - first, 1)
         if first < 1_000 * span or len(self.times) < 2:
             return "", [clock(tick, last) for tick in ticks]
@@ -99,34 +86,32 @@ class Axis:
         return f"{clock(base, first)} +", [clock(tick - base, span) for tick in ticks]
 
 
+def interpolate(x: float, xs: Sequence[float], ys: Sequence[float]) -> float:
+    """Interpolate linearly between the points (`xs`, `ys`). Beyond the first or last point, return its `y`."""
+    index = min(max(bisect_right(xs, x), 1), len(xs) - 1)
+    before, after = xs[index - 1], xs[index]
+    share = min(max((x - before) / (after - before), 0.0), 1.0) if after > before else 0.0
+    return ys[index - 1] + share * (ys[index] - ys[index - 1])
+
+
 def roundest(low: float, high: float, middle: float) -> int:
     """Return the roundest time between `low` and `high`, near `middle`, in nanoseconds."""
     for step in ROUND:
-        nearest = round(middle / step) * step
-        if low <= nearest <= high:
-            return nearest
         # Round up with integer arithmetic, which stays exact where floats would not.
         above = -(-int(low) // step) * step
-        if low <= above <= high:
-            return above
+        for candidate in (round(middle / step) * step, above):
+            if low <= candidate <= high:
+                return candidate
     return round(middle)
 
 
 def clock(nanoseconds: int, span: int) -> str:
     """Return a time as text, in a unit that suits times up to `span`."""
     if span >= 600 * 10**9:
-        seconds = nanoseconds / 10**9
-        hours, rest = divmod(seconds, 3600)
+        hours, rest = divmod(nanoseconds / 10**9, 3600)
         return f"{hours:.0f}:{rest // 60:02.0f}:{rest % 60:02.0f}"
-    for unit, name in ((10**9, "s"), (10**6, "ms"), (10**3, "µs")):
-        if span >= 0.4 * unit:
-            return f"{decimal(nanoseconds, unit)} {name}"
+    for digits, name in ((9, "s"), (6, "ms"), (3, "µs")):
+        if span >= 0.4 * 10**digits:
+            whole, fraction = divmod(nanoseconds, 10**digits)
+            return f"{whole}.{fraction:0{digits}d}".rstrip("0").rstrip(".") + f" {name}"
     return f"{nanoseconds} ns"
-
-
-def decimal(nanoseconds: int, unit: int) -> str:
-    whole, rest = divmod(nanoseconds, unit)
-    if not rest:
-        return str(whole)
-    digits = len(str(unit)) - 1
-    return f"{whole}.{rest:0{digits}d}".rstrip("0")

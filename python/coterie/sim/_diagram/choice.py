@@ -11,7 +11,7 @@ from collections import Counter
 from dataclasses import dataclass, replace
 from math import log
 
-from coterie.sim._diagram.story import Band, Mark, Message, Moment, Part, Story, ordered, shape_of
+from coterie.sim._diagram.story import Band, Mark, Message, Moment, Part, Story, shape_of
 from coterie.sim._rows import MarkedStep
 
 #: An event is near a turning point if fewer than this many events lie between the event and that point.
@@ -39,7 +39,7 @@ def choose(
 ) -> Choice:
     """Choose at most `events` messages and marks between two times, and all other contents of that time span."""
     shown = frozenset(nodes)
-    items = [item for item in ordered(story) if within(item, start, end) and concerns(item, shown)]
+    items = [item for item in story.items if within(item, shown, start, end)]
     lives = {
         node: [(max(since, start), min(till, end)) for since, till in spans if since <= end and till >= start]
         for node, spans in story.lives.items()
@@ -63,14 +63,10 @@ def choose(
     return Choice(nodes, start, end, drawn, left_out, moments, lives, parts, bands, mark)
 
 
-def within(item: Message | Mark, start: float, end: float) -> bool:
+def within(item: Message | Mark, nodes: frozenset[int], start: float, end: float) -> bool:
     if isinstance(item, Message):
-        return item.sent <= end and item.arrived >= start
-    return start <= item.at <= end
-
-
-def concerns(item: Message | Mark, nodes: frozenset[int]) -> bool:
-    return nodes >= {item.sender, item.receiver} if isinstance(item, Message) else item.node in nodes
+        return item.sent <= end and item.arrived >= start and nodes >= {item.sender, item.receiver}
+    return start <= item.at <= end and item.node in nodes
 
 
 def turning_points(story: Story, start: float, end: float) -> list[float]:
@@ -90,7 +86,7 @@ def most_informative(
     shapes = [shape_of(item) for item in items]
     counts = Counter(shapes)
     most = log(len(items) + 1)
-    # Distances are measured in events rather than in seconds, as on the axis.
+    # Measure distances in events rather than in seconds, because the time axis also spaces by events.
     moments = [item.at for item in items]
     turning = [bisect(moments, time) for time in times]
     marked = None if mark is None else bisect(moments, mark[1])
@@ -109,5 +105,5 @@ def most_informative(
         # The last digits of a logarithm may differ between platforms, and must not change the picture.
         return round(value, 6)
 
-    # Among equally informative events, take the last ones, because they are adjacent and so show a whole exchange.
+    # Break ties in favor of later events. The chosen events are then adjacent, and show a whole exchange.
     return set(sorted(range(len(items)), key=lambda index: (-weight(index), -index))[:events])

@@ -4,16 +4,16 @@ from __future__ import annotations
 
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from hashlib import blake2b
 from html import escape
 from itertools import groupby
 from math import hypot, sqrt
 from unicodedata import east_asian_width
 
-from coterie.sim._diagram.axis import Axis
+from coterie.sim._diagram.axis import NANOSECOND, Axis
 from coterie.sim._diagram.choice import Choice
-from coterie.sim._diagram.story import Band, Mark, Message, Moment, name_of, shape_of, short
+from coterie.sim._diagram.story import Band, Mark, Message, name_of, shape_of, short
 
 LEFT, RIGHT, TOP, ROW = 40, 22, 30, 64
 #: Half the height of a band.
@@ -64,11 +64,6 @@ SCOPE = f"coterie-{blake2b(STYLE.encode(), digest_size=4).hexdigest()}"
 ALONE = "&{color:#1a1a1a;background:#fff}@media(prefers-color-scheme:dark){&{color:#e8e8e8;background:#111}}"
 
 
-def draw(choice: Choice, width: int | None, *, linear: bool, alone: bool = False) -> str:
-    """Return the SVG text. With `alone`, the picture sets its own text color and background."""
-    return Drawing(choice, width, linear=linear).all(alone=alone)
-
-
 def page(body: str) -> str:
     """Return an HTML page that contains a picture."""
     return (
@@ -82,15 +77,19 @@ class Drawing:
 
     def __init__(self, choice: Choice, width: int | None, *, linear: bool) -> None:
         self.choice = choice
-        times = sorted(self.times())
-        wanted = LEFT + RIGHT + 13 * len(set(times))
-        self.width = width or min(max(wanted, WIDTH_MIN), WIDTH_MAX)
+        times = self.times()
+        self.width = width or min(max(LEFT + RIGHT + 13 * len(times), WIDTH_MIN), WIDTH_MAX)
         self.axis = Axis(times, LEFT + 8, self.width - RIGHT, linear=linear)
         self.y = {node: TOP + HALF + lane * ROW for lane, node in enumerate(choice.nodes)}
         self.bottom = TOP + HALF + max(len(choice.nodes) - 1, 0) * ROW + HALF + 4
+        #: The lower edge of the picture. The legend moves it down.
+        self.height = self.bottom + (64 if choice.left_out else 24)
+        #: The space that each label takes: left, top, right and bottom.
         self.boxes: list[tuple[float, float, float, float]] = []
-        self.legend: dict[str, str] = {}
-        self.marks: dict[int, list[tuple[int, int]]] = {}
+        #: The keys in `LEGEND` of the symbols that were drawn.
+        self.symbols = {"stretched"} if self.axis.is_stretched else set[str]()
+        #: The number of marks that were drawn, by process and by rounded position.
+        self.marks = Counter[tuple[int, int]]()
         shapes = Counter(shape_of(item) for item in (*choice.drawn, *choice.left_out))
         total = sum(shapes.values())
         #: The `shape_of` keys of frequent messages, such as heartbeats, which are drawn in a lighter style.
@@ -98,32 +97,26 @@ class Drawing:
             shape for shape, count in shapes.items() if count >= 12 and total > 60 and count * 8 > total
         }
 
-    def times(self) -> Iterator[float]:
-        """Yield the times of everything that is drawn."""
+    def times(self) -> set[float]:
+        """Return the times of everything that is drawn."""
         choice = self.choice
-        yield from (choice.start, choice.end)
+        times = [choice.start, choice.end, None if choice.mark is None else choice.mark[1]]
         for item in choice.drawn:
-            yield self.clip(item.at)
-            if isinstance(item, Message):
-                yield self.clip(item.sent)
-                if item.promised is not None:
-                    yield self.clip(item.promised)
-        yield from (moment.at for moment in choice.moments)
-        for part in choice.parts:
-            yield from (part.start, part.end)
-        for band in choice.bands:
-            yield from (band.start, band.end)
-        if choice.mark is not None:
-            yield choice.mark[1]
+            times += [item.at, item.sent, item.promised] if isinstance(item, Message) else [item.at]
+        times += [moment.at for moment in choice.moments]
+        times += [time for part in choice.parts for time in (part.start, part.end)]
+        times += [time for band in choice.bands for time in (band.start, band.end)]
+        return {self.clip(time) for time in times if time is not None}
 
     def clip(self, time: float) -> float:
         return min(max(time, self.choice.start), self.choice.end)
 
     def x(self, time: float) -> float:
-        return self.axis.x(time)
+        """Return the position of a time in seconds. A time outside of the picture is placed at its border."""
+        return self.axis.position(self.clip(time) / NANOSECOND)
 
-    def all(self, *, alone: bool) -> str:
-        """Return the whole picture."""
+    def svg(self, *, alone: bool = False) -> str:
+        """Return the whole picture. With `alone`, the picture sets its own text color and background."""
         # The order of these steps matters. Labels that are placed first get priority for space, and the
         # legend comes last, because it lists only the symbols that were drawn.
         behind = [*self.grid(), *self.draw_bands(), *self.draw_lives(), *self.draw_parts()]
@@ -132,14 +125,13 @@ class Drawing:
         middle = [self.item(item) for item in self.choice.drawn]
         names = [*self.label_messages()]
         below = [*self.strip(), *self.explain()]
-        height = round(self.bottom + self.below)
-        # The style of an inline picture applies to the whole page, so each rule is limited to this class.
+        # The style of an inline picture applies to the whole page, so limit each rule to the CSS class `SCOPE`.
         style = (STYLE + ALONE if alone else STYLE).replace("&", f".{SCOPE}")
         count = len(self.choice.nodes)
         description = f"Space-time diagram of {count} process{'' if count == 1 else 'es'}"
         head = (
             f'<svg xmlns="http://www.w3.org/2000/svg" class="{SCOPE}" role="img" aria-label="{description}" '
-            f'width="{self.width}" height="{height}" viewBox="0 0 {self.width} {height}"><style>{style}</style>'
+            f'width="{self.width}" height="{self.height}" viewBox="0 0 {self.width} {self.height}"><style>{style}</style>'
         )
         # In SVG, later elements cover earlier ones.
         parts = (*behind, *middle, *front, *names, *labels, *below)
@@ -168,36 +160,31 @@ class Drawing:
 
     def draw_parts(self) -> Iterator[str]:
         for part in self.choice.parts:
-            x, to = self.x(part.start), self.x(part.end)
-            # Matches "Candidate" and "PreCandidate".
-            kind = "f" if part.leads else "k" if "andidate" in part.role else ""
-            if part.leads:
-                self.legend["leads"] = "leader"
-            elif kind:
-                self.legend["asks"] = "candidate"
+            kind = "f" if part.leads else "k" if part.is_candidate else ""
+            if kind:
+                self.symbols.add("leader" if part.leads else "candidate")
             if part.term:
-                self.legend["term"] = "colour: the term"
+                self.symbols.add("term")
             title = f"n{part.node}: {part.role} in term {part.term}, {format_span(part.start, part.end)}"
-            path = (
-                f'<path class="p {kind} c{part.term % COLOURS}" d="M{x:.1f} {self.y[part.node]}H{to:.1f}"/>'
-            )
-            yield titled("", title, path)
+            line = f"M{self.x(part.start):.1f} {self.y[part.node]}H{self.x(part.end):.1f}"
+            yield titled(title, f'<path class="p {kind} c{part.term % COLOURS}" d="{line}"/>')
 
     def label_parts(self) -> Iterator[str]:
         last_term: dict[int, int] = {}
         # Place the leaders' labels first, so that they get priority for space.
         for part in sorted(self.choice.parts, key=lambda part: (not part.leads, part.start)):
-            leads, stands = part.leads, "andidate" in part.role
-            words = f"leads term {part.term}" if leads else f"term {part.term}"
-            if stands:
-                words = f"{'pre-' if part.role.startswith('Pre') else ''}candidate, term {part.term}"
-            elif not leads and (
-                part.role != "Follower" or last_term.get(part.node) == part.term or not part.term
-            ):
-                words = f"{part.role}, term {part.term}" if part.role != "Follower" else ""
+            words = f"term {part.term}"
+            if part.leads:
+                words = f"leads {words}"
+            elif part.is_candidate:
+                words = f"{'pre-' if part.role.startswith('Pre') else ''}candidate, {words}"
+            elif part.role != "Follower":
+                words = f"{part.role}, {words}"
+            elif part.term in {0, last_term.get(part.node)}:
+                words = ""
             last_term[part.node] = part.term
             room = self.x(part.end) - self.x(part.start)
-            if words and (leads or stands or room > measure(words)):
+            if words and (part.leads or part.is_candidate or room > measure(words)):
                 yield self.put(self.x(part.start) + 2, self.y[part.node] - 7, words)
 
     # --- Faults ---
@@ -207,56 +194,43 @@ class Drawing:
             # Make the band at least two pixels wide, so that a short fault is visible.
             x, to = self.x(band.start), max(self.x(band.end), self.x(band.start) + 2)
             title = f"{band.label}, {format_span(band.start, band.end)}"
-            if band.kind == "Heal":
-                self.legend["heal"] = "healed for good"
-                for rows in self.runs(band):
-                    path = f'<path class="h" d="M{x:.1f} {rows[0] - HALF}V{rows[-1] + HALF}"/>'
-                    yield titled("", title, path)
-            elif band.kind == "Pause":
-                self.legend["pause"] = "paused"
+            self.symbols.add(band.kind if band.kind in {"Heal", "Pause"} else "fault")
+            if band.kind == "Pause":
                 for node in sorted(band.nodes):
-                    yield titled("", title, f'<path class="z" d="M{x:.1f} {self.y[node]}H{to:.1f}"/>')
+                    yield titled(title, f'<path class="z" d="M{x:.1f} {self.y[node]}H{to:.1f}"/>')
+            elif band.kind == "Heal":
+                for top, bottom in self.runs(band):
+                    yield titled(title, f'<path class="h" d="M{x:.1f} {top}V{bottom}"/>')
             else:
-                self.legend["band"] = "something is broken"
-                for rows in self.runs(band):
-                    path = (
-                        f'<rect class="o" x="{x:.1f}" y="{rows[0] - HALF}" width="{to - x:.1f}" '
-                        f'height="{rows[-1] - rows[0] + 2 * HALF}"/>'
-                    )
-                    yield titled("", title, path)
+                for top, bottom in self.runs(band):
+                    box = f'x="{x:.1f}" y="{top}" width="{to - x:.1f}" height="{bottom - top}"'
+                    yield titled(title, f'<rect class="o" {box}/>')
 
-    def runs(self, band: Band) -> list[list[int]]:
-        """Return the vertical positions of the processes that a fault affects, in groups of adjacent lanes."""
-        lanes = sorted(lane for lane, node in enumerate(self.choice.nodes) if node in band.nodes)
-        # Within a run of adjacent lanes, the difference between a lane and its index in `lanes` is constant.
-        runs = groupby(enumerate(lanes), key=lambda pair: pair[1] - pair[0])
-        return [[self.y[self.choice.nodes[lane]] for _, lane in run] for _, run in runs]
+    def runs(self, band: Band) -> Iterator[tuple[int, int]]:
+        """Yield the top and the bottom of each group of adjacent processes that a fault affects."""
+        for is_affected, nodes in groupby(self.choice.nodes, key=lambda node: node in band.nodes):
+            if is_affected:
+                rows = [self.y[node] for node in nodes]
+                yield rows[0] - HALF, rows[-1] + HALF
 
     def label_bands(self) -> Iterator[str]:
         for band in self.choice.bands:
-            for rows in self.runs(band):
-                x = max(self.x(band.start) + 3, LEFT + 4)
-                if label := self.put(x, rows[0] - HALF + 9, band.label):
+            for top, _ in self.runs(band):
+                if label := self.put(max(self.x(band.start) + 3, LEFT + 4), top + 9, band.label):
                     yield label
                     break
 
     def draw_moments(self) -> Iterator[str]:
         for moment in self.choice.moments:
-            yield self.moment(moment)
-            words = {"crash": "crashes", "start": "starts again"}.get(moment.kind, "stays down")
-            yield self.put(self.x(moment.at) + 7, self.y[moment.node] + 15, words)
-
-    def moment(self, moment: Moment) -> str:
-        x, y = self.x(moment.at), self.y[moment.node]
-        if moment.kind == "start":
-            self.legend["start"] = "starts again"
-            title = f"n{moment.node} starts again at {format_time(moment.at)} {moment.words}"
-            return titled("", title, f'<circle class="r" cx="{x:.1f}" cy="{y}" r="4.5"/>')
-        self.legend["crash"] = "crash"
-        verb = "crashes" if moment.kind == "crash" else "stays down"
-        title = f"n{moment.node} {verb} at {format_time(moment.at)} {moment.words}"
-        path = f'<path class="e {moment.kind.split()[0]}" d="{cross(x, y, 6)}"/>'
-        return titled("", title, path)
+            x, y = self.x(moment.at), self.y[moment.node]
+            if moment.kind == "start":
+                self.symbols.add("start")
+                shape = f'<circle class="r" cx="{x:.1f}" cy="{y}" r="4.5"/>'
+            else:
+                self.symbols.add("crash")
+                shape = f'<path class="e {moment.kind.split()[0]}" d="{cross(x, y, 6)}"/>'
+            yield titled(f"n{moment.node} {moment.verb} at {format_time(moment.at)} {moment.words}", shape)
+            yield self.put(x + 7, y + 15, moment.verb)
 
     def draw_mark(self) -> Iterator[str]:
         if self.choice.mark is None:
@@ -264,13 +238,11 @@ class Drawing:
         step, at, node, words = self.choice.mark
         x = self.x(at)
         # The text runs towards the middle, so that it stays inside the picture.
-        anchor = "end" if x > self.width / 2 else "start"
+        anchor, gap = ("end", -4) if x > self.width / 2 else ("start", 4)
         yield "<g>"
         yield f"<title>{clean(f'step {step}, {format_time(at)}: {words}')}</title>"
         yield f'<path class="j" d="M{x:.1f} 16V{self.bottom}"/>'
-        yield text(
-            x + (-4 if anchor == "end" else 4), 14, short(words, int(self.width / 7)), "b1", anchor=anchor
-        )
+        yield text(x + gap, 14, short(words, int(self.width / 7)), "b1", anchor=anchor)
         if node in self.y:
             yield f'<circle class="j" cx="{x:.1f}" cy="{self.y[node]}" r="11"/>'
         yield "</g>"
@@ -283,50 +255,42 @@ class Drawing:
         return self.own(item) if item.sender == item.receiver else self.arrow(item)
 
     def arrow(self, message: Message) -> str:
-        choice = self.choice
-        x, y = self.x(self.clip(message.sent)), float(self.y[message.sender])
-        to, down = self.x(self.clip(message.arrived)), float(self.y[message.receiver])
-        kinds, extra = ["m"], ""
-        if message.sent < choice.start and message.arrived > message.sent:
-            # The message was sent before the picture begins: start its arrow at the border.
-            y += (down - y) * (choice.start - message.sent) / (message.arrived - message.sent)
-        cut = message.arrived > choice.end or message.fate == "under way"
-        if message.arrived > choice.end and message.arrived > message.sent:
-            down = y + (down - y) * (choice.end - message.sent) / (message.arrived - message.sent)
+        start, end = self.choice.start, self.choice.end
+        x, y, to, down = self.ends(message)
+        duration = message.arrived - message.sent
+        # Cut the arrow at the borders of the picture.
+        if message.sent < start and duration > 0:
+            y += (down - y) * (start - message.sent) / duration
+        if message.arrived > end and duration > 0:
+            down = y + (down - y) * (end - message.sent) / duration
         elif message.fate == "under way":
             down = y + (down - y) * 0.6
         if message.fate == "lost":
-            if message.arrived == message.sent:
-                to, down = self.lost_end(message)
-            kinds.append("x")
-            self.legend["lost"] = "lost"
-            extra = f'<path class="y" d="{cross(to, down, 3.5)}"/>'
-        elif cut:
-            kinds.append("u")
-            self.legend["under way"] = "still under way"
+            self.symbols.add("lost")
+            kind, extra = "m x", f'<path class="y" d="{cross(to, down, 3.5)}"/>'
+        elif message.arrived > end or message.fate == "under way":
+            self.symbols.add("under way")
+            kind, extra = "m u", ""
         else:
-            if message.again:
-                kinds.append("d")
-                self.legend["again"] = "the same again"
-            self.legend["message"] = "message"
-            extra = arrowhead(x, y, to, down)
-        if shape_of(message) in self.beats:
-            kinds.append("b")
+            self.symbols |= {"message", "again"} if message.again else {"message"}
+            kind, extra = "m d" if message.again else "m", arrowhead(x, y, to, down)
         if message.promised is not None:
-            self.legend["promise"] = "promise: waits for the disk"
-            since = self.x(self.clip(message.promised))
+            self.symbols.add("promise")
+            since = self.x(message.promised)
             extra += f'<path class="v" d="M{since:.1f} {y - 3:.1f}H{x:.1f}"/><path class="s" d="M{x - 2.5:.1f} {y - 2.5:.1f}h5v5h-5z"/>'
         line = f"M{x:.1f} {y:.1f}L{to:.1f} {down:.1f}"
         # The second, wide and transparent line makes the tooltip easier to hit.
         path = f'<path d="{line}"/>{extra}<path class="t" d="{line}"/>'
-        return titled(" ".join(kinds), self.title(message), path)
+        return titled(self.title(message), path, kind + (" b" if shape_of(message) in self.beats else ""))
 
-    def lost_end(self, message: Message) -> tuple[float, float]:
-        """Return the end of the arrow of a message that the network lost. It stops short of the receiver's line."""
-        y, down = self.y[message.sender], self.y[message.receiver]
-        rows = abs(down - y) / ROW
-        x = self.x(self.clip(message.sent)) + 5 + 2 * rows
-        return min(x, self.width - 6), y + (down - y) * (rows - 0.36) / rows
+    def ends(self, message: Message) -> tuple[float, float, float, float]:
+        """Return the x and y of the tail of a message's arrow, and those of its head."""
+        x, y, down = self.x(message.sent), self.y[message.sender], self.y[message.receiver]
+        if message.fate == "lost" and message.arrived == message.sent:
+            # The network lost the message, so the arrow stops short of the receiver's line.
+            rows = abs(down - y) / ROW
+            return x, y, min(x + 5 + 2 * rows, self.width - 6), y + (down - y) * (rows - 0.36) / rows
+        return x, y, self.x(message.arrived), down
 
     @staticmethod
     def title(message: Message) -> str:
@@ -344,32 +308,27 @@ class Drawing:
         return f"{ends}: {message.words}\n{sent}" if message.words else f"{ends}\n{sent}"
 
     def own(self, message: Message) -> str:
-        self.legend["own"] = "promise to itself"
-        x, y = self.x(self.clip(message.arrived)), self.y[message.receiver]
+        self.symbols.add("own")
+        x, y = self.x(message.arrived), self.y[message.receiver]
         title = f"n{message.receiver} to itself: {message.words}\nat {format_time(message.arrived)}"
         path = f'<path d="M{x - 3:.1f} {y}c-6 -13 12 -13 6 0" style="fill:none"/>'
-        return titled("m o1" + (" b" if shape_of(message) in self.beats else ""), title, path)
+        return titled(title, path, "m o1 b" if shape_of(message) in self.beats else "m o1")
 
     def mark(self, mark: Mark) -> str:
-        x = self.x(mark.at)
-        y = self.y[mark.node] + (self.stacked(mark.node, x) if mark.kind != "expire" else 0)
-        path = {
-            "request": f"M{x:.1f} {y + 5}l-4 9h8z",
-            "answer": f"M{x:.1f} {y + 14}l-4 -9h8z",
-            "notify": f"M{x:.1f} {y + 5}l4 4.5l-4 4.5l-4 -4.5z",
-            "expire": f"M{x:.1f} {y - 6}a3.6 3.6 0 1 0 .01 0z",
+        x, y = self.x(mark.at), self.y[mark.node]
+        if mark.kind != "expire":
+            # Stack up to three marks at the same position, so that they do not cover each other.
+            y += 10 * min(self.marks[mark.node, round(x / 9)], 2)
+            self.marks[mark.node, round(x / 9)] += 1
+        verb, kind, path = {
+            "request": ("asked", "a i", f"M{x:.1f} {y + 5}l-4 9h8z"),
+            "answer": ("answers", "a i", f"M{x:.1f} {y + 14}l-4 -9h8z"),
+            "notify": ("tells", "a", f"M{x:.1f} {y + 5}l4 4.5l-4 4.5l-4 -4.5z"),
+            "expire": ("alarm", "a", f"M{x:.1f} {y - 6}a3.6 3.6 0 1 0 .01 0z"),
         }[mark.kind]
-        words = {"request": "asked", "answer": "answers", "notify": "tells", "expire": "alarm"}[mark.kind]
-        self.legend[mark.kind] = {"notify": "event", "expire": "alarm"}.get(mark.kind, mark.kind)
-        title = f"n{mark.node} {words}: {mark.words}\nat {format_time(mark.at)}"
-        return titled(f"a {'i' if mark.kind in {'request', 'answer'} else ''}", title, f'<path d="{path}"/>')
-
-    def stacked(self, node: int, x: float) -> int:
-        """Return a vertical offset for a mark, so that it does not cover other marks at the same time."""
-        taken = self.marks.setdefault(node, [])
-        level = next(level for level in range(4) if level == 3 or (level, round(x / 9)) not in taken)
-        taken.append((level, round(x / 9)))
-        return 10 * min(level, 2)
+        self.symbols.add(mark.kind)
+        title = f"n{mark.node} {verb}: {mark.words}\nat {format_time(mark.at)}"
+        return titled(title, f'<path d="{path}"/>', kind)
 
     def label_messages(self) -> Iterator[str]:
         """Yield names beside arrows, as long as there is room. Rare names come first."""
@@ -386,10 +345,7 @@ class Drawing:
                 yield label
 
     def label(self, message: Message, name: str) -> str:
-        x, y = self.x(self.clip(message.sent)), self.y[message.sender]
-        to, down = self.x(self.clip(message.arrived)), float(self.y[message.receiver])
-        if message.fate == "lost" and message.arrived == message.sent:
-            to, down = self.lost_end(message)
+        x, y, to, down = self.ends(message)
         parts = max(round(abs(down - y) / ROW), 1)
         # Place the label between the lines of two processes, as near to the middle of the arrow as space allows.
         for part in sorted(range(parts), key=lambda part: abs(part + 0.5 - parts / 2)):
@@ -403,81 +359,88 @@ class Drawing:
 
     def strip(self) -> Iterator[str]:
         """Yield the strip that shows the times and the number of the events that are not drawn."""
-        self.below = 24.0
         left_out = self.choice.left_out
         if not left_out:
             return
         base = self.bottom + 46
         size = max((self.axis.right - self.axis.left) / 120, 6.0)
-        bars = Counter(int((self.x(self.clip(item.at)) - self.axis.left) / size) for item in left_out)
+        bars = Counter(int((self.x(item.at) - self.axis.left) / size) for item in left_out)
         for offset, count in sorted(bars.items()):
             # The height grows with the square root of the count, so that a bar for one event is visible beside a bar
             # for a hundred.
             x, height = self.axis.left + offset * size, min(2 + 2.5 * sqrt(count), 22)
             bar = f'<rect class="bar" x="{x:.1f}" y="{base - height:.1f}" width="{size - 1:.1f}" height="{height:.1f}" data-count="{count}"/>'
-            yield titled("", f"{count} more here", bar)
+            yield titled(f"{count} more here", bar)
         kinds = Counter(kind_of(item) for item in left_out).most_common(5)
         listed = ", ".join(f"{count} {kind}" for kind, count in kinds)
         others = len(left_out) - sum(count for _, count in kinds)
         listed += f", {others} other{'' if others == 1 else 's'}" if others else ""
         words = f"… {len(left_out)} more: {listed}"
         yield text(LEFT + 8, base + 12, short(words, int(self.width / 6)), "q left-out")
-        self.below = 64.0
 
     def explain(self) -> Iterator[str]:
         """Yield a legend for the symbols that occur in the picture."""
-        words = dict(self.legend)
-        if self.axis.is_stretched:
-            words["stretched"] = "time is stretched where much happens"
-        x, y = float(LEFT + 8), self.bottom + self.below + 8
-        for key in [key for key in SAMPLES if key in words]:
-            sample, size = SAMPLES[key]
-            length = size + 6 + measure(words[key])
+        x, y = float(LEFT + 8), self.height + 8
+        for words, size, sample in (entry for key, entry in LEGEND.items() if key in self.symbols):
+            length = size + 6 + measure(words)
             if x + length > self.width - 8 and x > LEFT + 8:
                 x, y = LEFT + 8, y + 18
             if sample:
                 yield f'<g transform="translate({x:.1f} {y:.1f})">{sample}</g>'
-            yield text(x + size + (6 if size else 0), y + 3.5, words[key], "q")
+            yield text(x + size + (6 if size else 0), y + 3.5, words, "q")
             x += length + 16
-        self.below = y + 14 - self.bottom
+        self.height = y + 14
 
     def put(self, x: float, y: float, words: str) -> str:
         """Return a label, or an empty text if it would cover another label."""
         x = min(x, self.width - 4 - measure(words))
-        box = (x - 2, y - 8, x + measure(words) + 2, y + 1.5)
-        if box[0] < LEFT - 6 or any(overlap(box, other) for other in self.boxes):
+        left, top, right, bottom = box = (x - 2, y - 8, x + measure(words) + 2, y + 1.5)
+        if left < LEFT - 6 or any(
+            left < east and west < right and top < south and north < bottom
+            for west, north, east, south in self.boxes
+        ):
             return ""
         self.boxes.append(box)
         return text(x, y, words, "w")
 
 
-#: The sample symbol of each entry in the legend, with its width, in the order of the legend.
-SAMPLES = {
-    "message": ('<g class="m"><path d="M0 0H20"/><path d="M24 0l-7 -3v6z"/></g>', 24),
-    "lost": ('<g class="m x"><path d="M0 0H18"/><path class="y" d="M15.5 -3l6 6M15.5 3l6 -6"/></g>', 24),
-    "again": ('<g class="m d"><path d="M0 0H20"/><path class="s" d="M24 0l-7 -3v6z"/></g>', 24),
-    "under way": ('<g class="m u"><path d="M0 0H24"/></g>', 24),
-    "promise": (
-        '<g class="m"><path class="v" d="M0 0H9"/><path d="M6.5 -2.5h5v5h-5zM9 0H26"/><path d="M30 0l-7 -3v6z"/></g>',
-        30,
-    ),
-    "own": ('<g class="m"><path d="M3 4c-6 -13 12 -13 6 0" style="fill:none"/></g>', 10),
-    "leads": ('<path class="p f" stroke="currentColor" d="M0 0H22"/>', 22),
-    "asks": ('<path class="p k" stroke="currentColor" d="M0 0H22"/>', 22),
-    "term": (
-        '<path class="p c0" d="M0 0H8"/><path class="p c1" d="M8 0H16"/><path class="p c2" d="M16 0H24"/>',
+#: The entries of the legend, in order: the words, the width of the sample symbol, and the symbol.
+LEGEND = {
+    "message": ("message", 24, '<g class="m"><path d="M0 0H20"/><path d="M24 0l-7 -3v6z"/></g>'),
+    "lost": (
+        "lost",
         24,
+        '<g class="m x"><path d="M0 0H18"/><path class="y" d="M15.5 -3l6 6M15.5 3l6 -6"/></g>',
     ),
-    "crash": ('<path class="e" d="M2 -5l10 10M2 5l10 -10"/>', 12),
-    "start": ('<circle class="r" cx="6" cy="0" r="4.5"/>', 10),
-    "pause": ('<path class="z" d="M0 0H20"/>', 20),
-    "band": ('<rect class="o" x="0" y="-7" width="20" height="14"/>', 20),
-    "heal": ('<path class="h" d="M4 -8V8"/>', 8),
-    "request": ('<g class="a i"><path d="M5 -4l-4 9h8z"/></g>', 10),
-    "answer": ('<g class="a i"><path d="M5 5l-4 -9h8z"/></g>', 10),
-    "notify": ('<g class="a"><path d="M5 -4.5l4 4.5l-4 4.5l-4 -4.5z"/></g>', 10),
-    "expire": ('<g class="a"><path d="M5 -3.6a3.6 3.6 0 1 0 .01 0z"/></g>', 10),
-    "stretched": ("", 0),
+    "again": (
+        "the same again",
+        24,
+        '<g class="m d"><path d="M0 0H20"/><path class="s" d="M24 0l-7 -3v6z"/></g>',
+    ),
+    "under way": ("still under way", 24, '<g class="m u"><path d="M0 0H24"/></g>'),
+    "promise": (
+        "promise: waits for the disk",
+        30,
+        '<g class="m"><path class="v" d="M0 0H9"/><path d="M6.5 -2.5h5v5h-5zM9 0H26"/><path d="M30 0l-7 -3v6z"/></g>',
+    ),
+    "own": ("promise to itself", 10, '<g class="m"><path d="M3 4c-6 -13 12 -13 6 0" style="fill:none"/></g>'),
+    "leader": ("leader", 22, '<path class="p f" stroke="currentColor" d="M0 0H22"/>'),
+    "candidate": ("candidate", 22, '<path class="p k" stroke="currentColor" d="M0 0H22"/>'),
+    "term": (
+        "colour: the term",
+        24,
+        '<path class="p c0" d="M0 0H8"/><path class="p c1" d="M8 0H16"/><path class="p c2" d="M16 0H24"/>',
+    ),
+    "crash": ("crash", 12, '<path class="e" d="M2 -5l10 10M2 5l10 -10"/>'),
+    "start": ("starts again", 10, '<circle class="r" cx="6" cy="0" r="4.5"/>'),
+    "Pause": ("paused", 20, '<path class="z" d="M0 0H20"/>'),
+    "fault": ("something is broken", 20, '<rect class="o" x="0" y="-7" width="20" height="14"/>'),
+    "Heal": ("healed for good", 8, '<path class="h" d="M4 -8V8"/>'),
+    "request": ("request", 10, '<g class="a i"><path d="M5 -4l-4 9h8z"/></g>'),
+    "answer": ("answer", 10, '<g class="a i"><path d="M5 5l-4 -9h8z"/></g>'),
+    "notify": ("event", 10, '<g class="a"><path d="M5 -4.5l4 4.5l-4 4.5l-4 -4.5z"/></g>'),
+    "expire": ("alarm", 10, '<g class="a"><path d="M5 -3.6a3.6 3.6 0 1 0 .01 0z"/></g>'),
+    "stretched": ("time is stretched where much happens", 0, ""),
 }
 
 
@@ -488,8 +451,8 @@ def kind_of(item: Message | Mark) -> str:
     return lost + (name_of(item.words) if item.words else "messages")
 
 
-def titled(kind: str, title: str, inside: str) -> str:
-    attribute = f' class="{kind.strip()}"' if kind else ""
+def titled(title: str, inside: str, kind: str = "") -> str:
+    attribute = f' class="{kind}"' if kind else ""
     return f"<g{attribute}><title>{clean(title)}</title>{inside}</g>"
 
 
@@ -506,12 +469,6 @@ def clean(words: str) -> str:
 def measure(words: str) -> float:
     """Estimate the width of a label. The font is unknown, except for its size of 10 pixels."""
     return 10 * sum(1.0 if east_asian_width(letter) in "WF" else 0.62 for letter in words)
-
-
-def overlap(one: Iterable[float], other: Iterable[float]) -> bool:
-    left, top, right, bottom = one
-    west, north, east, south = other
-    return left < east and west < right and top < south and north < bottom
 
 
 def cross(x: float, y: float, size: float) -> str:
