@@ -530,8 +530,9 @@ class Swarm:
         Faults
             The plan.
         """
-        self._check_draw(members, seconds)
+        check_int("members", members, 1, 1024)
         horizon = horizon_of(self, seconds)
+        self._check(horizon)
         faults: Iterable[Fault] = _coterie.sim_swarm(
             seed_of(seed), self, members=members, start=start, horizon=horizon, everybody=everybody
         )
@@ -543,7 +544,7 @@ class Swarm:
         # include the right share of runs with early faults.
         if seed_of(seed * 0x9E37_79B9_7F4A_7C15) >= (self.early or 0.0) * 2**64:
             return
-        # Use a separate generator, so that these draws differ from those of the simulation and of its other faults.
+        # Invert the seed, so that these draws differ from those of the simulation and of the swarm's other faults.
         random = _coterie.SimRandom(seed_of(~seed))
 
         def process() -> int | None:
@@ -568,9 +569,7 @@ class Swarm:
             node, soon, length = 1 + random.below(members), random.unit() / 1000, self.length * random.unit()
             yield Crash(node=node, start=start + soon, length=length, key=random.word() | 1)
 
-    def _check_draw(self, members: int, seconds: float) -> None:
-        check_int("members", members, 1, 1024)
-        horizon = horizon_of(self, seconds)
+    def _check(self, horizon: float) -> None:
         if not (isfinite(horizon) and horizon >= 0 and isfinite(self.interval) and self.interval > 0):
             raise ConfigError("a swarm needs a finite horizon, and an interval above 0")
         for name, value in (("share", self.share), ("early", self.early or 0.0)):
@@ -584,7 +583,7 @@ class Swarm:
 
 def horizon_of(swarm: Swarm, seconds: float) -> float:
     """Return the time after which a swarm begins no new fault, in a run of `seconds`."""
-    # The last sixth has no new faults, so that the protocol can show that it recovers.
+    # The last sixth of the run has no new faults, so that the protocol can show that it recovers.
     return seconds * 5 / 6 if swarm.horizon is None else swarm.horizon
 
 
@@ -646,9 +645,7 @@ def plan_of(
         return Faults()
     if isinstance(faults, Swarm):
         return faults.draw(seed, members=members, seconds=seconds, start=start, everybody=everybody)
-    if isinstance(faults, Fault):
-        faults = [faults]
-    plan = faults if isinstance(faults, Faults) else Faults(faults)
+    plan = Faults([faults] if isinstance(faults, Fault) else faults)
     for fault in plan:
         _check_fault(fault, members)
     return Faults(replace(fault, start=fault.start + start) for fault in plan)

@@ -8,7 +8,7 @@ import traceback
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import MISSING, Field, dataclass, fields
+from dataclasses import dataclass, fields
 from time import monotonic
 from typing import Protocol, TypeAlias
 
@@ -52,25 +52,20 @@ def failure_of(world: Simulation) -> InvariantViolated | None:
 def kind_of(error: BaseException) -> tuple[str, ...]:
     """Return a key that similar failures share: their type and source line, or their text without numbers."""
     if not isinstance(error, InvariantViolated):
-        return (type(error).__qualname__, *_location(error))
-    cause = error.__cause__
-    if cause is None:
-        # Compare the message only if it comes from the simulation itself, in which case it begins with the seed. The
-        # message of a history check differs in each run.
-        detail = str(error).partition(f"{error.invariant}: ")[2]
-        return (error.invariant, _pattern(detail) if str(error).startswith("seed ") else "")
-    return (error.invariant, type(cause).__qualname__, *_location(cause))
+        return _type_and_line(error)
+    if error.__cause__ is not None:
+        return (error.invariant, *_type_and_line(error.__cause__))
+    # Compare only the messages of the simulation itself, which begin with the seed. The message of a history check
+    # differs in each run.
+    detail = str(error).partition(f"{error.invariant}: ")[2] if str(error).startswith("seed ") else ""
+    # Mask ids, terms and times, which differ between two runs that fail for the same reason.
+    return (error.invariant, re.sub(r"[\w.\\]*\d[\w.\\]*", "#", detail))
 
 
-def _pattern(text: str) -> str:
-    # Ids, terms and times differ between two runs that fail for the same reason.
-    return re.sub(r"[\w.\\]*\d[\w.\\]*", "#", text)
-
-
-def _location(error: BaseException) -> tuple[str, ...]:
-    # The innermost frame is the line that has raised, such as the failed `assert`.
-    frames = traceback.extract_tb(error.__traceback__)
-    return (frames[-1].filename, str(frames[-1].lineno)) if frames else ()
+def _type_and_line(error: BaseException) -> tuple[str, ...]:
+    # The innermost frame is the line that raised the exception, such as the failed `assert`.
+    innermost = traceback.extract_tb(error.__traceback__)[-1:]
+    return (type(error).__qualname__, *(f"{frame.filename}:{frame.lineno}" for frame in innermost))
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,9 +95,9 @@ def smallest(
 
     def trial(plan: Sequence[Fault], within: float) -> float | None:
         nonlocal begun, end
-        # The first run repeats the failing one. It always runs, because its result is needed.
+        # The first trial repeats the original failure. It ignores the timeout, because the search needs its result.
         if begun and monotonic() > end:
-            # This tells the compiled search to end with the smallest run so far.
+            # `StopIteration` makes the compiled search return the smallest run so far.
             raise StopIteration
         begun = True
         try:
@@ -157,13 +152,9 @@ def _call(value: Fault | Links | Clients, defaults: Mapping[str, object]) -> str
     given = []
     for field in fields(value):
         content = getattr(value, field.name)
-        if content != defaults.get(field.name, _default(field)):
+        if content != defaults.get(field.name, field.default):
             given.append(f"{field.name}={source(content)}")
     return f"sim.{type(value).__name__}({', '.join(given)})"
-
-
-def _default(field: Field[object]) -> object:
-    return field.default if field.default_factory is MISSING else field.default_factory()
 
 
 def seconds_above(seconds: float) -> float:

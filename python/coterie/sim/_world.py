@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from html import escape
 from itertools import zip_longest
 from math import inf, isfinite
-from typing import Any, Literal, NamedTuple, Self
+from typing import Any, Literal, Self
 
 from coterie import _coterie
 from coterie._base.types import check_int
@@ -44,17 +44,8 @@ class _Invariant:
 
     @property
     def due(self) -> float:
-        # Round to nanoseconds, like the simulation's own times, so that a repeated run checks at exactly the same
-        # times.
+        # Round to nanoseconds, as the simulation does, so that a repeated run checks at exactly the same times.
         return round(self.begins + (self.checks + 1) * self.every, 9)
-
-
-class _Call(NamedTuple):
-    """A method call by the user that is not recorded as a fault."""
-
-    at: float
-    method: str
-    arguments: tuple[object, ...]
 
 
 @dataclass(slots=True)
@@ -65,7 +56,8 @@ class Script:
     settings: dict[str, Any]
     #: The faults that the simulation was created with.
     plan: Faults
-    calls: list[_Call] = field(default_factory=list)
+    #: The user's calls that are not recorded as faults: the time, the method's name, and the arguments.
+    calls: list[tuple[float, str, tuple[object, ...]]] = field(default_factory=list)
     invariants: list[_Invariant] = field(default_factory=list)
     #: The simulated time at which a test should stop.
     end: float = inf
@@ -75,13 +67,9 @@ class Script:
     def line(self, faults: Faults, seconds: float) -> str:
         """Return one line of Python that repeats this simulation. It needs ``from coterie import raft, sim``."""
         defaults = {"fidelity": "values", "trace_rows": 256, "seed": 0}
-        settings = {
-            name: value
-            for name, value in self.settings.items()
-            if value is not None and value != defaults.get(name)
-        }
-        given = [f"{name}={source(value)}" for name, value in settings.items()]
-        build = f"sim.World({', '.join([source(self.factory), *given, f'faults={source(faults)}'])})"
+        settings = {**self.settings, "faults": faults}.items()
+        given = [f"{name}={source(it)}" for name, it in settings if it not in (None, defaults.get(name))]
+        build = f"sim.World({source(self.factory)}, {', '.join(given)})"
         end = seconds_above(seconds)
         steps = []
         for invariant in self.invariants:
@@ -216,21 +204,19 @@ class World(_coterie.SimWorld):
             settings={name: value for name, value in given.items() if value is not None},
         )
         world._script = Script(factory, settings, plan)
-        world._waits = 0
-        world._violated = world._violation_mark = None
-        world._changes = changes
-        world._swarms = 0
+        world._voters_change = changes
         world._expect_progress(healed_at(plan, members))
         return world
 
     _script: Script
-    # How many times the test has let time pass after `Script.until`.
-    _waits: int
+    _voters_change: bool
+    # How many times the test has tried to advance past `Script.until`.
+    _waits = 0
     # The error for a violated user invariant, and the step at which traces mark that violation.
-    _violated: InvariantViolated | None
-    _violation_mark: MarkedStep | None
-    _changes: bool
-    _swarms: int
+    _violated: InvariantViolated | None = None
+    _violation_mark: MarkedStep | None = None
+    # How many calls of `run` have added faults.
+    _plans = 0
 
     def run(self, seconds: float, *, faults: Faults | Swarm | Iterable[Fault] | None = None) -> None:
         """Let simulated time pass.
@@ -251,13 +237,13 @@ class World(_coterie.SimWorld):
         __tracebackhide__ = True
         seconds = _span(seconds)
         if faults is not None:
-            self._swarms += 1
+            self._plans += 1
             # Mix the number of the call into the seed, so that no other call or seed gets the same plan.
-            seed = seed_of(self.seed ^ self._swarms * 0x9E37_79B9_7F4A_7C15)
-            plan = plan_of(faults, seed, self.members, seconds, self.now, everybody=self._changes)
+            seed = seed_of(self.seed ^ self._plans * 0x9E37_79B9_7F4A_7C15)
+            plan = plan_of(faults, seed, self.members, seconds, self.now, everybody=self._voters_change)
             # Faults with equal keys would draw the same random numbers, so each plan has its own keys.
             self._inject(
-                tuple(replace(fault, key=(fault.key + (self._swarms << 48)) % (1 << 64)) for fault in plan)
+                tuple(replace(fault, key=(fault.key + (self._plans << 48)) % (1 << 64)) for fault in plan)
             )
             self._expect_progress(healed_at(plan, self.members))
         self._advance(self.now + seconds)
@@ -480,10 +466,10 @@ class World(_coterie.SimWorld):
     def _control(self, verb: str, node: int) -> None:
         node = self._checked_id(node)
         if verb == "crash" and self.steps == 0:
-            # The process has not started yet, so it is kept from starting until `restart`.
+            # The process has not started yet. A crash at time 0 keeps it from starting until `restart`.
             self._inject((Crash(node=node, key=node),))
             return
-        self._script.calls.append(_Call(self.now, verb, (node,)))
+        self._script.calls.append((self.now, verb, (node,)))
         # The simulation cannot know when the user will undo this fault, so it stops checking for progress.
         self._expect_progress(inf)
         self._act(verb, node)
@@ -524,7 +510,7 @@ class World(_coterie.SimWorld):
         """
         node = self._checked_id(node)
         asked = self._request(node, request)
-        self._script.calls.append(_Call(self.now, "request", (node, request)))
+        self._script.calls.append((self.now, "request", (node, request)))
         return asked
 
     def answer(self, id: int) -> Answer | None:
@@ -574,11 +560,9 @@ class World(_coterie.SimWorld):
     def trace(self) -> Trace:
         """The last events; all events if the simulation was created with ``record=True``."""
         trace: Trace = self._trace
-        return (
-            trace
-            if self._violation_mark is None or violation_of(trace)
-            else _marked(trace, self._violation_mark)
-        )
+        if self._violation_mark is None or violation_of(trace):
+            return trace
+        return _marked(trace, self._violation_mark)
 
     def plot(
         self,
@@ -622,18 +606,14 @@ class World(_coterie.SimWorld):
         return self.trace.plot(start, end, nodes=nodes, events=events, width=width, scale=scale)
 
     def _repr_html_(self) -> str:
+        title = f"<code>{escape(repr(self))}</code>"
         try:
-            return f"<div><code>{escape(repr(self))}</code>{self._last_part()._repr_html_()}</div>"
+            trace, now = self.trace, self.now
         except StoppedError:  # the simulation is running
-            return f"<code>{escape(repr(self))}</code>"
-
-    def _last_part(self) -> Diagram:
-        trace = self.trace
-        # Take enough rows for a compact picture. With `record=True`, a simulation keeps about eight rows for each
-        # event.
+            return title
+        # Only a recorded trace has "send" rows. It has about eight rows for each event that a diagram shows.
         count = _COMPACT * (8 if "send" in trace.columns()["verb"] else 1)
-        last: Trace = trace[-count:]
-        return last.plot(end=self.now, events=_COMPACT)
+        return f"<div>{title}{trace[-count:].plot(end=now, events=_COMPACT)._repr_html_()}</div>"
 
     def _checked_id(self, node: object) -> int:
         number: int = node.__index__() if hasattr(node, "__index__") else 0
@@ -776,7 +756,7 @@ def replay(build: Callable[[], World], seconds: float) -> str:
 
 def _taking_id(factory: Callable[..., object]) -> Callable[[int], object]:
     """Return a factory that takes an id, wrapping `factory` if it takes no argument."""
-    if factory is Node:  # reading a signature takes as long as making a simulation
+    if factory is Node:  # a shortcut: `inspect.signature` would double the time to create a `World`
         return factory
     try:
         signature = inspect.signature(factory)

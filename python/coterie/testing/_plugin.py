@@ -77,7 +77,7 @@ def pytest_unconfigure() -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_runtest_setup(item: pytest.Item) -> None:
     """Store the id of the test for the reports of its failures."""
-    # Pytest leaves out the path of a file that is outside of its root directory.
+    # Take the path from the item, because `nodeid` lacks it if the file is outside of pytest's root directory.
     path = item.path if hasattr(item, "path") else item.fspath  # `fspath` is for pytest 6
     _options.current.test = f"{path}::{item.nodeid.partition('::')[2]}"
 
@@ -94,15 +94,14 @@ def coterie_world(request: pytest.FixtureRequest, coterie_seed: int) -> Iterator
 
     If the test fails and one of its simulations has failed, the report contains the smallest run that still fails.
     """
-    from coterie.sim import World  # noqa: PLC0415 - the extension is loaded only when a test wants it
+    from coterie.raft import Node  # noqa: PLC0415 - the extension is loaded only when a test wants it
+    from coterie.sim import World  # noqa: PLC0415 - the same
 
     worlds = _worlds.setdefault(request.node, [])
 
     def make(
         factory: Callable[[int], Node | Process] | None = None, *, members: int = 3, **settings: Any
     ) -> World:
-        from coterie.raft import Node  # noqa: PLC0415 - the same
-
         world = World(factory or Node, members=members, **{"seed": coterie_seed, **settings})
         worlds.append(world)
         return world
@@ -141,11 +140,8 @@ def pytest_testnodedown(node: object) -> None:
 
 def pytest_terminal_summary(terminalreporter: pytest.TerminalReporter) -> None:
     """List the directories of the saved failures, and the tests that had too few faults."""
-    if _options.current.saved:
-        terminalreporter.section("failed simulations")
-        for directory in _options.current.saved:
-            terminalreporter.write_line(_options.shown(directory))
-    if _options.current.remarks:
-        terminalreporter.section("simulations without faults")
-        for remark in _options.current.remarks:
-            terminalreporter.write_line(remark)
+    saved, remarks = [*map(_options.shown, _options.current.saved)], _options.current.remarks
+    for title, lines in (("failed simulations", saved), ("simulations without faults", remarks)):
+        if lines:
+            terminalreporter.section(title)
+            terminalreporter.write_line("\n".join(lines))

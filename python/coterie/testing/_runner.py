@@ -129,7 +129,7 @@ def worlds(
     if inspect.isfunction(factory) and (
         factory.__name__.startswith("test") or "world" in inspect.signature(factory).parameters
     ):
-        # `@worlds` without brackets: the only argument is the test.
+        # `@worlds` without parentheses: the only argument is the test.
         return worlds()(factory)  # type: ignore[return-value]
     chosen = range(seeds) if isinstance(seeds, int) else tuple(seeds)
     if not chosen:
@@ -157,14 +157,12 @@ def worlds(
             given = shown.bind(*arguments, **keywords).arguments
 
             def body(world: World) -> object:
-                # Bind the arguments by name, so that `world` may be at any position among the parameters, even after
-                # `self`.
+                # Bind the arguments by name, so that `world` may be at any position, such as after `self`.
                 call = inspect.BoundArguments(signature, OrderedDict(given, world=world))
                 return test(*call.args, **call.kwargs)
 
-            called = _Test(
-                getattr(test, "__qualname__", repr(test)), factory, options, float(seconds), shrink, body
-            )
+            name = getattr(test, "__qualname__", repr(test))
+            called = _Test(name, factory, options, float(seconds), shrink, body)
             called.run(chosen)
             return called.returned
 
@@ -288,8 +286,7 @@ class _Test:
     seconds: float
     shrink: float
     body: Callable[[World], object]
-    # The first value other than None that the test returned. It is passed on to pytest, which warns or fails if a test
-    # returns a value.
+    # The first value other than None that the test returned. Pytest gets it, so that pytest can complain about it.
     returned: object = None
 
     def run(self, seeds: range | tuple[int, ...]) -> None:
@@ -338,9 +335,7 @@ class _Test:
     def attempt(
         self, seed: int, faults: Faults | None = None, until: float = inf, *, record: bool = False
     ) -> tuple[World, BaseException | None]:
-        settings = dict(self.settings)
-        if faults is not None:
-            settings["faults"] = faults
+        settings = self.settings if faults is None else {**self.settings, "faults": faults}
         world = World(self.factory, seed=seed, record=record, **settings)
         script = script_of(world)
         script.end, script.until = self.seconds, until
@@ -357,13 +352,10 @@ class _Test:
         except _NotRunError:
             # A mistake in the test's definition, which no seed or shrinking would explain.
             raise
-        except Exception as error:  # noqa: BLE001 - any exception fails the test
-            return world, error
         except BaseException as error:
-            # The exception of `pytest.fail` is not an `Exception`, but it still counts as a failure. Skips and Ctrl-C
-            # propagate.
+            # `pytest.fail` raises a failure that is not an `Exception`. Skips and Ctrl-C propagate.
             outcomes = sys.modules.get("_pytest.outcomes")
-            if outcomes is not None and isinstance(error, outcomes.fail.Exception):
+            if isinstance(error, Exception) or (outcomes and isinstance(error, outcomes.fail.Exception)):
                 return world, error
             raise
         return world, None
@@ -393,14 +385,12 @@ class _Test:
                     " coterie.sim.replay shows where the runs differ"
                 )
                 raise raised
-        least = minimal.faults if minimal else plan
-        until = minimal.seconds if minimal else length
+        least, until = (minimal.faults, minimal.seconds) if minimal else (plan, length)
         # Recording is slow, so only the smallest run is recorded.
         small, again = self.attempt(seed, least, until, record=True)
         # Prefer the smallest run's exception, because it matches the events in the report. Keep the original exception
         # if the smallest run did not fail in the same way.
         failure = raised if again is None or kind_of(again) != kind else again
-        story = _Report(small)
         counts = small.statistics
         lines = [f"seed {seed}, {whole}, step {small.steps}"]
         if minimal:
@@ -410,7 +400,7 @@ class _Test:
             )
         if counts["sent"]:
             lines.append(f"{counts['disturbed']} of {counts['sent']} messages were affected by a fault")
-        lines += story.events()
+        lines += _events(small)
         rest = f"seed={seed}, faults={source(least)}"
         # Add the end time only if the simulation itself found the failure. A test's own check might fail
         # merely because the replay ends early.
@@ -422,7 +412,7 @@ class _Test:
         if here:
             lines.append(f"without shrinking: pytest {shlex.quote(here)} --coterie-seed {seed}")
         # The saved script runs in pytest's root directory, while the printed line runs in the current directory.
-        lines += story.save("\n".join(lines), f"coterie.testing.replay({_from_root()!r}, {rest})")
+        lines += _save(small, lines, f"coterie.testing.replay({_from_root()!r}, {rest})")
         failure.add_note("\n".join(lines))
         raise failure
 
@@ -439,58 +429,55 @@ def _is_timeout(raised: BaseException) -> bool:
     return any(frame.f_globals.get("__name__") == "pytest_timeout" for frame, _ in frames)
 
 
-@dataclass
-class _Report:
-    """The report of a failed simulation."""
+def _events(world: World) -> list[str]:
+    """Return the lines of a report that list the last events of a failed simulation."""
+    rows = [row for row in world.trace if row.verb not in MINOR]
+    last = rows[-EVENTS:]
+    before = [row for row in rows[:-EVENTS] if row.verb in {"lost", "crash"}][-EVENTS:]
+    earlier = (
+        ["the last lost messages and crashes before:", *(f"  {row}" for row in before)] if before else []
+    )
+    return [*earlier, f"the last {len(last)} events:", *(f"  {row}" for row in last), *_sent_early(world)]
 
-    world: World
 
-    def events(self) -> list[str]:
-        rows = [row for row in self.world.trace if row.verb not in MINOR]
-        last = rows[-EVENTS:]
-        before = [row for row in rows[:-EVENTS] if row.verb in {"lost", "crash"}][-EVENTS:]
-        earlier = (
-            ["the last lost messages and crashes before:", *(f"  {row}" for row in before)] if before else []
-        )
-        return [*earlier, f"the last {len(last)} events:", *(f"  {row}" for row in last), *self.undone()]
+def _sent_early(world: World) -> list[str]:
+    """Describe the last message or answer that a Python process sent before a sync, if it then crashed."""
+    unsaved: set[int | None] = set()
+    early: dict[int | None, Row] = {}
+    lines = []
+    for row in world.trace:
+        if row.verb in {"persist", "checkpoint"}:
+            unsaved.add(row.node)
+        elif row.verb == "synced":
+            unsaved.discard(row.node)
+            early.pop(row.node, None)
+        elif row.verb in {"answer", "send"} and row.node in unsaved:
+            early[row.node] = row
+        elif row.verb == "crash" and row.node in early:
+            lines = ["the process sent this before its records were on disk, and then crashed:"]
+            lines += [f"  {early.pop(row.node)}", "  `out.promise` waits for the records"]
+    # Omit this hint for built-in Raft nodes. They send a message before a sync only if a crash cannot make it invalid.
+    return lines if any(isinstance(node, Process) for node in world.nodes.values()) else []
 
-    def undone(self) -> list[str]:
-        """Describe the last message or answer that a Python process sent before a sync, if it then crashed."""
-        unsaved: set[int | None] = set()
-        early: dict[int | None, Row] = {}
-        lines = []
-        for row in self.world.trace:
-            if row.verb in {"persist", "checkpoint"}:
-                unsaved.add(row.node)
-            elif row.verb == "synced":
-                unsaved.discard(row.node)
-                early.pop(row.node, None)
-            elif row.verb in {"answer", "send"} and row.node in unsaved:
-                early[row.node] = row
-            elif row.verb == "crash" and row.node in early:
-                lines = ["the process sent this before its records were on disk, and then crashed:"]
-                lines += [f"  {early.pop(row.node)}", "  `out.promise` waits for the records"]
-        # Omit this hint for built-in Raft nodes. They send a message before a sync only if a crash cannot
-        # make it invalid.
-        return lines if any(isinstance(node, Process) for node in self.world.nodes.values()) else []
 
-    def save(self, story: str, line: str) -> list[str]:
-        """Save the report, the trace and a picture in the directory for artifacts; return a line about that."""
-        root = _options.current.artefacts
-        if root is None or not _options.current.test:
-            return []
-        directory = root / _directory_name(_from_root())
-        try:
-            directory.mkdir(parents=True, exist_ok=True)
-            _ignore(root)
-            (directory / "story.txt").write_text(f"{story}\n", encoding="utf-8")
-            (directory / "replay.py").write_text(_script(line, directory), encoding="utf-8")
-            (directory / "trace.jsonl").write_text(self.world.trace.to_json(), encoding="utf-8")
-            self.world.plot().save(directory / "picture.svg")
-        except Exception as error:  # noqa: BLE001 - no error may hide the test's failure
-            return [f"not all files could be saved: {type(error).__name__}: {error}"]
-        _options.current.saved.append(directory)
-        return [f"saved: {_options.shown(directory)}"]
+def _save(world: World, report: list[str], replay_line: str) -> list[str]:
+    """Save a report, a replay script, the trace and a picture. Return a line that says where, if pytest runs."""
+    root = _options.current.artefacts
+    if root is None or not _options.current.test:
+        return []
+    directory = root / _directory_name(_from_root())
+    try:
+        directory.mkdir(parents=True, exist_ok=True)
+        if not (root / ".gitignore").exists():
+            (root / ".gitignore").write_text("*\n", encoding="utf-8")
+        (directory / "story.txt").write_text("\n".join(report) + "\n", encoding="utf-8")
+        (directory / "replay.py").write_text(_script(replay_line, directory), encoding="utf-8")
+        (directory / "trace.jsonl").write_text(world.trace.to_json(), encoding="utf-8")
+        world.plot().save(directory / "picture.svg")
+    except Exception as error:  # noqa: BLE001 - no error may hide the test's failure
+        return [f"not all files could be saved: {type(error).__name__}: {error}"]
+    _options.current.saved.append(directory)
+    return [f"saved: {_options.shown(directory)}"]
 
 
 def _directory_name(name: str) -> str:
@@ -517,13 +504,6 @@ os.chdir(Path(__file__).parent / {root!r})
 """
 
 
-def _ignore(root: Path) -> None:
-    """Keep the directory for artifacts out of version control."""
-    marker = root / ".gitignore"
-    if not marker.exists():
-        marker.write_text("*\n", encoding="utf-8")
-
-
 def story_of(world: World) -> str | None:
     """Return the report of a simulation from the fixture `coterie_world`; None if the simulation has not failed."""
     failure = failure_of(world)
@@ -531,11 +511,9 @@ def story_of(world: World) -> str | None:
         return None
     timeout = SHRINK if _options.current.shrink is None else _options.current.shrink
     if timeout == 0:
-        story, line, lines = _Report(world), script_of(world).line(world.faults, world.now), [str(failure)]
+        line, lines = script_of(world).line(world.faults, world.now), [str(failure)]
     else:
         shrunk = world.shrink(timeout=timeout)
-        story, line, lines = _Report(shrunk.world), shrunk.line, [repr(shrunk), str(shrunk.failure)]
-    lines += story.events()
-    lines += ["replay, after `from coterie import raft, sim`:", f"  {line}"]
-    lines += story.save("\n".join(lines), line)
-    return "\n".join(lines)
+        world, line, lines = shrunk.world, shrunk.line, [repr(shrunk), str(shrunk.failure)]
+    lines += [*_events(world), "replay, after `from coterie import raft, sim`:", f"  {line}"]
+    return "\n".join(lines + _save(world, lines, line))
