@@ -24,8 +24,8 @@ TRUE = {"true", "wahr", "vrai", "verdadero", "vero"}
 FALSE = {"false", "falsch", "faux", "falso"}
 
 
-def read(text: str) -> Iterator[tuple[int, Record]]:
-    """Yield each record of a table with its line number. Unknown columns and rows above the header are ignored."""
+def read(text: str) -> Iterator[tuple[str, Record]]:
+    """Yield each record of a table with its location. Unknown columns and rows above the header are ignored."""
     rows, columns = _table(text)
     times = _Times()
     reads: dict[str, Callable[[str], object]] = {
@@ -47,11 +47,11 @@ def read(text: str) -> Iterator[tuple[int, Record]]:
                 raise ConfigError(f"line {line}, column {name!r}: the cell is empty")
             try:
                 record[name] = reads.get(name, _value)(cell) if cell else DEFAULTS.get(name)
-                if name == "end" and cell.count(":") < 2 and isinstance(record[name], datetime):
+                if name == "end":
                     _check_seconds(cell, record)
             except ValueError as error:
                 raise ConfigError(f"line {line}, column {name!r}: {error}") from None
-        yield line, record
+        yield f"line {line}", record
     # Whether "," or "." separates decimals or thousands can be decided only after all times have been read.
     times.check()
 
@@ -96,8 +96,8 @@ def _value(cell: str) -> object:
 
 
 def _check_seconds(cell: str, record: Record) -> None:
-    """Raise an error for an operation that took no time because its times have been cut to minutes."""
-    if record["start"] == record["end"]:
+    """Raise an error if an operation took no time because its times were cut to minutes. `cell` is its end."""
+    if cell.count(":") < 2 and isinstance(record["end"], datetime) and record["start"] == record["end"]:
         raise ValueError(
             f"{cell!r} equals the start time, because the seconds are missing; save the times with all their digits"
         )

@@ -11,7 +11,7 @@ from datetime import datetime
 from decimal import Decimal, InvalidOperation
 from operator import attrgetter
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 from coterie.exceptions import ConfigError
 
@@ -50,19 +50,13 @@ def lines_of(text: str) -> Iterator[tuple[int, str]]:
 
     Unlike `str.splitlines`, this splits only at line breaks, because values may contain other separators.
     """
-    for number, line in enumerate(_BREAK.split(text), start=1):
+    for number, line in enumerate(re.split(r"\r\n|\r|\n", text), start=1):
         if line.strip():
             yield number, line
 
 
-_BREAK = re.compile(r"\r\n|\r|\n")
-
-
 def columns_of_rows(rows: Iterable[object], operation: type) -> Columns:
-    """Convert rows to columns.
-
-    Each row is an instance of the class `operation`, a tuple in column order, or a mapping.
-    """
+    """Convert rows to columns. A row is an instance of `operation`, a tuple in column order, or a mapping."""
     fields: Callable[[object], Sequence[object]] = attrgetter(*COLUMNS)
     columns: Columns = {name: [] for name in COLUMNS}
     appends = [columns[name].append for name in COLUMNS]
@@ -147,17 +141,17 @@ def without_empty_cells(columns: Columns) -> Columns:
     }
 
 
-def ranked(times: Sequence[Any]) -> Sequence[Any]:
+def ranked(starts: list[Any], ends: list[Any]) -> tuple[list[Any], list[Any]]:
     """Return numeric times as they are, and all other times (datetimes, fractions, strings) as their ranks."""
     # The check needs only the order of the times, and the core takes only numbers.
-    if all(time is None or isinstance(time, int | float) for time in times):
-        return times
-    read = [_time(time) for time in times]
+    if all(time is None or isinstance(time, int | float) for time in starts + ends):
+        return starts, ends
+    starts, ends = [*map(_time, starts)], [*map(_time, ends)]
     try:
-        order = {time: rank for rank, time in enumerate(sorted(set(read) - {None}))}
+        ranks = {time: rank for rank, time in enumerate(sorted({*starts, *ends} - {None}))}
     except TypeError as error:
         raise ConfigError(f"the times cannot be compared with each other: {error}") from error
-    return [None if time is None else order[time] for time in read]
+    return [*map(ranks.get, starts)], [*map(ranks.get, ends)]
 
 
 def _time(time: Any) -> Any:
@@ -205,30 +199,25 @@ def _encoded(value: object) -> dict[str, object]:
     )
 
 
-def from_json(text: str) -> Iterator[tuple[int, Record]]:
-    """Parse one JSON object per line, or an array of objects. Yield each with its line number, or with its index."""
+def from_json(text: str) -> Iterator[tuple[str, Record]]:
+    """Parse one JSON object per line, or an array of objects. Yield each with its location, such as "line 7"."""
+    records: Iterable[tuple[int, object]]
     if text.lstrip().startswith("["):
-        yield from enumerate(_from_array(text))
-        return
-    for number, line in lines_of(text):
-        try:
-            record = json.loads(line, object_hook=_decoded)
-        except ValueError as error:
-            raise ConfigError(f"line {number} is not JSON: {error}") from error
+        unit, records = "item", enumerate(cast("list[object]", _parsed(text, "the text is not a JSON array")))
+    else:
+        unit = "line"
+        records = ((number, _parsed(line, f"line {number} is not JSON")) for number, line in lines_of(text))
+    for number, record in records:
         if not isinstance(record, dict):
-            raise ConfigError(f"line {number} is not a JSON object with the fields of an operation")
-        yield number, record
+            raise ConfigError(f"{unit} {number} is not a JSON object with the fields of an operation")
+        yield f"{unit} {number}", record
 
 
-def _from_array(text: str) -> Sequence[Record]:
+def _parsed(text: str, problem: str) -> object:
     try:
-        records = json.loads(text, object_hook=_decoded)
+        return json.loads(text, object_hook=_decoded)
     except ValueError as error:
-        raise ConfigError(f"the text is not a JSON array: {error}") from error
-    for number, record in enumerate(records):
-        if not isinstance(record, dict):
-            raise ConfigError(f"item {number} is not a JSON object with the fields of an operation")
-    return list(records)
+        raise ConfigError(f"{problem}: {error}") from error
 
 
 def _decoded(value: dict[str, object]) -> object:

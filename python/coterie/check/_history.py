@@ -138,17 +138,13 @@ class History(Sequence[Operation]):
         else:
             columns = _formats.columns_of_rows(operations, Operation)
         columns = _formats.without_empty_cells(columns)
-        # Starts and ends are ranked together, because they are compared with each other.
-        times = [*columns["start"], *columns["end"]]
-        ranks, count = _formats.ranked(times), len(columns["start"])
-        starts, ends = list(ranks[:count]), list(ranks[count:])
-        if ranks is not times:
+        starts, ends = _formats.ranked(columns["start"], columns["end"])
+        if starts is not columns["start"]:
             # The Rust core checks this too, but its error message would show the ranks instead of the times.
             for number, (start, end) in enumerate(zip(starts, ends, strict=True)):
                 if start is not None and end is not None and end < start:
-                    raise ConfigError(
-                        f"record {number}: it ends at {times[count + number]}, before it starts at {times[number]}"
-                    )
+                    began, ended = columns["start"][number], columns["end"][number]
+                    raise ConfigError(f"record {number}: it ends at {ended}, before it starts at {began}")
         table = _coterie.CheckHistory(*(columns | {"start": starts, "end": ends}).values())
         self._records = Records(columns, table)
 
@@ -170,8 +166,7 @@ class History(Sequence[Operation]):
         ConfigError
             A line is malformed.
         """
-        text = _formats.text_of(source)
-        return cls._of_lines(_formats.from_json(text), "item" if text.lstrip().startswith("[") else "line")
+        return cls._of_located(_formats.from_json(_formats.text_of(source)))
 
     @classmethod
     def from_csv(cls, source: str | os.PathLike[str]) -> Self:
@@ -211,15 +206,15 @@ class History(Sequence[Operation]):
         """
         # Fall back to Latin-1 for the single-byte encodings that Windows spreadsheets use. It decodes any
         # byte, and distinct values stay distinct.
-        return cls._of_lines(_csv.read(_formats.text_of(source, otherwise="latin-1")), "line")
+        return cls._of_located(_csv.read(_formats.text_of(source, otherwise="latin-1")))
 
     @classmethod
-    def _of_lines(cls, records: Iterable[tuple[int, _formats.Record]], unit: str) -> Self:
-        """Create a history whose errors name a record's position in the text, counted in lines or another `unit`."""
-        numbered = list(records)
-        locations = [f"{unit} {number}" for number, _ in numbered]
+    def _of_located(cls, records: Iterable[tuple[str, _formats.Record]]) -> Self:
+        """Create a history whose errors name a record's location in the text, such as "line 7"."""
+        by_location = dict(records)
+        locations = list(by_location)
         with located(locations):
-            history = cls([record for _, record in numbered])
+            history = cls(by_location.values())
         history._records = history._records._replace(locations=locations)
         return history
 
@@ -306,9 +301,8 @@ class History(Sequence[Operation]):
     def __eq__(self, other: object) -> bool:
         if not isinstance(other, History):
             return NotImplemented
-        return len(self) == len(other) and all(
-            _comparable(one) == _comparable(two) for one, two in zip(self, other, strict=True)
-        )
+        pairs = zip(self._records.columns.values(), other._records.columns.values(), strict=True)
+        return len(self) == len(other) and all(_as_tuples(one) == _as_tuples(two) for one, two in pairs)
 
     __hash__ = None  # type: ignore[assignment]
 
@@ -325,8 +319,6 @@ def records_of(history: History) -> Records:
     return history._records  # noqa: SLF001 - the package's accessor for this private attribute
 
 
-def _comparable(operation: Operation) -> tuple[object, ...]:
-    def thawed(value: object) -> object:
-        return tuple(thawed(item) for item in value) if isinstance(value, list | tuple) else value
-
-    return tuple(thawed(value) for value in vars(operation).values())
+def _as_tuples(value: object) -> object:
+    """Replace all lists in a value by tuples, because a history treats them as equal."""
+    return tuple(map(_as_tuples, value)) if isinstance(value, list | tuple) else value

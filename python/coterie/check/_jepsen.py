@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import re
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from fractions import Fraction
 from typing import Any
@@ -30,10 +31,10 @@ class Event:
 
 def read(text: str, independent: bool | None) -> Sequence[Record]:
     """Return the operations of a log. Their times are line numbers, increased where events share a line."""
-    events = [event for event in _events(text) if isinstance(event.process, int)]  # skip the nemesis
-    if independent is None:
-        independent = _is_independent(events)
-    if independent:
+    events = [
+        event for event in _events(text) if isinstance(event.process, int)
+    ]  # skip Jepsen's fault injector
+    if independent or (independent is None and _is_independent(events)):
         events = [_of_key(event) for event in events]
     return _operations(events)
 
@@ -136,17 +137,15 @@ _MAPS = re.compile(r"(?:\s|,|;[^\n]*(?:\n|$))*(?:[\[({]|#[a-z])")
 
 def _events(text: str) -> Iterator[Event]:
     if _MAPS.match(text):
-        for first, value in _EdnReader(text):
+        for first, value, _ in _edn_values(text):
             for event in value if isinstance(value, tuple) else (value,):
                 yield _of_map(first, event)
         return
-    # A logger's output also contains other messages and stack traces, so in such a log, lines that do not match are
-    # skipped.
+    # A logger's output also contains other messages and stack traces, which are skipped.
     is_log = _LOGGED.search(text) is not None
     has_events = False
     for number, line in lines_of(text):
-        match = _LINE.fullmatch(line.strip())
-        if match is not None:
+        if match := _LINE.fullmatch(line.strip()):
             has_events = True
             yield _of_line(number, match)
         elif not is_log:
@@ -168,10 +167,9 @@ def _of_map(line: int, event: Any) -> Event:
 
 def _of_line(number: int, match: re.Match[str]) -> Event:
     process, kind, operation, rest = match.groups(default="")
-    values = _EdnReader(rest, number)
-    value = next(values, (number, None))[1]
+    _, value, end = next(_edn_values(rest, number), (number, None, len(rest)))
     # The error is free text and need not be EDN, so only its presence is checked.
-    has_error = bool(rest[values.end :].strip())
+    has_error = bool(rest[end:].strip())
     return Event(number, _atom(process), kind, operation, value, None, has_error)
 
 
@@ -216,61 +214,43 @@ class _Open:
     items: list[object]
 
 
-class _EdnReader:
-    """Iterates over the values in an EDN text, with their line numbers. `end` is where the last value ended."""
-
-    def __init__(self, text: str, line: int = 1) -> None:
-        self._text, self._line = text, line
-        self.end = 0
-
-    def __iter__(self) -> Iterator[tuple[int, object]]:
-        return self
-
-    def __next__(self) -> tuple[int, object]:
-        # Use a stack instead of recursion, so that deep nesting cannot exceed Python's recursion limit.
-        opened: list[_Open] = []
-        whole = _Open("", self._line, [])
-        while not whole.items:
-            match = _TOKEN.match(self._text, self.end)
-            if match is None:
-                if self.end < len(self._text):
-                    raise ConfigError(
-                        f"line {self._line}: a string is not closed: {self._text[self.end :][:40]!r}"
-                    )
-                if opened:
-                    last = opened[-1]
-                    raise ConfigError(f"line {last.line}: {last.token!r} is not closed")
-                raise StopIteration
-            self.end = match.end()
-            self._take(match.lastgroup or "", match[0], opened, whole)
-            self._line += match[0].count("\n")
-        return whole.line, whole.items[0]
-
-    def _take(self, kind: str, token: str, opened: list[_Open], whole: _Open) -> None:
-        if kind == "nothing":
-            return
-        if not opened:
-            whole.line = self._line
+def _edn_values(text: str, line: int = 1) -> Iterator[tuple[int, object, int]]:
+    """Yield each value in an EDN text, with the number of its first line and the offset at which it ends."""
+    # Use a stack instead of recursion, so that deep nesting cannot exceed Python's recursion limit.
+    opened: list[_Open] = []
+    end = 0
+    while match := _TOKEN.match(text, end):
+        kind, token, end = match.lastgroup, match[0], match.end()
+        first = opened[0].line if opened else line
         if kind in {"open", "tag"}:
-            opened.append(_Open(token, self._line, []))
-            return
-        if kind == "close":
-            last = opened.pop() if opened else whole
-            if _CLOSING.get(last.token) != token:
-                raise ConfigError(f"line {self._line}: {token!r} has no matching opening bracket")
-            value = _closed(last)
-        elif kind == "character":
-            value = _CHARACTERS.get(token[1:], token[1:])
-        else:
-            value = _text(self._line, token) if kind == "text" else _atom(token)
-        # Tags are ignored, except `#_`, which discards its value.
-        while opened and opened[-1].token not in _CLOSING:
-            if opened.pop().token == "#_":  # noqa: S105 - a tag
-                return
-        (opened[-1] if opened else whole).items.append(value)
+            opened.append(_Open(token, line, []))
+        elif kind != "nothing":
+            value = _close(opened, token, line) if kind == "close" else _scalar(kind, token, line)
+            is_kept = _pop_tags(opened)
+            if is_kept and opened:
+                opened[-1].items.append(value)
+            elif is_kept:
+                yield first, value, end
+        line += token.count("\n")
+    if end < len(text):
+        raise ConfigError(f"line {line}: a string is not closed: {text[end:][:40]!r}")
+    if opened:
+        raise ConfigError(f"line {opened[-1].line}: {opened[-1].token!r} is not closed")
 
 
-def _closed(collection: _Open) -> object:
+def _pop_tags(opened: list[_Open]) -> bool:
+    """Remove the tags that precede a value. Return False if the tag `#_` discards the value."""
+    while opened and opened[-1].token not in _CLOSING:
+        if opened.pop().token == "#_":  # noqa: S105 - a tag
+            return False
+    return True
+
+
+def _close(opened: list[_Open], bracket: str, line: int) -> object:
+    """Remove the innermost open collection, and return its value."""
+    if not opened or _CLOSING.get(opened[-1].token) != bracket:
+        raise ConfigError(f"line {line}: {bracket!r} has no matching opening bracket")
+    collection = opened.pop()
     items = collection.items
     if collection.token == "{":  # noqa: S105 - a bracket
         if len(items) % 2:
@@ -279,17 +259,19 @@ def _closed(collection: _Open) -> object:
         value.line = collection.line
         return value
     if collection.token == "#{":  # noqa: S105 - a bracket
-        try:
+        with suppress(TypeError):  # a set that contains a map is unhashable, and becomes a tuple
             return frozenset(items)
-        except TypeError:  # the set contains a map, which is unhashable
-            return tuple(items)
     return tuple(items)
 
 
-def _text(line: int, token: str) -> str:
+def _scalar(kind: str | None, token: str, line: int) -> object:
+    if kind == "atom":
+        return _atom(token)
+    if kind == "character":
+        return _CHARACTERS.get(token[1:], token[1:])
     try:
         # EDN escapes as JSON does, but allows line breaks in a string.
-        return str(json.loads(token, strict=False))
+        return json.loads(token, strict=False)
     except ValueError as error:
         raise ConfigError(f"line {line}: {token[:40]} is not an EDN string: {error}") from error
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
+from dataclasses import dataclass, field
 from typing import Any, Literal, Self, final
 
 from coterie.check._formats import COLUMNS
@@ -21,28 +22,15 @@ def _copied(value: Any) -> object:
     return bytes(value) if type(value) is bytearray else value
 
 
-class _RecorderState:
-    """The operations of a recorder. Each row has the fields of `Operation`, in the same order."""
+@dataclass
+class _Shared:
+    """The state that a recorder shares with its recordings."""
 
-    def __init__(self, clock: Callable[[], object]) -> None:
-        self.clock = clock
-        self.lock = threading.Lock()
-        self.rows: list[dict[str, object]] = []
-
-    def begin(self, row: dict[str, object]) -> None:
-        row["value"] = _copied(row["value"])
-        # Add the row before the client sends its request, because from then on the operation may take effect.
-        row["start"] = self.clock()
-        with self.lock:
-            self.rows.append(row)
-
-    def end(self, row: dict[str, object], outcome: Outcome, result: object) -> None:
-        # Copy first, because changes to the result after the end of the operation must not be recorded.
-        result = _copied(result)
-        now = self.clock()
-        # Update the row under the lock, so that `history` never sees an outcome without its result and its end.
-        with self.lock:
-            row.update(result=result, outcome=outcome, end=None if outcome == "unknown" else now)
+    clock: Callable[[], object]
+    failures: tuple[type[BaseException], ...]
+    lock: threading.Lock = field(default_factory=threading.Lock)
+    #: Each row has the fields of `Operation`, in the same order.
+    rows: list[dict[str, object]] = field(default_factory=list)
 
 
 @final
@@ -59,10 +47,8 @@ class Recording:
     1
     """
 
-    def __init__(
-        self, recorder: _RecorderState, row: dict[str, object], failures: tuple[type[BaseException], ...]
-    ) -> None:
-        self._recorder, self._row, self._failures = recorder, row, failures
+    def __init__(self, shared: _Shared, row: dict[str, object]) -> None:
+        self._shared, self._row = shared, row
         self._state: Literal["new", "open", "ended"] = "new"
 
     def ok(self, result: object = None) -> None:
@@ -85,11 +71,15 @@ class Recording:
 
     def _end(self, outcome: Outcome, result: object = None) -> None:
         if self._state != "open":
-            raise StoppedError(
-                f"this operation {'has already ended' if self._state == 'ended' else 'has not begun'}"
-            )
+            problem = "has already ended" if self._state == "ended" else "has not begun"
+            raise StoppedError(f"this operation {problem}")
         self._state = "ended"
-        self._recorder.end(self._row, outcome, result)
+        # Copy before reading the clock, so that no change to the result after the end time is recorded.
+        result = _copied(result)
+        now = self._shared.clock()
+        # Update the row under the lock, so that `history` never sees an outcome without its result and its end.
+        with self._shared.lock:
+            self._row.update(result=result, outcome=outcome, end=None if outcome == "unknown" else now)
 
     def begin(self) -> Self:
         """Begin the operation without a ``with`` block. It ends with `ok`, `fail` or `unknown`."""
@@ -99,7 +89,10 @@ class Recording:
         if self._state != "new":
             raise StoppedError("this operation has already begun; call recorder.operation() again")
         self._state = "open"
-        self._recorder.begin(self._row)
+        self._row.update(value=_copied(self._row["value"]), start=self._shared.clock())
+        # Add the row before the client sends its request, because from then on the operation may take effect.
+        with self._shared.lock:
+            self._shared.rows.append(self._row)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -108,9 +101,8 @@ class Recording:
         if kind is None:
             self._end("ok")
         else:
-            # Unknown is the safe choice: recording a failure for an operation that took effect would give a false
-            # violation.
-            self._end("fail" if issubclass(kind, self._failures) else "unknown")
+            # "unknown" is the safe choice: "fail" for an operation that took effect would give a false violation.
+            self._end("fail" if issubclass(kind, self._shared.failures) else "unknown")
 
 
 class Recorder:
@@ -144,7 +136,7 @@ class Recorder:
         clock: Callable[[], object] = time.monotonic_ns,
         failures: tuple[type[BaseException], ...] = (),
     ) -> None:
-        self._state, self._failures = _RecorderState(clock), failures
+        self._shared = _Shared(clock, failures)
 
     def operation(
         self, process: object, operation: str, *, value: object = None, key: object = None
@@ -173,16 +165,16 @@ class Recorder:
         row: dict[str, object] = dict.fromkeys(COLUMNS)
         # The outcome is unknown until the operation ends.
         row.update(process=process, operation=operation, value=value, outcome="unknown", key=key)
-        return Recording(self._state, row, self._failures)
+        return Recording(self._shared, row)
 
     def history(self) -> History:
         """Return the operations so far. Those that are still in progress have an unknown outcome."""
-        with self._state.lock:
-            rows = [tuple(row.values()) for row in self._state.rows]
+        with self._shared.lock:
+            rows = [tuple(row.values()) for row in self._shared.rows]
         return History(rows)
 
     def __len__(self) -> int:
-        return len(self._state.rows)
+        return len(self._shared.rows)
 
     def __repr__(self) -> str:
         return f"Recorder({len(self)} operations)"

@@ -97,39 +97,36 @@ LEFT_MIN, TOP, LANE, BAR, CHARACTER = 60, 14, 44, 20, 6.6
 COLUMN_MIN, COLUMN_MAX = 34.0, 220.0
 
 
-def svg(laid_out: Sequence[Bar], *, title: str, origin: object = None) -> str:
+def svg(laid_out: Sequence[Bar], *, title: str, origin: object) -> str:
     """Return a self-contained SVG picture, without scripts, fonts or external references."""
-    lanes = max((bar.lane for bar in laid_out), default=-1) + 1
-    columns = max((max(bar.first, bar.last or 0) for bar in laid_out), default=0) + 2
-    names = {bar.lane: str(bar.operation.process) for bar in laid_out}
-    left = max(LEFT_MIN, 20 + int(CHARACTER * max((len(name) for name in names.values()), default=0)))
+    names, columns = _grid(laid_out)
+    left = max(LEFT_MIN, 20 + int(CHARACTER * max(map(len, names), default=0)))
     step = _step(laid_out, columns)
-    width, height = int(left + step * columns + 10), TOP + LANE * lanes + 34
+    width, height = int(left + step * columns + 10), TOP + LANE * len(names) + 34
     box = f'viewBox="0 0 {width} {height}" width="{width}" height="{height}"'
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" class="coterie-timeline" role="img" {box}>',
         f"<title>{escape(title)}</title><style>{STYLE}</style>",
     ]
-    for lane in range(lanes):
+    for lane, name in enumerate(names):
         y = TOP + LANE * lane + 28
-        parts.append(f'<text x="8" y="{y + 4}">{escape(names[lane])}</text>')
+        parts.append(f'<text x="8" y="{y + 4}">{escape(name)}</text>')
         parts.append(f'<line class="lane" x1="{left}" y1="{y}" x2="{width - 8}" y2="{y}"/>')
     ticks: dict[float, str] = {}
     for bar in laid_out:
         x, y = left + step * bar.first, TOP + LANE * bar.lane
-        is_open = bar.last is None
         end = width - 10.0 if bar.last is None else left + step * bar.last
         # If an operation's end is unknown or does not matter, its bar extends to the right edge and has square corners.
         parts.append(
             f"<g><title>{escape(hover(bar.operation, bar.role))}</title>"
             f'<rect class="{bar.role}" x="{x:.1f}" y="{y + 18}" width="{max(end - x, 4):.1f}" height="{BAR}" '
-            f'rx="{0 if is_open else 4}"/>'
+            f'rx="{0 if bar.last is None else 4}"/>'
             f'<text x="{x + 2:.1f}" y="{y + 13}">{escape(_label(bar))}</text></g>'
         )
         ticks[x] = _time(bar.operation.start, origin)
         if bar.last is not None and bar.operation.end is not None:
             ticks[end] = _time(bar.operation.end, origin)
-    y = TOP + LANE * lanes + 14
+    y = TOP + LANE * len(names) + 14
     free = 0.0
     for x, text in sorted(ticks.items()):
         # Skip a time label that would overlap the previous label.
@@ -137,6 +134,13 @@ def svg(laid_out: Sequence[Bar], *, title: str, origin: object = None) -> str:
             parts.append(f'<text class="time" x="{x:.1f}" y="{y}">{escape(text)}</text>')
             free = x + CHARACTER * len(text) + 8
     return "\n".join([*parts, "</svg>", ""])
+
+
+def _grid(laid_out: Sequence[Bar]) -> tuple[list[str], int]:
+    """Return the name of each lane's process, and the number of columns."""
+    names = {bar.lane: str(bar.operation.process) for bar in laid_out}
+    columns = max((max(bar.first, bar.last or 0) for bar in laid_out), default=0) + 2
+    return [names[lane] for lane in sorted(names)], columns
 
 
 def _label(bar: Bar) -> str:
@@ -171,31 +175,26 @@ def hover(operation: Operation, role: str) -> str:
 
 
 def _time(time: object, origin: object) -> str:
-    if origin is None or not isinstance(time, int | float) or not isinstance(origin, int | float):
+    if not isinstance(time, int | float) or not isinstance(origin, int | float):
         return str(time)
     return f"+{time - origin:g}" if time != origin else f"{time:g}" if isinstance(time, float) else str(time)
 
 
 def text(laid_out: Sequence[Bar]) -> str:
     """Return the picture as text for a terminal: one line per lane, with the labels inside the bars."""
-    lanes = max((bar.lane for bar in laid_out), default=-1) + 1
-    names = {bar.lane: str(bar.operation.process) for bar in laid_out}
-    # Widen the first column of a bar until its label fits.
-    columns = max((max(bar.first, bar.last or 0) for bar in laid_out), default=0) + 2
+    names, columns = _grid(laid_out)
     widths = [3] * columns
     for bar in laid_out:
+        # Widen the first column of a bar until its label fits.
         last = columns - 1 if bar.last is None else bar.last
-        lacks = len(_label(bar)) + 6 - sum(widths[bar.first : last])
-        if lacks > 0:
-            widths[bar.first] += lacks
-    offsets = [sum(widths[:column]) for column in range(columns + 1)]
-    rows = [[" "] * (offsets[-1] + 2) for _ in range(lanes)]
+        widths[bar.first] += max(len(_label(bar)) + 6 - sum(widths[bar.first : last]), 0)
+    margin = max(map(len, names), default=0) + 2
+    offsets = list(accumulate(widths, initial=margin))
+    lines = list(names)
+    # The bars of a lane come from left to right, and do not overlap.
     for bar in laid_out:
-        start = offsets[bar.first]
-        end = offsets[-1] if bar.last is None else offsets[bar.last]
-        words = f" {_label(bar)} "
+        end = offsets[-1 if bar.last is None else bar.last]
         fill = "┄" if bar.role == "perhaps" else "─"
-        drawn = f"├{fill}{words}".ljust(end - start, fill) + ("┄" if bar.last is None else "┤")
-        rows[bar.lane][start : start + len(drawn)] = drawn
-    margin = max((len(name) for name in names.values()), default=0) + 2
-    return "\n".join(f"{names[lane]:<{margin}}{''.join(rows[lane])}".rstrip() for lane in range(lanes))
+        line = lines[bar.lane].ljust(offsets[bar.first]) + f"├{fill} {_label(bar)} "
+        lines[bar.lane] = line.ljust(end, fill) + ("┄" if bar.last is None else "┤")
+    return "\n".join(lines)

@@ -169,10 +169,10 @@ class Verdict:
 
     def _all_overlap(self) -> bool:
         """Return whether no operation ended before another one began, as if the times were too coarse."""
-        columns, count = records_of(self._history).columns, len(self._history)
-        times = _formats.ranked([*columns["start"], *columns["end"]])
-        ends = [time for time in times[count:] if time is not None]
-        return not ends or max(times[:count]) <= min(ends)
+        columns = records_of(self._history).columns
+        starts, ends = _formats.ranked(columns["start"], columns["end"])
+        last_start = max(starts)
+        return all(end is None or last_start <= end for end in ends)
 
     def __repr__(self) -> str:
         if self.is_violation and self._part is not None:
@@ -206,9 +206,8 @@ class Verdict:
 
     def _bars(self) -> list[_timeline.Bar]:
         operations = self.conflict
-        times = _formats.ranked([time for it in operations for time in (it.start, it.end)])
-        pairs = list(zip(times[::2], times[1::2], strict=True))
-        return _timeline.bars(operations, self.roles, pairs)
+        starts, ends = _formats.ranked([it.start for it in operations], [it.end for it in operations])
+        return _timeline.bars(operations, self.roles, list(zip(starts, ends, strict=True)))
 
     def _repr_html_(self) -> str:
         words = escape(str(self))
@@ -237,13 +236,12 @@ def _explanation(verdict: Verdict, name: str, count: int, *, is_minimal: bool) -
         lines.append(
             f"  {number}. {operation.process}: {_timeline.describe(operation)}, from {operation.start} {until}{note}"
         )
-    answered = [position for position, role in enumerate(roles, start=1) if role == "answered"]
+    answered = [str(number) for number, role in enumerate(roles, start=1) if role == "answered"]
     order = "" if is_long else _order(operations, roles)
-    if answered and is_long:
-        rest = f"Some order explains all other results, but no order also explains that of {last}."
-    elif answered:
+    if answered:
         results = "result" if len(answered) == 1 else "results"
-        rest = f"Some order explains the {results} of {_and(answered)}, but no order also explains that of {last}."
+        others = "all other results" if is_long else f"the {results} of {_listed(answered, ' and ')}"
+        rest = f"Some order explains {others}, but no order also explains that of {last}."
     else:
         rest = f"No order explains the result of {last}."
     if not is_minimal:
@@ -254,8 +252,7 @@ def _explanation(verdict: Verdict, name: str, count: int, *, is_minimal: bool) -
 
 def _order(operations: Sequence[Operation], roles: Sequence[Role]) -> str:
     """Describe which operations ended before others began, omitting pairs that follow by transitivity."""
-    times = _formats.ranked([time for it in operations for time in (it.start, it.end)])
-    starts, ends = times[::2], times[1::2]
+    starts, ends = _formats.ranked([it.start for it in operations], [it.end for it in operations])
     indexes = range(len(operations))
 
     def precedes(one: int, two: int) -> bool:
@@ -268,18 +265,15 @@ def _order(operations: Sequence[Operation], roles: Sequence[Role]) -> str:
         for two in indexes
         if precedes(one, two) and not any(precedes(one, other) and precedes(other, two) for other in indexes)
     ]
-    if not pairs:
-        return ""
     clauses = [
         f"{one} had ended before {two} began" if not index else f"{one} before {two}"
         for index, (one, two) in enumerate(pairs)
     ]
-    return f"{', and '.join([', '.join(clauses[:-1]), clauses[-1]] if len(clauses) > 1 else clauses)}. "
+    return f"{_listed(clauses, ', and ')}. " if clauses else ""
 
 
-def _and(numbers: Sequence[int]) -> str:
-    words = [str(number) for number in numbers]
-    return words[0] if len(words) == 1 else f"{', '.join(words[:-1])} and {words[-1]}"
+def _listed(words: Sequence[str], last_separator: str) -> str:
+    return words[0] if len(words) == 1 else ", ".join(words[:-1]) + last_separator + words[-1]
 
 
 def linearizable(
