@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from typing import Generic, Self, TypeVar
 
 from coterie._base.types import Key
-from coterie.balance._balancer import Balancer, Lease, checked_whole, service_of
+from coterie.balance._balancer import Balancer, Lease, checked_whole, layers, service_of
 from coterie.balance._layers import Healthy
 from coterie.balance._policies import Hashed, LeastConnections
 from coterie.exceptions import ConfigError, NoBackendError
@@ -35,11 +35,10 @@ class Settings(Generic[_Request]):
     ) -> None:
         if checked_whole("attempts", attempts) < 1:
             raise ConfigError(f"attempts is {attempts!r}; it must be 1 or more")
+        self._last_resort: Balancer[str] | None = None
         if not isinstance(backends, Balancer):
             backends = Healthy(LeastConnections(backends), consecutive_failures=FAILURES, panic_threshold=0)
-            self._last_resort: Balancer[str] | None = backends.below
-        else:
-            self._last_resort = None
+            self._last_resort = backends.below
         self.balancer: Balancer[str] = backends
         self.attempts, self.key = attempts, key
         self._pid = os.getpid()
@@ -48,9 +47,7 @@ class Settings(Generic[_Request]):
         self._unusable: set[str] = set()
         for backend in () if self._follows_service else self.balancer.backends:
             _parse(backend)
-        policy = self.balancer
-        while hasattr(policy, "below"):
-            policy = policy.below
+        *_, policy = layers(self.balancer)
         if not (callable(key) if isinstance(policy, Hashed) else key is None):
             raise ConfigError(
                 f"key is {key!r}; a Hashed balancer needs a function from a request to its key, and others take none"

@@ -32,6 +32,7 @@ __all__ = ["BackendStats", "Balancer", "Lease", "Stats"]
 Backend = TypeVar("Backend", bound=Hashable)
 Clock: TypeAlias = Callable[[], float]
 Labels: TypeAlias = Mapping[str, Any]
+_State: TypeAlias = Literal["active", "warming", "refused", "draining"]
 
 
 class BackendSource(Protocol):
@@ -186,8 +187,7 @@ class Lease(_coterie.Lease, Generic[Backend]):
         if error is None:
             self.close(ok=True)
         else:
-            # A cancellation or Ctrl-C says nothing about the backend, so it must not count toward an
-            # ejection.
+            # A cancellation or Ctrl-C says nothing about the backend, so it must not count toward an ejection.
             self.close(ok=False if isinstance(error, Exception) else None)
 
     async def __aenter__(self) -> Backend:
@@ -197,7 +197,7 @@ class Lease(_coterie.Lease, Generic[Backend]):
         self.__exit__(kind, error, trace)
 
     def __del__(self) -> None:
-        # `_closed` is missing if `__new__` has raised because no backend was available.
+        # `_closed` is missing if `__new__` failed because no backend was available.
         if not getattr(self, "_closed", True):
             # Call `repr` before closing the lease, because afterwards it would say "closed".
             forgotten = repr(self)
@@ -386,10 +386,11 @@ class Balancer(_coterie.Balancer, Generic[Backend]):
         panicking, not_ejected = self._health()
         backends = {}
         for backend, weight, picks, failures, in_flight, latency, draining, refusal, warmth in self._states():
-            state = _state_of(refusal, warmth, is_draining=draining)
-            backends[backend] = BackendStats(
-                weight, picks, failures, in_flight, latency, state, refusal or ""
-            )
+            state: _State = "active" if warmth is None else "warming"
+            if draining or refusal is not None:
+                state = "draining" if draining else "refused"
+            counts = picks, failures, in_flight
+            backends[backend] = BackendStats(weight, *counts, latency, state, refusal or "")
         return Stats(backends, panicking, not_ejected)
 
     @property
@@ -437,6 +438,13 @@ def service_of(balancer: Balancer[Backend]) -> BackendSource | None:
     return balancer._source  # noqa: SLF001 - the package's accessor for this private attribute
 
 
+def layers(balancer: Balancer[Backend] | None) -> Iterator[Balancer[Backend]]:
+    """Yield a balancer and all the balancers that it wraps."""
+    while balancer is not None:
+        yield balancer
+        balancer = getattr(balancer, "below", None)
+
+
 def follow(balancer: Balancer[Backend], source: object, taken: Iterable[Backend] | None = None) -> None:
     """If `source` is a service, make the balancer follow its changes, and keep the service alive.
 
@@ -479,16 +487,6 @@ def _first_use(balancer: Balancer[Backend], name: str, /, *args: object, **optio
 
 
 os.register_at_fork(after_in_child=_leave_parent)
-
-
-def _state_of(
-    refusal: str | None, warmth: float | None, *, is_draining: bool
-) -> Literal["active", "warming", "refused", "draining"]:
-    if is_draining:
-        return "draining"
-    if refusal is not None:
-        return "refused"
-    return "active" if warmth is None else "warming"
 
 
 def checked_seed(seed: int | None) -> int | None:

@@ -15,6 +15,7 @@ from coterie.balance._balancer import (
     checked_seed,
     checked_whole,
     follow,
+    layers,
     service_of,
 )
 from coterie.exceptions import ConfigError
@@ -132,7 +133,9 @@ class Healthy(_Layer[Backend]):
         }
         counts = {"consecutive_failures": consecutive_failures, "window_requests_min": window_requests_min}
         check_positive(**spans)
-        _check_shares(**shares)
+        for name, share in shares.items():
+            if not (isinstance(share, (int, float)) and 0 <= share <= 1):
+                raise ConfigError(f"{name} is {share!r}; it must lie between 0 and 1")
         counts = {name: checked_whole(name, count) for name, count in counts.items()}
         if not all(0 <= count < 2**32 for count in counts.values()):
             raise ConfigError(
@@ -198,8 +201,8 @@ class Trusted(_Layer[Backend]):
             )
         labels = {} if labels is None else labels
         find = labels.get if isinstance(labels, Mapping) else labels
-        # Check all labels before building the layer, because a rule may raise, and a layer cannot be removed from the
-        # shared balancer.
+        # Check all labels first. A function in `require` may raise an exception, and once the layer is built, it
+        # cannot be removed from the shared balancer.
         refusals = [(backend, _refusal(require, find(backend))) for backend in below.backends]
         self = cls._build(below=below)
         self._below, self._require, self._labels = below, dict(require), find
@@ -209,7 +212,7 @@ class Trusted(_Layer[Backend]):
         return self
 
     def add(self, backend: Backend, weight: SupportsFloat = 1, *, labels: Labels | None = None) -> None:
-        # A rule may raise, so it runs before the backend is added.
+        # A function in `require` may raise an exception, so check the labels before the backend is added.
         refusal = _refusal(self._require, self._labels(backend) if labels is None else labels)
         # The layer refuses the new backend until `_judge` has run, so no request can reach it before its
         # labels are checked.
@@ -219,10 +222,7 @@ class Trusted(_Layer[Backend]):
 
     @property
     def _trusted_below(self) -> bool:
-        below = self._below
-        while isinstance(below, _Layer) and not isinstance(below, Trusted):
-            below = below.below
-        return isinstance(below, Trusted)
+        return any(isinstance(layer, Trusted) for layer in layers(self._below))
 
     def label(self, backend: Backend, labels: Labels) -> None:
         refusal = _refusal(self._require, labels)
@@ -249,9 +249,3 @@ def _refusal(require: Mapping[str, object], labels: Labels | None) -> str | None
         elif value != wanted:
             return f"label {name!r} is {value!r}, not {wanted!r}"
     return None
-
-
-def _check_shares(**shares: float) -> None:
-    for name, share in shares.items():
-        if not (isinstance(share, (int, float)) and 0 <= share <= 1):
-            raise ConfigError(f"{name} is {share!r}; it must lie between 0 and 1")

@@ -140,9 +140,8 @@ class Proxy(_coterie.Proxy):
         addresses gets a :class:`LeastConnections` balancer, or a :class:`Hashed` balancer if `sticky` needs one.
     routes : mapping, optional
         Other balancers, lists or :class:`Route` objects for some requests, by ``/prefix``, ``host`` or ``host/prefix``. A host may start with ``*.``.
-        The most specific host wins, and then the longest prefix. ``/static`` matches ``/static`` and the paths below it,
-        while ``/static/`` matches only the paths below it. Paths are compared after decoding and resolving ``..``, and are
-        forwarded unchanged.
+        Paths are compared after decoding and resolving ``..``, and are forwarded unchanged. :doc:`/proxy` says which
+        route wins.
     tcp : bool, default False
         Forward the bytes of each connection unchanged, for protocols other than HTTP/1.1.
     timeout : float, optional
@@ -176,8 +175,7 @@ class Proxy(_coterie.Proxy):
         Maximum size of a body in bytes with `buffer_requests` (default 100 MiB). A larger body gets status 413.
     trusted_proxies : iterable of str, optional
         Addresses or networks, such as ``10.0.0.0/8``, whose ``X-Forwarded-*``, ``Forwarded`` and ``X-Real-IP`` headers are
-        forwarded. These headers are removed from the requests of all other clients. By default the client's address is
-        appended to ``X-Forwarded-For``, ``X-Forwarded-Proto`` is replaced, and the other headers pass unchecked.
+        forwarded. These headers are removed from the requests of all other clients. For the default, see :doc:`/proxy`.
     sticky : str, optional
         ``cookie:NAME``, ``header:NAME`` or ``set-cookie:NAME``, to keep each session on one backend. With ``cookie``
         and ``header``, the value is the key to hash, which only :class:`Hashed` balancers use. With ``set-cookie``, any
@@ -422,7 +420,7 @@ class Proxy(_coterie.Proxy):
 
     def _is_busy(self, closing_since: float) -> bool:
         """Return whether a closing proxy has a request to wait for."""
-        # Check for new connections before reading the counters, because a new connection turns into an open request.
+        # Check for new connections first. In the other order, a request that begins between the checks would be missed.
         expects_request = time.monotonic() < closing_since + _FIRST_REQUEST_WAIT and self._has_newcomers()
         # Without counters the proxy is closed already, or belongs to the parent process.
         return bool(self.stats().requests_open and self._counters()) or expects_request

@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple, TypeAlias
 
 from coterie._base.exports import public
 from coterie.balance._attempts import FAILURES
-from coterie.balance._balancer import Balancer, follow, resume, service_of
+from coterie.balance._balancer import Balancer, follow, layers, resume, service_of
 from coterie.balance._policies import Hashed, LeastConnections
 from coterie.exceptions import ConfigError
 from coterie.ring import Maglev
@@ -108,7 +108,7 @@ def upstreams(
     }
     result[None] = upstream("", "", default)
     if not any(each.check for each in result.values()):
-        _check(checks, checks)
+        _check(checks, checks)  # raises if the proxy has settings for a check, but no route has a check
     if is_keyed and not any(
         isinstance(one, Hashed) for each in result.values() for one in layers(each.balancer)
     ):
@@ -117,7 +117,7 @@ def upstreams(
 
 
 def as_route(backends: Backends) -> Route:
-    """Return backends with their settings."""
+    """Wrap backends in a `Route` with default settings, unless they are one already."""
     return backends if isinstance(backends, Route) else Route(backends)
 
 
@@ -164,8 +164,7 @@ def _balancer(backends: Balancer[str] | Iterable[str], *, is_keyed: bool) -> Bal
         try:
             checked_backend(backend)
         except ConfigError as error:
-            # Any server can register in a service, so one invalid address must not keep the proxy from using the other
-            # servers.
+            # Any server can register in a service, so one invalid address must not keep the others from being used.
             if service_of(balancer) is None:
                 raise
             _log.warning("skips an address of the service: %s", error)
@@ -177,13 +176,6 @@ def hashed(backends: Iterable[str]) -> Balancer[str]:
     balancer = Hashed(Maglev(backends if isinstance(backends, Mapping) else list(backends)))
     follow(balancer, backends)
     return balancer
-
-
-def layers(balancer: Balancer[str] | None) -> Iterator[Balancer[str]]:
-    """Yield a balancer and all the balancers that it wraps."""
-    while balancer is not None:
-        yield balancer
-        balancer = getattr(balancer, "below", None)
 
 
 def checked_backend(backend: object) -> str:

@@ -94,8 +94,7 @@ class Ketama(Ring[Node]):
     precision as in libmemcached. So changing one server may change the number of points of other servers, and move a
     few keys between them. Each change recomputes all points.
 
-    The other variants hash keys and points by MD5. libmemcached does that under ``MEMCACHED_BEHAVIOR_KETAMA_WEIGHTED``, and otherwise
-    only when ``MEMCACHED_BEHAVIOR_HASH`` and ``MEMCACHED_BEHAVIOR_KETAMA_HASH`` are set to ``MEMCACHED_HASH_MD5``.
+    All variants except "pylibmc" hash by MD5. :doc:`/rings` lists the settings of libmemcached that match each variant.
 
     References
     ----------

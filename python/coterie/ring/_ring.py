@@ -218,7 +218,7 @@ class Ring(_coterie.Ring, Generic[Node]):
         ConfigError
             The ring has a node of that name already, or does not support the weight. The ring is unchanged.
         """
-        # An unhashable node is refused before the ring changes: `nodes` and `weights` could not hold it.
+        # Refuse an unhashable node before the ring changes, because the properties `nodes` and `weights` hash it.
         hash(node)
         name = _name_of(node, self._name)
         if (short := _without_addresses(node, name)) != name:
@@ -288,8 +288,7 @@ class Ring(_coterie.Ring, Generic[Node]):
     __copy__ = copy
 
     def __reduce__(self) -> tuple[object, ...]:
-        # Nodes and weights alone do not define an `Anchor` or a `BoundedLoad`, so the ring's history is pickled too, as
-        # `memory`.
+        # `memory` holds what nodes and weights do not: the removals of an `Anchor`, and the loads of a `BoundedLoad`.
         nodes, names, weights, memory = self._state()
         arguments = (type(self), nodes, names, weights, self._settings, self._name, memory)
         return _restore, arguments, getattr(self, "__dict__", None) or None

@@ -27,8 +27,7 @@ class Coordinator:
         """Send a message to a participant, and keep the answer for `receive_all`."""
         if word != self._word:
             self._word, self._answers = word, []
-        # Take the list before the call, so that a late answer goes into this list and does not count for a
-        # later message.
+        # Bind the list before `receive` runs, so that a late answer does not count for a later message.
         answers = self._answers
         answers.append(participant.receive(word))
 

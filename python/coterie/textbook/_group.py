@@ -28,7 +28,7 @@ def listed(nodes: Iterable[_T], kind: str = "node") -> list[_T]:
 def index_of(node: object, nodes: Sequence[object]) -> int:
     """Return the index of a node in a sequence: by identity if possible, otherwise by equality.
 
-    Nodes may be equal to each other, or have no `__eq__` of their own.
+    Identity comes first because several nodes may be equal to each other.
     """
     for index, known in enumerate(nodes):
         if known is node:
@@ -77,3 +77,7 @@ class Group:
         index = index_of(node, self.nodes)
         self._crashed.discard(index)
         self._members.restart(index + 1)
+
+    def _running(self) -> list[int]:
+        """Return the indexes of the nodes that have not crashed."""
+        return [index for index in range(len(self.nodes)) if index not in self._crashed]

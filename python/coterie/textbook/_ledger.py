@@ -25,7 +25,7 @@ from coterie.textbook._group import Group, index_of
 
 __all__ = ["Ledger", "LedgerBlock", "LedgerProof", "picture", "verify_ledger"]
 
-# A block in the core: its height, its hash, its parent's height and hash, its numbered entries, and its signatures by member.
+# A block in the core: (height, hash, (parent's height, parent's hash), numbered entries, signatures by member).
 _Row = tuple[int, str, tuple[int, str], list[tuple[int, str]], list[tuple[int, str]]]
 
 
@@ -235,8 +235,8 @@ class Ledger(Group):
         []
         """
         index = index_of(node, self.nodes)
-        if index in self._away:
-            lies = index in self._liars
+        lies = index in self._liars
+        if lies or index in self._crashed:
             why = "lies, so it has no one ledger; ask" if lies else "is down; restart it, or ask"
             raise RequestError(f"{self._names[index]} {why} another node")
         return self._chain(index)
@@ -320,8 +320,7 @@ class Ledger(Group):
             Honest nodes have different final blocks.
         """
         count = len(self.blocks)
-        # Take the blocks from a node that has the longest chain, together with the signatures that make its last block
-        # final.
+        # Take the longest chain, together with the signatures that make its last block final.
         rows, last = next(rows for rows in map(self._rows, self._honest()) if len(rows[0]) == count)
         members = list(zip(self._names, self._members.keys(), strict=True))
         # Without the count, a file whose last lines are cut off would look like a shorter ledger.
@@ -332,13 +331,8 @@ class Ledger(Group):
         path.write_text("".join(f"{_line(line)}\n" for line in lines), encoding="utf-8", newline="\n")
         return path
 
-    @property
-    def _away(self) -> set[int]:
-        """The nodes that lie or are down."""
-        return self._crashed | self._liars
-
     def _honest(self) -> list[int]:
-        honest = [index for index in range(len(self.nodes)) if index not in self._away]
+        honest = [index for index in self._running() if index not in self._liars]
         if not honest:
             raise UnavailableError("no honest node is running")
         return honest
@@ -352,9 +346,7 @@ class Ledger(Group):
 
     def _repr_svg_(self) -> str:
         """Draw the chain of each honest node. Equal blocks have equal colors."""
-        chains = {
-            name: self._chain(index) for index, name in enumerate(self._names) if index not in self._away
-        }
+        chains = {self._names[it]: self._chain(it) for it in self._running() if it not in self._liars}
         heights = sorted({block.height for chain in chains.values() for block in chain})
         left, wide, high = 90, 150, 64
         size = f'width="{left + wide * len(heights)}" height="{high * len(chains)}"'

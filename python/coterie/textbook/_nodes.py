@@ -79,8 +79,7 @@ class Node:
         self.voted = False
         self.requests: list[Any] = []
         self.running = True
-        # The value that this node last wrote. The attribute is named `_told` because pickles of earlier releases use
-        # that name.
+        # The value that this node last wrote. Pickles of earlier releases use the name `_told`.
         self._told: object = _NOTHING
         self._known: list[Node] = [self]
         self._core = TextbookGossip(next(_numbers))
@@ -437,8 +436,9 @@ class DistributedSystem:
 
 
 class _Copies:
-    """The replicated data of a primary and its backups. Starts a new view whenever nodes stop or restart.
+    """The replicated data of a primary and its backups.
 
+    A view lists the running members, with the primary first. A new view starts whenever nodes stop or restart.
     The Rust core replicates only each value's sequence number. The values themselves stay in Python.
     """
 
@@ -478,10 +478,10 @@ class _Copies:
         if view == self._view:
             return
         for member in range(1, len(nodes) + 1):
-            if member in view and member not in self._view:
-                self._core.restart(member)
-            elif member not in view:
+            if member not in view:
                 self._core.crash(member)
+            elif member not in self._view:
+                self._core.restart(member)
         self._epoch += 1
         if not self._core.begin(self._epoch, view[0], view[1:]):
             raise UnavailableError("the primary's data could not be copied to all backups")

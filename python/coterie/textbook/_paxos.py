@@ -75,7 +75,7 @@ class Paxos(Group):
         UnknownNodeError
             `node` is not in :attr:`nodes`.
         """
-        index = self._running() if node is None else index_of(node, self.nodes)
+        index = min(self._running(), default=0) if node is None else index_of(node, self.nodes)
         return self.propose_all([(index, value)])
 
     def decide(self, value: object) -> Any:
@@ -84,10 +84,6 @@ class Paxos(Group):
         If no value was chosen yet, `value` is chosen; see :meth:`propose`.
         """
         return self.propose(value)
-
-    def _running(self) -> int:
-        """Return the index of the first running node; 0 if none is running."""
-        return next((index for index in range(len(self.nodes)) if index not in self._crashed), 0)
 
     def propose_all(self, proposals: Sequence[tuple[int, object]]) -> Any:
         """Let several nodes propose values at the same time.
@@ -115,8 +111,7 @@ class Paxos(Group):
         """
         numbered = []
         for index, value in proposals:
-            # The core agrees on a value's sequence number instead of the value itself, so that values may be any
-            # objects.
+            # The core agrees on a value's sequence number instead of the value, so that values may be any objects.
             self._values.append(value)
             number = len(self._values)
             numbered.append((index + 1, number))

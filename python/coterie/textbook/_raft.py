@@ -7,7 +7,7 @@ from typing import Any
 
 from coterie import sim
 from coterie.exceptions import ConfigError, UnavailableError, UnknownOutcomeError
-from coterie.raft import Membership, Node, answers, errors, requests
+from coterie.raft import Membership, Node, Status, answers, errors, requests
 from coterie.textbook._group import Group, call_if_defined, index_of
 
 __all__ = ["Follower", "Leader", "Observer", "Raft", "raft"]
@@ -70,11 +70,12 @@ class Raft(Group):
 
     def __init__(self, nodes: Iterable[object], *, seed: int = 0) -> None:
         super().__init__(nodes)
-        for node in self.nodes:
-            _check_role(node)
-        ids = range(1, len(self.nodes) + 1)
-        observers = [id for id, node in zip(ids, self.nodes, strict=True) if _role(node) in OBSERVERS]
-        voters = [id for id in ids if id not in observers]
+        voters, observers = list[int](), list[int]()
+        for id, node in enumerate(self.nodes, 1):
+            if (role := _role(node)) not in VOTERS | OBSERVERS:
+                known = '"leader", "follower" and "observer"'
+                raise ConfigError(f"{node!r} has the role {role!r}; there are {known}")
+            (voters if role in VOTERS else observers).append(id)
         if not voters:
             raise ConfigError("all nodes are observers; at least one must be a voter")
         self._members = self._world = sim.World(
@@ -97,8 +98,7 @@ class Raft(Group):
     @property
     def current_term(self) -> int:
         """The latest term that any member has seen; 0 before the first election."""
-        terms: list[int] = [status.term for status in self._world.nodes.values() if status is not None]
-        return max(terms, default=0)
+        return max((status.term for status in self._statuses()), default=0)
 
     @property
     def voted_for(self) -> Any:
@@ -111,13 +111,11 @@ class Raft(Group):
     @property
     def log(self) -> list[Any]:
         """The committed values: a majority has written them, so every later leader has them."""
-        # Look at all running members, because a newly elected leader may not know the latest commit index
-        # yet.
-        known = {node: status.commit for node, status in self._world.nodes.items() if status is not None}
-        newest = max(known, key=known.__getitem__, default=None)
+        # Look at all running members, because a new leader may not know the latest commit index yet.
+        newest = max(self._statuses(), key=lambda status: status.commit, default=None)
         if newest is None:
             return []
-        return [value for index, value in self._values_at(newest).items() if index <= known[newest]]
+        return [value for index, value in self._values_at(newest.id).items() if index <= newest.commit]
 
     def log_of(self, node: object) -> list[Any]:
         """Return the part of the log that a member has written; the member may be an observer.
@@ -138,6 +136,10 @@ class Raft(Group):
             `node` is not in :attr:`nodes`.
         """
         return list(self._values_at(self._id(node)).values())
+
+    def _statuses(self) -> list[Status]:
+        """Return the status of each running member."""
+        return [status for status in self._world.nodes.values() if status is not None]
 
     def _values_at(self, id: int) -> dict[int, object]:
         """Return the appended values in a member's log, by their index."""
@@ -224,7 +226,7 @@ class Raft(Group):
             if self._world.now >= end:
                 raise UnavailableError(f"no leader accepted the value within {TIMEOUT:.0f} simulated seconds")
             self._world.run(seconds=0.1)
-        self._world.run_until(lambda world: _all_have(world, index), TIMEOUT)
+        self._world.run_until(lambda _: all(status.commit >= index for status in self._statuses()), TIMEOUT)
 
     def _propose(self, command: bytes) -> int | None:
         """Return the log index at which a command was committed; None if it was refused."""
@@ -381,15 +383,5 @@ class Observer(Follower):
     role = "observer"
 
 
-def _check_role(node: object) -> None:
-    role = _role(node)
-    if role not in VOTERS | OBSERVERS:
-        raise ConfigError(f'{node!r} has the role {role!r}; there are "leader", "follower" and "observer"')
-
-
 def _role(node: object) -> str:
     return str(getattr(node, "role", "follower"))
-
-
-def _all_have(world: sim.World, index: int) -> bool:
-    return all(status is None or status.commit >= index for status in world.nodes.values())
