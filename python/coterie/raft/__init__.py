@@ -104,7 +104,7 @@ class Status:
     role : {"Follower", "PreCandidate", "Candidate", "Leader"}
         Its role.
     term : int
-        The position of the entry just before the start of its log, and the position of the last entry.
+        The latest term that it has seen.
     vote : int or None
         The member for which it has voted in that term.
     leader : int or None
@@ -112,7 +112,7 @@ class Status:
     commit : int
         The index of the last entry that it knows to be committed.
     base, last : Position
-        The positions of the entry before its log, and of the last entry.
+        The position of the entry just before the start of its log, and the position of the last entry.
     membership : Membership
         The members of the cluster, according to the last membership entry in its log.
 
@@ -239,7 +239,7 @@ class Node(_coterie.RaftNode):
             is_int = isinstance(value, int) and not isinstance(value, bool)
             if type(defaults[name]) is int and not (is_int and 0 <= value < 1 << 64):
                 raise _ConfigError(f"{name} is {value!r}; it must be an int, 0 or more")
-        # `isinstance` with a protocol is slower than the rest of this method, and a simulation starts many nodes.
+        # Test for None first, because `isinstance` with a `Protocol` is slow, and a simulation starts many nodes.
         is_number = lease is not None and isinstance(lease, SupportsFloat)
         settings["lease"] = Lease(float(settings["lease"])) if is_number else lease
         return super().__new__(cls, id, settings)
