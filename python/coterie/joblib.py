@@ -39,15 +39,14 @@ from joblib.parallel import (  # type: ignore[import-untyped]
 
 from coterie._engine import choice
 from coterie._pool import cpus
-from coterie._pool.copies import Key, Reduced, load
-from coterie._pool.functions import Dumper, Function, Main, Reducers, flat
+from coterie._pool.by_value import cloudpickle_reducers
+from coterie._pool.copies import Call, Key, Reduced, Reducers, load, mapping_at
+from coterie._pool.functions import Dumper, Function, Main
 from coterie._pool.pool import Pool, UnseededPool, runtime_of
 from coterie._pool.results import AsyncResult
 from coterie.exceptions import StoppedError
 
 if TYPE_CHECKING:
-    from numpy.typing import DTypeLike
-
     from coterie._engine.pool_core import Pickle
     from coterie._pool.copies import Array
 
@@ -85,7 +84,7 @@ def register(name: str = "coterie", *, make_default: bool = False) -> None:
 _MAX_NBYTES = 1 << 20
 # The settings that are passed on to a pool on a cluster.
 _OF_CLUSTERS = ("engine", "resources", "retries")
-# How often a call on a cluster runs again after its worker has died, as with Dask's backend.
+# How many times a call on a cluster runs again after its worker has died, as with Dask's backend.
 _RETRIES = 3
 # How many large arguments stay on a cluster for later calls.
 _KEPT = 16
@@ -120,7 +119,7 @@ class _MappedFiles:
         table = {kind: self._choose(reduce) for kind, reduce in reducers.items()}
 
         class Pickler(cloudpickle.Pickler):  # type: ignore[misc]
-            dispatch_table: ClassVar[Reducers] = {**flat(cloudpickle.Pickler.dispatch_table), **table}
+            dispatch_table: ClassVar[Reducers] = {**cloudpickle_reducers(), **table}
 
         self._pickler = Pickler
 
@@ -140,21 +139,17 @@ class _MappedFiles:
             # Share the array at once, because many calls are likely to use the same array, such as the training
             # samples.
             shared = self._copies.reduce_array(array, at_once=True)
-            if shared is not None:
-                return shared
-            return array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
+            return shared or array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
 
         return chosen
 
     def _is_unlinked(self, mapped: Any) -> bool:
         """Return whether the path of an ``np.memmap`` no longer leads to its file. Only Linux detects a replaced file."""
         if id(mapped) not in self._unlinked:
-            is_unlinked, address = not os.path.exists(mapped.filename), mapped.ctypes.data  # noqa: PTH110 - the file name is already a str
-            with contextlib.suppress(OSError), open("/proc/self/maps", "rb") as maps:  # noqa: PTH123 - a constant path needs no Path object
-                for line in maps:
-                    start, end = (int(part, 16) for part in line.split(maxsplit=1)[0].split(b"-"))
-                    is_unlinked |= start <= address < end and line.endswith(b" (deleted)\n")
-            self._unlinked[id(mapped)] = is_unlinked
+            self._unlinked[id(mapped)] = not os.path.exists(mapped.filename)  # noqa: PTH110 - the file name is already a str
+            with contextlib.suppress(OSError):
+                *_, is_deleted = mapping_at(mapped.ctypes.data)
+                self._unlinked[id(mapped)] |= is_deleted
             weakref.finalize(mapped, self._unlinked.pop, id(mapped), None)
         return self._unlinked[id(mapped)]
 
@@ -174,18 +169,12 @@ class _MappedFiles:
 
 def _reduce_view(array: Array, mapped: Any) -> Reduced:
     """Reduce a view of an ``np.memmap`` to its position in the file."""
-    first, start = (each.__array_interface__["data"][0] for each in (array, mapped))
-    mode = "r+" if mapped.mode == "w+" else mapped.mode
-    file = (mapped.filename, "u1", mode, mapped.offset, mapped.nbytes)
-    return _map_view, (file, array.shape, array.dtype, first - start, array.strides)
-
-
-def _map_view(
-    file: tuple[Any, ...], shape: tuple[int, ...], dtype: DTypeLike, offset: int, strides: tuple[int, ...]
-) -> Array:
     import numpy as np  # noqa: PLC0415 - joblib works without it
 
-    return np.ndarray(shape, dtype, np.memmap(*file), offset, strides)
+    first, start = (each.__array_interface__["data"][0] for each in (array, mapped))
+    mode = "r+" if mapped.mode == "w+" else mapped.mode
+    file = Call(np.memmap, mapped.filename, "u1", mode, mapped.offset, mapped.nbytes)
+    return np.ndarray, (array.shape, array.dtype, file, first - start, array.strides)
 
 
 class _Call:
@@ -333,7 +322,11 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             self._engine = core and core.engine
             n_jobs = self.effective_n_jobs(asked)
         else:
-            self._pool = _idle.take(self._wanted)
+            # As with loky, the workers are reused across a notebook's cells. That is safe because joblib's calls send
+            # their functions by value.
+            self._pool = _replace_idle(None, self._wanted) or UnseededPool(
+                n_jobs, initializer, initargs, blas_threads=self.inner_max_num_threads, keep_workers=True
+            )
             self._files = _MappedFiles(max_nbytes, temp_folder, mmap_mode, self._pool)
         return n_jobs
 
@@ -346,7 +339,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         done = callback or (lambda _: None)
         if self._files is not None:
             func = _Call(func, self._files)
-        # Pass the batch as an argument, because only there does the pool find the pickles from `_SentOnce`.
+        # On a cluster, pass the batch as an argument, because the pool looks for `_SentOnce` pickles only in arguments.
         function, args = (
             (func, []) if self._sent_once is None else (operator.call, [self._sent_once.changed(func)])
         )
@@ -373,7 +366,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         if self._pool is not None and runtime_of(self._pool).cluster is not None:
             self._pool.terminate()
         elif self._pool is not None:
-            _idle.keep(_IdlePool(self._wanted, self._pool))
+            _replace_idle((self._wanted, self._pool))
         self._pool = None
         self._end_files()
         self.reset_batch_stats()
@@ -401,43 +394,26 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             self._files = None
 
 
-class _IdlePool(NamedTuple):
-    settings: _Workers
-    pool: Pool
+# The last pool and its settings. It is reused, because its workers have already imported the modules that calls need.
+_idle: tuple[_Workers, Pool] | None = None
+_idle_lock = threading.Lock()
 
 
-class _Idle:
-    """Keeps the last pool for reuse, because its workers have already imported the modules that the calls need."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._kept: _IdlePool | None = None
-
-    def take(self, wanted: _Workers) -> Pool:
-        """Return the idle pool if it has these settings; otherwise end it and return a new pool."""
-        if (idle := self._swap(None)) is not None:
-            if idle.settings == wanted and runtime_of(idle.pool).is_alive():
-                return idle.pool
-            idle.pool.terminate()
-        size, blas_threads, initializer, initargs = wanted
-        # As with loky, the workers are reused across a notebook's cells. That is safe because joblib's calls send their
-        # functions by value.
-        return UnseededPool(size, initializer, initargs, blas_threads=blas_threads, keep_workers=True)
-
-    def keep(self, idle: _IdlePool | None) -> None:
-        """Keep `idle` for reuse (nothing if it is None), and terminate the pool that was kept before."""
-        if (before := self._swap(idle)) is not None:
-            before.pool.terminate()
-
-    def _swap(self, idle: _IdlePool | None) -> _IdlePool | None:
-        """Replace the idle pool. Return the previous pool, unless it was inherited from the parent process."""
-        with self._lock:
-            before, self._kept = self._kept, idle
-        return before if before is not None and runtime_of(before.pool).owner == os.getpid() else None
+def _replace_idle(new: tuple[_Workers, Pool] | None, wanted: _Workers | None = None) -> Pool | None:
+    """Make `new` the idle pool. Return the previous one if it has the `wanted` settings, and otherwise terminate it."""
+    global _idle
+    with _idle_lock:
+        before, _idle = _idle, new
+    # Leave a pool alone if it was inherited from the parent process.
+    if before is not None and runtime_of(before[1]).owner == os.getpid():
+        settings, pool = before
+        if settings == wanted and runtime_of(pool).is_alive():
+            return pool
+        pool.terminate()
+    return None
 
 
-_idle = _Idle()
-atexit.register(_idle.keep, None)
+atexit.register(_replace_idle, None)
 
 
 def __dir__() -> list[str]:

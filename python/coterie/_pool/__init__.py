@@ -5,7 +5,7 @@
 - `results.py`, `lazy.py`, `outcome.py`, `stats.py`, `progress.py`: results, statistics, and progress bars.
 - `functions.py`, `by_value.py`, `reach.py`, `initialized.py`, `chunks.py`, `copies.py`: pickling.
 - `starters/`, `template.py`, `worker.py`: starting workers, and the workers' main function.
-- `forks.py`, `native_threads.py`: whether this process can be forked; `starters/choice.py` acts on the answer.
+- `forks.py`: whether this process can be forked; `starters/choice.py` acts on the answer.
 - `relay.py`, `seeds.py`, `limits.py`, `cpus.py`: output, random numbers and numeric threads of tasks; the number of CPUs.
 - `notebooks.py`: detects the running cell of a notebook, so that each cell gets its own workers.
 - `unsupported.py`: placeholders on systems other than Linux and macOS.

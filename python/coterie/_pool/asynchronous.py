@@ -20,12 +20,13 @@ from coterie._pool.functions import ONE, STAR, CallStyle, Function
 from coterie._pool.lazy import Feed, IMapIterator
 from coterie._pool.outcome import Outcome
 from coterie._pool.pool import runtime_for_call, runtime_of
-from coterie._pool.results import BaseMapResult, typed_as
+from coterie._pool.results import MapResult, typed_as
 from coterie._pool.runtime import Calls, Runtime
 
 P = ParamSpec("P")
 T = TypeVar("T")
 R = TypeVar("R")
+_Future = asyncio.Future[Any]
 
 _NOTHING: Mapping[str, object] = {}
 # A map's input is read in pieces of `_PIECE` items, and the event loop gets to run other tasks every `_TURN` seconds.
@@ -53,11 +54,10 @@ class _LoopQueue:
         # The reference is weak, because the pool keeps this queue in a mapping whose key is the loop.
         self._loop = weakref.ref(loop)
         self._lock = threading.Lock()
-        self._waiting: deque[tuple[asyncio.Future[object], bool, Any]] = deque()
-        # The single calls whose results this loop awaits; None before the first one.
-        self.calls: Calls[_Awaited] | None = None
+        self._waiting: deque[tuple[_Future, bool, Any]] = deque()
 
-    def put(self, future: asyncio.Future[object], failed: bool, value: object) -> None:
+    def put(self, future: _Future, failed: bool, value: object) -> None:
+        """Settle a future of the loop with a value or an exception. Any thread may call this."""
         with self._lock:
             self._waiting.append((future, failed, value))
             if len(self._waiting) > 1:
@@ -66,6 +66,10 @@ class _LoopQueue:
         with contextlib.suppress(RuntimeError):  # the loop is closed, so no task waits for the result
             if loop is not None:
                 loop.call_soon_threadsafe(self._settle)
+
+    def waker(self, future: _Future) -> Callable[[Runtime], None]:
+        """Return a listener that settles `future` with None."""
+        return lambda _: self.put(future, False, None)
 
     def _settle(self) -> None:
         with self._lock:
@@ -85,37 +89,15 @@ class _LoopQueue:
                 future.set_exception(value)
 
 
-class _Awaited:
-    """A future of the running event loop, which other threads may settle."""
-
-    def __init__(self, queue: _LoopQueue) -> None:
-        self._loop_queue = queue
-        self.future: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
-
-    def receive(self, failed: bool, value: object) -> None:
-        self._loop_queue.put(self.future, failed, value)
-
-
-class _Waker:
-    """Wakes the task that waits for results of a lazy map.
-
-    It has no reference to the iterator, so that the pool does not keep the iterator alive.
-    """
-
-    awaited: _Awaited | None = None
-
-    def notify(self, _runtime: Runtime) -> None:
-        if self.awaited is not None:
-            self.awaited.receive(False, None)
-
-
-class _AwaitedMap(BaseMapResult[R]):
+class _AwaitedMap(MapResult[R]):
     """A map whose items are submitted from the event loop's thread."""
 
-    def __init__(self, runtime: Runtime, awaited: _Awaited) -> None:
-        succeed, fail = functools.partial(awaited.receive, False), functools.partial(awaited.receive, True)
-        super().__init__(runtime, succeed, fail, reports_loss=True)
-        self._future: asyncio.Future[list[R]] = awaited.future
+    def __init__(self, runtime: Runtime, queue: _LoopQueue) -> None:
+        self._future: asyncio.Future[list[R]] = asyncio.get_running_loop().create_future()
+        settle = functools.partial(queue.put, self._future)
+        super().__init__(
+            runtime, functools.partial(settle, False), functools.partial(settle, True), reports_loss=True
+        )
 
     async def run(
         self, func: Callable[..., R], iterable: Iterable[object], style: CallStyle, chunksize: int | None
@@ -159,7 +141,7 @@ class _AwaitedMap(BaseMapResult[R]):
                 turn = time.monotonic()
 
 
-def _cancel_calls(runtime_ref: weakref.ref[Runtime], calls_ref: weakref.ref[Calls[_Awaited]]) -> None:
+def _cancel_calls(runtime_ref: weakref.ref[Runtime], calls_ref: weakref.ref[Calls[_Future]]) -> None:
     runtime, calls = runtime_ref(), calls_ref()
     if runtime is not None and calls is not None and calls.job.id in runtime.listeners:
         runtime.drop(calls.job)
@@ -170,9 +152,7 @@ class AsyncResults(AsyncIterator[R], Generic[R]):
 
     def __init__(self, feed: Feed, queue: _LoopQueue) -> None:
         self._results: IMapIterator[R] = IMapIterator(feed)
-        self._feed, self._loop_queue, self._waker = feed, queue, _Waker()
-        if feed.runtime is not None:
-            feed.runtime.listeners[feed.job.id] = self._waker.notify
+        self._feed, self._loop_queue = feed, queue
         feed.top_up()
 
     async def __anext__(self) -> R:
@@ -182,13 +162,15 @@ class AsyncResults(AsyncIterator[R], Generic[R]):
             runtime = feed.runtime
             if runtime is None:
                 raise StopAsyncIteration
-            # Arm the waker before fetching, so that it does not miss a result that arrives right after the fetch.
-            self._waker.awaited = awaited = _Awaited(self._loop_queue)
+            # Listen before fetching, so that a result that arrives right after the fetch is not missed. The listener
+            # must not refer to this iterator, or the pool would keep the iterator alive.
+            arrival = asyncio.get_running_loop().create_future()
+            runtime.listeners[feed.job.id] = self._loop_queue.waker(arrival)
             if feed.fetch_ready(runtime):
                 continue
             feed.grow_window()
             try:
-                await awaited.future
+                await arrival
             except asyncio.CancelledError:
                 await self.aclose()
                 raise
@@ -234,9 +216,9 @@ class Pool:
     def __init__(self, *args: Any, **settings: Any) -> None:
         self._pool = synchronous.Pool(*args, **settings)
         self._lock = threading.Lock()
-        self._queues: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _LoopQueue] = (
-            weakref.WeakKeyDictionary()
-        )
+        self._queues = weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _LoopQueue]()
+        # For each event loop, the single calls whose results it awaits.
+        self._calls = weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, Calls[_Future]]()
 
     def __repr__(self) -> str:
         return repr(self._pool).replace("coterie.Pool", "coterie.aio.Pool")
@@ -253,27 +235,23 @@ class Pool:
     ) -> R:
         """Return `func(*args, **kwds)`, called in a worker. It raises the same exceptions as `coterie.Pool.apply`."""
         runtime = runtime_for_call(self._pool)
-        queue = self._queue_of_loop()
+        loop, queue = asyncio.get_running_loop(), self._queue_of_loop()
         with self._lock:
-            # A notebook's pool may have a new runtime.
-            if queue.calls is None or runtime.listeners.get(queue.calls.job.id) != queue.calls.notify:
-                queue.calls = Calls(runtime, _Awaited.receive)
+            calls = self._calls.get(loop)
+            # The listener is missing if a notebook's pool has a new runtime.
+            if calls is None or runtime.listeners.get(calls.job.id) != calls.notify:
+                calls = self._calls[loop] = Calls(runtime, queue.put)
                 # Once the loop is gone, no task can receive these results: cancel the calls.
-                loop = asyncio.get_running_loop()
-                weakref.finalize(
-                    loop, _cancel_calls, weakref.ref(runtime), weakref.ref(queue.calls)
-                ).atexit = False
-            calls = queue.calls
-        awaited = _Awaited(queue)
+                weakref.finalize(loop, _cancel_calls, weakref.ref(runtime), weakref.ref(calls)).atexit = False
+        future: asyncio.Future[R] = loop.create_future()
         function, item = runtime.prepare(func, args, kwds)
         index = calls.job.offer_call(function, item, False)
-        calls.register(runtime, index, awaited)
+        calls.register(runtime, index, future)
         try:
-            value: R = await awaited.future
+            return await future
         except asyncio.CancelledError:
             calls.withdraw(index)
             raise
-        return value
 
     async def map(
         self, func: Callable[[T], R], iterable: Iterable[T], chunksize: int | None = None
@@ -373,7 +351,7 @@ class Pool:
     async def _map(
         self, func: Callable[..., R], iterable: Iterable[object], style: CallStyle, chunksize: int | None
     ) -> list[R]:
-        result: _AwaitedMap[R] = _AwaitedMap(runtime_for_call(self._pool), _Awaited(self._queue_of_loop()))
+        result: _AwaitedMap[R] = _AwaitedMap(runtime_for_call(self._pool), self._queue_of_loop())
         return await result.run(func, iterable, style, chunksize)
 
     def _imap(
@@ -388,17 +366,17 @@ class Pool:
 
         The thread has ended when this returns.
         """
-        awaited = _Awaited(self._queue_of_loop())
+        queue, future = self._queue_of_loop(), asyncio.get_running_loop().create_future()
 
         def run() -> None:
             try:
                 task()
             except BaseException as error:  # noqa: BLE001 - the waiting task raises it
-                awaited.receive(True, error)
+                queue.put(future, True, error)
             else:
-                awaited.receive(False, None)
+                queue.put(future, False, None)
 
         thread = threading.Thread(target=run, name="coterie-aio-end")
         thread.start()
-        await asyncio.shield(awaited.future)
+        await asyncio.shield(future)
         thread.join()

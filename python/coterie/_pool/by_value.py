@@ -1,6 +1,6 @@
-"""Decides which state is sent along with a function or class that is pickled by value, and which is the worker's own.
+"""Pickles functions and classes by value, and decides which state is sent along and which is the worker's own.
 
-Such a function carries copies of the globals that it uses, with their values in the pool's process, so that a program
+A function carries copies of the globals that it uses, with their values in the pool's process, so that a program
 can change a setting between two calls. For some globals a copy would be wrong, so these exceptions apply:
 
 - Variables that the initializer has set keep the worker's value.
@@ -16,19 +16,23 @@ can change a setting between two calls. For some globals a copy would be wrong, 
 from __future__ import annotations
 
 import functools
+import io
 import operator
 import os
 import pickle
 import re
 import sys
 import weakref
-from collections.abc import Callable, Container, Iterator, Mapping
+from collections.abc import Callable, Iterator
 from types import CodeType, FunctionType
 from typing import TYPE_CHECKING, Any
 
-from coterie._pool.copies import Call, Reduced, is_shared
+import cloudpickle  # type: ignore[import-untyped,unused-ignore]
+
+from coterie._pool import reach
+from coterie._pool.copies import Call, Reduced, Reducers, is_shared
 from coterie._pool.initialized import addresses, closure_of, record
-from coterie._pool.reach import Namespace, contents, globals_of, is_of_main, module_name, names_in, reached
+from coterie._pool.reach import Main, Namespace, contents, globals_of, inherited, is_of_main, module_name
 
 if TYPE_CHECKING:
     from coterie._pool.copies import Array
@@ -42,30 +46,46 @@ _GENERATORS = (("random", "Random"), ("numpy.random", "Generator"), ("numpy.rand
 _origins: weakref.WeakKeyDictionary[type, int | None] = weakref.WeakKeyDictionary()
 
 
-class Reductions:
-    """Changes how cloudpickle reduces the functions and classes of one pickle.
-
-    The arguments describe the workers: see `functions.Main`.
-    """
+class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
+    """Pickles by value what the receiver, which `main` describes, cannot import."""
 
     def __init__(
         self,
-        knows: Callable[[FunctionType], bool],
-        initialized: Container[str],
-        shared: Mapping[int, tuple[str, object]],
+        file: io.BytesIO,
+        main: Main,
+        take: Callable[[pickle.PickleBuffer], bool] | None,
+        reducers: Reducers,
     ) -> None:
-        self._knows, self._initialized, self._shared = knows, initialized, shared
+        self._main = main
         # The functions that this pickle may run: `_sent` holds those sent by value, and `_known` those sent by name.
         self._sent: set[FunctionType] = set()
         self._known: set[FunctionType] = set()
+        # Set the dispatch table before `super().__init__`, which is the only place where a pickler reads it.
+        self.dispatch_table = {**cloudpickle_reducers(), **reducers, CodeType: _reduce_code}
+        super().__init__(file, protocol=pickle.HIGHEST_PROTOCOL, buffer_callback=take)
 
-    def __call__(self, thing: FunctionType | type, reduced: Reduced) -> Reduced:
+    def reducer_override(self, obj: Any) -> object:
+        # Returning NotImplemented makes pickle send a function or class by name.
+        if isinstance(obj, (FunctionType, type)):
+            if obj.__module__ == "__main__":
+                if self._main.knows(obj):
+                    return NotImplemented if reach.has_its_name(obj) else (inherited, (obj.__qualname__,))
+            elif self._main.is_pool and not _is_stray(obj):
+                return NotImplemented
+        elif type(obj) is reach.Cached and obj.__module__ == "__main__" and not self._main.knows(obj):
+            return _cache, (obj.__wrapped__, obj.cache_parameters())
+        elif id(obj) in self._main.inherited:
+            return inherited, (self._main.inherited[id(obj)][0],)
+        return _global_generator(obj) or self._with_state(obj, super().reducer_override(obj))
+
+    def _with_state(self, thing: FunctionType | type, reduced: Reduced) -> Reduced:
+        """Adjust cloudpickle's reduction of a function or class, so that the worker keeps its own state."""
         # The sixth element is the function that sets the state: a function's globals, or a class's attributes.
         if not (isinstance(reduced, tuple) and len(reduced) == 6):
             return reduced
         if isinstance(thing, type) or thing not in self._sent:
-            for function in reached(thing)[0]:
-                is_known = is_of_main(function) and self._knows(function)
+            for function in reach.reached(thing)[0]:
+                is_known = is_of_main(function) and self._main.knows(function)
                 (self._known if is_known else self._sent).add(function)
         if isinstance(thing, type):
             _origins.setdefault(thing, os.getpid())
@@ -89,23 +109,60 @@ class Reductions:
         code, own = function.__code__, function.__globals__
         copies.update({name: own[name] for name in _evaluated_names(code) if name in own})
         for name, value in list(copies.items()):
-            if name in self._initialized and is_of_main(function):
+            if name in self._main.initialized and is_of_main(function):
                 # The worker uses its own value. The value in this process, such as a connection, may not be picklable.
                 del copies[name]
-            elif id(value) in self._shared:
-                copies[name] = Call(inherited, self._shared[id(value)][0])
+            elif id(value) in self._main.shared:
+                copies[name] = Call(inherited, self._main.shared[id(value)][0])
             elif any(
                 type(value) is getattr(sys.modules.get(module), kind, None) for module, kind in _GENERATORS
             ):
                 copies[name] = Call(_generator, id(value), pickle.dumps(value))
-            elif is_shared(value) and (names_in(code, "STORE_SUBSCR") or names_in(code, "STORE_SLICE")):
+            elif is_shared(value) and globals_of([function], "STORE_SUBSCR", "STORE_SLICE"):
                 # Make the copy read-only, because writes to it would be silently lost.
                 copies[name] = Call(_read_only, value)
 
 
-def inherited(name: str) -> object:
-    """Return a global of this process's ``__main__``, or an attribute of one."""
-    return operator.attrgetter(name)(sys.modules["__main__"])
+def _cache(function: FunctionType, parameters: dict[str, Any]) -> object:
+    return functools.lru_cache(**parameters)(function)
+
+
+def _global_generator(thing: Any) -> Reduced | None:
+    """Reduce a global random generator, or one of its functions such as `random.randint`, to its name.
+
+    Otherwise every copy would produce the same numbers.
+    """
+    if callable(thing) and type(thing).__name__ in ("method", "builtin_function_or_method"):
+        name = thing.__name__
+        for module in map(sys.modules.get, ("random", "numpy.random")):
+            if module is not None and getattr(module, name, None) is thing:
+                return getattr, (module, name)
+    # SciPy's distributions hold NumPy's global generator.
+    elif type(thing).__name__ == "RandomState" and thing is sys.modules["numpy.random"].rand.__self__:
+        return getattr, (sys.modules["numpy.random"].rand, "__self__")
+    return None
+
+
+def _is_stray(thing: FunctionType | type) -> bool:
+    """Return whether a function or class is missing from the module that it names.
+
+    Examples are the type `function` in builtins, and the methods of named tuples.
+    """
+    root, *rest = thing.__qualname__.split(".")
+    return thing.__module__ == "builtins" or (
+        bool(rest) and not hasattr(sys.modules.get(thing.__module__), root)
+    )
+
+
+def cloudpickle_reducers() -> Reducers:
+    """Return cloudpickle's reducers as a dict, in which lookups are many times faster than in its `ChainMap`."""
+    return functools.reduce(operator.or_, reversed(cloudpickle.CloudPickler.dispatch_table.maps), {})
+
+
+def _reduce_code(code: CodeType) -> Reduced:
+    """Reduce code as cloudpickle does, but keep the source's file name: tracebacks then show the line."""
+    rebuild, fields = cloudpickle.CloudPickler.dispatch_table[CodeType](code)
+    return rebuild, tuple(code.co_filename if field == "<dynamic-code>" else field for field in fields)
 
 
 def _evaluated_names(code: CodeType) -> Iterator[str]:
@@ -136,9 +193,7 @@ def _make_function(
     copies: Namespace,
     *arguments: Any,
 ) -> FunctionType:
-    """Create a function without its state.
-
-    Its globals are `copies`, unless tasks assign to some of the worker's own globals.
+    """Create a function without its state. Its globals are `copies`, unless tasks assign to the worker's own globals.
 
     `neighbour` is a function that was sent by name, and whose globals the new function must share.
     """
@@ -183,7 +238,7 @@ def _make_class(module: str, name: str, make: Callable[..., type], *arguments: o
 
 def _set_class_state(set_state: Callable[..., None], kind: type, state: object) -> None:
     """Finish unpickling a class with cloudpickle's `set_state`, unless that would undo the initializer's changes."""
-    # Skip a class that this process defined, and that has only come back in a result. Setting its state would
+    # Skip a class that was defined in this process and is now returning in a result. Setting its state would
     # give its methods frozen copies of the globals.
     if _origins.setdefault(kind, None) == os.getpid():
         return

@@ -15,9 +15,9 @@ from types import BuiltinFunctionType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 from coterie._coterie import PoolFunction
-from coterie._pool.functions import ONE, CallStyle, Dumper, Function, Main, is_importable
+from coterie._pool.functions import ONE, CallStyle, Dumper, Function
 from coterie._pool.host import Host
-from coterie._pool.reach import held, walk
+from coterie._pool.reach import Main, held, is_importable, walk
 
 # The modules that define immutable types which compare by value, such as `Path` and `Decimal`.
 _VALUES = frozenset(
@@ -25,12 +25,12 @@ _VALUES = frozenset(
 )
 # An object of one of these types is constant if all its parts are constant.
 _COMPOSITES = (FunctionType, BuiltinFunctionType, MethodType, functools.partial, tuple, frozenset)
-# An object of at least this length is sent only once per chunk, even if it is immutable.
+# A string, bytes or tuple of at least this length is sent only once per chunk, although it is immutable.
 _LONG = 4096
 
 
 class Chunk:
-    """The items of a chunk, and the function to call on each. Each task consists of an item's index."""
+    """The items of a chunk, and the function to call on each. A task calls this object with an item's index."""
 
     def __init__(self, function: Function, style: CallStyle, items: Sequence[Any]) -> None:
         self._function, self._style, self._items = function, style, items
@@ -47,20 +47,12 @@ class Chunks:
     """How a map is divided into chunks. The pool's core calls `join` with the items of each chunk."""
 
     def __init__(
-        self,
-        host: Host,
-        define: Callable[..., PoolFunction],
-        function: Function,
-        style: CallStyle,
-        size: int,
-        *,
-        fails_once: bool,
+        self, host: Host, define: Callable[..., PoolFunction], function: Function, style: CallStyle, size: int
     ) -> None:
         self.size = size
         # Whether to call `join` for every chunk. If not, it is called only for chunks whose items need pickling.
         self.is_always = not is_constant(function, host.dumps.main)
-        self._host, self._define, self._function = host, define, function
-        self._style, self._fails_once = style, fails_once
+        self._host, self._define, self._function, self._style = host, define, function, style
 
     def join(self, items: list[object]) -> PoolFunction | None:
         """Return a function that takes an index into `items`; None if the items share nothing mutable."""
@@ -71,7 +63,7 @@ class Chunks:
                 definition = self._host.dumps.function(Chunk(self._function, self._style, items))
         except Exception:  # noqa: BLE001 - the items are then sent singly, and only the unpicklable one fails
             return None
-        return self._define(ONE, *definition, fails_once=self._fails_once)
+        return self._define(ONE, *definition)
 
 
 def is_constant(function: object, main: Main) -> bool:
@@ -93,7 +85,7 @@ def is_constant(function: object, main: Main) -> bool:
 
 
 def _is_value(thing: object) -> bool:
-    """Return whether an object never changes and refers to no other, as far as that can be known."""
+    """Return whether an object is known to be immutable and to contain no other objects."""
     kind: Any = type(thing)
     # A class that hashes by value promises to be immutable. Tuples and frozensets may still contain mutable objects.
     is_compared_by_value = kind.__hash__ not in (None, object.__hash__) and kind not in (tuple, frozenset)
@@ -122,20 +114,11 @@ def _share_objects(items: list[Any], dumper: Dumper) -> bool:
         return False
     if len(set(map(id, items))) == len(items) and all(map(_has_values, items)):
         return False
-    seen: dict[int, object] = {}  # keeps the objects alive, so that no address is used twice
-    for item in items[:2]:
-        # A quick check that needs no pickling. It finds the shared table in `[(table, 1), (table, 2)]`.
-        parts = {id(part): part for part in (item if type(item) in (tuple, list) else [item])}
-        if _have_in_common(seen, parts):
-            return True
-        seen = parts
-    seen = {}
-    for item in items:
-        parts = dumper.contents(item)
-        if _have_in_common(seen, parts):
-            return True
-        seen |= parts
-    return False
+    # Compare the first two items without pickling. This finds the shared table in `[(table, 1), (table, 2)]`.
+    shallow = (item if type(item) in (tuple, list) else [item] for item in items[:2])
+    if _have_in_common({id(part): part for part in parts} for parts in shallow):
+        return True
+    return _have_in_common(map(dumper.contents, items))
 
 
 def _has_values(item: object) -> bool:
@@ -145,9 +128,14 @@ def _has_values(item: object) -> bool:
     return type(item) is dict and all(map(_is_value, item.values()))
 
 
-def _have_in_common(seen: dict[int, object], parts: dict[int, object]) -> bool:
-    """Return whether two items have a common object that must stay shared. Each is a dict of its parts by `id`."""
-    return any(_must_be_shared(parts[address]) for address in seen.keys() & parts.keys())
+def _have_in_common(items: Iterable[dict[int, object]]) -> bool:
+    """Return whether two items contain an object that must stay shared. Each item is a dict of its parts by `id`."""
+    seen: dict[int, object] = {}  # keeps the objects alive, so that no address is used twice
+    for parts in items:
+        if any(_must_be_shared(parts[address]) for address in seen.keys() & parts.keys()):
+            return True
+        seen |= parts
+    return False
 
 
 def _must_be_shared(thing: object) -> bool:

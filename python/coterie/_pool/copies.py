@@ -27,10 +27,12 @@ if TYPE_CHECKING:
 
 # The result of `__reduce__`.
 Reduced = str | tuple[Any, ...]
+# The reduction function of each type, like `copyreg.dispatch_table`.
+Reducers = dict[type, Callable[[Any], Reduced]]
 
 # The minimum size of a shared buffer, in bytes. Smaller buffers are faster to copy than to map.
 _LARGE = 1 << 20
-# The number of bytes that are sampled from a buffer, to tell it from an earlier one at the same address.
+# The number of bytes that are sampled from a buffer, to distinguish it from an earlier buffer at the same address.
 _SAMPLE = 1024
 # In a worker: the descriptor of the pool's shared memory.
 memory_file = -1
@@ -52,7 +54,7 @@ class SharedCopies:
         self._function: tuple[bytes, memoryview] | None = None
         # The buffers that the previous chunk of a map used.
         self._of_last_chunk: set[Key] = set()
-        # For each thread that is in `unchanged`: the buffers that need not be compared, and those that were sent.
+        # For each thread that is in `unchanged`: the buffers known to match their copies, and the buffers it has sent.
         self._scopes: dict[int, tuple[Collection[Key], set[Key]]] = {}
 
     @contextlib.contextmanager
@@ -91,7 +93,7 @@ class SharedCopies:
 
     def release(self, *, at_once: bool = False) -> None:
         """Drop all copies if the pool has no unfinished call, or if `at_once`. Calls keep the copies that they use."""
-        # This runs for every result, so the statistics are asked for only if there is something to drop.
+        # This method runs for every result, so it reads the core's statistics only if there is a copy to drop.
         if self._is_kept or (not self._arrays and self._function is None):
             return
         core = self._core()
@@ -113,8 +115,8 @@ class SharedCopies:
         # elements.
         if not array.flags.forc:
             sample += repr((array.shape, array.strides)).encode()
+        key = (array.__array_interface__["data"][0], array.nbytes, sample)
         # `ravel` copies an array that is not contiguous.
-        key = (_address(array), array.nbytes, sample)
         copy = self._copy(key, lambda: in_order.ravel().view("u1").data, at_once=at_once)
         if copy is None:
             return None
@@ -128,7 +130,7 @@ class SharedCopies:
         core = self._core()
         if core is None or core.is_placed(view):
             return view
-        key = (_address(_bytes(view)), view.nbytes, bytes(view[:: view.nbytes // _SAMPLE]))
+        key = (_address(view), view.nbytes, bytes(view[:: view.nbytes // _SAMPLE]))
         return self._copy(key, lambda: view, at_once=at_once) or view
 
     def _copy(self, key: Key, read: Callable[[], memoryview], *, at_once: bool) -> memoryview | None:
@@ -190,17 +192,11 @@ def _is_same(view: memoryview, copy: memoryview) -> bool:
 
     compare = ctypes.CDLL(None).memcmp  # Unlike a comparison in Python, `memcmp` lets other threads run.
     compare.argtypes = [ctypes.c_void_p, ctypes.c_void_p, ctypes.c_size_t]
-    return bool(compare(_address(_bytes(view)), _address(_bytes(copy)), view.nbytes) == 0)
+    return bool(compare(_address(view), _address(copy), view.nbytes) == 0)
 
 
-def _bytes(view: memoryview) -> Array:
-    """Return a buffer as a NumPy array."""
-    array: Array = sys.modules["numpy"].frombuffer(view, "u1")
-    return array
-
-
-def _address(array: Array) -> int:
-    return int(array.__array_interface__["data"][0])
+def _address(view: memoryview) -> int:
+    return int(sys.modules["numpy"].frombuffer(view, "u1").__array_interface__["data"][0])
 
 
 class Call:
@@ -229,11 +225,7 @@ def map_privately(shared: memoryview) -> mmap.mmap | bytearray:
     """Return a writable buffer with the bytes of shared memory; a page is copied when it is first written to."""
     try:
         mapping = _PrivateMapping(
-            memory_file,
-            len(shared),
-            flags=mmap.MAP_PRIVATE,
-            prot=mmap.PROT_READ | mmap.PROT_WRITE,
-            offset=_offset(_address(_bytes(shared))),
+            memory_file, len(shared), flags=mmap.MAP_PRIVATE, offset=_offset(_address(shared))
         )
     except (OSError, ValueError):  # not on Linux, or pages are larger than the pool's units of memory
         return bytearray(shared)
@@ -249,13 +241,19 @@ def _offset(address: int) -> int:
     """Return the offset of an address in the file that is mapped there."""
     global _mapped  # noqa: PLW0603 - a cache; a worker has only one such mapping
     if address not in _mapped[0]:
-        inode = os.fstat(memory_file).st_ino
-        with open("/proc/self/maps", encoding="utf-8", errors="replace") as maps:  # noqa: PTH123 - pathlib loads slowly
-            for span, _, offset, _, file, *_ in map(str.split, maps):
-                addresses = range(*(int(part, 16) for part in span.split("-")))
-                if address in addresses and int(file) == inode:
-                    _mapped = (addresses, int(offset, 16))
-                    break
-            else:
-                raise OSError("the pool's shared memory is not mapped here")
+        addresses, offset, inode, _ = mapping_at(address)
+        if inode != os.fstat(memory_file).st_ino:
+            raise OSError("the pool's shared memory is not mapped here")
+        _mapped = addresses, offset
     return address - _mapped[0].start + _mapped[1]
+
+
+def mapping_at(address: int) -> tuple[range, int, int, bool]:
+    """Describe the mapping at `address`: its addresses, file offset and inode, and whether the file is deleted."""
+    with open("/proc/self/maps", "rb") as maps:  # noqa: PTH123 - pathlib loads slowly
+        for line in maps:
+            span, _, offset, _, inode, *_ = line.split()
+            addresses = range(*(int(part, 16) for part in span.split(b"-")))
+            if address in addresses:
+                return addresses, int(offset, 16), int(inode), line.endswith(b" (deleted)\n")
+    raise OSError("nothing is mapped at this address")

@@ -6,7 +6,6 @@ import _thread
 import concurrent.futures
 import contextlib
 import functools
-import inspect
 import itertools
 import multiprocessing
 import os
@@ -22,22 +21,25 @@ from concurrent.futures.thread import BrokenThreadPool, ThreadPoolExecutor
 from multiprocessing import TimeoutError as PoolTimeoutError
 from multiprocessing.context import BaseContext
 from multiprocessing.pool import MaybeEncodingError, RemoteTraceback  # type: ignore[attr-defined]
-from typing import Any, Literal, ParamSpec, TypedDict, TypeVar, Unpack
+from typing import Any, Literal, ParamSpec, TypeVar
 
 from coterie._pool import cpus, stats as statistics
 from coterie._pool.functions import ONE, STAR, Function
 from coterie._pool.lazy import Feed, IMapIterator
 from coterie._pool.pool import Pool, runtime_for_call, runtime_of
 from coterie._pool.progress import Watcher
+from coterie._pool.results import seconds_until
 from coterie._pool.runtime import Calls, Runtime
 from coterie.exceptions import ConfigError, StoppedError, WorkerDiedError
 
 P = ParamSpec("P")
 R = TypeVar("R")
 
-# How many seconds a thread waits for a result itself before it leaves the waiting to the pool's thread. That
-# costs two extra wake-ups, which do not matter for a longer call.
+# For this many seconds, `Future.result` waits on the core directly. After that, the pool's thread delivers the result,
+# which costs two extra wake-ups. They do not matter for a longer call.
 _DIRECT_WAIT = 0.001
+# The names of the options that an executor passes on to its pool.
+_POOL_OPTIONS = tuple(Pool.__init__.__kwdefaults__ or ())
 
 
 class BrokenWorkerError(WorkerDiedError, BrokenProcessPool):
@@ -137,7 +139,7 @@ class Future(concurrent.futures.Future[R]):
             return False
         with contextlib.suppress(concurrent.futures.InvalidStateError):
             # Notify at once, because `wait` and `as_completed` see a cancellation only after this call.
-            # CPython's executors make it only when the canceled call reaches the front of the queue.
+            # CPython's executors notify only when the canceled future reaches the front of the queue.
             if self._state == _base.CANCELLED:
                 self.set_running_or_notify_cancel()
         return True
@@ -201,6 +203,7 @@ class _ExecutorCalls(Calls[Future[Any]]):
         # In a notebook: the calls of earlier cells, which keep running on their own workers.
         replaced = () if previous is None else (*previous.earlier, previous)
         self.earlier: list[_ExecutorCalls] = [each for each in replaced if each.runtime.is_alive()]
+        # Why the executor was shut down, and why its workers were ended; None until that happens.
         self.closed: str | None = None
         self.ended: str | None = None
         super().__init__(self.runtime, Future._receive)  # noqa: SLF001 - private so that users cannot set a future's result
@@ -312,37 +315,6 @@ class _ExecutorPool(Pool):
     _is_executor = True
 
 
-class PoolOptions(TypedDict, total=False):
-    """The options that an executor passes on to its pool. mypy compares them with those of `Pool`."""
-
-    backend: Literal["process", "thread"]
-    retries: int
-    task_timeout: float | None
-    memory_limit: int | str | None
-    seed: int | None
-    progress: bool | Watcher | None
-    name: str | None
-    engine: object
-    resources: Mapping[str, float] | None
-    blas_threads: int | None
-    logs: bool
-    keep_workers: bool
-
-
-def _with_options_of(pool: Callable[..., None]) -> Callable[[Callable[P, None]], Callable[P, None]]:
-    """Show the options of `pool`, with their defaults, to `help()` and notebooks in place of ``**options``."""
-
-    def show(method: Callable[P, None]) -> Callable[P, None]:
-        own = inspect.signature(method)
-        parameters = [each for each in own.parameters.values() if each.kind is not each.VAR_KEYWORD]
-        options = inspect.signature(pool).parameters.values()
-        parameters += [each for each in options if each.kind is each.KEYWORD_ONLY]
-        method.__signature__ = own.replace(parameters=parameters)  # type: ignore[attr-defined]
-        return method
-
-    return show
-
-
 class Executor(concurrent.futures.Executor):
     """A `concurrent.futures.Executor` on a `Pool`: calls return futures.
 
@@ -364,8 +336,8 @@ class Executor(concurrent.futures.Executor):
         Worker threads are called ``prefix_0``, ``prefix_1`` and so on, as those of `ThreadPoolExecutor` are.
     backend : {"process", "thread"}
         Whether workers are processes, or threads of this process.
-    **options
-        The other options of `Pool`, such as `retries`, `task_timeout` and `name`.
+    retries, task_timeout, memory_limit, seed, progress, name, engine, resources, blas_threads, logs, keep_workers
+        As for `Pool`.
 
     Notes
     -----
@@ -386,7 +358,6 @@ class Executor(concurrent.futures.Executor):
     1024 [2, 3, 4]
     """
 
-    @_with_options_of(Pool.__init__)
     def __init__(
         self,
         max_workers: int | None = None,
@@ -396,22 +367,34 @@ class Executor(concurrent.futures.Executor):
         *,
         max_tasks_per_child: int | None = None,
         thread_name_prefix: str = "",
-        **options: Unpack[PoolOptions],
+        backend: Literal["process", "thread"] = "process",
+        retries: int = 0,
+        task_timeout: float | None = None,
+        memory_limit: int | str | None = None,
+        seed: int | None = None,
+        progress: bool | Watcher | None = None,
+        name: str | None = None,
+        engine: object = None,
+        resources: Mapping[str, float] | None = None,
+        blas_threads: int | None = None,
+        logs: bool = True,
+        keep_workers: bool = False,
     ) -> None:
         # Save the arguments for `_check`. If the executor is first used in a forked process, it is recreated there.
-        settings = dict(locals())
-        del settings["self"], settings["options"]
-        self._settings, self._is_used = {**settings, **options}, False
+        self._settings, self._is_used = (
+            {key: value for key, value in locals().items() if key != "self"},
+            False,
+        )
         if isinstance(mp_context, str):
             thread_name_prefix = mp_context
             mp_context = None
-        if options.get("backend") == "thread":
+        if backend == "thread":
             # asyncio accepts only a `ThreadPoolExecutor` as its default executor.
             kind: type = type(self)
             self.__class__ = _with_threads(kind)
             max_workers = min(32, cpus.available() + 4) if max_workers is None else max_workers
-            if not thread_name_prefix and not options.get("name"):
-                thread_name_prefix = f"ThreadPoolExecutor-{ThreadPoolExecutor._counter()}"  # type: ignore[attr-defined]  # noqa: SLF001 - both number their executors together
+            if not thread_name_prefix and not name:
+                thread_name_prefix = f"ThreadPoolExecutor-{ThreadPoolExecutor._counter()}"  # type: ignore[attr-defined]  # noqa: SLF001 - share the standard library's counter
         elif thread_name_prefix:
             raise ConfigError(
                 f"the thread name prefix {thread_name_prefix!r} needs backend='thread'; name= names worker processes, "
@@ -419,17 +402,12 @@ class Executor(concurrent.futures.Executor):
             )
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
-        # The pool cannot check this, because it receives only the `_Initializer` wrapper.
+        # The pool cannot check this, because it receives only the `_initialize` wrapper.
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
-        pool = _ExecutorPool(
-            max_workers,
-            initializer and _Initializer(initializer),
-            initargs,
-            max_tasks_per_child,
-            mp_context,
-            **options,
-        )
+        logged = initializer and functools.partial(_initialize, initializer)
+        options = {key: self._settings[key] for key in _POOL_OPTIONS}
+        pool = _ExecutorPool(max_workers, logged, initargs, max_tasks_per_child, mp_context, **options)
         if thread_name_prefix:
             threads: Any = runtime_of(pool).starter
             threads.names = (f"{thread_name_prefix}_{number}" for number in itertools.count())
@@ -513,9 +491,10 @@ class Executor(concurrent.futures.Executor):
             raise ValueError("buffersize must be None or > 0")
         calls = self._check()
         deadline = None if timeout is None else time.monotonic() + timeout
-        # Subclasses and tqdm replace `submit` to count the calls.
+        # Subclasses and tqdm replace `submit` to count the calls, so each item must then pass through `submit`.
         if getattr(self.submit, "__func__", None) is not Executor.submit:
-            return self._map_by_submit(zip(*iterables), fn, deadline, buffersize)  # noqa: B905 - as `map` does
+            futures = (self.submit(fn, *call) for call in zip(*iterables))  # noqa: B905 - as `map` does
+            return _results_of(deque(itertools.islice(futures, buffersize)), futures, deadline)
         items: Iterable[object] = iterables[0] if len(iterables) == 1 else zip(*iterables)  # noqa: B905 - as `map` does
         style = ONE if len(iterables) == 1 else STAR
         if style == STAR and not buffersize and all(type(each) in (list, tuple, range) for each in iterables):
@@ -534,30 +513,6 @@ class Executor(concurrent.futures.Executor):
             feed.exhaust()  # The items that were read before the input raised its exception still run.
             raise feed.error
         return _results_until(deadline, results, feed)
-
-    def _map_by_submit(
-        self,
-        calls: Iterator[tuple[object, ...]],
-        function: Callable[..., R],
-        deadline: float | None,
-        buffersize: int | None,
-    ) -> Iterator[R]:
-        """Implement `map` with `submit`, for a subclass that overrides it (to count calls, say)."""
-        futures = deque(self.submit(function, *call) for call in itertools.islice(calls, buffersize))
-
-        def results() -> Iterator[R]:
-            try:
-                while futures:
-                    left = None if deadline is None else deadline - time.monotonic()
-                    value = [futures[0].result(left)]
-                    futures.popleft()
-                    futures.extend(self.submit(function, *call) for call in itertools.islice(calls, 1))
-                    yield value.pop()  # this generator keeps no reference to the value
-            finally:
-                for future in futures:
-                    future.cancel()
-
-        return results()
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
         """Accept no more calls.
@@ -641,8 +596,7 @@ class Executor(concurrent.futures.Executor):
                     _unfinished.discard(calls)
                     calls.earlier = []
             calls = self._calls
-        broken = calls.broken()
-        if broken is not None:
+        if (broken := calls.broken()) is not None:
             raise broken
         if _exits:
             raise RuntimeError("cannot schedule new futures after interpreter shutdown")
@@ -661,27 +615,33 @@ def _with_threads(kind: type) -> type:
     )
 
 
-class _Initializer:
-    """The user's initializer. Logs the exceptions that it raises, as `concurrent.futures` does."""
+def _initialize(initializer: Callable[..., object], *arguments: object) -> None:
+    """Call the user's initializer, and log the exception that it raises, as `concurrent.futures` does."""
+    try:
+        initializer(*arguments)
+    except BaseException:
+        _base.LOGGER.critical("Exception in initializer:", exc_info=True)
+        raise
 
-    def __init__(self, initializer: Callable[..., object]) -> None:
-        # The pool follows `__wrapped__` to find the globals that the initializer sets.
-        self.__wrapped__ = initializer
 
-    def __call__(self, *arguments: object) -> None:
-        try:
-            self.__wrapped__(*arguments)
-        except BaseException:
-            _base.LOGGER.critical("Exception in initializer:", exc_info=True)
-            raise
+def _results_of(futures: deque[Future[R]], later: Iterator[Future[R]], deadline: float | None) -> Iterator[R]:
+    """Yield the results of `futures` in order. For each result, take one more future from `later`."""
+    try:
+        while futures:
+            value = [futures[0].result(seconds_until(deadline))]
+            futures.popleft()
+            futures.extend(itertools.islice(later, 1))
+            yield value.pop()  # this generator keeps no reference to the value
+    finally:
+        for future in futures:
+            future.cancel()
 
 
 def _results_until(deadline: float | None, results: IMapIterator[R], feed: Feed) -> Iterator[R]:
     try:
         while True:
-            left = None if deadline is None else deadline - time.monotonic()
             try:
-                value = [results.next(left)]
+                value = [results.next(seconds_until(deadline))]
             except StopIteration:
                 return
             # Pop the value, so that this generator keeps no reference to it.
@@ -723,20 +683,13 @@ def _at_exit() -> None:
     # Close all executors before joining any, so that their workers shut down in parallel.
     for calls in ours:
         calls.close("the interpreter ends")
-    if _is_interrupted():
+    # Check whether the program ends because of Ctrl-C. At an interactive prompt (`ps1`), `last_type` does not show
+    # that, because it is the exception of some earlier line.
+    if issubclass(getattr(sys, "last_type", None) or object, KeyboardInterrupt) and not hasattr(sys, "ps1"):
         for calls in ours:
             calls.interrupt()
     for calls in ours:
         calls.join()
-
-
-def _is_interrupted() -> bool:
-    """Return whether the program ends because of Ctrl-C.
-
-    Always false at an interactive prompt, where `sys.last_type` is the exception of some earlier line.
-    """
-    last = getattr(sys, "last_type", None)
-    return last is not None and issubclass(last, KeyboardInterrupt) and not hasattr(sys, "ps1")
 
 
 threading._register_atexit(_at_exit)  # type: ignore[attr-defined]  # noqa: SLF001 - as concurrent.futures does

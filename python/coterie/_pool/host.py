@@ -9,19 +9,19 @@ import time
 import weakref
 from collections.abc import Callable, Iterator
 from multiprocessing import util
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol
 
 from coterie._coterie import PoolCore
 from coterie._pool.copies import SharedCopies
 from coterie._pool.functions import Dumper, Main, loads
 from coterie._pool.relay import Relay
 from coterie._pool.starters import Starter
-from coterie._pool.starters.templates import ForkedTemplate, FreshTemplate
+from coterie._pool.starters.templates import Template
 from coterie._pool.worker import rebuild_error
 from coterie.exceptions import TaskError, TaskTimeoutError, WorkerDiedError
 
-# The pools that have open file descriptors. A forked child closes those descriptors, or the parent would wait for the
-# child. The references are strong, because the child's garbage collector might otherwise collect a pool first.
+# The pools that have open file descriptors. A forked child must close them, or they would not report end of file until
+# the child exits. The references are strong, so that the child's garbage collector cannot collect a pool first.
 _open: set[Host] = set()
 # Seconds for which the garbage collector waits for the workers of an unreferenced pool.
 _COLLECTOR_TIMEOUT = 1.0
@@ -29,14 +29,16 @@ _COLLECTOR_TIMEOUT = 1.0
 _EXIT_TIMEOUT = 10.0
 
 
-class _Runtime(Protocol):
-    core: PoolCore
+if TYPE_CHECKING:
 
-    def notify(self, job: int) -> None: ...
+    class _Runtime(Protocol):
+        core: PoolCore
+
+        def notify(self, job: int) -> None: ...
 
 
 class Host:
-    """Starts and ends workers, passes on notices, and builds the errors of items. The core calls it from its threads."""
+    """The object that the core's threads call to start and end workers, announce results, and build errors."""
 
     loads = staticmethod(loads)
 
@@ -52,7 +54,7 @@ class Host:
         self.dismiss: Callable[[], None] = lambda: None
 
     def begin(self) -> None:
-        """Use the starter from now on."""
+        """Let the core use `starter`, which is now final."""
         self.reap, self.dismiss = self.starter.reap, self.starter.dismiss
         self.dumps, self.has_begun = Dumper(self.starter.main, self._is_placed, self.copies), True
 
@@ -68,7 +70,7 @@ class Host:
             return self.starter.start(worker)
         except ChildProcessError:
             # The template process has died. Replace it, and try once more.
-            if self._runtime() is None or not isinstance(self.starter, (ForkedTemplate, FreshTemplate)):
+            if self._runtime() is None or not isinstance(self.starter, Template):
                 raise
             with self.forking():
                 self.starter.renew()
@@ -127,8 +129,7 @@ class Host:
             runtime.notify(job)
 
     def serve(self, job: int) -> None:
-        runtime = self._runtime()
-        if runtime is not None:
+        if (runtime := self._runtime()) is not None:
             with self.copies.unchanged():
                 runtime.core.serve(job)
 

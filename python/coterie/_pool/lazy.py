@@ -84,7 +84,7 @@ class Feed:
             raise ValueError(f"Chunksize must be 1+, not {chunksize!r}")
         chunksize = min(chunksize, CHUNK_MAX)
         if type(iterable) in _MUTABLE_CONTAINERS and window is None:
-            # Copy the container, because some programs modify it while they read the results. That is safe in
+            # Copy the container, because some programs modify it while they read the results. Such programs work with
             # multiprocessing, which has consumed the input by the time of the first result.
             iterable = list(iterable)
         total = None
@@ -243,7 +243,7 @@ class Feed:
                 self.ready.clear()
 
     def end(self) -> None:
-        """Drop the job."""
+        """Drop the job from the core, with its waiting items and unread results."""
         if (runtime := self.runtime) is not None:
             runtime.drop(self.job)
             self._release()
@@ -317,7 +317,7 @@ class Feed:
 
     def _send(self) -> None:
         while self._sender_calls.get() and self._function is not None:
-            self._is_sender_called = False  # reset first, so that the next drawn item wakes this thread again
+            self._is_sender_called = False  # reset first, so that the next input item wakes this thread again
             self._offer(False)
 
     def _offer(self, is_last: bool) -> None:
@@ -361,7 +361,7 @@ class Feed:
 
     def _count_ahead(self) -> int:
         """Return how many items to read ahead while the reader is not reading, or is waiting for a slow item."""
-        # Do not collect while the reader is waiting. It must collect the results itself, or it would not wake up.
+        # Do not collect while the reader is waiting: it would not wake up for results that this thread has removed.
         if self.reading.acquire(blocking=False):
             try:
                 if values := self.collect():
@@ -401,9 +401,6 @@ class IMapIterator(multiprocessing.pool.IMapIterator, Generic[R]):  # type: igno
     def __init__(self, feed: Feed) -> None:
         self._feed, self._ready = feed, feed.ready
 
-    def __iter__(self) -> IMapIterator[R]:
-        return self
-
     def next(self, timeout: float | None = None) -> R:
         """Return the next result, or raise its exception, waiting at most `timeout` seconds.
 
@@ -421,7 +418,7 @@ class IMapIterator(multiprocessing.pool.IMapIterator, Generic[R]):  # type: igno
                 return value  # type: ignore[no-any-return]  # `cast` would tell mypy, and is slower
             self._wait(timeout)
 
-    if TYPE_CHECKING:  # pyright loses the type of the results through an alias
+    if TYPE_CHECKING:  # with `__next__ = next`, pyright would lose the type of the results
 
         def __next__(self, timeout: float | None = None) -> R: ...
 

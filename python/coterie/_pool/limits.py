@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import itertools
 import os
 import sys
@@ -22,8 +23,6 @@ OPENMP = ("libgomp", "libiomp", "libomp")
 _LIBRARIES = ("openblas", "mkl_rt", "blis", "flexiblas", "vcomp", *OPENMP)
 # Python packages that load such a library.
 _LOADERS = ("numpy", "scipy", "torch", "sklearn", "numexpr")
-
-
 # An upper bound that exceeds any machine's CPU count. A larger number in a library's memory cannot be a thread count.
 _SANE = 1 << 16
 # Whether this process is a worker in which `announce` has set the variables.
@@ -39,11 +38,9 @@ def is_decided() -> bool:
 def announce(threads: int) -> None:
     """Limit the threads of each library that this process and its children load later; 0 sets no limit."""
     global _is_worker  # noqa: PLW0603 - it describes the process
-    if threads == 0:
-        return
-    _is_worker = True
-    for name in _VARIABLES:
-        os.environ[name] = str(threads)
+    if threads:
+        _is_worker = True
+        os.environ.update(dict.fromkeys(_VARIABLES, str(threads)))
 
 
 def limit_openblas(threads: int) -> None:
@@ -69,7 +66,11 @@ def limit_others(threads: int) -> None:
     # An OpenBLAS that was built with OpenMP takes its number of threads from OpenMP.
     openmp = {path for path in paths if path.rsplit("/", 1)[1].startswith(OPENMP)}
     for path in openmp:
-        _limit_openmp(path, threads)
+        import ctypes  # noqa: PLC0415 - numeric packages have loaded it already
+
+        # The limit applies to the parallel loops that this thread starts from now on.
+        with contextlib.suppress(OSError, AttributeError):
+            ctypes.CDLL(path).omp_set_num_threads(ctypes.c_int(threads))
     if paths == openmp:
         return
     try:
@@ -85,15 +86,14 @@ def _is_openblas(path: str) -> bool:
 
 def loaded() -> tuple[str, ...]:
     """Return the paths of the loaded libraries that may have threads of their own."""
-    global _seen  # noqa: PLW0603 - a cache, for processes that create many pools
-    if not any(name in sys.modules for name in _LOADERS):
-        return ()
-    # Libraries are loaded by imports, so the search is repeated only when the number of modules has changed.
-    if _seen[0] != len(sys.modules):
-        paths = _images() if sys.platform == "darwin" else {path for path, _ in mapped_code()}
-        numeric = (path for path in paths if any(name in path.rsplit("/", 1)[1] for name in _LIBRARIES))
-        _seen = (len(sys.modules), tuple(numeric))
-    return _seen[1]
+    return _search(len(sys.modules)) if any(name in sys.modules for name in _LOADERS) else ()
+
+
+@functools.lru_cache(1)
+def _search(_module_count: int) -> tuple[str, ...]:
+    """Search the loaded libraries. They are loaded by imports, so the result is cached by the number of modules."""
+    paths = _images() if sys.platform == "darwin" else {path for path, _ in mapped_code()}
+    return tuple(path for path in paths if any(name in path.rsplit("/", 1)[1] for name in _LIBRARIES))
 
 
 def mapped_code() -> list[tuple[str, str]]:
@@ -114,18 +114,6 @@ def _images() -> set[str]:
     name.restype, name.argtypes = ctypes.c_char_p, [ctypes.c_uint32]
     paths = (name(index) for index in range(linker._dyld_image_count()))  # noqa: SLF001 - the same
     return {path.decode(errors="replace") for path in paths if path and b"/" in path}
-
-
-# The cache of `loaded`: the length of `sys.modules` at the last search, and the paths found then.
-_seen: tuple[int, tuple[str, ...]] = (-1, ())
-
-
-def _limit_openmp(path: str, threads: int) -> None:
-    """Limit the threads of the parallel loops that this thread starts from now on."""
-    import ctypes  # noqa: PLC0415 - numeric packages have loaded it already
-
-    with contextlib.suppress(OSError, AttributeError):
-        ctypes.CDLL(path).omp_set_num_threads(ctypes.c_int(threads))
 
 
 def _limit_openblas(path: str, threads: int) -> None:

@@ -13,6 +13,8 @@ from coterie.exceptions import ConfigError
 # Upper bound of settings in bytes or threads: more than any machine has.
 _SANE = 1 << 47
 _SIZES = ("retries", "memory_limit", "blas_threads")
+# How deeply pools may be nested.
+_DEPTH_MAX = 3
 
 
 def _has(method: str) -> Callable[[object], bool]:
@@ -50,10 +52,11 @@ _NOT_FOR_THREADS = {"task_timeout": "a thread cannot be ended", "seed": "threads
 _NOT_FOR_CLUSTERS = ("backend", "context", "maxtasksperchild", "task_timeout", "memory_limit", "blas_threads")
 
 
-def checked(given: Mapping[str, Any]) -> SimpleNamespace:
+def checked(**given: Any) -> SimpleNamespace:
     """Return the arguments of `Pool` as attributes, or raise the error of the first one that is wrong."""
+    del given["self"]  # the options must not keep the pool alive
     if isinstance(given["memory_limit"], str):
-        given = {**given, "memory_limit": _memory_limit(given["memory_limit"])}
+        given["memory_limit"] = _memory_limit(given["memory_limit"])
     for name, is_valid, error, text in _RULES:
         if given[name] is not None and not is_valid(given[name]):
             raise error(f"{name} must be {text}, not {given[name]!r}" if error is ConfigError else text)
@@ -65,10 +68,8 @@ def checked(given: Mapping[str, Any]) -> SimpleNamespace:
             raise ConfigError(f"{name} is for workers on this machine; it cannot be combined with engine=")
     if given["resources"] is not None and given["engine"] is None:
         raise ConfigError("resources are those of a cluster's workers; they need engine=")
-    _check_gevent()
-    cpus.check_depth()
-    # Leave out `self`, because the options must not keep the pool alive.
-    return SimpleNamespace(**{name: value for name, value in given.items() if name != "self"})
+    _check_process()
+    return SimpleNamespace(**given)
 
 
 def _memory_limit(text: str) -> int:
@@ -80,10 +81,15 @@ def _memory_limit(text: str) -> int:
         raise ConfigError(f"memory_limit must be bytes, or an amount like '64 MiB', not {text!r}") from None
 
 
-def _check_gevent() -> None:
+def _check_process() -> None:
+    """Raise an error if this process cannot have a pool."""
     monkey = sys.modules.get("gevent.monkey")
     if monkey is not None and any(map(monkey.is_module_patched, ("threading", "socket"))):
         raise ConfigError(
             "pools do not work after gevent's monkey.patch_all(): use concurrent.futures.ProcessPoolExecutor there, or a "
             "server with threads, like gunicorn -k gthread"
+        )
+    if cpus.depth >= _DEPTH_MAX:
+        raise ConfigError(
+            f"pools are nested too deeply: at most {_DEPTH_MAX} levels are allowed, because each multiplies the processes"
         )

@@ -122,7 +122,7 @@ class Pool(multiprocessing.pool.Pool):
 
     # Whether workers start with the first call (`Runtime.begin`), and are named as in `concurrent.futures`.
     _is_executor = False
-    # Whether forked workers continue from the program's `numpy.random.seed`, as those of multiprocessing do.
+    # Whether forked workers keep NumPy's random state if the program has seeded it, as in multiprocessing.
     _inherits_seed = True
     # This is a class attribute, so that `__del__` and `__repr__` work even if `__init__` has rejected its arguments.
     _state = INIT
@@ -149,10 +149,11 @@ class Pool(multiprocessing.pool.Pool):
         keep_workers: bool = False,
     ) -> None:
         # At this point the local variables are just the parameters.
-        given = {**locals(), "is_executor": self._is_executor, "inherits_seed": self._inherits_seed}
-        self._runtime = runtime = Runtime(self, options.checked(given))
-        self._processes, self._cluster = runtime.processes, runtime.cluster
-        self._max_workers = runtime.processes  # dask reads this attribute of an executor
+        checked = options.checked(
+            **locals(), is_executor=self._is_executor, inherits_seed=self._inherits_seed
+        )
+        self._runtime = runtime = Runtime(self, checked)
+        self._processes = self._max_workers = runtime.processes  # dask reads `_max_workers` of an executor
         self._state = RUN
 
     @property
@@ -170,9 +171,6 @@ class Pool(multiprocessing.pool.Pool):
         kind = type(self)
         name = "coterie.Pool" if kind is Pool else f"{kind.__module__}.{kind.__qualname__}"
         return f"<{name} state={self._state} pool_size={self._processes}>"
-
-    def __exit__(self, *_: object) -> None:
-        self.terminate()
 
     def __del__(self, _warn: Callable[..., None] = warnings.warn, _run: str = RUN) -> None:
         if self._state == _run and self._runtime.owner == os.getpid():
@@ -195,7 +193,8 @@ class Pool(multiprocessing.pool.Pool):
         # As in multiprocessing, a subclass that overrides `apply_async` sees all calls.
         if type(self).apply_async is not Pool.apply_async:
             return self.apply_async(func, args, kwds).get()
-        return wait_for(CallResult(self._runtime_for_call(), func, args, kwds, waits=True))
+        result: CallResult[R] = CallResult(self._runtime_for_call())
+        return wait_for(result.start(func, args, kwds, waits=True))
 
     def apply_async(
         self,
@@ -212,7 +211,7 @@ class Pool(multiprocessing.pool.Pool):
         AsyncResult
             The pending result, with `get`, `wait`, `ready` and `successful` as in multiprocessing.
         """
-        return CallResult(self._runtime_for_call(), func, args, kwds, callback, error_callback)
+        return CallResult(self._runtime_for_call(), callback, error_callback).start(func, args, kwds)
 
     def submit(self, func: Callable[..., R], /, *args: object, **kwds: object) -> futures.Future[R]:
         """Call `func(*args, **kwds)` in a worker, and return a plain `concurrent.futures.Future`.
@@ -225,14 +224,9 @@ class Pool(multiprocessing.pool.Pool):
         future: Future[R] = Future()
         # The call cannot be withdrawn, so the future must refuse to be cancelled.
         future.set_running_or_notify_cancel()
-        CallResult(
-            self._runtime_for_call(),
-            func,
-            args,
-            kwds,
-            future.set_result,
-            future.set_exception,
-            reports_loss=True,
+        runtime = self._runtime_for_call()
+        CallResult(runtime, future.set_result, future.set_exception, reports_loss=True).start(
+            func, args, kwds
         )
         return future
 
@@ -244,7 +238,8 @@ class Pool(multiprocessing.pool.Pool):
         If you pass `chunksize`, one worker runs each chunk of that many items, in order. Without it, items are spread
         over the workers, unless they share an object: see "Chunks" in the manual's page on pools.
         """
-        return wait_for(MapResult(self._runtime_for_call(), func, iterable, ONE, chunksize, waits=True))
+        result: MapResult[R] = MapResult(self._runtime_for_call())
+        return wait_for(result.start(func, iterable, ONE, chunksize, waits=True))
 
     def map_async(  # type: ignore[override]  # the result is not a `multiprocessing.pool.MapResult`
         self,
@@ -255,13 +250,15 @@ class Pool(multiprocessing.pool.Pool):
         error_callback: Callable[[BaseException], object] | None = None,
     ) -> AsyncResult[list[R]]:
         """Apply `func` to each item as `map` does, without waiting for the results."""
-        return MapResult(self._runtime_for_call(), func, iterable, ONE, chunksize, callback, error_callback)
+        result = MapResult(self._runtime_for_call(), callback, error_callback)
+        return result.start(func, iterable, ONE, chunksize)
 
     def starmap(
         self, func: Callable[..., R], iterable: Iterable[Iterable[object]], chunksize: int | None = None
     ) -> list[R]:
         """Call `func(*item)` for each item, and return the results in input order."""
-        return wait_for(MapResult(self._runtime_for_call(), func, iterable, STAR, chunksize, waits=True))
+        result: MapResult[R] = MapResult(self._runtime_for_call())
+        return wait_for(result.start(func, iterable, STAR, chunksize, waits=True))
 
     def starmap_async(
         self,
@@ -272,7 +269,8 @@ class Pool(multiprocessing.pool.Pool):
         error_callback: Callable[[BaseException], object] | None = None,
     ) -> AsyncResult[list[R]]:
         """Call `func(*item)` for each item as `starmap` does, without waiting for the results."""
-        return MapResult(self._runtime_for_call(), func, iterable, STAR, chunksize, callback, error_callback)
+        result = MapResult(self._runtime_for_call(), callback, error_callback)
+        return result.start(func, iterable, STAR, chunksize)
 
     @overload  # type: ignore[override]  # the stubs allow `chunksize=None`, which multiprocessing refuses
     def imap(

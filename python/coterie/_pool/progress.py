@@ -67,25 +67,22 @@ class _Line(Bar):
     """A line on the standard error that is overwritten; without a terminal, it is written once at the end."""
 
     def __init__(self, total: int | None, name: str | None) -> None:
-        self._total, self._name = total, name or "pool"
-        self._began = time.monotonic()
-        self._done = 0
-        self._closed = False
+        self._total, self._name, self._done = total, name or "pool", 0
+        self._began, self._closed = time.monotonic(), False
 
     def to(self, done: int) -> None:
         self._done = done
         if sys.stderr.isatty():
-            sys.stderr.write("\r" + self._text())
-            sys.stderr.flush()
+            self._write()
 
     def close(self) -> None:
-        if self._closed:
-            return
-        self._closed = True
-        start = "\r" if sys.stderr.isatty() else ""
-        sys.stderr.write(f"{start}{self._text()}\n")
-        sys.stderr.flush()
+        if not self._closed:
+            self._closed = True
+            self._write(end="\n")
 
-    def _text(self) -> str:
+    def _write(self, end: str = "") -> None:
+        start = "\r" if sys.stderr.isatty() else ""
         of = "" if self._total is None else f"/{self._total:,}"
-        return f"{self._name}: {self._done:,}{of} in {time.monotonic() - self._began:.1f} s"
+        seconds = time.monotonic() - self._began
+        sys.stderr.write(f"{start}{self._name}: {self._done:,}{of} in {seconds:.1f} s{end}")
+        sys.stderr.flush()

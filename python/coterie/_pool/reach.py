@@ -1,18 +1,70 @@
-"""Finds the functions that a callable may run, and the variables that they use, without running the user's code."""
+"""Inspects functions without running them: what they call, which variables they use, and whether workers have them."""
 
 from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Callable, Iterable, Iterator
+import operator
+import sys
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from types import BuiltinMethodType, CellType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
 
 Namespace = dict[str, Any]
+# The type that `functools.lru_cache` returns. Its instances are pickled by name, even if the receiver lacks that name.
+Cached: Any = type(functools.cache(len))
+
+
+class Main:
+    """Says which definitions in this process's ``__main__`` the receiver of a pickle finds by name. By default, none.
+
+    With `is_pool`, the receiver is the pool's process, which has all modules of its workers. Only definitions in
+    ``__main__`` are then pickled by value. So, as in multiprocessing, a task cannot return a lambda from a module.
+    """
+
+    # Globals that workers have inherited and that cannot be pickled, like locks. Maps `id` to the name and the object.
+    inherited: Mapping[int, tuple[str, object]] = {}
+    # Like `inherited`, but for arrays whose memory the workers share with this process.
+    shared: Mapping[int, tuple[str, object]] = {}
+    # The inherited globals that the initializer assigns.
+    initialized: frozenset[str] = frozenset()
+
+    def __init__(self, *, is_pool: bool = False) -> None:
+        self.is_pool = is_pool
+
+    def knows(self, thing: FunctionType | type) -> bool:  # noqa: ARG002 - subclasses need it
+        """Return whether the receiver finds `thing`, a function or class of ``__main__``, by its name."""
+        return False
+
+
+def is_importable(function: object, main: Main) -> bool:
+    """Return whether every worker can import `function` by name, so that its definition never changes."""
+    if not isinstance(function, (FunctionType, BuiltinMethodType, type)) or not has_its_name(function):
+        return False
+    return function.__module__ != "__main__" or (
+        isinstance(function, (FunctionType, type)) and main.knows(function)
+    )
+
+
+def has_its_name(thing: FunctionType | BuiltinMethodType | type) -> bool:
+    """Return whether pickle finds a function or class in this process."""
+    return attribute(sys.modules.get(thing.__module__), thing.__qualname__.split(".")) is thing
+
+
+def attribute(owner: object, path: list[str]) -> object:
+    """Return the attribute that a path of names leads to, as pickle looks it up; None if there is none."""
+    for name in path:
+        owner = getattr(owner, name, None)
+    return owner
+
+
+def inherited(name: str) -> object:
+    """Return a global of this process's ``__main__``, or an attribute of one."""
+    return operator.attrgetter(name)(sys.modules["__main__"])
 
 
 def walk(roots: Iterable[object], parts_of: Callable[[Any], Iterable[object]]) -> Iterator[object]:
-    """Yield each of the objects, their parts, and the parts of those, once."""
+    """Yield the roots and, recursively, their parts. Each object is yielded once."""
     seen: dict[int, object] = {}  # keeps the objects alive, so that no address is used twice
     pending = list(roots)
     while pending:
@@ -101,13 +153,13 @@ def _wrapped(value: object) -> Iterator[object]:
 
 
 def globals_of(functions: Iterable[FunctionType], *operations: str) -> set[str]:
-    """Return the globals that any of the functions reads or assigns."""
+    """Return the globals on which the functions perform one of the bytecode `operations`, such as "LOAD_GLOBAL"."""
     return set[str]().union(*(names_in(each.__code__, name) for each in functions for name in operations))
 
 
 @functools.lru_cache(1024)
 def names_in(code: CodeType, operation: str) -> frozenset[str]:
-    """Return the globals that code, with its nested functions, reads or assigns."""
+    """Return the arguments of one bytecode `operation` in `code` and in its nested functions."""
     import dis  # noqa: PLC0415 - only initializers and functions that are sent by value need it
 
     own = frozenset(each.argval for each in dis.get_instructions(code) if each.opname == operation)

@@ -1,7 +1,7 @@
 """Messages between a pool's process and its workers, other than tasks and results.
 
 Workers forward the text that a notebook would not show. Workers that were not forked lack the program's log handlers,
-so they also forward the log records that none of their own handlers takes.
+so they also forward the log records for which they have no handler.
 
 A record is sent as one or more datagrams, which the pool's process reassembles. So a worker that dies while sending a
 record leaves behind neither a partial record nor a held lock.
@@ -20,7 +20,7 @@ import struct
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from multiprocessing import reduction
 from typing import Any, NoReturn
 
@@ -40,8 +40,6 @@ _numbers = itertools.count()
 _KIND = socket.SOCK_SEQPACKET if sys.platform == "linux" else socket.SOCK_DGRAM
 # A timeout in seconds. It limits a worker's wait on a full socket, and a closing pool's wait for a log handler.
 _TIMEOUT = 1.0
-
-
 # A worker sends this once it is ready for tasks.
 READY = b"R"
 
@@ -56,7 +54,7 @@ class Relay:
             # By default macOS accepts no datagram longer than two kilobytes.
             self.theirs.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, _DATAGRAM_MAX)
             self._ours.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4 * _DATAGRAM_MAX)
-        # Whether workers are allowed to forward text and log records, and whether any worker is set up to do so.
+        # `forwards`: workers may forward text and log records. `is_used`: some worker is set up to forward them.
         self.forwards, self.is_used = forwards, False
         # Whether a worker has reported that user code replaced its SIGINT handler.
         self._ignores_ctrl_c = False
@@ -71,12 +69,12 @@ class Relay:
     def listen(self) -> None:
         """Start the thread that receives records, if any will come."""
         if self.is_used:
-            self._listener = PoolListener(self._ours.fileno(), self._receive_locked)
+            self._listener = PoolListener(self._ours.fileno(), self._receive)
 
     def admit(self, count: int | None) -> None:
         """Let only the first `count` workers begin, or all workers if `count` is None.
 
-        Workers learn the limit by peeking at the oldest message on the socket. See `Begin.prepare`.
+        Workers learn the limit by peeking at the oldest message on the socket. See `WorkerRelay.prepare`.
         """
         with contextlib.suppress(OSError):  # the pool has ended
             self._ours.send(_COUNT.pack(sys.maxsize if count is None else count))
@@ -130,38 +128,33 @@ class Relay:
             finally:
                 self._lock.release()
 
-    def _receive_locked(self) -> bool:
-        with self._lock:
-            return self._receive()
-
     def _receive(self) -> bool:
-        while True:
+        """Handle the datagrams that have arrived; return whether more may come."""
+        with self._lock:
             try:
-                data = self._ours.recv(_DATAGRAM_MAX)
-            except BlockingIOError:
-                return True
-            except OSError:
-                return False
-            if not data:
-                return False
-            self._datagram_count += 1
-            process, number, is_last = _PART.unpack_from(data)
-            # Long records come in parts, and the parts of several workers may be interleaved.
-            parts = self._parts.setdefault((process, number), [])
-            parts.append(data[_PART.size :])
-            if not is_last:
-                continue
-            del self._parts[process, number]
-            try:
-                kind, *rest = pickle.loads(b"".join(parts))
-                if kind == "log":
-                    _handle(*rest)
-                elif kind == "print":
-                    _print(*rest)
-                else:
-                    self._ignores_ctrl_c = True
-            except Exception:  # noqa: BLE001 - reported like an uncaught exception in a thread
-                sys.excepthook(*sys.exc_info())
+                while data := self._ours.recv(_DATAGRAM_MAX):
+                    self._accept(data)
+            except OSError as error:
+                return isinstance(error, BlockingIOError)
+        return False
+
+    def _accept(self, data: bytes) -> None:
+        self._datagram_count += 1
+        process, number, is_last = _PART.unpack_from(data)
+        # Long records come in parts, and the parts of several workers may be interleaved.
+        self._parts.setdefault((process, number), []).append(data[_PART.size :])
+        if not is_last:
+            return
+        try:
+            kind, *rest = pickle.loads(b"".join(self._parts.pop((process, number))))
+            if kind == "log":
+                _handle(*rest)
+            elif kind == "print":
+                _print(*rest)
+            else:
+                self._ignores_ctrl_c = True
+        except Exception:  # noqa: BLE001 - reported like an uncaught exception in a thread
+            sys.excepthook(*sys.exc_info())
 
 
 def _handle(logger: str, fields: dict[str, object]) -> None:
@@ -177,8 +170,8 @@ def _print(name: str, text: str) -> None:
         stream.flush()
 
 
-class Begin:
-    """A worker's setup before its first task: it sets up forwarding, then calls the user's initializer, `function`."""
+class WorkerRelay:
+    """The sending side, in a worker."""
 
     # A pipe through which the worker reports that it is ready, before it runs any user code; -1 if the pool does not
     # wait for that report.
@@ -189,11 +182,8 @@ class Begin:
     # replace the root logger's handlers.
     _logging: tuple[dict[str, int], bool] | None = None
 
-    def __init__(
-        self, relay: Relay, initializer: Callable[..., object] | None, initargs: tuple[object, ...]
-    ) -> None:
-        self._relay, self._socket, self.function, self.initargs = relay, relay.theirs, initializer, initargs
-        self._has_limit = relay.has_limit
+    def __init__(self, relay: Relay) -> None:
+        self._relay, self._socket, self._has_limit = relay, relay.theirs, relay.has_limit
         # The streams of a notebook or a console are not files, so a worker cannot write to them.
         is_interactive = relay.forwards and (hasattr(sys, "ps1") or notebooks.is_marimo())
         self._streams = [

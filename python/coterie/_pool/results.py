@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import abc
 import contextlib
 import multiprocessing.pool
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterable, Mapping, Sized
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, Generic, Self, TypeVar, cast
 
 from coterie._coterie import PoolFunction, PoolJob, PoolMap
 from coterie._pool.chunks import Chunks
@@ -24,7 +23,7 @@ ErrorCallback = Callable[[BaseException], object]
 CHUNK_MAX = 1 << 32
 
 
-class AsyncResult(multiprocessing.pool.AsyncResult, abc.ABC, Generic[R]):  # type: ignore[type-arg]  # `R` is added here
+class AsyncResult(multiprocessing.pool.AsyncResult, Generic[R]):  # type: ignore[type-arg]  # `R` is added here
     """The result of `Pool.apply_async` or `Pool.map_async`, which may not have arrived yet.
 
     A result that has arrived stays readable after its pool has ended. If the pool is terminated before that, the
@@ -56,7 +55,7 @@ class AsyncResult(multiprocessing.pool.AsyncResult, abc.ABC, Generic[R]):  # typ
         self._runtime: Runtime | None = runtime  # None once the result has arrived
         self._pool = runtime.pool()  # as in multiprocessing, a result keeps its pool from being collected
         self._callback, self._error_callback = callback, error_callback
-        # Whether the error callback also runs when the pool is terminated. If it did not, a future would hang.
+        # Whether the error callback also runs when the pool is terminated. A future needs this, or it would hang.
         self._reports_loss = reports_loss
         # Held by the thread that takes the result from the pool.
         self._lock = threading.RLock()
@@ -145,19 +144,19 @@ class AsyncResult(multiprocessing.pool.AsyncResult, abc.ABC, Generic[R]):  # typ
         finally:
             self._lock.release()
 
-    @abc.abstractmethod
     def _take(self, runtime: Runtime, end: float | None) -> tuple[bool, object] | None:
         """Wait for the result and take it from the pool. Return whether the call failed, and its value or exception.
 
         Return None if the deadline `end` passes first.
         """
+        raise NotImplementedError
 
-    @abc.abstractmethod
     def _drop(self) -> None:
         """Tell the pool that the result is no longer needed."""
+        raise NotImplementedError
 
     def _receive(self, failed: bool, value: Any) -> None:
-        """Take the value, or the exception of a call that has failed, and run the callback."""
+        """Store the call's value or exception, and run the callback."""
         self._success, self._value = not failed, value
         runtime = self._runtime
         if failed and type(value) is TerminatedError and runtime is not None and not runtime.is_alive():
@@ -183,20 +182,13 @@ wait_for = AsyncResult._get_or_interrupt  # noqa: SLF001 - the package's alias f
 
 
 class CallResult(AsyncResult[R]):
-    """Submits a single call, and holds its result. If the caller `waits`, no other thread needs to watch for it."""
+    """The result of a single call."""
 
-    def __init__(
-        self,
-        runtime: Runtime,
-        func: Callable[..., R],
-        args: Iterable[object],
-        kwds: Mapping[str, object],
-        callback: Callable[[R], object] | None = None,
-        error_callback: ErrorCallback | None = None,
-        reports_loss: bool = False,
-        waits: bool = False,
-    ) -> None:
-        super().__init__(runtime, callback, error_callback, reports_loss)
+    def start(
+        self, func: Callable[..., R], args: Iterable[object], kwds: Mapping[str, object], waits: bool = False
+    ) -> Self:
+        """Submit the call. If the caller `waits`, no other thread needs to watch for the result."""
+        runtime = cast("Runtime", self._runtime)
         try:
             function, item = runtime.prepare(func, args, kwds)
             # Without callbacks the caller fetches the result itself, and the pool's thread need not run Python.
@@ -208,6 +200,7 @@ class CallResult(AsyncResult[R]):
                 calls.register(runtime, calls.job.offer_call(function, item, False), self)
         except Exception as error:  # noqa: BLE001 - `get` raises it, as in multiprocessing
             self._receive(True, error)
+        return self
 
     def _take(self, runtime: Runtime, end: float | None) -> tuple[bool, object] | None:
         job = cast("PoolJob", self._job)
@@ -225,27 +218,50 @@ class CallResult(AsyncResult[R]):
             self._job.forget(self._index)
 
     def __del__(self) -> None:
-        if getattr(self, "_runtime", None) is not None and self._callback_done is None:
+        if self._job is not None:
             self._drop()
 
 
-class BaseMapResult(AsyncResult[list[R]]):
-    """The results of a map. A subclass submits the map's items."""
+class MapResult(AsyncResult[list[R]]):
+    """The results of a map."""
 
     _map: PoolMap
     _bar: Bar | None = None
     _count, _chunksize = 0, 1
     # Whether the thread that waits for the map also submits its items.
     _is_fed = False
-    # Whether the items are in a list, tuple or range. Other sequences may reuse the same memory for each item.
+    # Whether the input is a list, tuple or range. Other sequences may reuse the same memory for each item.
     _is_list = False
 
     @property
     def _number_left(self) -> int:
         """The number of unfinished chunks. Programs read this private multiprocessing attribute to show progress."""
-        job = self._job
-        progress = None if job is None else job.progress()
+        progress = None if (job := self._job) is None else job.progress()
         return 0 if progress is None else -(-(self._count - progress[0]) // self._chunksize)
+
+    def start(
+        self,
+        func: Callable[..., R],
+        iterable: Iterable[object],
+        style: CallStyle,
+        chunksize: int | None,
+        waits: bool = False,
+    ) -> Self:
+        """Start the map. If the caller `waits`, the items are submitted during that wait."""
+        items = iterable if isinstance(iterable, Sized) else list(iterable)
+        if not len(items):
+            self._callback_done = None  # as in multiprocessing, a map without items calls no callback
+        try:
+            opened = self._open(func, items, style, chunksize, waits=waits)
+            if not waits:
+                self._hand_out(*opened)
+        except BaseException as error:
+            self._drop()
+            self._receive(True, error)
+            # Ordinary exceptions are raised later by `get`, as in multiprocessing.
+            if not isinstance(error, Exception):
+                raise
+        return self
 
     def _open(
         self, func: Function, items: Any, style: CallStyle, chunksize: int | None, *, waits: bool = False
@@ -313,8 +329,8 @@ class BaseMapResult(AsyncResult[list[R]]):
         except KeyboardInterrupt:
             raise  # the waiting caller interrupts the running tasks: see `_get_or_interrupt`
         except BaseException as error:
-            # End the map if its iterator raised the exception. A list's iterator cannot raise one, so in that
-            # case a signal handler did, and the map can continue.
+            # End the map if its input raised the exception. Iterating over a list cannot fail, so with a list the
+            # exception came from a signal handler, and the map can continue.
             if self._is_fed and not self._is_list:
                 self._drop()
                 self._receive(True, error)
@@ -322,8 +338,7 @@ class BaseMapResult(AsyncResult[list[R]]):
 
     def _show(self, bar: Bar) -> None:
         """Update the progress bar."""
-        progress = None if self._job is None else self._job.progress()
-        if progress is not None:
+        if (job := self._job) is not None and (progress := job.progress()) is not None:
             bar.to(min(self._count, progress[0]))
 
     def _notify(self, _runtime: Runtime) -> None:
@@ -337,42 +352,12 @@ class BaseMapResult(AsyncResult[list[R]]):
             self._runtime.drop(self._job)
 
     def __del__(self) -> None:
-        if getattr(self, "_runtime", None) is None or self._job is None or self._callback_done is not None:
+        if self._job is None or self._callback_done is not None:
             return
         if self._is_fed:
             self._drop()  # no thread is left to submit the remaining items
         else:
             self._job.abandon()  # as in multiprocessing, the map is completed even if its result was dropped
-
-
-class MapResult(BaseMapResult[R]):
-    """Starts a map, and holds its results. If the caller `waits`, the items are submitted during that wait."""
-
-    def __init__(
-        self,
-        runtime: Runtime,
-        func: Callable[..., R],
-        iterable: Iterable[object],
-        style: CallStyle,
-        chunksize: int | None,
-        callback: Callable[[list[R]], object] | None = None,
-        error_callback: ErrorCallback | None = None,
-        waits: bool = False,
-    ) -> None:
-        items = iterable if isinstance(iterable, Sized) else list(iterable)
-        if not len(items):  # as in multiprocessing, a map without items calls no callback
-            callback = error_callback = None
-        super().__init__(runtime, callback, error_callback)
-        try:
-            opened = self._open(func, items, style, chunksize, waits=waits)
-            if not waits:
-                self._hand_out(*opened)
-        except BaseException as error:
-            self._drop()
-            self._receive(True, error)
-            # Ordinary exceptions are raised later by `get`, as in multiprocessing.
-            if not isinstance(error, Exception):
-                raise
 
 
 def typed_as(_other: F) -> Callable[[Function], F]:

@@ -5,23 +5,24 @@ from __future__ import annotations
 import functools
 import itertools
 import multiprocessing
+import operator
 import os
 import signal
 import threading
 import time
 import weakref
-from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from importlib import import_module
 from multiprocessing import util
 from types import SimpleNamespace
-from typing import Any, Generic, Protocol, TypeVar, cast
+from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar, cast
 
 from coterie._coterie import PoolCore, PoolFunction, PoolJob, PoolMap
-from coterie._pool import cpus, forks, native_threads, notebooks
+from coterie._pool import cpus, forks, notebooks
 from coterie._pool.chunks import Chunks, is_constant
-from coterie._pool.functions import CALL, ONE, CallStyle, Function, dump_by_name, is_importable
+from coterie._pool.functions import CALL, ONE, CallStyle, Function, dump_by_name
 from coterie._pool.host import Host
+from coterie._pool.reach import is_importable
 from coterie._pool.relay import Relay
 from coterie._pool.starters import Starter
 from coterie._pool.starters.choice import choose_starter, chosen_method
@@ -30,8 +31,7 @@ from coterie.exceptions import ConfigError, StoppedError, TaskError, WorkerDiedE
 
 T = TypeVar("T")
 
-# How many recently used functions stay defined in the workers, so that repeated single calls need not resend
-# them.
+# How many recently used functions stay defined in the workers, so that repeated calls need not resend them.
 _FUNCTIONS_MAX = 256
 # How many seconds an interrupted task gets to end before its worker is killed. New workers also wait this long for idle
 # old workers to exit.
@@ -42,26 +42,27 @@ class TerminatedError(StoppedError, multiprocessing.TimeoutError):
     """The pool was terminated before a call finished. In multiprocessing, waiting for such a call times out."""
 
 
-class ClusterCore(Protocol):
-    """What a core that runs tasks on Dask or Ray provides in addition to the `PoolCore` and `Starter` interfaces."""
+if TYPE_CHECKING:
 
-    size: int
-    expected_size: int
-    own_settings: list[str]
-    engine: Any
-    new_map: Callable[..., PoolMap]
-    define: Callable[[CallStyle, Function], PoolFunction]
+    class ClusterCore(Protocol):
+        """What the core for Dask and Ray provides in addition to the `PoolCore` and `Starter` interfaces."""
 
+        size: int
+        expected_size: int
+        own_settings: list[str]
+        engine: Any
+        new_map: Callable[..., PoolMap]
+        define: Callable[[CallStyle, Function], PoolFunction]
 
-class OpenFeed(Protocol):
-    """A lazy map that has not ended: see `lazy.Feed`."""
+    class OpenFeed(Protocol):
+        """A lazy map that has not ended: see `lazy.Feed`."""
 
-    job: PoolJob
-    is_sealed: bool
+        job: PoolJob
+        is_sealed: bool
 
-    def collect(self) -> object: ...
-    def exhaust(self) -> None: ...
-    def cancel(self) -> None: ...
+        def collect(self) -> object: ...
+        def exhaust(self) -> None: ...
+        def cancel(self) -> None: ...
 
 
 class Runtime:
@@ -72,7 +73,6 @@ class Runtime:
     """
 
     def __init__(self, pool: object, options: SimpleNamespace, *, previous: Runtime | None = None) -> None:
-        processes, name, engine = options.processes, options.name, options.engine
         self.options, options.initargs = options, tuple(options.initargs)
         # The notebook cell in which the workers were started; None if the workers are never replaced.
         self.cell: object | None = None
@@ -83,21 +83,19 @@ class Runtime:
         # runtime.
         self.pool = weakref.ref(pool)
         self.host = host = Host(self)
-        # Import the remote core by name, like a plugin, because the engine modules themselves import the pool.
         remote: Any = None
-        if engine is not None:
+        if options.engine is None:
+            options.processes = options.processes or cpus.available()
+        else:
+            # Import the remote core by name, like a plugin, because the engine modules themselves import the pool.
             remote = import_module("coterie._engine.pool_core").RemoteCore(host.notify, options)
         self.cluster: ClusterCore | None = remote
-        processes = processes or (cpus.available() if self.cluster is None else self.cluster.size)
+        self.processes: int = options.processes or remote.size
         self.new_map: Callable[..., PoolMap] = PoolMap if self.cluster is None else self.cluster.new_map
         # Numbers the pool's calls, so that with a seed the same program draws the same random numbers.
         self.call_numbers: Iterator[int] = itertools.count() if previous is None else previous.call_numbers
         self.owner = os.getpid()
-        self.processes: int = processes
-        if self.cluster is None:
-            options.processes = processes
-        self.progress, self.name = options.progress or False, name
-        self._functions: OrderedDict[tuple[Function, CallStyle], PoolFunction] = OrderedDict()
+        self.progress, self.name = options.progress or False, options.name
         self.lock = threading.RLock()
         # For each job id, the function that the pool's thread calls when results arrive, or when no more will.
         self.listeners: dict[int, Callable[[Runtime], None]] = {}
@@ -109,12 +107,20 @@ class Runtime:
         self.relay: Relay | None = None
         self.core: PoolCore = remote or PoolCore(
             host,
-            processes,
+            self.processes,
             retries=options.retries,
             task_timeout=options.task_timeout,
             tasks_max=options.maxtasksperchild,
             threads=self.threads,
             memory_limit=options.memory_limit,
+        )
+        define = self.core.define
+        # Defines a function that workers find by name. Evicting one from this cache is safe at any time, because
+        # unfinished calls keep their own function defined.
+        self._cached_function = functools.lru_cache(_FUNCTIONS_MAX)(
+            lambda func, style: define(
+                style, func if options.backend == "thread" else bytes(dump_by_name(func))
+            )
         )
         # `calls` is the job for single calls whose results are fetched one by one. `observed_calls` holds the calls
         # with callbacks, and is opened on first use.
@@ -195,8 +201,8 @@ class Runtime:
         cell = notebooks.cell()
         if cell is None or cell is self.cell:
             return False
-        # Keep the current workers for a call from a callback, because it continues earlier work. The callback
-        # thread is recognized by its blocked signals, which any workers that it started would inherit.
+        # Keep the current workers for a call from a callback, because it continues earlier work. The callback thread is
+        # recognized by its blocked signals. New workers would also inherit those blocked signals.
         return signal.SIGINT not in signal.pthread_sigmask(signal.SIG_BLOCK, [])
 
     def retire(self, successor: Runtime) -> None:
@@ -205,7 +211,7 @@ class Runtime:
         threading.Thread(target=self._retire, args=arguments, name="coterie-retire", daemon=True).start()
 
     def _retire(self, earlier: list[Runtime], relay: Relay) -> None:
-        """Finish all calls. For each worker that `earlier` no longer needs, admit one worker of the successor."""
+        """Finish all calls. Each time a worker of the `earlier` runtimes becomes idle, let one new worker begin."""
         self.core.close()
         admitted, deadline = 0, time.monotonic() + _GRACE
         # Do not wait for a lazy map that still has input, because it may never end.
@@ -259,7 +265,7 @@ class Runtime:
         if self.relay is None:
             return bool(self.threads)
         workers = self.starter.workers()
-        statuses = (native_threads.status(f"/proc/{workers[each].pid}") for each in job.runners(None))
+        statuses = (forks.status(f"/proc/{workers[each].pid}") for each in job.runners(None))
         return self.relay.ignores_ctrl_c() or any(each and each.ignores_sigint for each in statuses)
 
     def join(self) -> None:
@@ -272,7 +278,7 @@ class Runtime:
             runtime.release()
 
     def release(self) -> None:
-        """Wait for the workers of this runtime alone, and release their resources."""
+        """Wait for the workers of this runtime, but not for those of `earlier`, and release their resources."""
         self.host.release(self.core, waits_for_tasks=True)
         # Nothing is left for the finalizer to end.
         self.finalizer.cancel()
@@ -303,7 +309,9 @@ class Runtime:
         function = self._function(func, style, is_fresh=is_fresh, fails_once=fails_once)
         if self.threads or size <= 1:
             return function, None
-        chunks = Chunks(self.host, self.core.define, func, style, size, fails_once=fails_once)
+        chunks = Chunks(
+            self.host, functools.partial(self.core.define, fails_once=fails_once), func, style, size
+        )
         # The integers in a range share no objects, so a range needs `chunks` only if the function has state.
         return function, chunks if chunks.is_always or type(items) is not range else None
 
@@ -330,18 +338,6 @@ class Runtime:
             return core.define(style, bytes(dump_by_name(func)), fails_once=True)
         return self._cached_function(func, style)
 
-    def _cached_function(self, func: Function, style: CallStyle) -> PoolFunction:
-        """Define a function that workers find by name, and keep it defined: it is likely to be called again."""
-        with self.lock:
-            function = self._functions.get((func, style))
-            if function is None:
-                definition = func if self.threads else bytes(dump_by_name(func))
-                function = self._functions[func, style] = self.core.define(style, definition)
-                if len(self._functions) > _FUNCTIONS_MAX:
-                    # Evicting a function is safe at any time, because unfinished calls keep their own function defined.
-                    self._functions.popitem(last=False)
-            return function
-
     @property
     def expected_size(self) -> int:
         """The number of workers for which a map is split."""
@@ -365,7 +361,7 @@ class Runtime:
         args, kwds = tuple(args), dict(kwds)
         if self.threads:
             # The function is sent along with its arguments, so that nothing refers to it after the call.
-            return self._cached_function(_call, ONE), (func, args, kwds)
+            return self._cached_function(operator.call, CALL), ((func, *args), kwds)
         # A single positional argument is sent as it is, which saves pickling a pair.
         style, item = (ONE, args[0]) if len(args) == 1 and not kwds else (CALL, (args, kwds))
         if self.options.seed is not None:
@@ -515,9 +511,3 @@ class Calls(Generic[T]):
 
     def _termination_error(self, runtime: Runtime) -> BaseException:
         return runtime.termination_error()
-
-
-def _call(call: tuple[Function, tuple[object, ...], dict[str, object]]) -> object:
-    """Run a single call in a worker thread."""
-    function, args, kwds = call
-    return function(*args, **kwds)

@@ -19,8 +19,7 @@ from types import SimpleNamespace
 from typing import Any
 
 from coterie._pool import limits
-from coterie._pool.relay import Begin
-from coterie._pool.worker import WorkerEnvironment, work
+from coterie._pool.worker import WorkerSetup, work
 
 REQUEST = struct.Struct("=cii")
 REPLY = struct.Struct("=i")
@@ -36,23 +35,14 @@ _RUNS_ATEXIT = hasattr(popen_fork, "atexit")
 class Plan:
     """The input of a template: the pool's settings, and the identity of the pool's process."""
 
-    # These two are set for each template. `numbers` holds the process numbers (used in names and identities) of the
-    # first workers, which the template starts immediately. `sentinel` is the pipe that workers watch.
+    # Both are set when a template is launched. `numbers` holds the process numbers (used in names and identities) of
+    # the first workers, which the template starts immediately. `sentinel` is the pipe that workers watch.
     numbers: tuple[int, ...]
     sentinel: int
 
-    def __init__(
-        self,
-        files: list[tuple[int, ...]],
-        environment: WorkerEnvironment,
-        initializer: Begin,
-        names: str,
-        process: type[processes.BaseProcess],
-    ) -> None:
-        self.files = files  # the descriptors that each worker inherits
-        self.environment, self.initializer = environment, initializer
+    def __init__(self, setup: WorkerSetup, process: type[processes.BaseProcess], names: str) -> None:
+        self.setup, self.process = setup, process
         self.names = names  # the format of the workers' names
-        self.process = process
         current: Any = processes.current_process()
         self.identity: tuple[int, ...] = tuple(current._identity)  # noqa: SLF001 - no public way
         self.parent_id, self.parent_name = os.getpid(), current.name
@@ -67,20 +57,19 @@ def serve(channel: socket.socket, plan: Plan) -> None:
     # The template and the workers are in the program's process group, so that tasks can use the terminal. They
     # therefore receive Ctrl-C too. Ignore it, because the pool's process decides when to interrupt tasks.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # see `FreshTemplate`
+    signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # `FreshTemplate` starts with it blocked
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The template exits together with the pool's process.
     # Block the signals that the program handles. The inherited handlers are meant for the workers. If they
     # ran here, they would treat the template as the program.
-    handled = [each for each in signal.valid_signals() if callable(signal.getsignal(each))]
+    handled = [each for each in range(1, signal.NSIG) if callable(signal.getsignal(each))]
     mask = signal.pthread_sigmask(signal.SIG_BLOCK, handled)
-    environment = plan.environment
-    environment.apply()  # once for all workers
+    plan.setup.apply()  # once for all workers
     workers: set[int] = set()
     # Run `limit_openblas` once, just before the first fork. It may start OpenBLAS's threads, and the fork stops them.
     limit_openblas = functools.cache(limits.limit_openblas)
 
     def start(worker: int, number: int) -> None:
-        limit_openblas(environment.threads)
+        limit_openblas(plan.setup.threads)
         child = _start(channel, plan, worker, number, mask)
         if child > 0:
             workers.add(child)
@@ -92,7 +81,7 @@ def serve(channel: socket.socket, plan: Plan) -> None:
         request = channel.recv(REQUEST.size)
         # The end of file: the pool's process has closed the channel, or has died.
         if len(request) != REQUEST.size:
-            for child in workers:  # Workers exit on their own, unless they were suspended.
+            for child in workers:  # A suspended worker would not exit on its own.
                 os.kill(child, signal.SIGKILL)
             break
         command, worker, number = REQUEST.unpack(request)
@@ -157,8 +146,7 @@ def _start(channel: socket.socket, plan: Plan, worker: int, number: int, mask: I
 
 
 def _process(plan: Plan, worker: int, number: int) -> Any:
-    arguments = (plan.files[worker], len(plan.files), worker, plan.sentinel, True, plan.environment)
-    process: Any = plan.process(target=work, args=(*arguments, plan.initializer))
+    process: Any = plan.process(target=work, args=(plan.setup, worker, plan.sentinel, True))
     # Workers appear as children of the pool's process, not of the template.
     process._identity = (*plan.identity, number)  # noqa: SLF001 - multiprocessing has no public way to set it
     process._parent_pid, process._parent_name = plan.parent_id, plan.parent_name  # noqa: SLF001 - the same
@@ -170,10 +158,9 @@ def _process(plan: Plan, worker: int, number: int) -> Any:
 
 def _reap(process: int) -> int:
     try:
-        _, status = os.waitpid(process, 0)
+        return os.waitstatus_to_exitcode(os.waitpid(process, 0)[1])
     except OSError:
         return UNKNOWN
-    return os.waitstatus_to_exitcode(status)
 
 
 @contextlib.contextmanager

@@ -9,15 +9,15 @@ import signal
 import sys
 import threading
 import traceback
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from multiprocessing import util
 from multiprocessing.pool import MaybeEncodingError, RemoteTraceback  # type: ignore[attr-defined]
-from types import FrameType
+from types import FrameType, SimpleNamespace
 
 from coterie._coterie import PoolWorkerChannel, pool_follow
 from coterie._pool import copies, cpus, initialized, limits, notebooks
 from coterie._pool.functions import Dumper, Main, dump_by_name, dump_by_value, loads
-from coterie._pool.relay import Begin
+from coterie._pool.relay import Relay, WorkerRelay
 from coterie.exceptions import TaskError
 
 # How many seconds a worker waits for multiprocessing queues to flush after its initializer has failed.
@@ -28,8 +28,7 @@ class Codec:
     """Unpickles a worker's tasks, and pickles its results and errors."""
 
     def __init__(self) -> None:
-        self.loads = loads
-        self.dumps = Dumper(Main(), is_for_results=True)
+        self.loads, self.dumps = loads, Dumper(Main(is_pool=True))
 
     def failure(self, error: BaseException) -> bytes:
         """Pickle an exception, the text of its traceback, and a summary in case it cannot be rebuilt."""
@@ -43,7 +42,7 @@ class Codec:
             body = _dump_error(error)
         except BaseException as why:  # noqa: BLE001 - whatever a user's __reduce__ raises
             body = _dump_error(_unencodable(why, error))
-        # The quotes around the text are those of multiprocessing's `RemoteTraceback`.
+        # Put the text in triple quotes, as multiprocessing does for its `RemoteTraceback`.
         return pickle.dumps((f'\n"""\n{text}"""', summary, body))
 
     def encoding_failure(self, why: BaseException, result: object) -> bytes:
@@ -98,7 +97,7 @@ def _dump_error(error: BaseException) -> bytes:
     except Exception:
         # Try pickling by value. If that fails too, keep the first error, which is more informative.
         with contextlib.suppress(Exception):
-            return dump_by_value(error, Main(), of_main=True)
+            return dump_by_value(error, Main(is_pool=True))
         if error.__traceback__ is not None:
             # With tblib installed the traceback is pickled too, and may be too deep for that. Drop it: its
             # text is sent anyway.
@@ -126,14 +125,16 @@ def _unencodable(why: BaseException, thing: object) -> BaseException:
     return error
 
 
-class WorkerEnvironment:
-    """A worker's nesting depth and share of the CPUs, which a new interpreter could not find out."""
+class WorkerSetup:
+    """Everything that a pool's worker processes start with. They inherit this object, or receive it as a pickle."""
 
-    def __init__(self, workers: int, threads: int | None, *, inherits_seed: bool) -> None:
-        """Describe each of `workers` workers that this process starts."""
-        self.inherits_seed = inherits_seed
-        # How deeply pools are nested: 1 for a worker of the main program's pool, 2 for a worker of that worker's
-        # pool.
+    def __init__(self, options: SimpleNamespace, files: list[tuple[int, ...]], relay: Relay) -> None:
+        workers, threads = len(files), options.blas_threads
+        # For each worker, the descriptors of the pool's shared memory.
+        self.files, self.relay = files, WorkerRelay(relay)
+        self.initializer, self.initargs = options.initializer, options.initargs
+        self.inherits_seed = options.inherits_seed
+        # How deeply pools are nested: 1 in the main program's pool, 2 in a pool that one of its workers creates.
         self.depth = cpus.depth + 1
         # How many workers share the CPUs.
         self.sharers = cpus.sharers * workers
@@ -152,7 +153,7 @@ class WorkerEnvironment:
 
     def __getstate__(self) -> dict[str, object]:
         """Return the state for a worker that is not forked. The program's signal handlers are replaced with None."""
-        return {name: None if callable(value) else value for name, value in vars(self).items()}
+        return vars(self) | {name: None for name in ("sigterm", "sigint") if callable(getattr(self, name))}
 
     def apply(self) -> None:
         """Apply the depth, the share of CPUs and the thread limit to this process."""
@@ -160,38 +161,30 @@ class WorkerEnvironment:
         limits.announce(self.threads)
 
 
-def work(
-    files: Sequence[int],
-    workers: int,
-    worker: int,
-    sentinel: int,
-    is_forked: bool,
-    environment: WorkerEnvironment,
-    initializer: Begin,
-) -> None:
+def work(setup: WorkerSetup, worker: int, sentinel: int, is_forked: bool) -> None:
     """Run a worker process until the pool ends it.
 
-    `files` are the descriptors of the pool's shared memory. `sentinel` is a pipe that is closed when the
-    pool's process ends. `is_forked` says whether a template has forked the worker.
+    `sentinel` is a pipe that is closed when the pool's process ends. `is_forked` says whether a template has forked the
+    worker.
     """
     if not is_forked:
-        environment.apply()  # For forked workers, the template has already made these two calls.
-        limits.limit_openblas(environment.threads)
-    channel = PoolWorkerChannel(list(files), workers, worker)
-    copies.memory_file = files[0]
-    if channel.is_superfluous() and initializer.function is None:
-        return  # the pool was closed before this worker started, and there is no user's initializer to run
-    limits.limit_others(environment.threads)
+        setup.apply()  # For forked workers, the template has already made these two calls.
+        limits.limit_openblas(setup.threads)
+    channel = PoolWorkerChannel(list(setup.files[worker]), len(setup.files), worker)
+    copies.memory_file = setup.files[worker][0]
+    if channel.is_superfluous() and setup.initializer is None:
+        return  # the pool was closed before this worker started, and there is no initializer to run
+    limits.limit_others(setup.threads)
     # A native thread ends this process when the pool's process dies, even while a task holds the GIL.
     pool_follow(sentinel, False)
 
-    interrupted = _handle_signals(channel, environment)
-    _reseed(environment)
+    interrupted = _handle_signals(channel, setup)
+    _reseed(setup)
     _forget_executors()
     codec = _WorkerCodec()
     try:
-        initializer.prepare(worker)
-        initialized.initialize(initializer.function, initializer.initargs)
+        setup.relay.prepare(worker)
+        initialized.initialize(setup.initializer, setup.initargs)
     except BaseException as error:  # noqa: BLE001 - it is raised in the threads that wait for a result
         failure = codec.failure(error)
         # Flush first, because the pool may kill this worker as soon as it learns of the failure.
@@ -199,19 +192,19 @@ def work(
         channel.give_up(failure)
         raise SystemExit(1) from None
     if signal.getsignal(signal.SIGINT) is not interrupted:
-        initializer.report_ctrl_c_ignored()
+        setup.relay.report_ctrl_c_ignored()
     channel.run(codec)
     _end_executors()
 
 
-def _handle_signals(channel: PoolWorkerChannel, environment: WorkerEnvironment) -> object:
+def _handle_signals(channel: PoolWorkerChannel, setup: WorkerSetup) -> object:
     """Install a worker's signal handlers. Return the SIGINT handler, through which the pool interrupts tasks."""
 
     def interrupted(number: int, frame: FrameType | None) -> None:
         if channel.is_interrupted():
             raise KeyboardInterrupt
-        if callable(environment.sigint) and environment.sigint is not signal.default_int_handler:
-            environment.sigint(number, frame)
+        if callable(setup.sigint) and setup.sigint is not signal.default_int_handler:
+            setup.sigint(number, frame)
 
     def terminated(*_: object) -> None:
         # Exit only if the pool no longer needs this worker. A SIGTERM that is sent to all processes, as when systemd
@@ -221,12 +214,12 @@ def _handle_signals(channel: PoolWorkerChannel, environment: WorkerEnvironment) 
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
 
-    if environment.sigterm is not signal.SIG_DFL:
-        signal.signal(signal.SIGTERM, environment.sigterm if callable(environment.sigterm) else terminated)
+    if setup.sigterm is not signal.SIG_DFL:
+        signal.signal(signal.SIGTERM, setup.sigterm if callable(setup.sigterm) else terminated)
     # Keep ignoring SIGINT if the program does. Some programs ignore it while they create a pool, so that the workers
     # inherit that setting.
-    signal.signal(signal.SIGINT, signal.SIG_IGN if environment.sigint is signal.SIG_IGN else interrupted)
-    # A terminal's Ctrl-C reaches workers, too; until now it was ignored or blocked.
+    signal.signal(signal.SIGINT, signal.SIG_IGN if setup.sigint is signal.SIG_IGN else interrupted)
+    # A terminal's Ctrl-C reaches workers too, so SIGINT was ignored or blocked until this handler was installed.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     return interrupted
 
@@ -234,7 +227,7 @@ def _handle_signals(channel: PoolWorkerChannel, environment: WorkerEnvironment) 
 def _end_executors() -> None:
     """End the executors that tasks have left open, like joblib's.
 
-    Python shuts them down at exit, but before that multiprocessing would wait forever for their processes.
+    Python would shut them down at exit, but multiprocessing first waits for their processes, and so would hang.
     """
     registered: list[Callable[[], None]] = threading._threading_atexits  # type: ignore[attr-defined]  # noqa: SLF001 - no public way
     while registered:
@@ -257,7 +250,7 @@ def _empty_queues() -> None:
     flushing.join(_TIMEOUT)  # a time limit, because a full queue that is never read would block forever
 
 
-def _reseed(environment: WorkerEnvironment) -> None:
+def _reseed(setup: WorkerSetup) -> None:
     """Reseed NumPy's global generator, unless the program has seeded it.
 
     Python reseeds its own generator in the same way after a fork.
@@ -266,7 +259,7 @@ def _reseed(environment: WorkerEnvironment) -> None:
     if random is None:
         return
     generator = random.mtrand._rand._bit_generator  # noqa: SLF001 - older NumPy has no public way
-    if not environment.inherits_seed:
+    if not setup.inherits_seed:
         random.seed()
     elif type(generator) is random.MT19937 and generator._seed_seq is not None:  # noqa: SLF001 - `seed` resets it to None
         random.set_state(random.MT19937().state)

@@ -408,18 +408,18 @@ def test_a_pool_ends_though_the_thread_that_reaps_its_workers_collects_it() -> N
     done = run("""
 import gc, multiprocessing, os, threading, time, warnings
 from coterie import Pool
-from coterie._pool.starters.templates import _Template
+from coterie._pool.starters.templates import Template
 
 warnings.simplefilter("ignore")
 gc.disable()
-collected, reap = threading.Event(), _Template.reap
+collected, reap = threading.Event(), Template.reap
 
 def collect_and_reap(template, worker):
     gc.collect()
     collected.set()
     return reap(template, worker)
 
-_Template.reap = collect_and_reap
+Template.reap = collect_and_reap
 pool = Pool(2)
 pool.itself, worker = pool, pool.apply(os.getpid)
 del pool
@@ -430,6 +430,24 @@ while multiprocessing.active_children():
     time.sleep(0.01)
 """)
     assert (done.returncode, done.stderr) == (0, "")
+
+
+@pytest.mark.slow
+def test_a_program_exits_after_the_fork_of_its_template_has_failed() -> None:
+    done = run("""
+import errno, os
+from coterie import Pool
+
+def refuse():
+    raise OSError(errno.EAGAIN, "no more processes")
+
+os.fork = refuse
+try:
+    Pool(2)
+except OSError as error:
+    print(error.strerror)
+""")
+    assert (done.returncode, done.stdout, done.stderr) == (0, "no more processes\n", "")
 
 
 def test_a_child_of_a_task_exits_as_in_multiprocessing() -> None:

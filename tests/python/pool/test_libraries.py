@@ -113,11 +113,11 @@ for _ in range(2):
 def test_loaded_openmp_stops_a_fork_if_the_stacks_of_threads_cannot_be_read(tmp_path: Path) -> None:
     program = """
 import numpy, coterie
-from coterie._pool import native_threads
-native_threads._libraries_on_stack = lambda *_: None
-print(native_threads.blocking_fork())
+from coterie._pool import forks
+forks._libraries_on_stack = lambda *_: None
+print(forks.blocking_fork())
 import sklearn
-print(*native_threads.blocking_fork())
+print(*forks.blocking_fork())
 """
     without, with_openmp = run(program, tmp_path).stdout.splitlines()
     assert without == "[]"

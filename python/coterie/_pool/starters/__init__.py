@@ -2,8 +2,8 @@
 
 - `templates.ForkedTemplate`: workers are forked from a template process, which was itself forked from this process
   when the pool was made, so they see all objects as they were then. `forks` says when that is possible.
-- `templates.FreshTemplate`: workers are forked from a template that is a new interpreter and inherits no objects.
-- `contexts.ByContext`: multiprocessing starts the workers (spawn, forkserver).
+- `interpreters.FreshTemplate`: workers are forked from a template that is a new interpreter and inherits no objects.
+- `interpreters.ByContext`: multiprocessing starts the workers (spawn, forkserver).
 - `threads.Threads`: workers are threads of this process.
 """
 
@@ -13,11 +13,11 @@ import threading
 from typing import Any
 
 from coterie._base import fork_hooks  # noqa: F401 - the hooks are needed wherever a pool or its worker runs
-from coterie._pool.functions import Main
+from coterie._pool.reach import Main
 
 
 class Starter:
-    """Starts and ends the workers of a pool. The base class stands in until a pool has chosen how they start."""
+    """Starts and ends the workers of a pool. The base class is a placeholder until a start method is chosen."""
 
     main = Main()
     # Whether the starter begins to start the first workers by itself, before `start` is called.

@@ -10,11 +10,11 @@ from types import SimpleNamespace
 from typing import Any
 
 from coterie._pool import forks, notebooks
-from coterie._pool.relay import Begin, Relay
+from coterie._pool.relay import Relay
 from coterie._pool.starters import Starter
-from coterie._pool.starters.templates import ForkedTemplate, FreshTemplate
+from coterie._pool.starters.templates import ForkedTemplate
 from coterie._pool.template import Plan
-from coterie._pool.worker import WorkerEnvironment
+from coterie._pool.worker import WorkerSetup
 
 # Creating a lock or a queue (as tqdm does) sets `_actual_context` to the default context, just as an explicit
 # `set_start_method` with the default method does. Install a new object as the default context, so that the
@@ -45,8 +45,7 @@ def choose_starter(
     options: SimpleNamespace, files: list[tuple[int, ...]], relay: Relay, *, is_reserve: bool = False
 ) -> Starter:
     """Return the starter for the method that the user has chosen, or else the fastest one that is safe."""
-    environment = WorkerEnvironment(len(files), options.blas_threads, inherits_seed=options.inherits_seed)
-    initializer, name = Begin(relay, options.initializer, options.initargs), options.name
+    setup, name = WorkerSetup(options, files, relay), options.name
     method = chosen_method(options.context)
     if method is None and sys.platform == "darwin":
         # Apple's libraries do not survive a fork, so spawn the workers, as multiprocessing does on macOS.
@@ -54,12 +53,12 @@ def choose_starter(
     context: Any = options.context or multiprocessing.get_context(method or "fork")
     kind = "Process" if options.is_executor else "PoolWorker"
     if method in ("spawn", "forkserver"):
-        from coterie._pool.starters.contexts import ByContext  # noqa: PLC0415 - a pool that forks does not need it
+        from coterie._pool.starters.interpreters import ByContext  # noqa: PLC0415 - a pool that forks does not need it
 
-        return ByContext(context, files, environment, initializer, kind)
+        return ByContext(context, setup, kind)
     process = context.Process
     names = f"{name}-{{}}" if name else f"{process.__name__.replace('Process', kind)}-{{}}"
-    plan = Plan(files, environment, initializer, names, process)
+    plan = Plan(setup, process, names)
     # A frozen program has no interpreter executable that could be started for a template.
     if method == "fork" or is_reserve or getattr(sys, "frozen", False):
         return ForkedTemplate(plan, starts_early=not is_reserve)
@@ -71,6 +70,8 @@ def choose_starter(
         except forks.StuckError:
             obstacle = "another thread that held a lock without which workers cannot start"
             break
+    from coterie._pool.starters.interpreters import FreshTemplate  # noqa: PLC0415 - seldom needed
+
     try:
         fresh = FreshTemplate(plan)
     except (RuntimeError, TypeError, AttributeError, pickle.PicklingError) as error:

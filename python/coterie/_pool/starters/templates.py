@@ -2,23 +2,30 @@
 
 from __future__ import annotations
 
-import abc
 import contextlib
 import os
-import pickle
 import signal
 import socket
+import sys
 from collections import deque
 from multiprocessing import connection, process, util
-from multiprocessing.context import set_spawning_popen
+from types import FunctionType
 from typing import Any
 
 from coterie._coterie import pool_await_end
-from coterie._pool import forks, template
-from coterie._pool.functions import InheritedMain, dump_by_value
+from coterie._pool import forks, reach, template
+from coterie._pool.copies import is_shared
 from coterie._pool.relay import READY
 from coterie._pool.starters import Starter
 from coterie._pool.template import LEAVE, REAP, REPLY, REQUEST, START, UNKNOWN, Plan
+
+# A child sends this instead of `READY` if it was forked while another thread was importing a module. That
+# module is only half initialized in the child.
+_IMPORT = b"I"
+# The modules of locks, events and queues, which processes share by inheritance.
+_INHERITED = {"_thread", "threading", "queue", "_queue"} | {
+    f"multiprocessing.{name}" for name in ("connection", "queues", "sharedctypes", "synchronize")
+}
 
 
 def _children() -> set[object]:
@@ -73,59 +80,58 @@ class WorkerProcess:
         return f"<{type(self).__name__} name={self.name!r} pid={self.pid} {state}>"
 
 
-# A child sends this instead of `READY` if it was forked while another thread was importing a module. That
-# module is only half initialized in the child.
-_IMPORT = b"I"
-
-
-class _FirstWorkers:
-    """A placeholder for a template's first workers among multiprocessing's children, until their ids are needed.
-
-    It lets a pool open without waiting for those process ids.
-    """
-
-    def __init__(self, template: _Template) -> None:
-        self._popen, self._template = self, template
-
-    def poll(self) -> int:
-        """Replace this entry with the real workers. multiprocessing removes a child whose `poll` returns a number."""
-        self._template.workers()
-        return 0
-
-
-class _Template(Starter, abc.ABC):
+class Template(Starter):
     """The pool's side of a template, the process from which workers are forked.
 
     Requests and replies carry no identifier, so only the thread that holds the lock may use the channel.
     """
 
-    starts_early = True
-
-    def __init__(self, plan: Plan) -> None:
+    def __init__(self, plan: Plan, *, starts_early: bool = True) -> None:
         super().__init__()
-        self._plan = plan
+        self._plan, self.starts_early, self._pid = plan, starts_early, 0
         # Workers watch the read ends of these pipes. The pipes report end of file when this process exits, for whatever
-        # reason.
+        # reason. The pipes of earlier templates stay open, because their workers would end otherwise.
         self._alive: list[int] = []
-        self._connect()
-        self._pid = 0
         # The template starts the first workers without a request. Their process ids arrive on the channel in
         # this order; each entry is the worker's index and its process number.
         self._numbers: deque[tuple[int, int]] = deque()
         # Process ids of first workers that were read from the channel before `start` asked for them.
         self._begun: dict[int, int] = {}
-        # This pool's entries in multiprocessing's set of children.
-        self._listed: set[object] = set()
+        self._channel, theirs = socket.socketpair()
+        try:
+            self._launch(theirs)
+        except BaseException:
+            self.leave()
+            raise
 
-    def _connect(self) -> None:
-        self._channel, self._theirs = socket.socketpair()
-        self._plan.sentinel, alive = os.pipe()
-        # The pipes of earlier templates stay open, because their workers would end otherwise.
+    def _launch(self, theirs: socket.socket) -> None:
+        plan = self._plan
+        plan.sentinel, alive = os.pipe()
         self._alive.append(alive)
+        plan.numbers = tuple(_next_number() for _ in plan.setup.files) if self.starts_early else ()
+        self._numbers = deque(enumerate(plan.numbers))
+        try:
+            self._create_process(theirs)
+        finally:
+            theirs.close()
+            os.close(plan.sentinel)
+        if self._numbers:
+            # List this object as a child in place of the first workers, so that the pool opens without waiting for
+            # their process ids. `multiprocessing.active_children` calls `_popen.poll()` of each child.
+            _children().add(self)
 
-    @abc.abstractmethod
-    def _launch(self) -> None:
-        """Start the template's process."""
+    def _create_process(self, theirs: socket.socket) -> None:
+        """Start the template's process, which serves `theirs`, and set `_pid`."""
+        raise NotImplementedError
+
+    @property
+    def _popen(self) -> Template:
+        return self
+
+    def poll(self) -> int:
+        """List the real workers as children. multiprocessing then removes this object, because a number is returned."""
+        self.workers()
+        return 0
 
     def renew(self) -> None:
         """Replace a template that has died, for example from lack of memory. The old workers keep running."""
@@ -133,23 +139,14 @@ class _Template(Starter, abc.ABC):
             self._channel.close()
             with contextlib.suppress(OSError):
                 os.waitpid(self._pid, 0)
-            self._numbers.clear()
             # The surviving workers keep their process numbers, so the new template starts workers only on request.
             self.starts_early = False
-            self._connect()
-            self._launch()
-
-    def _number_first_workers(self) -> None:
-        count = len(self._plan.files) if self.starts_early else 0
-        self._plan.numbers = tuple(_next_number() for _ in range(count))
-        self._numbers.extend(enumerate(self._plan.numbers))
-        if count:
-            self._list(_FirstWorkers(self))
+            self._channel, theirs = socket.socketpair()
+            self._launch(theirs)
 
     def start(self, worker: int) -> int:
         with self._lock:
-            while self._numbers and worker not in self._begun:
-                self._read_first_pid()
+            self._read_first_pids(until=worker)
             pid = self._begun.pop(worker, None)
             if pid is None:
                 number = _next_number()
@@ -159,20 +156,17 @@ class _Template(Starter, abc.ABC):
             raise OSError(-pid, f"a worker could not be forked: {os.strerror(-pid)}")
         return pid
 
-    def _read_first_pid(self) -> None:
-        """Read the next process id that the template has sent for its first workers."""
-        worker, number = self._numbers.popleft()
-        self._begun[worker] = self._register_worker(worker, number, self._read_reply())
+    def _read_first_pids(self, until: int | None = None) -> None:
+        """Read the process ids that the template sends for its first workers: all, or up to the worker `until`."""
+        while self._numbers and until not in self._begun:
+            worker, number = self._numbers.popleft()
+            self._begun[worker] = self._register_worker(worker, number, self._read_reply())
 
     def _register_worker(self, worker: int, number: int, pid: int) -> int:
         if pid > 0:
             self._workers[worker] = WorkerProcess(pid, self._plan.worker_name(number))
-            self._list(self._workers[worker])
+            _children().add(self._workers[worker])
         return pid
-
-    def _list(self, child: object) -> None:
-        self._listed.add(child)
-        _children().add(child)
 
     def reap(self, worker: int) -> int | None:
         with self._lock:
@@ -183,22 +177,19 @@ class _Template(Starter, abc.ABC):
                 status = UNKNOWN
             # The status is lost if the worker's template has died. Report 255, as multiprocessing's forkserver does.
             child.exitcode = 255 if status == UNKNOWN else status
-            self._listed.discard(child)
             _children().discard(child)
             return None if status == UNKNOWN else status
 
     def dismiss(self) -> None:
         # After `LEAVE`, the template reaps all workers without being asked, and exits after the last one.
         with self._lock, contextlib.suppress(OSError):
-            while self._numbers:
-                self._read_first_pid()
+            self._read_first_pids()
             self._channel.sendall(REQUEST.pack(LEAVE, 0, 0))
 
     def _ask(self, verb: bytes, worker: int, number: int) -> int:
         # The process ids of the first workers come before the reply to this request.
-        while self._numbers:
-            self._read_first_pid()
-        # If the template has died, `_read_reply` says so.
+        self._read_first_pids()
+        # Ignore a failed send: `_read_reply` reports that the template has died.
         with contextlib.suppress(OSError):
             self._channel.sendall(REQUEST.pack(verb, worker, number))
         return self._read_reply()
@@ -215,8 +206,7 @@ class _Template(Starter, abc.ABC):
     def workers(self) -> list[Any]:
         with self._lock:
             with contextlib.suppress(OSError):
-                while self._numbers:
-                    self._read_first_pid()
+                self._read_first_pids()
             return super().workers()
 
     def stop(self) -> None:
@@ -230,14 +220,35 @@ class _Template(Starter, abc.ABC):
             self._pid = 0
 
     def leave(self) -> None:
-        _children().difference_update(self._listed)
-        self._listed.clear()
+        _children().difference_update([self, *self._workers.values()])
         self._channel.close()
         while self._alive:
             os.close(self._alive.pop())
 
 
-class ForkedTemplate(_Template):
+class InheritedMain(reach.Main):
+    """For forked workers: they have everything that ``__main__`` contained at the time of the fork."""
+
+    def __init__(self, initializer: object) -> None:
+        super().__init__()
+        items = dict(vars(sys.modules["__main__"])).items()
+        self._things = {
+            name: thing for name, thing in items if isinstance(thing, (FunctionType, type, reach.Cached))
+        }
+        self.inherited = {
+            id(thing): (name, thing) for name, thing in items if type(thing).__module__ in _INHERITED
+        }
+        self.shared = {id(thing): (name, thing) for name, thing in items if is_shared(thing)}
+        if initializer is not None:
+            functions = filter(reach.is_of_main, reach.reached(initializer)[0])
+            self.initialized = frozenset(reach.globals_of(functions, "STORE_GLOBAL") & dict(items).keys())
+
+    def knows(self, thing: FunctionType | type) -> bool:
+        root, *path = thing.__qualname__.split(".")
+        return reach.attribute(self._things.get(root), path) is thing
+
+
+class ForkedTemplate(Template):
     """Workers are forked from a copy of this process, as it was when the pool was made.
 
     With `is_checked`, if this process has other threads, the constructor waits until the first worker reports that it
@@ -246,38 +257,33 @@ class ForkedTemplate(_Template):
     """
 
     def __init__(self, plan: Plan, *, is_checked: bool = False, starts_early: bool = True) -> None:
-        super().__init__(plan)
-        self.starts_early = starts_early
-        self.main = InheritedMain(plan.initializer.function)
-        self._launch(is_checked=is_checked and forks.has_python_threads())
+        self.main = InheritedMain(plan.setup.initializer)
+        reports, relay = -1, plan.setup.relay
+        if is_checked and forks.has_python_threads():
+            reports, relay.report = os.pipe()
+        super().__init__(plan, starts_early=starts_early)
+        if reports >= 0:
+            # Close this process's write end, so that the pipe reports end of file if all children die.
+            os.close(relay.report)
+            relay.report = -1
+            self._check(reports)
 
-    def _launch(self, *, is_checked: bool = False) -> None:
-        self._number_first_workers()
-        reports, initializer = -1, self._plan.initializer
-        if is_checked:
-            reports, initializer.report = os.pipe()
+    def _create_process(self, theirs: socket.socket) -> None:
         # Flush the streams, or each worker would inherit the buffered text and write it again.
         util._flush_std_streams()  # type: ignore[attr-defined]  # noqa: SLF001 - as in multiprocessing's `popen_fork`
         self._pid = template.fork()
         if self._pid == 0:
             with template.until_exit():
                 signal.signal(signal.SIGINT, signal.SIG_IGN)
-                # Check again in the child, because a thread may have begun an import between the parent's check and the
-                # fork.
-                if reports >= 0 and forks.importers():
-                    os.write(initializer.report, _IMPORT)
+                # Check for imports again in the child, because a thread may have begun one between the parent's check
+                # and the fork.
+                if (report := self._plan.setup.relay.report) >= 0 and forks.importers():
+                    os.write(report, _IMPORT)
                     os._exit(0)
                 # Close the parent's ends of the channel and pipes. Otherwise neither the template nor its workers would
                 # see end of file.
                 self.leave()
-                template.serve(self._theirs, self._plan)
-        self._theirs.close()
-        os.close(self._plan.sentinel)
-        if reports >= 0:
-            # Close this process's write end, so that the pipe reports end of file if all children die.
-            os.close(initializer.report)
-            initializer.report = -1
-            self._check(reports)
+                template.serve(theirs, self._plan)
 
     def _check(self, reports: int) -> None:
         """Wait until the first worker reports that it is ready. If it cannot, end all workers and raise an error."""
@@ -318,69 +324,3 @@ class ForkedTemplate(_Template):
                 if worker > 0:
                     os.kill(worker, signal.SIGKILL)
         self.leave()
-
-
-class FreshTemplate(_Template):
-    """Workers are forked from a new interpreter, which has only the objects that this process sends to it."""
-
-    def __init__(self, plan: Plan) -> None:
-        plan.initializer.replaces_fork = True
-        super().__init__(plan)
-        self._lent: list[int] = []
-        self._launch()
-
-    def _launch(self) -> None:
-        from multiprocessing import spawn  # noqa: PLC0415 - a pool that forks does not need it
-
-        data, pipe = os.pipe()
-        self._number_first_workers()
-        preparation = spawn.get_preparation_data("template")
-        # The template must not run the user's script again: definitions of ``__main__`` are sent by value.
-        for key in ("init_main_from_name", "init_main_from_path"):
-            preparation.pop(key, None)
-        preparation["start_method"] = "fork"
-        # multiprocessing pickles its locks, queues and descriptors only while it believes that a child is being
-        # spawned.
-        set_spawning_popen(self)  # type: ignore[arg-type]
-        try:
-            sent = pickle.dumps(preparation) + dump_by_value(self._plan, self.main)
-        except BaseException:
-            for descriptor in (data, pipe, self._plan.sentinel):
-                os.close(descriptor)
-            self._theirs.close()
-            self.leave()
-            raise
-        finally:
-            set_spawning_popen(None)
-        command = os.fsencode(spawn.get_executable())
-        flags: list[str] = util._args_from_interpreter_flags()  # type: ignore[attr-defined]  # noqa: SLF001 - as in multiprocessing's `spawn`
-        code = f"from coterie._pool.template import main; main({self._theirs.fileno()}, {data})"
-        arguments = [command, *map(os.fsencode, flags), b"-c", code.encode()]
-        # Sockets and files in the plan are inherited under the same descriptor numbers.
-        own = (data, self._plan.sentinel, self._theirs.fileno())
-        kept = {*own, *self._lent, *(file for each in self._plan.files for file in each)}
-        # Block SIGINT. The new interpreter inherits the signal mask, so Ctrl-C in the terminal cannot kill it before it
-        # has started to ignore SIGINT.
-        mask = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-        try:
-            self._pid = util.spawnv_passfds(command, arguments, sorted(kept))
-        finally:
-            signal.pthread_sigmask(signal.SIG_SETMASK, mask)
-        self._theirs.close()
-        os.close(self._plan.sentinel)
-        os.close(data)
-        # Write the plan only after the process has started, because the plan may be larger than the pipe's buffer.
-        with open(pipe, "wb") as out:  # noqa: PTH123 - a descriptor
-            out.write(sent)
-
-    @staticmethod
-    def DupFd(descriptor: int) -> object:  # noqa: N802 - multiprocessing's name
-        """Return the pickled form of a descriptor; multiprocessing's reducers call this."""
-        from multiprocessing import popen_spawn_posix  # noqa: PLC0415 - a pool that forks does not need it
-
-        return popen_spawn_posix._DupFd(descriptor)  # noqa: SLF001 - as multiprocessing's own starter does
-
-    def duplicate_for_child(self, descriptor: int) -> int:
-        """Have the child inherit a descriptor under the same number; multiprocessing's reducers call this."""
-        self._lent.append(descriptor)
-        return descriptor
