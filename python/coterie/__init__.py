@@ -201,7 +201,7 @@ _MODULES = (
     "textbook",
 )
 
-former.install()
+sys.meta_path.append(former.FormerModules())
 
 
 def _load(name: str) -> object:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType
@@ -52,8 +51,3 @@ class FormerModules:
 
     def exec_module(self, module: ModuleType) -> None:
         pass
-
-
-def install() -> None:
-    """Let the former modules be imported."""
-    sys.meta_path.append(FormerModules())
