@@ -250,7 +250,8 @@ class Rows:
             tasks = [
                 Task(f"merge {name}", _merged_trees, tasks[start : start + plan.FAN]) for start in starts
             ]
-        return _merged_trees(engine.run(tasks)).total()
+        tree: _MergeTree[_T] = _merged_trees(engine.run(tasks))
+        return tree.total()
 
 
 def _chunked(array: Array | NDArray) -> Array:

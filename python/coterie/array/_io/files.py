@@ -125,7 +125,7 @@ def to_zarr(
             )
         # An empty axis has a chunk of length 0, but Zarr's chunks need at least one element.
         chunks = tuple(max(length, 1) for length in arr.chunksize)
-        kwargs = {"dtype": arr.dtype, "chunks": chunks, "overwrite": mode == "w"} | kwargs
+        kwargs = {"dtype": arr.dtype, "chunks": chunks, "overwrite": mode == "w", **kwargs}
         if kwargs["overwrite"]:
             locations.refuse_to_replace(arr, url, component, storage_options)
         url = zarr.create_array(

@@ -277,8 +277,8 @@ class gufunc:  # noqa: N801 - dask's name
         functools.update_wrapper(self, pyfunc)
 
     def __call__(self, *args: ArrayLike, allow_rechunk: bool = False, **kwargs: Any) -> Any:
-        settings = self._settings | kwargs | {"allow_rechunk": allow_rechunk}
-        return apply_gufunc(self.pyfunc, self.signature, *args, **settings)
+        kwargs["allow_rechunk"] = allow_rechunk
+        return apply_gufunc(self.pyfunc, self.signature, *args, **self._settings | kwargs)
 
 
 def as_gufunc(signature: str, **settings: Any) -> Callable[[Callable[..., Any]], gufunc]:

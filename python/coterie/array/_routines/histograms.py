@@ -44,7 +44,8 @@ def bincount(
     x = asarray(x)
     arrays = [x] if weights is None else [x, asarray(weights)]
     # A trial on one element gives the dtype and raises NumPy's errors.
-    dtype = np.bincount(*(np.zeros((1,) * one.ndim, one.dtype) for one in arrays), minlength=minlength).dtype
+    trials: list[Any] = [np.zeros((1,) * one.ndim, one.dtype) for one in arrays]
+    dtype = np.bincount(*trials, minlength=minlength).dtype
     if arrays[-1].shape != x.shape:
         raise ValueError(f"weights has the shape {arrays[-1].shape}, but x has {x.shape}")
     unresolved: Unresolved = AwaitsElements(np.bincount, arrays, {"minlength": minlength})
