@@ -24,26 +24,22 @@ impl Raft {
     ) {
         // Refuse a second change while one is deferred, unless it removes one of the deferred change's new members.
         // That member may never catch up, and would then block all changes.
-        if !self.deferred_changes.is_empty() && !self.gives_up_newcomers(changes) {
-            out.answer(id, Err(RaftError::ChangeInProgress));
-            return;
+        let is_removed = |newcomer| changes.contains(&MembershipChange::Remove(newcomer));
+        if !self.deferred_changes.is_empty() && !added_voters(&self.deferred_changes).any(is_removed) {
+            return out.answer(id, Err(RaftError::ChangeInProgress));
         }
-        // Build the error before clearing `deferred_changes`, which is needed to name the lagging new member.
+        // Build the abandoned change's error first: `timeout_error` finds the lagging member in `deferred_changes`.
         let why = self.timeout_error();
         let given_up = std::mem::take(&mut self.deferred_changes);
-        match self.begin_change(changes, out) {
-            Ok(()) => {
-                if let Some((before, _)) = self.change.replace((id, deadline)) {
-                    out.answer(before, Err(why));
-                }
-                self.await_deadline(deadline, out);
-            }
+        if let Err(error) = self.begin_change(changes, out) {
             // The pending change continues: a refused request changes nothing.
-            Err(error) => {
-                self.deferred_changes = given_up;
-                out.answer(id, Err(error));
-            }
+            self.deferred_changes = given_up;
+            return out.answer(id, Err(error));
         }
+        if let Some((before, _)) = self.change.replace((id, deadline)) {
+            out.answer(before, Err(why));
+        }
+        self.await_deadline(deadline, out);
     }
 
     /// Appends the joint membership that begins a change.
@@ -61,26 +57,17 @@ impl Raft {
             return Err(RaftError::ChangeInProgress);
         }
         // Validate the whole change now, even if most of it is deferred below.
-        let joint = membership.begin(changes).map_err(RaftError::InvalidChange)?;
+        let mut joint = membership.begin(changes).map_err(RaftError::InvalidChange)?;
         self.learners_have_caught_up(changes)?;
-        let as_learner = |change: &MembershipChange| match *change {
-            MembershipChange::AddVoter(id, _) => {
-                (!membership.contains(id)).then_some(MembershipChange::AddLearner(id))
-            }
-            _ => None,
-        };
-        let new_learners: Vec<_> = changes.iter().filter_map(as_learner).collect();
-        let voters = joint.voters().len();
+        let newcomers = added_voters(changes).filter(|id| !membership.contains(*id));
+        let new_learners: Vec<_> = newcomers.map(MembershipChange::AddLearner).collect();
         // New members may be unreachable. If a quorum depended on them, nothing could be committed any more,
         // not even their removal. In that case, the new members first catch up as learners, and only then
         // become voters.
-        let joint = if new_learners.len() > (voters - 1) / 2 {
+        if new_learners.len() > (joint.voters().len() - 1) / 2 {
             self.deferred_changes = changes.to_vec();
-            membership.begin(&new_learners).map_err(RaftError::InvalidChange)?
-        } else {
-            joint
-        };
-        #[cfg(feature = "mutants")]
+            joint = membership.begin(&new_learners).map_err(RaftError::InvalidChange)?;
+        }
         let joint = if mutant!(self, ChangeOverChange) { joint.leave() } else { joint };
         self.append_entry(RunPayload::Membership(Arc::new(joint)), out);
         Ok(())
@@ -106,25 +93,13 @@ impl Raft {
         }
     }
 
-    /// Whether `changes` removes a member that the deferred change would make a voter. If so, the deferred
-    /// change can be abandoned.
-    fn gives_up_newcomers(&self, changes: &[MembershipChange]) -> bool {
-        let is_newcomer = |id| {
-            self.deferred_changes
-                .iter()
-                .any(|change| matches!(change, MembershipChange::AddVoter(new, _) if *new == id))
-        };
-        changes.iter().any(|change| matches!(change, MembershipChange::Remove(id) if is_newcomer(*id)))
-    }
-
     /// Returns the error for a change whose deadline has passed.
     pub(super) fn timeout_error(&self) -> RaftError {
         self.learners_have_caught_up(&self.deferred_changes).err().unwrap_or(RaftError::Unknown)
     }
 
     fn learners_have_caught_up(&self, changes: &[MembershipChange]) -> Result<(), RaftError> {
-        for change in changes {
-            let MembershipChange::AddVoter(id, _) = *change else { continue };
+        for id in added_voters(changes) {
             let Some(peer) = self.peer(id) else { continue };
             // `matched` is unreliable until the peer has accepted an append, so a learner must also be in the
             // `Replicate` state.
@@ -197,16 +172,14 @@ impl Raft {
         self.target_may_be_ready(to, out);
     }
 
+    /// Tells `peer` to campaign if it is the target of a transfer and has the whole log.
     pub(super) fn target_may_be_ready(&mut self, peer: NodeId, out: &mut Outbox<Self>) {
-        let last = self.log.last().index;
-        let Some(transfer) = self.transfer.as_mut().filter(|it| it.to == peer && !it.sent_timeout_now) else {
-            return;
-        };
-        // Wait for `proposal_batch` too: those proposals were accepted before the transfer began, but are not
-        // in the log yet.
-        let ready = self.proposal_batch.is_empty()
-            && self.peers.iter().any(|progress| progress.id == peer && progress.matched == last);
-        if ready {
+        if let Some(transfer) = self.transfer.as_mut().filter(|it| it.to == peer && !it.sent_timeout_now)
+            // Wait for `proposal_batch` too: those proposals were accepted before the transfer began, but are not
+            // in the log yet.
+            && self.proposal_batch.is_empty()
+            && self.peers.iter().any(|it| it.id == peer && it.matched == self.log.last().index)
+        {
             transfer.sent_timeout_now = true;
             // `TimeoutNow` allows the voters to break the leases that they granted up to this round. So the leader
             // must never rely on those leases again, even if the transfer fails.
@@ -235,9 +208,16 @@ impl Raft {
             self.timers.unset(RaftTimer::Transfer);
             // If this member itself was elected again, the outcome is unknown, because the target may still receive its
             // `TimeoutNow`.
-            let handed_over = leader != self.id;
             let answer = RaftAnswer::Transferred { leader, term: self.hard.term };
-            out.answer(id, if handed_over { Ok(answer) } else { Err(RaftError::Unknown) });
+            out.answer(id, if leader == self.id { Err(RaftError::Unknown) } else { Ok(answer) });
         }
     }
+}
+
+/// Returns the members that these changes make voters, or whose weight they set.
+fn added_voters(changes: &[MembershipChange]) -> impl Iterator<Item = NodeId> {
+    changes.iter().filter_map(|change| match *change {
+        MembershipChange::AddVoter(id, _) => Some(id),
+        _ => None,
+    })
 }

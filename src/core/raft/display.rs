@@ -93,15 +93,9 @@ mod tests {
     #[test]
     fn a_line_omits_fields_with_default_values() {
         let run = Run { term: 2, first: 2, payload: RunPayload::Commands(CommandBatch::new(["x", "y\n"])) };
-        let plain = RaftMessage::Append {
-            term: 2,
-            previous: Position { term: 1, index: 1 },
-            commit: 1,
-            matched: 0,
-            joined: 0,
-            beat: None,
-            entries: Entries::one(run),
-        };
+        let (previous, entries) = (Position { term: 1, index: 1 }, Entries::one(run));
+        let plain =
+            RaftMessage::Append { term: 2, previous, commit: 1, matched: 0, joined: 0, beat: None, entries };
         assert_eq!(plain.to_string(), r#"Append term=2 previous=1/1 commit=1 [2/2..3 "x" "y\n"]"#);
         let beat = Heartbeat { round: 7, sent: Instant::from_nanos(50_250_000) };
         let heard = RaftMessage::HeartbeatResponse { term: 2, beat, lease: true };

@@ -61,8 +61,8 @@ impl Raft {
         self.vote_stored_in * 2
     }
 
-    /// Halves the estimated time to store a vote. The estimate is not reset at once, because a short-lived
-    /// leader does not prove that the disks are fast again.
+    /// Halves the estimated time to store a vote. Called while the cluster has a leader. The estimate is not reset at
+    /// once, because one successful election does not prove that the disks are fast again.
     pub(super) fn forget_slow_vote(&mut self) {
         if !self.vote_stored_in.is_zero() {
             self.vote_stored_in /= 2;
@@ -83,9 +83,9 @@ impl Raft {
     }
 
     /// Lets a deposed leader campaign again soon, because it may be the only member that can win at once. Its
-    /// followers heard from it recently, so for one election timeout they vote for nobody else (§4.2.3), not
-    /// even for the candidate that started the new term. If a new leader does exist, the campaign is
-    /// harmless: the followers hear from that leader and refuse the pre-vote.
+    /// followers have heard from it recently, so they ignore all other candidates for one election timeout (§4.2.3).
+    /// That includes the candidate that started the new term. If a new leader already exists, the campaign is
+    /// harmless: the followers hear from the new leader and refuse the pre-vote.
     pub(super) fn campaign_again_soon(&mut self, out: &mut Outbox<Self>) {
         self.attempts = 0;
         self.campaign_after_backoff(out);
@@ -96,8 +96,8 @@ impl Raft {
         self.timers.set(RaftTimer::Election, self.now + pause, out);
     }
 
-    /// Whether this member may campaign. Learners and voters of weight 0 may not. A voter whose removal is
-    /// not committed yet may, because it could be the only member that has the removal entry (thesis §4.2.2).
+    /// Whether this member may campaign. Learners and voters of weight 0 may not. A voter may campaign until its
+    /// removal is committed, because it could be the only member that has the removal entry (thesis §4.2.2).
     fn may_campaign(&self) -> bool {
         let may = |membership: &Membership| {
             // A voter that is being removed has no entry among the weights, but may still campaign.
@@ -128,8 +128,7 @@ impl Raft {
 
     pub(super) fn request_campaign(&mut self, id: RequestId, out: &mut Outbox<Self>) {
         if self.role == RaftRole::Leader || !self.may_campaign() {
-            out.answer(id, Err(RaftError::NoTarget { to: self.id }));
-            return;
+            return out.answer(id, Err(RaftError::NoTarget { to: self.id }));
         }
         // This member also stops ignoring other candidates. A lease that it has granted still applies.
         self.last_contact = None;
@@ -163,28 +162,9 @@ impl Raft {
         self.membership().each_voter().filter(|voter| *voter != self.id)
     }
 
-    fn count_pre_vote(&mut self, from: NodeId, granted: bool, out: &mut Outbox<Self>) {
-        self.note_vote(from, granted);
-        if self.vote_result() == VoteStatus::Won {
+    pub(super) fn count_pre_vote(&mut self, from: NodeId, granted: bool, out: &mut Outbox<Self>) {
+        if self.role == RaftRole::PreCandidate && self.note_vote(from, granted) == VoteStatus::Won {
             self.campaign(None, out);
-        }
-    }
-
-    pub(super) fn pre_vote_answered(
-        &mut self,
-        from: NodeId,
-        term: Term,
-        granted: bool,
-        out: &mut Outbox<Self>,
-    ) {
-        if !granted && term > self.hard.term {
-            // Adopt the later term. A restarted member with an older term would otherwise never learn of it
-            // (openraft#1796).
-            self.become_follower(term, None, out);
-        } else if self.role == RaftRole::PreCandidate && (!granted || term == self.hard.term + 1) {
-            // A granted pre-vote carries the requested term, so a grant for any other term is the answer to an earlier
-            // request.
-            self.count_pre_vote(from, granted, out);
         }
     }
 
@@ -237,15 +217,14 @@ impl Raft {
     }
 
     pub(super) fn count_vote(&mut self, from: NodeId, granted: bool, out: &mut Outbox<Self>) {
-        if self.role != RaftRole::Candidate {
-            return;
+        if self.role == RaftRole::Candidate {
+            let result = self.note_vote(from, granted);
+            self.settle_vote(result, out);
         }
-        self.note_vote(from, granted);
-        self.settle_vote(out);
     }
 
-    fn settle_vote(&mut self, out: &mut Outbox<Self>) {
-        match self.vote_result() {
+    fn settle_vote(&mut self, result: VoteStatus, out: &mut Outbox<Self>) {
+        match result {
             VoteStatus::Won => self.become_leader(out),
             VoteStatus::Pending => {}
             // A lost election is handled only once, whatever answers arrive later.
@@ -259,9 +238,11 @@ impl Raft {
         }
     }
 
-    fn note_vote(&mut self, from: NodeId, granted: bool) {
+    /// Records a voter's answer, and returns the result of the vote so far.
+    fn note_vote(&mut self, from: NodeId, granted: bool) -> VoteStatus {
         // Keep a grant: a refusal that arrives after it is a late answer to an earlier request.
         *self.votes.entry(from).or_default() |= granted;
+        self.vote_result()
     }
 
     /// Returns the result of the vote so far. Members that seem to be gone count as refusals. For example, if one of
@@ -354,8 +335,7 @@ impl Raft {
     ) {
         // The refusal tells the candidate of the later term, so that it gives up.
         if term < self.hard.term {
-            out.send(from, RaftMessage::Vote { term: self.hard.term, granted: false });
-            return;
+            return out.send(from, RaftMessage::Vote { term: self.hard.term, granted: false });
         }
         // While this member hears from a leader, it ignores vote requests and their terms. That keeps a removed or
         // partitioned member from deposing a working leader (§4.2.3). There are two exceptions: a leadership
@@ -376,8 +356,7 @@ impl Raft {
         let granted = free && last >= self.log.last().max(self.lost);
         let vote = RaftMessage::Vote { term, granted };
         if !granted {
-            out.send(from, vote);
-            return;
+            return out.send(from, vote);
         }
         // Answers to this member's own requests no longer count, because it votes for another candidate.
         self.role = RaftRole::Follower;
@@ -386,18 +365,15 @@ impl Raft {
         self.persist_hard_state(out);
         // The vote is sent only once it is durable. Otherwise this member could vote again after a crash, and
         // the term could have two leaders (§3.8).
-        if mutant!(self, VoteBeforeItsRecord) {
-            out.send(from, vote);
-        } else {
-            out.send_after_sync(from, vote);
-        }
+        let send = if mutant!(self, VoteBeforeItsRecord) { Outbox::send } else { Outbox::send_after_sync };
+        send(out, from, vote);
         // Wait twice as long as usual, because a slow disk may delay this vote on its way to the candidate.
         let wait = self.election_wait() * 2;
         self.timers.set(RaftTimer::Election, self.now + wait, out);
     }
 
-    /// Returns whether `from` is accepted as the leader of `term`. A leader of an earlier term is told the
-    /// current term.
+    /// Returns whether to accept entries and snapshots from `from`, which claims to lead `term`. Only the leader of the
+    /// current term is accepted (§3.3). A leader of an earlier term is told the current term.
     pub(super) fn accepts_leader(
         &mut self,
         from: NodeId,
@@ -471,7 +447,7 @@ impl Raft {
         }
         if self.role == RaftRole::Candidate {
             // The suspected peer counts as a refusal, which may decide that this election is lost.
-            self.settle_vote(out);
+            self.settle_vote(self.vote_result(), out);
         }
         if self.role == RaftRole::Leader {
             self.peer_is_gone(peer);

@@ -69,15 +69,14 @@ impl CommandBatch {
 
     /// Reads a batch from its wire form. Returns `None` unless `bytes` hold exactly `count` commands.
     pub fn from_bytes(bytes: Bytes, count: u32) -> Option<Self> {
-        let batch = Self { bytes, count };
-        let mut rest = &batch.bytes[..];
+        let mut rest = &bytes[..];
         // All lengths are checked once here, so that `iter` can split the bytes without a check of its own. Each
         // iteration consumes a length prefix, so the loop ends early if `count` is far too large.
         for _ in 0..count {
             let (prefix, after) = rest.split_first_chunk::<PREFIX>()?;
             rest = after.get(u32::from_le_bytes(*prefix) as usize..)?;
         }
-        rest.is_empty().then_some(batch)
+        rest.is_empty().then_some(Self { bytes, count })
     }
 
     /// The wire form.
@@ -271,10 +270,9 @@ impl Run {
     #[must_use]
     pub fn slice(&self, from: Index, to: Index) -> Self {
         let (from, to) = (from.max(self.first), to.min(self.last()));
+        let offset = |index: Index| (index - self.first) as usize;
         let payload = match &self.payload {
-            RunPayload::Commands(batch) => RunPayload::Commands(
-                batch.slice((from - self.first) as usize, (to - self.first) as usize + 1),
-            ),
+            RunPayload::Commands(batch) => RunPayload::Commands(batch.slice(offset(from), offset(to) + 1)),
             other => other.clone(),
         };
         Self { term: self.term, first: from, payload }
@@ -337,14 +335,11 @@ impl Entries {
     /// Whether the runs are valid in a log: no run is empty, each starts right after the run before, and
     /// terms never decrease.
     pub fn well_formed(&self) -> bool {
-        self.0
-            .iter()
-            // This is checked first, because `Run::last` overflows for runs that fail this check.
-            .all(|run| !run.is_empty() && run.first > 0 && run.first.checked_add(run.len()).is_some())
-            && self
-                .0
-                .windows(2)
-                .all(|pair| pair[0].last() + 1 == pair[1].first && pair[0].term <= pair[1].term)
+        let is_valid =
+            |run: &Run| !run.is_empty() && run.first > 0 && run.first.checked_add(run.len()).is_some();
+        let follows = |one: &Run, next: &Run| one.last() + 1 == next.first && one.term <= next.term;
+        // `is_valid` is checked first, because `Run::last` overflows for invalid runs.
+        self.0.iter().all(|run| is_valid(run)) && self.0.windows(2).all(|pair| follows(&pair[0], &pair[1]))
     }
 }
 

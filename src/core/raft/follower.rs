@@ -3,36 +3,30 @@
 use std::sync::Arc;
 
 use super::machine::Raft;
-use super::{Entries, Heartbeat, Index, Position, RaftMessage, RaftRecord, Run};
+use super::{Entries, Index, Position, RaftMessage, RaftRecord, Run};
 use crate::base::id::NodeId;
-use crate::base::protocol::Outbox;
+use crate::base::protocol::{Effect, Outbox};
 
 impl Raft {
-    /// Handles an append: accepts or rejects the entries that follow `previous`.
-    #[expect(clippy::too_many_arguments, reason = "they are the fields of one message")]
-    pub(super) fn append(
-        &mut self,
-        from: NodeId,
-        previous: Position,
-        commit: Index,
-        matched: Index,
-        joined: Index,
-        beat: Option<Heartbeat>,
-        entries: Entries,
-        out: &mut Outbox<Self>,
-    ) {
+    /// Handles a [`RaftMessage::Append`]: accepts or rejects the entries that follow `previous`.
+    pub(super) fn append(&mut self, from: NodeId, append: RaftMessage, out: &mut Outbox<Self>) {
+        let RaftMessage::Append { term, previous, commit, matched, joined, beat, entries } = append else {
+            return;
+        };
+        if !self.accepts_leader(from, term, beat, out) {
+            return;
+        }
         // The consistency check of §3.5: if this entry matches, so do all entries before it.
         let agrees = self.has(previous);
         // This member has acknowledged all entries up to `matched`. If one is missing now, the disk has lost it.
         let has_lost = matched > self.log.last().index || !agrees && matched >= previous.index;
         if has_lost && !mutant!(self, LostEntriesAreForgotten) {
-            self.lost = self.lost.max(Position { term: self.hard.term, index: matched });
+            self.lost = self.lost.max(Position { term, index: matched });
         }
         if !agrees {
             // The hint is the last entry at which the logs may agree. It lets the leader skip whole terms, instead of
             // going back one entry for each rejection.
             let hint = self.log.agreement(previous.index, previous.term).unwrap_or_else(|| self.log.base());
-            let term = self.hard.term;
             out.send(from, RaftMessage::Rejected { term, previous: previous.index, hint, joined, beat });
             return;
         }
@@ -63,7 +57,6 @@ impl Raft {
             // A late append must not lower the index that is acknowledged at the end of this batch.
             let so_far = self.acknowledge.map_or(0, |(so_far, _)| so_far);
             self.acknowledge = Some((so_far.max(end), joined));
-            #[cfg(feature = "mutants")]
             if mutant!(self, DuplicateAppendAcknowledgedEarly) {
                 self.acknowledge_early(from, out);
             }
@@ -71,13 +64,10 @@ impl Raft {
     }
 
     /// A planted bug: acknowledges an append that has no new entries, without waiting for the disk.
-    #[cfg(feature = "mutants")]
     fn acknowledge_early(&mut self, from: NodeId, out: &mut Outbox<Self>) {
-        let last_is_new = out
-            .as_slice()
-            .iter()
-            .any(|effect| matches!(effect, crate::base::protocol::Effect::Persist(RaftRecord::Append(_))));
-        if !last_is_new && let Some((matched, joined)) = self.acknowledge.take() {
+        let is_append = |effect: &Effect<Self>| matches!(effect, Effect::Persist(RaftRecord::Append(_)));
+        let has_new_entries = out.as_slice().iter().any(is_append);
+        if !has_new_entries && let Some((matched, joined)) = self.acknowledge.take() {
             out.send(from, RaftMessage::Appended { term: self.hard.term, matched, joined });
         }
     }
@@ -134,7 +124,8 @@ impl Raft {
         true
     }
 
-    /// Returns the index of the first entry of `run` that the log lacks.
+    /// Returns the index of the first entry of `run` that the log lacks. `fresh` holds the entries that the same
+    /// message has already added to the log.
     fn first_new(&self, run: &Run, fresh: &Entries) -> Option<Index> {
         let last = self.log.last().index;
         // The run continues the log, as it usually does, so there is nothing to compare.

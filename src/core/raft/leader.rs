@@ -1,6 +1,7 @@
 //! The leader: takes proposals, replicates the log, commits (thesis §3.5, §3.6, §10.2), and checks that a
 //! quorum still follows (§6.2).
 
+use std::cmp::Reverse;
 use std::sync::Arc;
 
 use super::log::Log;
@@ -68,9 +69,7 @@ impl Raft {
         self.confirmed_round = self.round;
         // Forget what the local disk confirmed in earlier terms. With these fields reset, `lead` requests a
         // new confirmation.
-        self.stored = 0;
-        self.storing = 0;
-        self.storing_since = None;
+        (self.stored, self.storing, self.storing_since) = (0, 0, None);
         self.uncommitted_bytes = 0;
         self.peers.clear();
         // Must come before `sync_peers`, which starts to probe each peer at this index.
@@ -152,8 +151,7 @@ impl Raft {
         out: &mut Outbox<Self>,
     ) {
         if let Err(error) = self.may_propose(&commands, deadline) {
-            out.answer(id, Err(error));
-            return;
+            return out.answer(id, Err(error));
         }
         // The proposal reaches the log at the end of this batch of inputs, together with the others.
         self.gathered_bytes += commands.bytes().len();
@@ -237,8 +235,8 @@ impl Raft {
     /// Ends a batch of a leader's inputs: appends the proposals, commits, and replicates.
     pub(super) fn lead(&mut self, out: &mut Outbox<Self>) {
         self.seal(out);
-        // Commit before replicating, so that the appends carry the newest commit index. Also commit before reading
-        // `last`, because committing may append the entry that ends a joint membership.
+        // Commit first, for two reasons. The appends below then carry the newest commit index. And committing may
+        // append the entry that ends a joint membership, which `last` must include.
         self.try_commit(out);
         let last = self.log.last().index;
         if last > self.storing {
@@ -301,7 +299,7 @@ impl Raft {
             let has_news = peer.next <= self.log.last().index
                 || peer.commit_sent < self.commit
                 || peer.stage == ProgressState::Probe { sent: false };
-            if !has_news || !self.send_append(at, None, true, out) {
+            if !has_news || !self.send_append(at, None, out) {
                 return;
             }
         }
@@ -309,19 +307,15 @@ impl Raft {
 
     /// Sends one append and returns true. If the log no longer holds the entries that the peer needs, starts
     /// to send the snapshot instead and returns false.
-    fn send_append(
-        &mut self,
-        at: usize,
-        beat: Option<Heartbeat>,
-        with_entries: bool,
-        out: &mut Outbox<Self>,
-    ) -> bool {
+    fn send_append(&mut self, at: usize, beat: Option<Heartbeat>, out: &mut Outbox<Self>) -> bool {
         let peer = &self.peers[at];
         // Without the term of the preceding entry, the peer could not check that the logs agree (§3.5).
         let Some(previous) = self.log.position(peer.next - 1) else {
             self.begin_snapshot(at, out);
             return false;
         };
+        // A heartbeat carries entries only if it is the first probe, in the hope that the logs agree.
+        let with_entries = beat.is_none() || peer.stage == ProgressState::Probe { sent: false };
         let entries = if with_entries && peer.next <= self.log.last().index {
             self.log.entries(peer.next, Index::MAX, self.settings.message_bytes_max)
         } else {
@@ -367,25 +361,20 @@ impl Raft {
     /// A peer with many bytes in flight gets both kinds, because a bare heartbeat may overtake those bytes.
     fn send_beat(&mut self, at: usize, beat: Heartbeat, out: &mut Outbox<Self>) {
         let peer = &self.peers[at];
-        let in_reach =
-            !matches!(peer.stage, ProgressState::Snapshot { .. }) && peer.next > self.log.base().index;
-        if in_reach {
-            // The first probe carries entries, in the hope that the logs agree; repeated probes carry none.
-            let first = peer.stage == ProgressState::Probe { sent: false };
+        if peer.receiving().is_none() && peer.next > self.log.base().index {
             // A bare heartbeat carries `acknowledged`, from which a peer learns that its disk has lost entries. The
             // peer forgets that when it restarts, so keep sending bare heartbeats until it has the entries again.
-            if peer.in_flight_bytes() >= LARGE || peer.matched < peer.acknowledged {
+            if peer.in_flight_bytes >= LARGE || peer.matched < peer.acknowledged {
                 self.send_bare_beat(at, beat, out);
             }
-            self.send_append(at, Some(beat), first, out);
+            self.send_append(at, Some(beat), out);
             return;
         }
         if peer.stage == ProgressState::Replicate {
             // The entries in flight may be lost. An append cannot check that, because its `previous` entry has been
             // compacted. So switch to probing, which sends the peer a snapshot once it answers.
-            let peer = &mut self.peers[at];
-            peer.probe(peer.next);
-            peer.stage = ProgressState::Probe { sent: true };
+            let next = peer.next;
+            self.peers[at].probe(next, true);
         }
         self.send_bare_beat(at, beat, out);
     }
@@ -400,38 +389,27 @@ impl Raft {
     }
 
     pub(super) fn handle_stored(&mut self, last: Index) {
-        if self.role != RaftRole::Leader {
-            return;
+        if self.role == RaftRole::Leader {
+            self.stored = self.stored.max(last.min(self.log.last().index));
+            // Restart the stall timer on each confirmation: a busy disk that makes progress has not stalled.
+            self.storing_since = (self.stored < self.storing).then_some((self.now, self.storing));
         }
-        self.stored = self.stored.max(last.min(self.log.last().index));
-        // Restart the stall timer on each confirmation: a busy disk that makes progress has not stalled.
-        self.storing_since = (self.stored < self.storing).then_some((self.now, self.storing));
     }
 
-    pub(super) fn peer_stored(
-        &mut self,
-        from: NodeId,
-        matched: Index,
-        joined: Index,
-        out: &mut Outbox<Self>,
-    ) {
-        let last = self.log.last().index;
-        let Some(peer) = self.peer_mut(from) else { return };
-        // Ignore an answer from before the peer was removed and added again, because the peer may have restarted with
-        // an empty disk.
-        if peer.joined != joined || matched > last {
+    pub(super) fn peer_stored(&mut self, at: usize, matched: Index, out: &mut Outbox<Self>) {
+        if matched > self.log.last().index {
             return;
         }
+        let peer = &mut self.peers[at];
         peer.active = true;
         // A leadership transfer or a deferred change may be waiting for this peer to catch up.
         if peer.stored(matched) {
-            self.target_may_be_ready(from, out);
+            self.target_may_be_ready(self.peers[at].id, out);
             self.newcomers_may_vote(out);
         }
     }
 
-    pub(super) fn peer_rejected(&mut self, from: NodeId, previous: Index, hint: Position, joined: Index) {
-        let Some(at) = self.peer_at(from) else { return };
+    pub(super) fn peer_rejected(&mut self, at: usize, previous: Index, hint: Position) {
         let peer = &mut self.peers[at];
         // Many appends may be in flight, and every append after a lost one is rejected. Only the first rejection
         // counts. It starts a probe, and from then on only the answer to that probe counts.
@@ -440,7 +418,7 @@ impl Raft {
             ProgressState::Probe { .. } => previous + 1 != peer.next,
             ProgressState::Snapshot { .. } => true,
         };
-        if peer.joined != joined || stale {
+        if stale {
             return;
         }
         // If the hint is below `matched`, the peer has lost acknowledged entries (its disk has damaged the
@@ -450,17 +428,16 @@ impl Raft {
         let agreement = self.log.agreement(hint.index.min(previous.saturating_sub(1)), hint.term);
         // `None` means that the logs can agree only at compacted entries. In that case probe at the base, so that
         // `send_append` finds no previous entry and sends a snapshot instead.
-        let next = agreement.map_or_else(|| self.log.base().index, |position| position.index + 1);
-        peer.probe(next);
+        peer.probe(agreement.map_or(self.log.base().index, |position| position.index + 1), false);
     }
 
-    pub(super) fn peer_heard(&mut self, from: NodeId, beat: Option<Heartbeat>, lease: bool) {
-        let (now, round, floor) = (self.now, self.round, self.lease_floor);
-        let late = mutant!(self, LeaseCountsFromTheAnswer);
-        let Some(peer) = self.peer_mut(from) else { return };
+    pub(super) fn peer_heard(&mut self, at: usize, beat: Option<Heartbeat>, lease: bool) {
+        let peer = &mut self.peers[at];
         peer.active = true;
         // An answer to a heartbeat from a future round or time is invalid, and confirms nothing.
-        let Some(beat) = beat.filter(|beat| beat.round <= round && beat.sent <= now) else { return };
+        let Some(beat) = beat.filter(|beat| beat.round <= self.round && beat.sent <= self.now) else {
+            return;
+        };
         peer.round = peer.round.max(beat.round);
         // The peer has answered a heartbeat but not the probe, so treat the probe as lost.
         if peer.stage == (ProgressState::Probe { sent: true }) {
@@ -468,8 +445,9 @@ impl Raft {
         }
         // A lease counts from when the heartbeat was sent. The peer's promise not to vote began later, so it outlasts
         // the lease no matter how long the answer took (§6.4.1).
-        if lease && beat.round > floor {
-            peer.leased = peer.leased.max(if late { now } else { beat.sent });
+        if lease && beat.round > self.lease_floor {
+            let start = if mutant!(self, LeaseCountsFromTheAnswer) { self.now } else { beat.sent };
+            peer.leased = peer.leased.max(start);
         }
         self.confirm_reads();
     }
@@ -477,9 +455,7 @@ impl Raft {
     pub(super) fn peer_is_gone(&mut self, peer: NodeId) {
         // Entries in flight to the peer may be lost.
         if let Some(peer) = self.peer_mut(peer).filter(|peer| peer.stage == ProgressState::Replicate) {
-            peer.probe(peer.matched + 1);
-            // The probe is marked as sent, so that no entries are sent until the peer answers or reconnects.
-            peer.stage = ProgressState::Probe { sent: true };
+            peer.probe(peer.matched + 1, true);
         }
     }
 
@@ -497,7 +473,7 @@ impl Raft {
         }
         let active = |id| Some(id == self.id || self.peer(id).is_some_and(|peer| peer.active));
         let followed = self.membership().vote(active) == VoteStatus::Won;
-        // Reset even without check-quorum: snapshots and the choice of a successor use these flags, too.
+        // Reset the `active` flags even without check-quorum: snapshots and `best_successor` use them, too.
         self.peers.iter_mut().for_each(|peer| peer.active = false);
         if self.settings.check_quorum && !followed {
             // Step down without starting a new term. This member cannot win an election now, so a new term would
@@ -539,11 +515,9 @@ impl Raft {
     /// Transfers leadership if the local disk has not confirmed a write for an election timeout. A majority must have
     /// stored the same entries by then. Otherwise all disks may be slow, and another leader would do no better.
     fn transfer_if_disk_stalls(&mut self, out: &mut Outbox<Self>) {
-        let timeout = self.settings.election_timeout;
-        let stalled = self
-            .storing_since
-            .is_some_and(|(since, index)| self.now >= since + timeout && self.commit >= index);
-        if stalled
+        if let Some((since, index)) = self.storing_since
+            && self.now >= since + self.settings.election_timeout
+            && self.commit >= index
             && self.transfer.is_none()
             && let Some(to) = self.best_successor()
         {
@@ -553,12 +527,8 @@ impl Raft {
 
     /// Returns the voter that should take over. Prefers an active voter, then the longest matching log.
     pub(super) fn best_successor(&self) -> Option<NodeId> {
-        let membership = self.membership();
         // A voter of weight 0 never campaigns, and an outgoing voter would soon have to step down.
-        let candidates =
-            self.peers.iter().filter(|peer| membership.weight(peer.id).is_some_and(|weight| weight > 0));
-        candidates
-            .max_by_key(|peer| (peer.active, peer.matched, std::cmp::Reverse(peer.id)))
-            .map(|peer| peer.id)
+        let candidates = self.peers.iter().filter(|peer| self.membership().weight(peer.id) > Some(0));
+        candidates.max_by_key(|peer| (peer.active, peer.matched, Reverse(peer.id))).map(|peer| peer.id)
     }
 }

@@ -130,8 +130,8 @@ impl Log {
         while let Some(run) = self.runs.pop_back() {
             self.bytes -= run.bytes();
             if run.first < from {
-                // Messages and records may share the run, so it is replaced by a slice instead of being
-                // changed.
+                // Messages and records may share the run, so it cannot be shortened in place. A slice
+                // replaces it.
                 let kept = run.slice(run.first, from - 1);
                 self.bytes += kept.bytes();
                 self.runs.push_back(Arc::new(kept));
@@ -199,10 +199,7 @@ impl Log {
         let mut entries = Entries::new();
         let Some(start) = self.run_at(from) else { return entries };
         let mut left = bytes;
-        for run in self.runs.range(start..) {
-            if run.first > through {
-                break;
-            }
+        for run in self.runs.range(start..).take_while(|run| run.first <= through) {
             // A whole run is shared, so the usual append allocates nothing here.
             let piece = if from <= run.first && run.last() <= through {
                 Arc::clone(run)

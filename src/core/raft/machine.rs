@@ -77,7 +77,7 @@ pub struct Raft {
     pub(super) suspected: Vec<NodeId>,
     /// The latest term whose election this member has lost.
     pub(super) lost_term: Term,
-    /// How many elections in a row this member could not win.
+    /// How many elections in a row this member has failed to win.
     pub(super) attempts: u32,
     /// When this member started the term in which it is a candidate.
     pub(super) campaigns_since: Instant,
@@ -120,8 +120,8 @@ pub struct Raft {
     /// The request for a leadership transfer, which is answered once the next leader is known.
     pub(super) transfer_request: Option<RequestId>,
     pub(super) round: Round,
-    /// Leases granted in this heartbeat round or earlier are void, because they belong to an earlier term or
-    /// a transfer has ended them.
+    /// Leases granted in this heartbeat round or earlier are void. They belong to an earlier term, or a leadership
+    /// transfer has ended them.
     pub(super) lease_floor: Round,
     pub(super) reads: VecDeque<LeaderRead>,
     /// The latest round that a quorum has answered.
@@ -234,7 +234,7 @@ impl Raft {
         self.lease_end().filter(|end| self.now < *end).map(|end| end - self.now)
     }
 
-    /// Returns the time until which this member may serve reads locally. It must hold leases from a quorum,
+    /// Returns the time until which this member may serve reads locally. The member must hold leases from a quorum,
     /// and must have committed all entries that were acknowledged in earlier terms.
     pub fn readable_until(&self) -> Option<Instant> {
         self.lease_end().filter(|end| self.now < *end && self.commit >= self.term_start)
@@ -275,8 +275,7 @@ impl Protocol for Raft {
         // The leader's answer to a read from before the restart may still arrive, with an outdated read index. Read
         // tokens start at a random number, so that this answer matches no new read.
         let token = random.word();
-        self.forwarded_reads =
-            FollowerReads::starting_at(if mutant!(self, ReusedReadRound) { 0 } else { token });
+        self.forwarded_reads.next = if mutant!(self, ReusedReadRound) { 0 } else { token };
         self.timers.random = random;
         if records.is_empty() {
             // If this member started with another member's write-ahead log, it would adopt votes and acknowledgements
@@ -286,8 +285,7 @@ impl Protocol for Raft {
         for record in records {
             if let Err(complaint) = self.replay(record) {
                 self.halted = Some(complaint);
-                out.notify(RaftEvent::Halted(complaint));
-                return;
+                return out.notify(RaftEvent::Halted(complaint));
             }
         }
         // The write-ahead log does not hold the commit index: only the snapshot is known to be committed.
@@ -335,8 +333,7 @@ impl Protocol for Raft {
 
     fn request(&mut self, now: Instant, id: RequestId, request: RaftRequest, out: &mut Outbox<Self>) {
         if !self.begin_input(now) {
-            out.answer(id, Err(RaftError::Halted(self.halted.unwrap_or_default())));
-            return;
+            return out.answer(id, Err(RaftError::Halted(self.halted.unwrap_or_default())));
         }
         match request {
             RaftRequest::Bootstrap(membership) => self.bootstrap(id, membership, out),
@@ -414,21 +411,12 @@ pub struct Promised {
 
 impl PartialOrd for Promised {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
-        use std::cmp::Ordering::{Equal, Greater, Less};
-        let hard = match self.hard.term.cmp(&other.hard.term) {
-            Equal => match (self.hard.vote, other.hard.vote) {
-                (one, two) if one == two => Equal,
-                (Some(_), None) => Greater,
-                (None, Some(_)) => Less,
-                _ => return None,
-            },
-            unequal => unequal,
-        };
-        match (hard, self.last.cmp(&other.last)) {
-            // Each state holds a promise that the other lacks.
-            (Less, Greater) | (Greater, Less) => None,
-            (hard, last) => Some(hard.then(last)),
-        }
+        let strength = |hard: HardState| (hard.term, hard.vote.is_some());
+        let (hard, last) = (strength(self.hard).cmp(&strength(other.hard)), self.last.cmp(&other.last));
+        // There is no order if each state holds a promise that the other lacks. That happens with different votes in
+        // one term, or if one state is ahead in its term or vote and the other is ahead in its log.
+        let conflicts = if hard.is_eq() { self.hard.vote != other.hard.vote } else { last == hard.reverse() };
+        (!conflicts).then_some(hard.then(last))
     }
 }
 
@@ -570,36 +558,32 @@ impl Raft {
         }
     }
 
-    #[expect(clippy::collapsible_match, reason = "a guard that acts would hide that it does")]
     fn receive_from_peer(&mut self, from: NodeId, message: RaftMessage, out: &mut Outbox<Self>) {
         if !self.suspected.is_empty() {
             self.suspected.retain(|gone| *gone != from);
         }
         match message {
             RaftMessage::RequestPreVote { term, last } => self.pre_vote_requested(from, term, last, out),
-            RaftMessage::PreVote { term, granted } => self.pre_vote_answered(from, term, granted, out),
             RaftMessage::RequestVote { term, last, transfer } => {
                 self.vote_requested(from, term, last, transfer, out);
             }
             RaftMessage::Vote { term, granted } if term == self.hard.term => {
                 self.count_vote(from, granted, out);
             }
-            RaftMessage::Append { term, previous, commit, matched, joined, beat, entries } => {
-                // Entries and snapshots are taken only from the leader of the current term (§3.3).
-                if self.accepts_leader(from, term, beat, out) {
-                    self.append(from, previous, commit, matched, joined, beat, entries, out);
-                }
-            }
-            RaftMessage::Install { term, snapshot, offset, data, joined } => {
-                if self.accepts_leader(from, term, None, out) {
-                    self.install(snapshot, offset, data, joined, out);
-                }
-            }
-            // These answers tell a candidate or a leader of an earlier term that its term is over.
-            RaftMessage::Vote { term, .. } | RaftMessage::HeartbeatResponse { term, .. }
+            RaftMessage::Append { .. } => self.append(from, message, out),
+            RaftMessage::Install { .. } => self.install(from, message, out),
+            // These answers tell a candidate or a leader that its term is over. Without the refused pre-vote, a
+            // restarted member with an old term might never learn of the later term (openraft#1796).
+            RaftMessage::PreVote { term, granted: false }
+            | RaftMessage::Vote { term, .. }
+            | RaftMessage::HeartbeatResponse { term, .. }
                 if term > self.hard.term =>
             {
                 self.become_follower(term, None, out);
+            }
+            // A granted pre-vote carries the requested term, so a grant for any other term answers an earlier request.
+            RaftMessage::PreVote { term, granted } if !granted || term == self.hard.term + 1 => {
+                self.count_pre_vote(from, granted, out);
             }
             RaftMessage::TimeoutNow { term, round } if term == self.hard.term => {
                 self.handle_timeout_now(from, round, out);
@@ -607,28 +591,34 @@ impl Raft {
             // Accept a read index of any term: a quorum confirmed the sender as leader after the reads had begun.
             RaftMessage::Read { token, index, .. } => self.forwarded_read_answered(token, index, out),
             // An answer from an earlier term says nothing about this term's log, even if this member led both terms.
-            answer if self.role == RaftRole::Leader && answer.term() == self.hard.term => {
-                self.answered(from, &answer, out);
-            }
-            _ => {}
+            _ if self.role != RaftRole::Leader || message.term() != self.hard.term => {}
+            RaftMessage::RequestRead { token, .. } => self.peer_reads(from, token),
+            answer => self.answered(from, &answer, out),
         }
     }
 
     /// Handles a peer's answer to a message of this leader.
     fn answered(&mut self, from: NodeId, answer: &RaftMessage, out: &mut Outbox<Self>) {
+        let Some(at) = self.peer_at(from) else { return };
+        // An answer with another `joined` index was sent before the peer was removed and added again. It says nothing
+        // about the peer's log, because the peer may have restarted with an empty disk.
+        let current = self.peers[at].joined;
         match *answer {
-            RaftMessage::Appended { matched, joined, .. } => self.peer_stored(from, matched, joined, out),
+            RaftMessage::Appended { matched, joined, .. } if joined == current => {
+                self.peer_stored(at, matched, out);
+            }
             RaftMessage::Rejected { previous, hint, joined, beat, .. } => {
                 // A member that rejects entries still follows, so its answer counts for check-quorum and for
                 // reads. It has granted no lease.
-                self.peer_heard(from, beat, false);
-                self.peer_rejected(from, previous, hint, joined);
+                self.peer_heard(at, beat, false);
+                if joined == current {
+                    self.peer_rejected(at, previous, hint);
+                }
             }
-            RaftMessage::HeartbeatResponse { beat, lease, .. } => self.peer_heard(from, Some(beat), lease),
-            RaftMessage::Installed { snapshot, offset, joined, .. } => {
-                self.peer_installed(from, snapshot, offset, joined, out);
+            RaftMessage::HeartbeatResponse { beat, lease, .. } => self.peer_heard(at, Some(beat), lease),
+            RaftMessage::Installed { snapshot, offset, joined, .. } if joined == current => {
+                self.peer_installed(at, snapshot, offset, out);
             }
-            RaftMessage::RequestRead { token, .. } => self.peer_reads(from, token),
             _ => {}
         }
     }
@@ -636,12 +626,9 @@ impl Raft {
     /// Restores the state from one record of the write-ahead log.
     fn replay(&mut self, record: RaftRecord) -> Result<(), &'static str> {
         match record {
-            RaftRecord::Identity { cluster, id } => self.replay_identity(cluster, id),
-            RaftRecord::HardState(hard) => {
-                self.hard = hard;
-                Ok(())
-            }
-            RaftRecord::Append(entries) => self.replay_entries(entries),
+            RaftRecord::Identity { cluster, id } => self.replay_identity(cluster, id)?,
+            RaftRecord::HardState(hard) => self.hard = hard,
+            RaftRecord::Append(entries) => self.replay_entries(entries)?,
             RaftRecord::Checkpoint(checkpoint) => {
                 let Checkpoint { cluster, id, hard, snapshot, base, membership, entries } = *checkpoint;
                 self.replay_identity(cluster, id)?;
@@ -650,9 +637,10 @@ impl Raft {
                 // A checkpoint replaces all records before it, so nothing that they restored is kept.
                 self.log = Log::after(base);
                 self.log.reset_membership(membership);
-                self.replay_entries(entries)
+                self.replay_entries(entries)?;
             }
         }
+        Ok(())
     }
 
     const fn replay_identity(&self, cluster: u64, id: NodeId) -> Result<(), &'static str> {
@@ -688,8 +676,7 @@ impl Raft {
             !membership.is_joint() && membership.weight_max() > 0 && membership.len() <= MEMBERS_MAX;
         // A member that has seen a term or an entry belongs to a cluster, and would create a second one.
         if !fresh || !is_valid {
-            out.answer(id, Err(RaftError::Bootstrapped));
-            return;
+            return out.answer(id, Err(RaftError::Bootstrapped));
         }
         // The first entry gets the base's term, which precedes all elections. So all members that bootstrap with
         // the same membership start with the same log.
@@ -723,8 +710,8 @@ impl Raft {
         // A snapshot is no longer needed once appends have delivered all entries that it covers.
         self.give_up_installing(|arriving| arriving.last.index <= commit, out);
         self.ask_for_snapshot(out);
-        // This must follow `ask_for_snapshot`, which protects the entries needed for the next checkpoint from
-        // being released.
+        // Call `ask_for_snapshot` first: it records which entries the next checkpoint needs, so that they are not
+        // released here.
         self.release_applied();
     }
 
@@ -763,10 +750,12 @@ impl Raft {
         }
     }
 
-    /// Recounts the delivered bytes, because a snapshot now covers the log through `last`.
-    pub(super) fn snapshot_made(&mut self, last: Index) {
+    /// Makes `snapshot` the latest snapshot, and recounts the delivered bytes that it does not cover.
+    pub(super) fn adopt_snapshot(&mut self, snapshot: Arc<Snapshot>) {
+        let last = snapshot.id.last.index;
+        self.older_snapshots.extend(self.snapshot.replace(snapshot));
         (self.snapshot_asked, self.snapshot_needed) = (None, false);
-        // The count need not be 0: the application kept applying entries while it wrote the snapshot.
+        // The count may be above 0: the application kept applying entries while it wrote the snapshot.
         self.delivered_bytes = self.log.entries(last + 1, self.last_applied, usize::MAX).bytes();
     }
 

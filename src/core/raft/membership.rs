@@ -256,11 +256,8 @@ impl fmt::Debug for Membership {
     /// outgoing voters, then `+` and the learners.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let list = |ids: &[NodeId]| ids.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
-        let voters: Vec<String> = self
-            .voters
-            .iter()
-            .map(|(id, weight)| if *weight == WEIGHT { id.to_string() } else { format!("{id}:{weight}") })
-            .collect();
+        let voter = |&(id, weight)| if weight == WEIGHT { format!("{id}") } else { format!("{id}:{weight}") };
+        let voters: Vec<String> = self.voters.iter().map(voter).collect();
         write!(f, "{{{}}}", voters.join(" "))?;
         if self.is_joint() {
             write!(f, "-{{{}}}", list(&self.outgoing))?;

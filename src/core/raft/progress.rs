@@ -53,7 +53,7 @@ pub(super) struct FollowerProgress {
     pub(super) commit_sent: Index,
     /// The unacknowledged appends: the last index and the size in bytes of each.
     in_flight: VecDeque<(Index, usize)>,
-    in_flight_bytes: usize,
+    pub(super) in_flight_bytes: usize,
     /// Whether the member has answered since the leader's last quorum check.
     pub(super) active: bool,
     /// The latest round of heartbeats that the member has answered.
@@ -82,8 +82,10 @@ impl FollowerProgress {
         }
     }
 
-    pub(super) const fn in_flight_bytes(&self) -> usize {
-        self.in_flight_bytes
+    /// Returns the snapshot that is being sent to the member, and how many of its bytes have arrived.
+    pub(super) const fn receiving(&self) -> Option<(SnapshotId, u64)> {
+        let ProgressState::Snapshot { snapshot, offset, .. } = self.stage else { return None };
+        Some((snapshot, offset))
     }
 
     /// Records that an append with these entries and this commit index was sent.
@@ -116,7 +118,7 @@ impl FollowerProgress {
         self.matched = self.matched.max(matched);
         self.acknowledged = self.acknowledged.max(matched);
         match self.stage {
-            // Probing ends at a new acknowledgement, or one that reaches the probed entry. Others are late duplicates.
+            // Probing ends if the acknowledgement is new or reaches the probed entry. Otherwise it is a late duplicate.
             ProgressState::Probe { .. } if has_advanced || matched + 1 >= self.next => self.replicate(),
             // Replication from the log resumes once the member has all entries that the snapshot covers,
             // whether they came by the snapshot or by appends.
@@ -127,26 +129,21 @@ impl FollowerProgress {
     }
 
     fn replicate(&mut self) {
-        self.stage = ProgressState::Replicate;
+        self.enter(ProgressState::Replicate);
         self.next = self.matched + 1;
-        self.forget_in_flight();
     }
 
-    /// Starts probing for the last entry at which the logs agree. The next append begins at `next`.
-    pub(super) fn probe(&mut self, next: Index) {
-        self.stage = ProgressState::Probe { sent: false };
+    /// Starts probing for the last entry at which the logs agree. The next append begins at `next`. If `paused` is
+    /// true, the probe counts as sent, so no entries are sent until the member answers or reconnects.
+    pub(super) fn probe(&mut self, next: Index, paused: bool) {
+        self.enter(ProgressState::Probe { sent: paused });
         // The logs are known to agree through `matched`, so there is no need to go back further.
         self.next = next.max(self.matched + 1);
-        self.forget_in_flight();
     }
 
-    /// Starts to send a snapshot.
-    pub(super) fn install(&mut self, snapshot: SnapshotId) {
-        self.stage = ProgressState::Snapshot { snapshot, offset: 0, waited: 0 };
-        self.forget_in_flight();
-    }
-
-    fn forget_in_flight(&mut self) {
+    /// Changes how entries are sent, and forgets the appends in flight.
+    pub(super) fn enter(&mut self, stage: ProgressState) {
+        self.stage = stage;
         self.in_flight.clear();
         self.in_flight_bytes = 0;
     }

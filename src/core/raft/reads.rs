@@ -51,27 +51,24 @@ impl LeaderRead {
 pub(super) struct FollowerReads {
     /// The token of the next group. The first token is random, so that an answer to a request from before a
     /// restart matches no group.
-    next: ReadToken,
+    pub(super) next: ReadToken,
     groups: VecDeque<ReadGroup>,
 }
 
 #[derive(Clone, Debug, PartialEq)]
 struct ReadGroup {
     token: ReadToken,
+    /// When the group was last sent to the leader; `None` if it is due to be sent.
     forwarded: Option<Instant>,
     reads: Vec<LocalRead>,
 }
 
 impl FollowerReads {
-    pub(super) const fn starting_at(next: ReadToken) -> Self {
-        Self { next, groups: VecDeque::new() }
-    }
-
     pub(super) fn len(&self) -> usize {
         self.groups.iter().map(|group| group.reads.len()).sum()
     }
 
-    /// Moves all forwarded reads back to `local`, because a new leader must be asked.
+    /// Moves all forwarded reads back to `local`, so that they are sent to the next leader.
     pub(super) fn forward_again(&mut self, local: &mut Vec<LocalRead>) {
         local.extend(self.groups.drain(..).flat_map(|group| group.reads));
     }
@@ -81,9 +78,7 @@ impl FollowerReads {
     #[inline]
     pub(super) fn forward_late(&mut self, now: Instant, timeout: Duration) {
         for group in &mut self.groups {
-            if group.forwarded.is_some_and(|at| now >= at + timeout) {
-                group.forwarded = None;
-            }
+            group.forwarded = group.forwarded.filter(|sent| now < *sent + timeout);
         }
     }
 
@@ -98,18 +93,15 @@ impl FollowerReads {
 impl Raft {
     pub(super) fn read(&mut self, id: RequestId, lease: bool, deadline: Instant, out: &mut Outbox<Self>) {
         if deadline <= self.now {
-            out.answer(id, Err(RaftError::TimedOut));
-            return;
+            return out.answer(id, Err(RaftError::TimedOut));
         }
         if self.waiting() >= self.settings.pending_max {
-            out.answer(id, Err(RaftError::Overloaded { limit: "pending_max" }));
-            return;
+            return out.answer(id, Err(RaftError::Overloaded { limit: "pending_max" }));
         }
         // Under a lease no other leader can exist (§6.4.1). The commit index covers all acknowledged writes
         // only once an entry of this term is committed.
         if lease && self.readable_until().is_some() {
-            out.answer(id, Ok(RaftAnswer::Read(self.commit)));
-            return;
+            return out.answer(id, Ok(RaftAnswer::Read(self.commit)));
         }
         let read = LocalRead { id, deadline };
         if self.role == RaftRole::Leader {
@@ -146,8 +138,8 @@ impl Raft {
 
     /// Begins a round for the reads that arrived since the last round began. Returns whether a round was begun.
     pub(super) fn begin_read_round(&mut self) -> bool {
-        // No round begins during a transfer, because the round would renew the voters' leases, which would
-        // keep them from voting for the transfer's target.
+        // Begin no round during a leadership transfer. The voters would grant new leases in that round, and could then
+        // not vote for the transfer's target.
         let handing_over = self.transfer.is_some_and(|transfer| transfer.sent_timeout_now);
         if handing_over || self.reads.back().is_none_or(|read| read.round.is_some()) {
             return false;
@@ -176,11 +168,9 @@ impl Raft {
     }
 
     pub(super) fn answer_confirmed_reads(&mut self, out: &mut Outbox<Self>) {
-        while let Some(read) = self.reads.front().copied() {
-            // Reads are ordered by round, so stop at the first unconfirmed read.
-            if read.round.is_none_or(|round| round > self.confirmed_round) {
-                return;
-            }
+        let is_confirmed = |read: &LeaderRead| read.round.is_some_and(|round| round <= self.confirmed_round);
+        // Reads are ordered by round, so stop at the first unconfirmed read.
+        while let Some(read) = self.reads.front().copied().filter(is_confirmed) {
             self.reads.pop_front();
             match read.asker {
                 ReadOrigin::Local(local) => out.answer(local.id, Ok(RaftAnswer::Read(read.index))),
@@ -211,11 +201,9 @@ impl Raft {
         let groups = &mut self.forwarded_reads.groups;
         // The group no longer exists if it has been answered already (requests may be repeated), or if all its
         // reads have timed out.
-        let Some(at) = groups.iter().position(|group| group.token == token && group.forwarded.is_some())
-        else {
-            return;
-        };
-        for read in groups.remove(at).map(|group| group.reads).unwrap_or_default() {
+        let at = groups.iter().position(|group| group.token == token && group.forwarded.is_some());
+        let Some(group) = at.and_then(|at| groups.remove(at)) else { return };
+        for read in group.reads {
             out.answer(read.id, Ok(RaftAnswer::Read(index)));
         }
     }

@@ -13,8 +13,8 @@ use super::log::Log;
 use super::machine::Raft;
 use super::progress::{FollowerProgress, ProgressState};
 use super::{
-    Checkpoint, Index, Position, RaftAnswer, RaftError, RaftEvent, RaftMessage, RaftRecord, RaftRole,
-    Snapshot, SnapshotId,
+    Checkpoint, Index, Position, RaftAnswer, RaftError, RaftEvent, RaftMessage, RaftRecord, Snapshot,
+    SnapshotId,
 };
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::Outbox;
@@ -36,17 +36,12 @@ impl Raft {
     pub(super) fn snapshotted(&mut self, id: RequestId, last: Index, length: u64, out: &mut Outbox<Self>) {
         let newest = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.id.last.index);
         // Refuse an outdated snapshot: a newer one from the leader may have been installed while it was being made.
-        let Some(position) =
-            self.log.position(last).filter(|at| at.index > newest && at.index <= self.last_applied)
-        else {
-            out.answer(id, Err(RaftError::Stale));
-            return;
-        };
+        let position = self.log.position(last).filter(|_| newest < last && last <= self.last_applied);
+        let Some(position) = position else { return out.answer(id, Err(RaftError::Stale)) };
         // Store the membership as of `last`, not the effective membership, which may be uncommitted.
         let membership = self.log.membership_at(last);
         let snapshot = Snapshot { id: SnapshotId { last: position, by: self.id }, membership, length };
-        self.older_snapshots.extend(self.snapshot.replace(Arc::new(snapshot)));
-        self.snapshot_made(last);
+        self.adopt_snapshot(Arc::new(snapshot));
         self.log.compact(self.retained(last));
         self.checkpoint(out);
         // Must follow the checkpoint, so that the old snapshot is deleted only once that record is durable.
@@ -64,13 +59,10 @@ impl Raft {
         let entries = last.saturating_sub(settings.retained_entries);
         let bytes = settings.snapshot_log_bytes.min(settings.log_bytes_max / 4);
         let late = entries.max(self.log.within(last, bytes));
-        let getting = |peer: &FollowerProgress| match peer.stage {
-            // No entries are retained for a follower that does not answer.
-            ProgressState::Snapshot { snapshot, .. } if peer.active => Some(snapshot.last.index),
-            _ => None,
-        };
+        // No entries are retained for a follower that does not answer.
+        let in_transit = self.peers.iter().filter(|peer| peer.active).filter_map(FollowerProgress::receiving);
         let has_room = self.log.bytes() < self.log_bytes_max() / 2;
-        let older = self.peers.iter().filter_map(getting).min().filter(|_| has_room);
+        let older = in_transit.map(|(snapshot, _)| snapshot.last.index).min().filter(|_| has_room);
         late.min(older.unwrap_or(late)).max(self.log.base().index)
     }
 
@@ -87,10 +79,7 @@ impl Raft {
         let newest = least.max(self.scaled(least) / 4);
         // While a snapshot is being made, keep the entries that follow it, because the next checkpoint needs them.
         let applied = self.snapshot_asked.map_or(self.last_applied, |(_, first)| first);
-        let has = |peer: &FollowerProgress| match peer.stage {
-            ProgressState::Snapshot { snapshot, .. } => snapshot.last.index,
-            _ => peer.matched,
-        };
+        let has = |peer: &FollowerProgress| peer.receiving().map_or(peer.matched, |(id, _)| id.last.index);
         // The highest applied index that every peer has. Only a leader has `peers`; otherwise this is `applied`.
         let everywhere = self.peers.iter().map(has).fold(applied, Index::min);
         self.log.shrink(everywhere, newest);
@@ -117,16 +106,11 @@ impl Raft {
     /// checkpoint that names a newer snapshot is durable, because a restart before then may need the old snapshot
     /// (baidu/braft#461).
     pub(super) fn discard_unused(&mut self, out: &mut Outbox<Self>) {
-        let (peers, own, term) = (&self.peers, self.id, self.hard.term);
-        self.older_snapshots.retain(|older| {
-            let is_in_use = peers.iter().any(
-                |peer| matches!(peer.stage, ProgressState::Snapshot { snapshot, .. } if snapshot == older.id),
-            );
-            if !is_in_use {
-                out.send_after_sync(own, RaftMessage::Superseded { term, snapshot: older.id });
-            }
-            is_in_use
-        });
+        let is_in_use = |id| self.peers.iter().filter_map(FollowerProgress::receiving).any(|it| it.0 == id);
+        let term = self.hard.term;
+        for older in self.older_snapshots.extract_if(.., |older| !is_in_use(older.id)) {
+            out.send_after_sync(self.id, RaftMessage::Superseded { term, snapshot: older.id });
+        }
     }
 
     fn known_snapshot(&self, id: SnapshotId) -> Option<&Arc<Snapshot>> {
@@ -140,7 +124,7 @@ impl Raft {
         // A snapshot that ends before the log's base would leave a gap, so it is not sent. The peer's state then stays
         // unchanged, so the leader tries again later.
         if let Some(snapshot) = snapshot.filter(|id| id.last.index >= self.log.base().index) {
-            self.peers[at].install(snapshot);
+            self.peers[at].enter(ProgressState::Snapshot { snapshot, offset: 0, waited: 0 });
             self.read_chunk(at, out);
         } else {
             self.snapshot_needed = true;
@@ -148,11 +132,10 @@ impl Raft {
     }
 
     fn read_chunk(&self, at: usize, out: &mut Outbox<Self>) {
-        let peer = &self.peers[at];
-        let ProgressState::Snapshot { snapshot, offset, .. } = peer.stage else { return };
+        let Some((snapshot, offset)) = self.peers[at].receiving() else { return };
         if let Some(known) = self.known_snapshot(snapshot) {
             let length = known.length.saturating_sub(offset).min(self.settings.chunk_bytes as u64);
-            out.notify(RaftEvent::Read { snapshot, offset, length, to: peer.id });
+            out.notify(RaftEvent::Read { snapshot, offset, length, to: self.peers[at].id });
         }
     }
 
@@ -179,16 +162,10 @@ impl Raft {
         data: Option<Bytes>,
         out: &mut Outbox<Self>,
     ) {
-        // The application reads at its own pace: the peer may have left, or moved on to another chunk
-        // meanwhile.
-        let waiting = self.peer_at(to).filter(|&at| {
-            matches!(self.peers[at].stage,
-                ProgressState::Snapshot { snapshot, offset, .. } if snapshot == chunk && offset == from)
-        });
-        let Some(at) = waiting.filter(|_| self.role == RaftRole::Leader) else {
-            out.answer(id, Err(RaftError::Stale));
-            return;
-        };
+        // While the application was reading, the peer may have left or moved on to another chunk. This member may also
+        // have stepped down, which clears `peers`.
+        let waiting = self.peer_at(to).filter(|&at| self.peers[at].receiving() == Some((chunk, from)));
+        let Some(at) = waiting else { return out.answer(id, Err(RaftError::Stale)) };
         out.answer(id, Ok(RaftAnswer::Done));
         match (data, self.known_snapshot(chunk)) {
             (Some(data), Some(snapshot)) => {
@@ -206,41 +183,29 @@ impl Raft {
     }
 
     /// Records how much of the snapshot the follower has stored, and sends the next chunk.
-    pub(super) fn peer_installed(
-        &mut self,
-        from: NodeId,
-        part: SnapshotId,
-        arrived: u64,
-        joined: Index,
-        out: &mut Outbox<Self>,
-    ) {
-        let Some(at) = self.peer_at(from).filter(|&at| self.peers[at].joined == joined) else { return };
+    pub(super) fn peer_installed(&mut self, at: usize, id: SnapshotId, stored: u64, out: &mut Outbox<Self>) {
         self.peers[at].active = true;
-        let length = self.known_snapshot(part).map_or(0, |snapshot| snapshot.length);
+        let length = self.known_snapshot(id).map_or(0, |snapshot| snapshot.length);
         let ProgressState::Snapshot { snapshot, offset, waited } = &mut self.peers[at].stage else { return };
         // A duplicate answer must not trigger a second chunk, or two would be in flight from then on. A
         // smaller offset is accepted, because only the follower knows what it has stored.
-        if *snapshot != part || *offset == arrived || arrived > length {
+        if *snapshot != id || *offset == stored || stored > length {
             return;
         }
-        *offset = arrived;
-        *waited = 0;
+        (*offset, *waited) = (stored, 0);
         // After the last chunk there is nothing to send. The follower installs the snapshot, and then
         // acknowledges it with `Appended`.
-        if arrived < length {
+        if stored < length {
             self.read_chunk(at, out);
         }
     }
 
-    /// Handles a chunk of a snapshot from the leader.
-    pub(super) fn install(
-        &mut self,
-        snapshot: Arc<Snapshot>,
-        offset: u64,
-        data: Bytes,
-        joined: Index,
-        out: &mut Outbox<Self>,
-    ) {
+    /// Handles a [`RaftMessage::Install`], which carries a chunk of the leader's snapshot.
+    pub(super) fn install(&mut self, from: NodeId, install: RaftMessage, out: &mut Outbox<Self>) {
+        let RaftMessage::Install { term, snapshot, offset, data, joined } = install else { return };
+        if !self.accepts_leader(from, term, None, out) {
+            return;
+        }
         // Chunks of any other snapshot are no longer needed.
         self.give_up_installing(|arriving| arriving != snapshot.id, out);
         if !self.acknowledge_if_logged(snapshot.id.last, joined) {
@@ -267,15 +232,11 @@ impl Raft {
         is_obsolete: impl Fn(SnapshotId) -> bool,
         out: &mut Outbox<Self>,
     ) {
-        if let Some(arriving) = self.installing.take_if(|arriving| is_obsolete(arriving.snapshot.id)) {
-            self.discard_chunks(arriving.snapshot.id, out);
-        }
-    }
-
-    fn discard_chunks(&self, id: SnapshotId, out: &mut Outbox<Self>) {
-        // The same id may belong to a snapshot that is installed or being sent, which must stay.
-        if self.known_snapshot(id).is_none() {
-            out.notify(RaftEvent::Discard(id));
+        if let Some(arriving) = self.installing.take_if(|arriving| is_obsolete(arriving.snapshot.id))
+            // The same id may belong to a snapshot that is installed or being sent, which must stay.
+            && self.known_snapshot(arriving.snapshot.id).is_none()
+        {
+            out.notify(RaftEvent::Discard(arriving.snapshot.id));
         }
     }
 
@@ -288,31 +249,26 @@ impl Raft {
         offset: u64,
         out: &mut Outbox<Self>,
     ) {
-        let Some(installing) =
-            self.installing.as_ref().filter(|installing| installing.snapshot.id == written)
-        else {
-            out.answer(id, Err(RaftError::Stale));
-            return;
-        };
+        let arriving = self.installing.clone().filter(|arriving| arriving.snapshot.id == written);
+        let Some(arriving) = arriving else { return out.answer(id, Err(RaftError::Stale)) };
         out.answer(id, Ok(RaftAnswer::Done));
-        if offset >= installing.snapshot.length {
-            self.installed(out);
+        if offset >= arriving.snapshot.length {
+            self.installed(arriving, out);
         } else if let Some(leader) = self.leader {
-            let (term, joined) = (self.hard.term, installing.joined);
+            let (term, joined) = (self.hard.term, arriving.joined);
             out.send(leader, RaftMessage::Installed { term, snapshot: written, offset, joined });
         }
     }
 
     /// Replaces the log by the complete snapshot.
-    fn installed(&mut self, out: &mut Outbox<Self>) {
-        let Some(ArrivingSnapshot { snapshot, joined }) = self.installing.take() else { return };
+    fn installed(&mut self, ArrivingSnapshot { snapshot, joined }: ArrivingSnapshot, out: &mut Outbox<Self>) {
         let last = snapshot.id.last;
         // While the last chunk was being stored, a leader with a lagging commit index may have appended entries up to
         // `last` or beyond. That leader relies on the entries that this member has acknowledged, so keep the log.
         if self.acknowledge_if_logged(last, joined) {
-            self.discard_chunks(snapshot.id, out);
-            return;
+            return self.give_up_installing(|_| true, out);
         }
+        self.installing = None;
         if mutant!(self, ConflictingLogUnderSnapshot) && self.log.last().index > last.index {
             self.log.compact(last.index);
         } else {
@@ -324,14 +280,13 @@ impl Raft {
         self.commit = last.index;
         self.last_applied = last.index;
         self.acknowledge = Some((last.index, joined));
-        self.older_snapshots.extend(self.snapshot.replace(Arc::clone(&snapshot)));
-        self.snapshot_made(last.index);
-        // Write the checkpoint now. The acknowledgement waits for the sync, so it is sent only once that is durable.
+        self.adopt_snapshot(Arc::clone(&snapshot));
+        // The acknowledgement is sent after the next sync, so this checkpoint is durable by then.
         self.checkpoint(out);
         out.notify(RaftEvent::Install(snapshot));
         self.discard_unused(out);
         self.notify_membership(out);
-        // This member may have led before, and the snapshot may cover proposals that still wait.
+        // If this member was once the leader, the snapshot may cover some of its unanswered proposals.
         self.answer_decided(out);
     }
 }
