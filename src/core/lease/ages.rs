@@ -14,7 +14,10 @@ use crate::state::{HistoryExcess, Revision};
 /// revision later than the leader, so its samples can only make history last longer, never shorter.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct RevisionAges {
-    leads: bool,
+    /// The minimum age of the history that is compacted. If this is `None`, only clients compact the history.
+    pub(crate) retention: Option<Duration>,
+    /// Whether this member leads. Only a leader compacts.
+    pub(crate) leads: bool,
     revision: Revision,
     reached: VecDeque<(Instant, Revision)>,
     /// The history that exceeds the size limit, and when it is to be dropped.
@@ -31,15 +34,9 @@ const DELIVERY_TIME: Duration = Duration::from_secs(3);
 const PARTS: u32 = 64;
 
 impl RevisionAges {
-    /// Records whether this member leads. Only a leader compacts.
-    #[inline]
-    pub(crate) fn lead(&mut self, leads: bool) {
-        self.leads = leads;
-    }
-
     /// Records that the history has reached `revision`.
-    pub(crate) fn note(&mut self, now: Instant, revision: Revision, kept: Option<Duration>) {
-        let Some(kept) = kept else { return };
+    pub(crate) fn note(&mut self, now: Instant, revision: Revision) {
+        let Some(kept) = self.retention else { return };
         // Keeping one sample per interval bounds the memory. A revision that is not sampled is compacted together with
         // a later revision.
         let recent = self.reached.back().is_some_and(|(at, _)| *at + kept / PARTS > now);
@@ -56,6 +53,8 @@ impl RevisionAges {
 
     /// Records history that exceeds the size limit. Returns the revision before which to compact now, if any.
     pub(crate) fn note_excess(&mut self, now: Instant, excess: HistoryExcess) -> Option<Revision> {
+        // Without a retention period, the leader never compacts by itself.
+        self.retention?;
         if !self.leads {
             // The application does not repeat this report. So a follower keeps it, in case the leader fails before
             // compacting and this member takes over.
@@ -75,15 +74,15 @@ impl RevisionAges {
 
     /// Returns when the oldest recorded revision leaves the retention period, or excess history is to be
     /// dropped.
-    pub(crate) fn next_due(&self, kept: Option<Duration>) -> Option<Instant> {
-        let kept = kept.filter(|_| self.leads)?;
+    pub(crate) fn next_due(&self) -> Option<Instant> {
+        let kept = self.retention.filter(|_| self.leads)?;
         let old = self.reached.front().map(|(at, _)| *at + kept);
         old.into_iter().chain(self.excess.map(|(due, _)| due)).min()
     }
 
     /// Returns the latest revision that is old enough to compact, and removes the samples that have expired.
-    pub(crate) fn take_old(&mut self, now: Instant, kept: Option<Duration>) -> Option<Revision> {
-        let kept = kept.filter(|_| self.leads)?;
+    pub(crate) fn take_old(&mut self, now: Instant) -> Option<Revision> {
+        let kept = self.retention.filter(|_| self.leads)?;
         let mut old = None;
         while let Some(&(_, revision)) = self.reached.front().filter(|(at, _)| *at + kept <= now) {
             self.reached.pop_front();
@@ -105,50 +104,51 @@ mod tests {
         Instant::ZERO + Duration::from_secs(seconds)
     }
 
+    fn follower() -> RevisionAges {
+        RevisionAges { retention: Some(Duration::from_secs(64)), ..RevisionAges::default() }
+    }
+
     #[test]
     fn revisions_are_compacted_after_the_retention_period() {
-        let kept = Some(Duration::from_secs(64));
-        let mut ages = RevisionAges::default();
-        ages.note(at(0), 5, kept);
-        assert_eq!(ages.next_due(kept), None, "it does not lead");
-        ages.lead(true);
+        let mut ages = follower();
+        ages.note(at(0), 5);
+        assert_eq!(ages.next_due(), None, "it does not lead");
+        ages.leads = true;
         for (seconds, revision) in [(1, 10), (1, 11), (2, 20), (3, 20), (50, 50)] {
-            ages.note(at(seconds), revision, kept);
+            ages.note(at(seconds), revision);
         }
-        assert_eq!(ages.next_due(kept), Some(at(64)));
-        assert_eq!(ages.take_old(at(63), kept), None);
-        assert_eq!(ages.take_old(at(70), kept), Some(20));
-        assert_eq!(ages.next_due(kept), Some(at(114)));
-        ages.lead(false);
-        assert_eq!(ages.next_due(kept), None);
+        assert_eq!(ages.next_due(), Some(at(64)));
+        assert_eq!(ages.take_old(at(63)), None);
+        assert_eq!(ages.take_old(at(70)), Some(20));
+        assert_eq!(ages.next_due(), Some(at(114)));
+        ages.leads = false;
+        assert_eq!(ages.next_due(), None);
     }
 
     #[test]
     fn excess_history_waits_for_watches_once_even_under_a_new_leader() {
-        let kept = Some(Duration::from_secs(64));
         let excess = |revision, latest| HistoryExcess { revision, awaited: Some(latest) };
-        let mut ages = RevisionAges::default();
+        let mut ages = follower();
         assert_eq!(ages.note_excess(at(0), excess(5, 10)), None);
-        ages.lead(true);
+        ages.leads = true;
         assert_eq!(ages.note_excess(at(2), excess(12, 24)), None);
-        assert_eq!(ages.next_due(kept), Some(at(3)));
-        assert_eq!(ages.take_old(at(3), kept), Some(10), "later revisions have not waited");
+        assert_eq!(ages.next_due(), Some(at(3)));
+        assert_eq!(ages.take_old(at(3)), Some(10), "later revisions have not waited");
         assert_eq!(ages.note_excess(at(3), excess(17, 24)), None);
-        assert_eq!(ages.take_old(at(6), kept), Some(17));
+        assert_eq!(ages.take_old(at(6)), Some(17));
         assert_eq!(ages.note_excess(at(6), excess(21, 24)), Some(21));
         assert_eq!(ages.note_excess(at(6), HistoryExcess { revision: 30, awaited: None }), Some(30));
     }
 
     #[test]
     fn a_new_leader_knows_the_age_of_revisions() {
-        let kept = Some(Duration::from_secs(64));
-        let mut ages = RevisionAges::default();
+        let mut ages = follower();
         for second in 1..=1000 {
-            ages.note(at(second), second, kept);
+            ages.note(at(second), second);
         }
-        assert_eq!(ages.take_old(at(1000), kept), None, "it does not lead");
+        assert_eq!(ages.take_old(at(1000)), None, "it does not lead");
         assert!(ages.reached.len() <= 66, "{} records", ages.reached.len());
-        ages.lead(true);
-        assert_eq!(ages.take_old(at(1000), kept), Some(936));
+        ages.leads = true;
+        assert_eq!(ages.take_old(at(1000)), Some(936));
     }
 }

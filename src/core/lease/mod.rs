@@ -49,8 +49,8 @@ pub(crate) struct LeaseTimes {
     /// For each lease whose holder has closed one of its two connections: the attachment, and whether the closed
     /// connection was the one to this member.
     half_closed: BTreeMap<LeaseId, (u64, bool)>,
-    /// The members whose process has ended, each with the commit index at that time. A lease attached after
-    /// that index is spared, because it may belong to the member's restarted process.
+    /// The members whose process has ended, each with the commit index at that time. The member's death ends no
+    /// lease that was attached after that index, because such a lease may belong to its restarted process.
     dead: BTreeMap<NodeId, u64>,
     /// For each member, the longest time that its clients need to reconnect. Only release 0.4.0 reports a non-zero
     /// time. Its members put their own id in [`LeaseTerms::home`], so their death endangers their clients' leases.
@@ -141,7 +141,7 @@ impl LeaseTimes {
     }
 
     /// Records the term that this member leads; `None` if it does not lead. A new leader grants each lease
-    /// its full TTL.
+    /// its full TTL, unless the planted bug `no_time` is set.
     pub(crate) fn lead(&mut self, now: Instant, term: Option<Term>, no_time: bool) {
         if self.lead.as_ref().map(|lead| lead.term) == term {
             return;
@@ -210,10 +210,8 @@ impl LeaseTimes {
     pub(crate) fn detach(&mut self, now: Instant, (lease, attachment): (LeaseId, u64), here: bool) {
         // Ignore reports about leases that have already ended. Nothing would ever remove them from `detached`, so
         // they would fill it up.
-        if self.is_outdated(lease, attachment)
-            || self.detached.len() >= DETACHED_MAX
-            || self.detached.get(&lease).is_some_and(|later| *later > attachment)
-        {
+        let is_superseded = self.detached.get(&lease).is_some_and(|later| *later > attachment);
+        if self.is_outdated(lease, attachment) || is_superseded || self.detached.len() >= DETACHED_MAX {
             return;
         }
         let is_new = self.detached.insert(lease, attachment) != Some(attachment);
@@ -290,8 +288,8 @@ impl LeaseTimes {
     /// answered. This alone promises the holder nothing.
     pub(crate) fn renew(&mut self, now: Instant, lease: LeaseId) {
         let Some(terms) = self.terms.get(&lease) else { return };
-        // After a connection has ended, a renewal is not enough, because it may have been sent before the
-        // disconnection. The holder must attach again.
+        // Do not renew the lease of a disconnected holder, because the renewal may have been sent before the
+        // disconnection. The holder must attach again instead.
         let ended = self.detached.get(&lease) == Some(&terms.attachment);
         if let Some(lead) = &mut self.lead
             && !ended

@@ -49,7 +49,10 @@ impl CommandWaiter {
 }
 
 /// The result of a command, as reported to its caller.
-pub(super) type Completion = Result<EntryOutcome, ReplicaError>;
+type Completion = Result<EntryOutcome, ReplicaError>;
+
+pub(super) type ForwardReplies = Vec<(RequestToken, ForwardReply)>;
+pub(super) type LeaseReplies = Vec<(RequestToken, LeaseReply)>;
 
 /// Gives each request exactly one answer, and counts the pending requests.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -58,8 +61,8 @@ pub(super) struct AnswerTracker {
     /// The number of pending commands that the leader has proposed itself.
     pub(super) own: usize,
     /// The replies to other members, which are sent at the end of the batch of inputs.
-    replies: BTreeMap<NodeId, Vec<(RequestToken, ForwardReply)>>,
-    lease_replies: BTreeMap<NodeId, Vec<(RequestToken, LeaseReply)>>,
+    replies: BTreeMap<NodeId, ForwardReplies>,
+    lease_replies: BTreeMap<NodeId, LeaseReplies>,
 }
 
 impl AnswerTracker {
@@ -79,10 +82,8 @@ impl AnswerTracker {
             CommandSource::Client(id) => {
                 // Every error but `Unknown` promises that the command had no effect. If an earlier attempt
                 // may have been applied, report `Unknown` instead.
-                let answer = completion.and_then(client_answer);
-                let answer =
-                    if waiter.uncertain { answer.map_err(|_| ReplicaError::Unknown) } else { answer };
-                out.answer(id, answer);
+                let reported = |error| if waiter.uncertain { ReplicaError::Unknown } else { error };
+                out.answer(id, completion.and_then(client_answer).map_err(reported));
             }
             CommandSource::Peer(node, token) => {
                 if let Some(reply) = peer_reply(completion) {
@@ -93,29 +94,18 @@ impl AnswerTracker {
         self.pending -= 1;
     }
 
-    /// Queues a reply to another member's lease request, to send at the end of the batch of inputs.
-    pub(super) fn reply_lease(&mut self, to: NodeId, token: RequestToken, reply: LeaseReply) {
-        self.lease_replies.entry(to).or_default().push((token, reply));
-    }
-
-    /// Answers a lease request.
-    pub(super) fn answer_lease(
-        &mut self,
-        asker: CommandSource,
-        reply: LeaseReply,
-        out: &mut Outbox<Replica>,
-    ) {
+    /// Answers a lease request. A reply to another member is queued until the end of the batch of inputs.
+    pub(super) fn answer_lease(&mut self, to: CommandSource, reply: LeaseReply, out: &mut Outbox<Replica>) {
         self.pending -= 1;
-        match (asker, reply) {
-            (CommandSource::Client(id), LeaseReply::Alive { ttl, left }) => {
-                out.answer(id, Ok(MemberAnswer::Lease { ttl, left }));
-            }
-            (CommandSource::Client(id), LeaseReply::Over) => out.answer(id, Err(ReplicaError::LeaseNotFound)),
-            (CommandSource::Client(id), LeaseReply::Refused { term, leader }) => {
-                out.answer(id, Err(ReplicaError::NotLeader { term, leader }));
-            }
-            (CommandSource::Peer(node, token), reply) => self.reply_lease(node, token, reply),
-            (CommandSource::Own(_) | CommandSource::Gone, _) => {}
+        let answer = match reply {
+            LeaseReply::Alive { ttl, left } => Ok(MemberAnswer::Lease { ttl, left }),
+            LeaseReply::Over => Err(ReplicaError::LeaseNotFound),
+            LeaseReply::Refused { term, leader } => Err(ReplicaError::NotLeader { term, leader }),
+        };
+        match to {
+            CommandSource::Client(id) => out.answer(id, answer),
+            CommandSource::Peer(id, token) => self.lease_replies.entry(id).or_default().push((token, reply)),
+            CommandSource::Own(_) | CommandSource::Gone => {}
         }
     }
 

@@ -75,29 +75,23 @@ impl<'a> LogCommand<'a> {
 
     /// Decodes an entry. Returns `None` if no correct member could have written it.
     pub fn decode(entry: &'a [u8]) -> Option<Self> {
-        let (&[version, kind], rest) = entry.split_first_chunk()?;
-        match (version, kind) {
-            (VERSION, PLAIN) => Some(Self::Plain(rest)),
-            (VERSION, STAMPED) => {
-                let (session, rest) = word(rest)?;
-                let (sequence, rest) = word(rest)?;
-                let (answered_below, command) = word(rest)?;
-                Some(Self::Stamped(SessionStamp { session, sequence, answered_below }, command))
+        let [VERSION, kind, rest @ ..] = entry else { return None };
+        let word = u64::from_le_bytes;
+        // `as_chunks` splits the bytes into whole words and a remainder.
+        Some(match (*kind, rest.as_chunks::<8>()) {
+            (PLAIN, _) => Self::Plain(rest),
+            (STAMPED, (&[session, sequence, answered_below, ..], _)) => {
+                let [session, sequence, answered_below] = [session, sequence, answered_below].map(word);
+                Self::Stamped(SessionStamp { session, sequence, answered_below }, &entry[HEADER_BYTES..])
             }
-            (VERSION, OPEN) => rest.is_empty().then_some(Self::Open),
-            (VERSION, CLOSE) => last_word(rest).map(Self::Close),
-            (VERSION, EXPIRE) => {
-                let (lease, rest) = word(rest)?;
-                Some(Self::Expire { lease, attachment: last_word(rest)? })
-            }
-            (VERSION, COMPACT) => last_word(rest).map(Self::Compact),
-            (VERSION, UPGRADE) => {
-                let semantics = rest.try_into().ok().map(u16::from_le_bytes)?;
-                Some(Self::Upgrade { semantics })
-            }
-            (VERSION, QUOTA) => last_word(rest).map(Self::Quota),
-            _ => None,
-        }
+            (OPEN, ([], [])) => Self::Open,
+            (CLOSE, (&[session], [])) => Self::Close(word(session)),
+            (EXPIRE, (&[lease, index], [])) => Self::Expire { lease: word(lease), attachment: word(index) },
+            (COMPACT, (&[revision], [])) => Self::Compact(word(revision)),
+            (UPGRADE, ([], &[low, high])) => Self::Upgrade { semantics: u16::from_le_bytes([low, high]) },
+            (QUOTA, (&[bytes], [])) => Self::Quota(word(bytes)),
+            _ => return None,
+        })
     }
 
     /// Whether applying the command twice has the same effect as applying it once. If so, the command may be sent again
@@ -110,15 +104,6 @@ impl<'a> LogCommand<'a> {
     pub const fn is_of_clients(&self) -> bool {
         !matches!(self, Self::Expire { .. } | Self::Compact(_) | Self::Upgrade { .. } | Self::Quota(_))
     }
-}
-
-fn word(bytes: &[u8]) -> Option<(u64, &[u8])> {
-    let (word, rest) = bytes.split_first_chunk()?;
-    Some((u64::from_le_bytes(*word), rest))
-}
-
-fn last_word(bytes: &[u8]) -> Option<u64> {
-    bytes.try_into().ok().map(u64::from_le_bytes)
 }
 
 #[cfg(test)]

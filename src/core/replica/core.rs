@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
 
-use super::answers::{AnswerTracker, CommandSource, CommandWaiter};
+use super::answers::{AnswerTracker, CommandSource, CommandWaiter, ForwardReplies};
 use super::asks::MemberStatus;
 use super::forward_dedup::ForwardDedup;
-use super::pending::{CommandParcel, ForwardedParcel, Forwards, GatheredCommands, Proposal, Proposals};
+use super::pending::{CommandParcel, Forwards, GatheredCommands, Leader, Proposal, Proposals};
 use super::queries::{PendingQueries, PendingQuery};
 use super::releases::MemberReleases;
 use super::renewals::{Renewal, Renewals};
@@ -22,7 +22,10 @@ use crate::base::protocol::{Effect, Outbox, PeerLink, Promises, Protocol};
 use crate::base::random::{Random, mix};
 use crate::base::time::Instant;
 use crate::lease::{LeaseTimes, RevisionAges};
-use crate::raft::{self, CommandBatch, Entries, Index, InvalidSetting, Raft, RaftRole, Snapshot, Term};
+use crate::raft::{
+    Entries, Index, InvalidSetting, Raft, RaftAnswer, RaftError, RaftEvent, RaftRecord, RaftRequest,
+    RaftRole, Snapshot, Term,
+};
 use crate::state::LeaseId;
 
 /// A member of a replicated state machine. Create a new `Replica` for each restart.
@@ -43,7 +46,7 @@ pub struct Replica {
     committed: VecDeque<(Index, CommandWaiter)>,
     /// Applied commands whose result will come from a later entry, keyed by the log index of the command.
     parked: BTreeMap<Index, Vec<CommandWaiter>>,
-    /// Whether a snapshot was installed, so that results of parked commands may have been missed.
+    /// Whether a snapshot was just installed. It may cover the entries that produced the results of parked commands.
     results_missed: bool,
     queries: PendingQueries,
     renewals: Renewals,
@@ -53,17 +56,15 @@ pub struct Replica {
 
     forwards: Forwards,
     forwarded: ForwardDedup,
-    /// The first request token used since this member started, and the next token to use.
-    first_token: RequestToken,
-    token: RequestToken,
     /// The leader of a term, as reported by another member that refused a request.
-    hint: Option<(Term, NodeId)>,
+    hint: Option<Leader>,
     /// Whether queued commands were refused. If so, they wait until the leadership changes or the retry timer fires.
     blocked: bool,
 
     /// The last entry that was handed to the application, and the last entry that it has applied.
     handed: Index,
     applied: Index,
+    /// The time for which each timer is set, if it is set.
     deadline_at: Option<Instant>,
     retry_at: Option<Instant>,
     lease_at: Option<Instant>,
@@ -73,6 +74,8 @@ pub struct Replica {
     /// A reused buffer for encoding entries; empty between two calls.
     scratch: Vec<u8>,
 }
+
+type RaftResult = Result<RaftAnswer, RaftError>;
 
 /// The effects of the inner Raft machine; empty between two calls.
 #[derive(Debug, Default)]
@@ -95,7 +98,7 @@ impl PartialEq for RaftOutbox {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CommandRoute {
     Propose,
-    Forward(Term, NodeId),
+    Forward(Leader),
     Wait,
 }
 
@@ -174,25 +177,20 @@ impl Replica {
 
 impl Protocol for Replica {
     type Message = ReplicaMessage;
-    type Record = raft::RaftRecord;
+    type Record = RaftRecord;
     type Timer = ReplicaTimer;
     type Event = ReplicaEvent;
     type Request = ReplicaRequest;
     type Answer = MemberAnswer;
     type Error = ReplicaError;
 
-    fn start(
-        &mut self,
-        now: Instant,
-        mut random: Random,
-        records: Vec<Self::Record>,
-        out: &mut Outbox<Self>,
-    ) {
+    fn start(&mut self, now: Instant, mut random: Random, records: Vec<RaftRecord>, out: &mut Outbox<Self>) {
         // Start in the lower half of the `u64` range, so that incrementing a token never overflows.
-        self.first_token = random.word() >> 1;
-        self.token = self.first_token;
-        self.queries = PendingQueries::starting_at(random.word() >> 1);
-        self.renewals = Renewals::starting_at(mix(self.first_token) >> 1);
+        let first_token = random.word() >> 1;
+        self.forwards.tokens = first_token..first_token;
+        self.queries.token = random.word() >> 1;
+        self.renewals.token = mix(first_token) >> 1;
+        self.ages.retention = self.settings.history;
         self.leases.grace = self.settings.grace;
         self.raft.start(now, random.split(), records, &mut self.inner.0);
         // This must follow `Raft::start`, which loads the stored term.
@@ -211,9 +209,7 @@ impl Protocol for Replica {
                 self.raft.receive(now, from, message, &mut self.inner.0);
                 self.relay(out);
             }
-            ReplicaMessage::Forward { term, life, settled, first, timeout, commands } => {
-                self.take_forwarded(now + timeout, from, term, (life, settled, first), &commands, out);
-            }
+            ReplicaMessage::Forward { .. } => self.take_forwarded(now, from, message, out),
             ReplicaMessage::Forwarded(replies) => self.take_replies(from, replies, out),
             ReplicaMessage::AskLeases { term, asks } => self.take_lease_asks(now, from, term, asks, out),
             ReplicaMessage::Leases(replies) => self.take_lease_replies(from, replies, out),
@@ -226,7 +222,7 @@ impl Protocol for Replica {
             ReplicaMessage::HalfClosed(leases) => self.close_halves(now, &leases, false),
             ReplicaMessage::Transfer { term, to } if term == self.raft.term() => {
                 let asked = self.next_request();
-                self.ask_raft(now, asked, raft::RaftRequest::Transfer { to }, out);
+                self.ask_raft(now, asked, RaftRequest::Transfer { to }, out);
             }
             // Ignore a transfer request for another term, so that a delayed request cannot depose a later leader.
             ReplicaMessage::Transfer { .. } => {}
@@ -237,23 +233,17 @@ impl Protocol for Replica {
         if self.halted.is_some() {
             return;
         }
+        // Returns whether a timer is due, and if so marks it as no longer set.
+        let fires = |armed: &mut Option<Instant>| armed.take_if(|at| *at <= now).is_some();
         match timer {
             ReplicaTimer::Raft(timer) => {
                 self.raft.expire(now, timer, &mut self.inner.0);
                 self.relay(out);
             }
-            ReplicaTimer::Deadline if self.deadline_at.is_some_and(|at| at <= now) => {
-                self.expire_deadlines(now, |_| false, out);
-            }
-            ReplicaTimer::Retry if self.retry_at.is_some_and(|at| at <= now) => self.retry(now),
-            ReplicaTimer::Lease if self.lease_at.is_some_and(|at| at <= now) => {
-                self.lease_at = None;
-                self.end_leases(now);
-            }
-            ReplicaTimer::History if self.history_at.is_some_and(|at| at <= now) => {
-                self.history_at = None;
-                self.forget_history(now);
-            }
+            ReplicaTimer::Deadline if fires(&mut self.deadline_at) => self.expire_deadlines(now, vec![], out),
+            ReplicaTimer::Retry if fires(&mut self.retry_at) => self.retry(now),
+            ReplicaTimer::Lease if fires(&mut self.lease_at) => self.end_leases(now),
+            ReplicaTimer::History if fires(&mut self.history_at) => self.forget_history(now),
             // The alarm is early or out of date, and changes nothing.
             ReplicaTimer::Deadline | ReplicaTimer::Retry | ReplicaTimer::Lease | ReplicaTimer::History => {}
         }
@@ -261,8 +251,7 @@ impl Protocol for Replica {
 
     fn request(&mut self, now: Instant, id: RequestId, request: ReplicaRequest, out: &mut Outbox<Self>) {
         if let Some(why) = self.halted {
-            out.answer(id, Err(ReplicaError::Stopped(why.into())));
-            return;
+            return out.answer(id, Err(ReplicaError::Stopped(why.into())));
         }
         match request {
             // These requests are answered individually, most of them later.
@@ -283,14 +272,8 @@ impl Protocol for Replica {
             ReplicaRequest::Lease { lease, renew, deadline } => {
                 if self.admit(now, id, 0, deadline, out) {
                     let asker = CommandSource::Client(id);
-                    self.renewals.gathered.push(Renewal {
-                        asker,
-                        lease,
-                        renew,
-                        deadline,
-                        came: now,
-                        due: None,
-                    });
+                    let renewal = Renewal { asker, lease, renew, deadline, came: now, due: None };
+                    self.renewals.gathered.push(renewal);
                 }
                 return;
             }
@@ -299,14 +282,14 @@ impl Protocol for Replica {
             ReplicaRequest::Applied { through, outcomes } => {
                 // The application cannot have applied more entries than it was given, or fewer than it last reported.
                 if through > self.handed || through < self.applied || outcomes.len() as u64 > through {
-                    return out.answer(id, Err(raft::RaftError::Stale.into()));
+                    return out.answer(id, Err(RaftError::Stale.into()));
                 }
                 self.take_applied(through, outcomes, out);
             }
             ReplicaRequest::Queried { token, result } => {
                 // The caller may have given up in the meantime; then nobody gets the answer.
                 let Some(asker) = self.queries.answered(token) else {
-                    return out.answer(id, Err(raft::RaftError::Stale.into()));
+                    return out.answer(id, Err(RaftError::Stale.into()));
                 };
                 self.answers.pending -= 1;
                 out.answer(asker, Ok(MemberAnswer::Queried(result)));
@@ -322,25 +305,19 @@ impl Protocol for Replica {
                 self.leases.detach(now, (lease, attachment), true);
             }
             ReplicaRequest::HalfClosed { other, leases } => self.take_half_closed(now, other, &leases, out),
-            ReplicaRequest::Abandon(asked) => {
-                let asked = BTreeSet::from_iter(asked);
-                self.expire_deadlines(now, |id| asked.contains(&id), out);
-            }
+            ReplicaRequest::Abandon(ids) => self.expire_deadlines(now, ids, out),
             ReplicaRequest::Woken(woken) => self.take_woken(woken, out),
             ReplicaRequest::Noted { anew, leases, revision } => {
                 self.update_leadership(now);
                 self.leases.note(now, anew, leases);
-                self.ages.note(now, revision, self.settings.history);
+                self.ages.note(now, revision);
                 // Decide the lease requests that were waiting for the outcome of a proposed expiry.
                 let undecided = std::mem::take(&mut self.renewals.undecided);
                 self.decide_leases(undecided, out);
             }
             ReplicaRequest::Crowded(excess) => {
                 self.update_leadership(now);
-                // If the `history` setting is `None`, only clients compact the history.
-                if self.settings.history.is_some()
-                    && let Some(revision) = self.ages.note_excess(now, excess)
-                {
+                if let Some(revision) = self.ages.note_excess(now, excess) {
                     self.propose_own(&LogCommand::Compact(revision));
                 }
             }
@@ -451,7 +428,7 @@ impl Replica {
             ReplicaError::TimedOut
         } else if self.answers.pending - self.queries.held >= self.settings.pending_max {
             ReplicaError::Overloaded { limit: "pending_max".into() }
-        } else if self.gathered.bytes() + self.forwards.bytes() + bytes > self.settings.pending_bytes_max {
+        } else if self.gathered.bytes() + self.forwards.bytes + bytes > self.settings.pending_bytes_max {
             // Proposed commands do not count: they are in the log, for which Raft has limits of its own.
             ReplicaError::Overloaded { limit: "pending_bytes_max".into() }
         } else {
@@ -464,22 +441,20 @@ impl Replica {
     }
 
     fn take_query(&mut self, now: Instant, query: PendingQuery, out: &mut Outbox<Self>) {
-        if !self.admit(now, query.id, query.bytes.len(), query.deadline, out) {
-            return;
-        }
-        match query.consistency {
-            // Queued queries share one request to Raft, and so one round of messages (thesis §6.4).
-            Consistency::Linearizable | Consistency::Lease => self.queries.gather(query),
-            Consistency::Stale => self.hand_queries(vec![query], out),
+        if self.admit(now, query.id, query.bytes.len(), query.deadline, out) {
+            match query.consistency {
+                // Queued queries share one request to Raft, and so one round of messages (thesis §6.4).
+                Consistency::Linearizable | Consistency::Lease => self.queries.gather(query),
+                Consistency::Stale => self.hand_queries(vec![query], out),
+            }
         }
     }
 
     /// Passes a request on to the inner Raft machine.
-    fn pass(&mut self, now: Instant, id: RequestId, request: raft::RaftRequest, out: &mut Outbox<Self>) {
-        // A caller's own proposal would shift the log indexes at which the replica expects its commands.
-        if matches!(request, raft::RaftRequest::Propose { .. } | raft::RaftRequest::Read { .. }) {
-            out.answer(id, Err(ReplicaError::Malformed));
-            return;
+    fn pass(&mut self, now: Instant, id: RequestId, request: RaftRequest, out: &mut Outbox<Self>) {
+        // Only the replica may propose. Other proposals would shift the log indexes at which it expects its commands.
+        if matches!(request, RaftRequest::Propose { .. } | RaftRequest::Read { .. }) {
+            return out.answer(id, Err(ReplicaError::Malformed));
         }
         let asked = self.next_request();
         self.passed.insert(asked, id);
@@ -495,7 +470,7 @@ impl Replica {
         self.asked
     }
 
-    fn ask_raft(&mut self, now: Instant, id: RequestId, request: raft::RaftRequest, out: &mut Outbox<Self>) {
+    fn ask_raft(&mut self, now: Instant, id: RequestId, request: RaftRequest, out: &mut Outbox<Self>) {
         self.raft.request(now, id, request, &mut self.inner.0);
         self.relay(out);
     }
@@ -510,20 +485,17 @@ impl Replica {
         if self.raft.role() == RaftRole::Leader {
             return CommandRoute::Propose;
         }
-        let known = self.raft.leader().map(|leader| (self.raft.term(), leader));
+        let known = self.raft.leader().map(|id| Leader { term: self.raft.term(), id });
         // Use the known leader or the hint, whichever has the later term.
-        match known.max(self.hint.filter(|(term, _)| *term >= self.raft.term())) {
-            Some((term, leader)) if leader != self.id() => CommandRoute::Forward(term, leader),
+        match known.max(self.hint.filter(|hint| hint.term >= self.raft.term())) {
+            Some(leader) if leader.id != self.id() => CommandRoute::Forward(leader),
             _ => CommandRoute::Wait,
         }
     }
 
     fn can_dispatch(&self) -> bool {
-        (!self.gathered.is_empty() && self.route() != CommandRoute::Wait)
-            || (self.queries.is_any_gathered() && !self.queries.blocked)
-            || (!self.renewals.gathered.is_empty()
-                && !self.renewals.blocked
-                && self.route() != CommandRoute::Wait)
+        let needs_leader = !self.gathered.is_empty() || self.renewals.can_dispatch();
+        needs_leader && self.route() != CommandRoute::Wait || self.queries.can_dispatch()
     }
 
     /// Proposes or forwards all queued commands, if a leader is known.
@@ -540,9 +512,9 @@ impl Replica {
             return;
         }
         let Some(mut parcel) = self.gathered.seal() else { return };
-        if let CommandRoute::Forward(term, leader) = route {
+        if let CommandRoute::Forward(leader) = route {
             while let Some(head) = parcel.split_head(self.settings.raft.message_bytes_max) {
-                self.forward(now, term, leader, head, out);
+                out.send(leader.id, self.forwards.push(now, leader, head));
             }
         } else {
             self.propose(now, parcel, out);
@@ -562,10 +534,10 @@ impl Replica {
     /// Removes the queued commands that must not take this route.
     fn refuse_unroutable(&mut self, route: CommandRoute, out: &mut Outbox<Self>) {
         let (led_term, not_leader) = (self.led_term(), self.not_leader());
-        for waiter in self.gathered.waiters_mut() {
+        for waiter in &mut self.gathered.waiters {
             let error = match waiter.asker {
-                // This member created the command as the leader of an earlier term. It was triggered by that term's
-                // timers, which a new leader restarts.
+                // This member created the command in an earlier term, when a lease or history timer expired. A new
+                // leader restarts those timers, so the command is out of date.
                 CommandSource::Own(term) if Some(term) != led_term => ReplicaError::Unknown,
                 // The peer looks for the leader itself, so that no command is forwarded more than once.
                 CommandSource::Peer(..) if route != CommandRoute::Propose => not_leader.clone(),
@@ -622,16 +594,16 @@ impl Replica {
         let (term, first) = (self.raft.term(), self.raft.last().index + 1);
         self.proposals.push(Proposal { id, term, first, parcel, decided: 0 });
         // Raft gets no deadline, because the replica tracks deadlines itself and reads the outcome from the log.
-        self.ask_raft(now, id, raft::RaftRequest::Propose { commands, deadline: Instant::NEVER }, out);
+        self.ask_raft(now, id, RaftRequest::Propose { commands, deadline: Instant::NEVER }, out);
     }
 
-    fn proposal_refused(&mut self, id: RequestId, error: &raft::RaftError, out: &mut Outbox<Self>) {
+    fn proposal_refused(&mut self, id: RequestId, error: &RaftError, out: &mut Outbox<Self>) {
         // After these errors the commands keep waiting, until the log decides their outcome or their deadline passes.
-        if matches!(error, raft::RaftError::Overwritten | raft::RaftError::Unknown) {
+        if matches!(error, RaftError::Overwritten | RaftError::Unknown) {
             return;
         }
         let Some(mut parcel) = self.proposals.remove(id) else { return };
-        let waits = matches!(error, raft::RaftError::NotLeader { .. } | raft::RaftError::Transferring { .. });
+        let waits = matches!(error, RaftError::NotLeader { .. } | RaftError::Transferring { .. });
         for (command, waiter) in parcel.commands.iter().zip(&mut parcel.waiters) {
             // If the leader is changing, all commands wait for the next leader. A command whose earlier attempt may
             // have been applied also waits, because the refusal says nothing about that attempt.
@@ -644,40 +616,22 @@ impl Replica {
         // Block the requeued commands. Otherwise they would be proposed and refused again in an endless loop.
         self.blocked = self.route() == CommandRoute::Propose && !self.gathered.is_empty();
     }
-
-    fn forward(
-        &mut self,
-        now: Instant,
-        term: Term,
-        to: NodeId,
-        parcel: CommandParcel,
-        out: &mut Outbox<Self>,
-    ) {
-        let first = self.token;
-        self.token += parcel.waiters.len() as u64;
-        // Lost messages leave gaps in the leader's `ForwardDedup`. `settled` lets the leader close those gaps.
-        let settled = self.forwards.first_token().unwrap_or(first);
-        let latest = parcel.waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or(now);
-        let commands = parcel.commands.clone();
-        self.forwards.push(first, ForwardedParcel::new(to, term, now, parcel));
-        // The clocks of members are not compared, so the deadline is sent as a duration.
-        let timeout = latest.since(now);
-        let life = self.first_token;
-        out.send(to, ReplicaMessage::Forward { term, life, settled, first, timeout, commands });
-    }
 }
 
 /// Messages between members.
 impl Replica {
+    /// Handles a [`ReplicaMessage::Forward`].
     fn take_forwarded(
         &mut self,
-        deadline: Instant,
+        now: Instant,
         from: NodeId,
-        term: Term,
-        (life, settled, first): (RequestToken, RequestToken, RequestToken),
-        commands: &CommandBatch,
+        forward: ReplicaMessage,
         out: &mut Outbox<Self>,
     ) {
+        let ReplicaMessage::Forward { term, life, settled, first, timeout, commands } = forward else {
+            return;
+        };
+        let deadline = now + timeout;
         let count = commands.len() as u64;
         // The bound on `first` keeps token arithmetic from overflowing.
         let ordered = life <= settled && settled <= first && first <= u64::MAX / 2 && count > 0;
@@ -691,7 +645,7 @@ impl Replica {
             self.malformed_count += 1;
             return;
         }
-        if !self.forwarded.claim(term, from, life, settled, (first, count)) {
+        if !self.forwarded.claim(term, from, life..settled, first..first + count) {
             // Send no reply. The commands may have been accepted before, so it could be wrong to report that they had
             // no effect.
             return;
@@ -717,14 +671,9 @@ impl Replica {
         }
     }
 
-    fn take_replies(
-        &mut self,
-        from: NodeId,
-        replies: Vec<(RequestToken, ForwardReply)>,
-        out: &mut Outbox<Self>,
-    ) {
+    fn take_replies(&mut self, from: NodeId, replies: ForwardReplies, out: &mut Outbox<Self>) {
         // A refused command had no effect, so it is sent again even if it has no stamp.
-        let refused_in = self.forwards.take_refused(from, &replies, &mut self.gathered);
+        let refused_by = self.forwards.take_refused(from, &replies, &mut self.gathered);
         for (token, reply) in replies {
             let completion = match reply {
                 ForwardReply::Refused { term, leader } => {
@@ -740,7 +689,7 @@ impl Replica {
             let Some(mut waiter) = self.forwards.take(from, token) else { continue };
             if let Ok(EntryOutcome::Waiting { ticket }) = completion {
                 // The result comes with a later entry, and this member's own application will report it.
-                self.park(ticket, waiter);
+                self.parked.entry(ticket).or_default().push(waiter);
                 // The application may have produced the result before this reply arrived, so ask for the result.
                 if ticket <= self.applied {
                     out.notify(ReplicaEvent::Parked(vec![ticket]));
@@ -750,13 +699,9 @@ impl Replica {
             }
         }
         // The same leader would refuse again: wait until the leadership changes or the retry timer fires.
-        if let CommandRoute::Forward(term, to) = self.route() {
-            self.blocked = to == from && refused_in.contains(&term);
+        if let CommandRoute::Forward(leader) = self.route() {
+            self.blocked = refused_by.contains(&leader);
         }
-    }
-
-    fn park(&mut self, ticket: Index, waiter: CommandWaiter) {
-        self.parked.entry(ticket).or_default().push(waiter);
     }
 
     /// Answers the callers of parked commands with the results that the application reports.
@@ -772,9 +717,8 @@ impl Replica {
     fn note_hint(&mut self, from: NodeId, term: Term, leader: Option<NodeId>) {
         // A member that refuses a request may name itself as the leader. Accept that hint only if its term is
         // later than this member's term.
-        if let Some(leader) = leader.filter(|leader| *leader != from || term > self.raft.term()) {
-            self.hint = self.hint.max(Some((term, leader)));
-        }
+        let leader = leader.filter(|leader| *leader != from || term > self.raft.term());
+        self.hint = self.hint.max(leader.map(|id| Leader { term, id }));
     }
 
     /// Takes back the repeatable requests that were sent to the leader of an earlier term, to send them to
@@ -783,7 +727,7 @@ impl Replica {
         let term = self.raft.term();
         // Without a known leader, the commands have nowhere to go, and the old leader may still reply.
         if self.raft.leader().is_some() {
-            self.forwards.take_repeatable(&mut self.gathered, |forwarded| forwarded.term < term);
+            self.forwards.take_repeatable(&mut self.gathered, |forwarded| forwarded.to.term < term);
             self.renewals.reclaim(Instant::ZERO, term);
         }
     }
@@ -794,7 +738,6 @@ impl Replica {
     }
 
     fn retry(&mut self, now: Instant) {
-        self.retry_at = None;
         self.unblock();
         let timeout = self.settings.raft.election_timeout;
         let before = Instant::from_nanos(now.as_nanos().saturating_sub(timeout.as_nanos() as u64));
@@ -822,27 +765,22 @@ impl Replica {
             return;
         }
         for lease in [false, true] {
-            let queries = self.queries.take_gathered(lease);
+            let queries = std::mem::take(&mut self.queries.gathered[usize::from(lease)]);
             let Some(latest) = queries.iter().map(|query| query.deadline).max() else { continue };
             let id = self.next_request();
             self.queries.reads.asked.insert(id, queries);
             // Raft finds the leader, and retries lost messages.
-            self.ask_raft(now, id, raft::RaftRequest::Read { lease, deadline: latest }, out);
+            self.ask_raft(now, id, RaftRequest::Read { lease, deadline: latest }, out);
         }
     }
 
-    fn read_answered(
-        &mut self,
-        queries: Vec<PendingQuery>,
-        answer: Result<raft::RaftAnswer, raft::RaftError>,
-        out: &mut Outbox<Self>,
-    ) {
+    fn read_answered(&mut self, queries: Vec<PendingQuery>, answer: RaftResult, out: &mut Outbox<Self>) {
         match answer {
             // A read sees all acknowledged writes only once the state has reached the read index (thesis
             // §6.4).
-            Ok(raft::RaftAnswer::Read(index)) if index <= self.applied => self.hand_queries(queries, out),
-            Ok(raft::RaftAnswer::Read(index)) => self.queries.reads.wait_for(index, queries),
-            Err(error @ (raft::RaftError::Overloaded { .. } | raft::RaftError::Halted(_))) => {
+            Ok(RaftAnswer::Read(index)) if index <= self.applied => self.hand_queries(queries, out),
+            Ok(RaftAnswer::Read(index)) => self.queries.reads.wait_for(index, queries),
+            Err(error @ (RaftError::Overloaded { .. } | RaftError::Halted(_))) => {
                 for query in queries {
                     self.answers.pending -= 1;
                     out.answer(query.id, Err(error.clone().into()));
@@ -891,12 +829,7 @@ impl Replica {
         self.inner = inner;
     }
 
-    fn raft_answered(
-        &mut self,
-        id: RequestId,
-        answer: Result<raft::RaftAnswer, raft::RaftError>,
-        out: &mut Outbox<Self>,
-    ) {
+    fn raft_answered(&mut self, id: RequestId, answer: RaftResult, out: &mut Outbox<Self>) {
         if let Some(asker) = self.passed.remove(&id) {
             out.answer(asker, answer.map(MemberAnswer::from).map_err(ReplicaError::from));
         } else if let Some(asked) = self.queries.reads.asked.remove(&id) {
@@ -910,17 +843,17 @@ impl Replica {
         }
     }
 
-    fn handle_raft_event(&mut self, event: raft::RaftEvent, out: &mut Outbox<Self>) {
+    fn handle_raft_event(&mut self, event: RaftEvent, out: &mut Outbox<Self>) {
         match event {
-            raft::RaftEvent::Committed(entries) => return self.hand_entries(entries, out),
-            raft::RaftEvent::Halted(why) => return self.halt(why, out),
+            RaftEvent::Committed(entries) => return self.hand_entries(entries, out),
+            RaftEvent::Halted(why) => return self.halt(why, out),
             // After a change of role, term or leader, refused requests need not wait for the retry timer.
-            raft::RaftEvent::Role { .. } => {
+            RaftEvent::Role { .. } => {
                 self.unblock();
                 self.reclaim_forwarded();
             }
-            raft::RaftEvent::Restore(ref snapshot) => self.handed = snapshot.id.last.index,
-            raft::RaftEvent::Install(ref snapshot) => self.snapshot_installed(snapshot, out),
+            RaftEvent::Restore(ref snapshot) => self.handed = snapshot.id.last.index,
+            RaftEvent::Install(ref snapshot) => self.snapshot_installed(snapshot, out),
             _ => {}
         }
         out.notify(ReplicaEvent::Raft(event));
@@ -956,21 +889,18 @@ impl Replica {
     fn take_applied(&mut self, through: Index, mut outcomes: Vec<EntryOutcome>, out: &mut Outbox<Self>) {
         // `outcomes` covers only the last applied entries. A command at an earlier index gets `Unknown`.
         let first = through + 1 - outcomes.len() as u64;
-        while let Some((index, mut waiter)) =
-            self.committed.front().copied().filter(|(index, _)| *index <= through)
-        {
+        while let Some(&(index, mut waiter)) = self.committed.front().filter(|(index, _)| *index <= through) {
             self.committed.pop_front();
             let outcome = index.checked_sub(first).and_then(|offset| outcomes.get_mut(offset as usize));
             let outcome = outcome.map(|outcome| std::mem::replace(outcome, EntryOutcome::Nothing));
-            match (outcome, waiter.asker) {
-                // Only this member's own clients wait here for a deferred result. A peer's client waits at that
-                // peer, which applies the same log and so gets the same result.
-                (Some(EntryOutcome::Waiting { ticket }), CommandSource::Client(_)) => {
-                    self.park(ticket, waiter);
-                }
-                (outcome, _) => {
-                    self.answers.answer_caller(&mut waiter, outcome.ok_or(ReplicaError::Unknown), out);
-                }
+            // Only this member's own clients wait here for a deferred result. A peer's client waits at that
+            // peer, which applies the same log and so gets the same result.
+            if let (Some(EntryOutcome::Waiting { ticket }), CommandSource::Client(_)) =
+                (&outcome, waiter.asker)
+            {
+                self.parked.entry(*ticket).or_default().push(waiter);
+            } else {
+                self.answers.answer_caller(&mut waiter, outcome.ok_or(ReplicaError::Unknown), out);
             }
         }
         self.applied = through;
@@ -1006,15 +936,12 @@ impl Replica {
     }
 
     /// Times out the requests whose deadline has passed, and those that their clients have abandoned.
-    fn expire_deadlines(
-        &mut self,
-        now: Instant,
-        is_abandoned: impl Fn(RequestId) -> bool,
-        out: &mut Outbox<Self>,
-    ) {
+    fn expire_deadlines(&mut self, now: Instant, abandoned: Vec<RequestId>, out: &mut Outbox<Self>) {
+        let abandoned = BTreeSet::from_iter(abandoned);
         let mut next = Instant::NEVER;
         let is_over = |asker, deadline| {
-            let is_over = deadline <= now || matches!(asker, CommandSource::Client(id) if is_abandoned(id));
+            let is_abandoned = matches!(asker, CommandSource::Client(id) if abandoned.contains(&id));
+            let is_over = deadline <= now || is_abandoned;
             if !is_over && asker != CommandSource::Gone {
                 next = next.min(deadline);
             }
@@ -1041,7 +968,7 @@ impl Replica {
         };
         // A queued command is not in any log yet, so it fails with `error`, unless an earlier attempt may have been
         // applied. All other commands may still take effect.
-        self.gathered.waiters_mut().for_each(|waiter| end(waiter, error));
+        self.gathered.waiters.iter_mut().for_each(|waiter| end(waiter, error));
         self.gathered.drop_answered();
         let committed = self.committed.iter_mut().map(|(_, waiter)| waiter);
         let sent = self.proposals.waiters_mut().chain(committed).chain(self.forwards.waiters_mut());
@@ -1079,7 +1006,7 @@ impl Replica {
         while let Some((_, asker)) = self.passed.pop_first() {
             out.answer(asker, Err(ReplicaError::Unknown));
         }
-        out.notify(ReplicaEvent::Raft(raft::RaftEvent::Halted(why)));
+        out.notify(ReplicaEvent::Raft(RaftEvent::Halted(why)));
     }
 }
 

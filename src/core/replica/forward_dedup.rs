@@ -1,6 +1,7 @@
 //! Deduplicates forwarded commands, so that a leader accepts none twice.
 
 use std::collections::BTreeMap;
+use std::ops::Range;
 
 use super::RequestToken;
 use crate::base::id::NodeId;
@@ -16,6 +17,8 @@ pub(super) struct ForwardDedup {
     ranges: BTreeMap<(NodeId, RequestToken), RequestToken>,
 }
 
+type Tokens = Range<RequestToken>;
+
 /// The maximum number of ranges. Lost messages alone never leave so many gaps.
 const RANGES_MAX: usize = 1 << 14;
 
@@ -26,16 +29,9 @@ impl ForwardDedup {
         Self { term: term + 1, ranges: BTreeMap::new() }
     }
 
-    /// Records that the leader of `term` has received `count` tokens from a sender, from `first` on. Returns whether
-    /// they are all new. The tokens `first_token..settled` count as seen, because the sender no longer waits for them.
-    pub(super) fn claim(
-        &mut self,
-        term: Term,
-        from: NodeId,
-        first_token: RequestToken,
-        settled: RequestToken,
-        (first, count): (RequestToken, u64),
-    ) -> bool {
+    /// Records that the leader of `term` has received these `tokens` from a sender. Returns whether they are all new.
+    /// The `settled` tokens count as seen, because the sender no longer waits for them.
+    pub(super) fn claim(&mut self, term: Term, from: NodeId, settled: Tokens, tokens: Tokens) -> bool {
         if term < self.term {
             return false;
         }
@@ -43,32 +39,30 @@ impl ForwardDedup {
             *self = Self { term, ranges: BTreeMap::new() };
         }
         // Add the settled tokens before checking the limit, because they may merge many ranges into one.
-        self.cover(from, first_token, settled);
+        self.cover(from, settled);
         // When the table is full, refuse new tokens, because forgetting a range could apply a command twice. To the
         // sender, the refusal looks like a lost message.
         if self.ranges.len() >= RANGES_MAX {
             return false;
         }
-        let end = first + count;
-        // The ranges do not overlap, so only the last one that begins before `end` need be checked.
-        let last = self.ranges.range(..(from, end)).next_back();
-        if last.is_some_and(|((member, _), known)| *member == from && *known > first) {
+        // The ranges are disjoint, so it is enough to check the last one that begins before `tokens.end`.
+        let last = self.ranges.range((from, 0)..(from, tokens.end)).next_back();
+        if last.is_some_and(|(_, end)| *end > tokens.start) {
             return false;
         }
-        self.cover(from, first, end);
+        self.cover(from, tokens);
         true
     }
 
     /// Adds the range `start..end`, and merges it with all ranges that it touches.
-    fn cover(&mut self, from: NodeId, mut start: RequestToken, mut end: RequestToken) {
+    fn cover(&mut self, from: NodeId, Range { mut start, mut end }: Tokens) {
         if start >= end {
             return;
         }
-        while let Some((&(member, first), &last)) = self.ranges.range(..=(from, end)).next_back() {
-            if member != from || last < start {
-                break;
-            }
-            self.ranges.remove(&(member, first));
+        while let Some((&(_, first), &last)) = self.ranges.range((from, 0)..=(from, end)).next_back()
+            && last >= start
+        {
+            self.ranges.remove(&(from, first));
             start = start.min(first);
             end = end.max(last);
         }
@@ -88,10 +82,10 @@ mod tests {
     #[test]
     fn tokens_for_terms_from_before_a_restart_are_refused() {
         let mut dedup = ForwardDedup::after(3);
-        assert!(!dedup.claim(3, PEER, 100, 100, (100, 1)));
-        assert!(dedup.claim(4, PEER, 100, 100, (100, 1)));
-        assert!(dedup.claim(5, PEER, 100, 100, (100, 1)), "another term's leader takes it anew");
-        assert!(!dedup.claim(4, PEER, 100, 100, (101, 1)), "that term is over");
+        assert!(!dedup.claim(3, PEER, 100..100, 100..101));
+        assert!(dedup.claim(4, PEER, 100..100, 100..101));
+        assert!(dedup.claim(5, PEER, 100..100, 100..101), "another term's leader takes it anew");
+        assert!(!dedup.claim(4, PEER, 100..100, 101..102), "that term is over");
     }
 
     #[test]
@@ -107,7 +101,7 @@ mod tests {
             let settled = now.max(first_token).min(first);
             let (seen, range) = (seen.entry(from).or_default(), first..first + 1 + random.below(3));
             let fresh = range.clone().all(|token| !seen.contains(&token));
-            let claimed = dedup.claim(1, from, first_token, settled, (first, range.end - range.start));
+            let claimed = dedup.claim(1, from, first_token..settled, range.clone());
             assert_eq!(claimed, fresh, "{from} {range:?}");
             seen.extend(if claimed { range } else { 0..0 });
             seen.extend(settled.saturating_sub(30)..settled);

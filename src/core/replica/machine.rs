@@ -11,7 +11,7 @@ use super::{
 use crate::base::id::NodeId;
 use crate::base::protocol::Application;
 use crate::base::wire::{Decode, Encode, Malformed, WireReader};
-use crate::raft::{self, Entries, Index, Position, RunPayload, Snapshot, SnapshotId};
+use crate::raft::{Entries, Index, Position, RaftEvent, RaftRequest, RunPayload, Snapshot, SnapshotId};
 use crate::state::{Deferrable, HistoryExcess, LeaseChange, LeaseId, Revision, SNAPSHOT_LAYOUT};
 
 /// A deterministic state machine to replicate. An implementation reads no clock, draws no random numbers and
@@ -119,8 +119,8 @@ pub struct Machine<S> {
     damage: Option<&'static str>,
 }
 
-/// A new revision is reported to the replica once per this many revisions. The replica therefore tracks the
-/// age of history with this granularity.
+/// The machine reports its revision to the replica after this many new revisions. So the replica knows the age of
+/// the history only in steps of this size.
 const NOTED_EVERY: Revision = 64;
 
 /// The offset at which the checksummed bytes begin: after the version.
@@ -143,7 +143,7 @@ impl<S: StateMachine> Machine<S> {
         }
     }
 
-    /// Ends this run of the machine. Returns the snapshots, which survive a crash.
+    /// Simulates a crash: consumes the machine, and returns its snapshots, which survive.
     pub fn crash(self) -> SnapshotStore {
         self.snapshots
     }
@@ -159,7 +159,7 @@ impl<S: StateMachine> Machine<S> {
         &mut self.state
     }
 
-    /// Ends this run of the machine. Returns the user's state machine.
+    /// Consumes the machine, and returns the user's state machine.
     pub fn into_state(self) -> S {
         self.state
     }
@@ -202,35 +202,30 @@ impl<S: StateMachine> Application<Replica> for Machine<S> {
                 Vec::new()
             }
             ReplicaEvent::Parked(tickets) => self.recall(tickets),
-            ReplicaEvent::Raft(raft::RaftEvent::Restore(snapshot)) => {
+            ReplicaEvent::Raft(RaftEvent::Restore(snapshot)) => {
                 // The member may have crashed before it could delete older snapshots.
                 self.snapshots.discard_before(snapshot.id.last);
                 self.load_snapshot(&snapshot)
             }
-            ReplicaEvent::Raft(raft::RaftEvent::Install(snapshot)) => {
+            ReplicaEvent::Raft(RaftEvent::Install(snapshot)) => {
                 // Complete snapshots stay until Raft discards them: the write-ahead log may still name one of them.
                 self.snapshots.discard_parts_before(snapshot.id.last);
                 self.load_snapshot(&snapshot)
             }
-            ReplicaEvent::Raft(raft::RaftEvent::MakeSnapshot) => self.make_snapshot(),
-            ReplicaEvent::Raft(raft::RaftEvent::Read { snapshot, offset, length, to }) => {
+            ReplicaEvent::Raft(RaftEvent::MakeSnapshot) => self.make_snapshot(),
+            ReplicaEvent::Raft(RaftEvent::Read { snapshot, offset, length, to }) => {
                 let data = self.snapshots.read(snapshot, offset, length);
-                vec![ReplicaRequest::Raft(raft::RaftRequest::Chunk { snapshot, offset, to, data })]
+                vec![ReplicaRequest::Raft(RaftRequest::Chunk { snapshot, offset, to, data })]
             }
-            ReplicaEvent::Raft(raft::RaftEvent::Write { snapshot, offset, data }) => {
+            ReplicaEvent::Raft(RaftEvent::Write { snapshot, offset, data }) => {
                 let offset = self.snapshots.write(&snapshot, offset, &data);
-                vec![ReplicaRequest::Raft(raft::RaftRequest::Written { snapshot: snapshot.id, offset })]
+                vec![ReplicaRequest::Raft(RaftRequest::Written { snapshot: snapshot.id, offset })]
             }
-            ReplicaEvent::Raft(raft::RaftEvent::Discard(snapshot)) => {
+            ReplicaEvent::Raft(RaftEvent::Discard(snapshot)) => {
                 self.snapshots.discard(snapshot);
                 Vec::new()
             }
-            ReplicaEvent::Raft(
-                raft::RaftEvent::Committed(_)
-                | raft::RaftEvent::Role { .. }
-                | raft::RaftEvent::Membership(..)
-                | raft::RaftEvent::Halted(_),
-            ) => Vec::new(),
+            ReplicaEvent::Raft(_) => Vec::new(),
         }
     }
 }
@@ -246,20 +241,16 @@ impl<S: StateMachine> Machine<S> {
         let mut outcomes = Vec::with_capacity(if wanted { entries.len() as usize } else { 0 });
         let mut woken = Vec::new();
         for run in entries.runs() {
-            match &run.payload {
+            let RunPayload::Commands(commands) = &run.payload else {
                 // The replica matches outcomes to entries by position, so every entry needs an outcome.
-                RunPayload::Blank | RunPayload::Membership(_) if wanted => {
-                    outcomes.push(EntryOutcome::Nothing);
-                }
-                RunPayload::Blank | RunPayload::Membership(_) => {}
-                RunPayload::Commands(commands) => {
-                    for (index, command) in (run.first..).zip(commands.shared()) {
-                        let outcome = self.apply_one(index, &command);
-                        self.store_woken_results(&mut woken);
-                        if wanted {
-                            outcomes.push(outcome);
-                        }
-                    }
+                outcomes.extend(wanted.then_some(EntryOutcome::Nothing));
+                continue;
+            };
+            for (index, command) in (run.first..).zip(commands.shared()) {
+                let outcome = self.apply_one(index, &command);
+                self.store_woken_results(&mut woken);
+                if wanted {
+                    outcomes.push(outcome);
                 }
             }
         }
@@ -284,61 +275,47 @@ impl<S: StateMachine> Machine<S> {
     }
 
     fn apply_one(&mut self, index: Index, entry: &Bytes) -> EntryOutcome {
-        match LogCommand::decode(entry) {
+        // Every member decodes the same bytes, so all of them skip a malformed entry and stay identical.
+        let Some(command) = LogCommand::decode(entry) else { return EntryOutcome::Malformed };
+        match command {
             // `slice_ref` shares the memory of the entry, so the command is not copied.
-            Some(LogCommand::Plain(command)) => match self.state.apply(index, &entry.slice_ref(command)) {
-                Deferrable::Now(result) => EntryOutcome::Result { index, result },
-                Deferrable::Later => EntryOutcome::Waiting { ticket: index },
-            },
-            // Refuse another user's session: session ids are easy to guess, and a session holds its owner's results.
-            Some(LogCommand::Stamped(stamp, command))
-                if !self.sessions.claim(stamp.session, self.state.sender(command)) =>
-            {
-                EntryOutcome::SessionExpired
+            LogCommand::Plain(command) => {
+                return match self.state.apply(index, &entry.slice_ref(command)) {
+                    Deferrable::Now(result) => EntryOutcome::Result { index, result },
+                    Deferrable::Later => EntryOutcome::Waiting { ticket: index },
+                };
             }
-            Some(LogCommand::Stamped(stamp, command)) => match self.sessions.admit(index, stamp) {
-                // The outcome is known without applying the command, for example because it is a duplicate.
-                Err(outcome) => outcome,
-                Ok(()) => match self.state.apply(index, &entry.slice_ref(command)) {
-                    Deferrable::Now(result) => {
-                        self.sessions.keep(index, stamp, result.clone());
-                        EntryOutcome::Result { index, result }
-                    }
-                    Deferrable::Later => {
-                        self.sessions.keep_waiting(index, stamp);
-                        EntryOutcome::Waiting { ticket: index }
-                    }
-                },
-            },
-            Some(LogCommand::Open) => self.sessions.open(index),
-            Some(LogCommand::Close(session)) => self.sessions.close(session),
-            Some(LogCommand::Expire { lease, attachment }) => {
-                self.state.expire(lease, attachment);
-                EntryOutcome::Nothing
+            LogCommand::Stamped(stamp, command) => {
+                // Refuse another user's session: ids are easy to guess, and a session holds its owner's results.
+                if !self.sessions.claim(stamp.session, self.state.sender(command)) {
+                    return EntryOutcome::SessionExpired;
+                }
+                // The outcome may be known without applying the command, for example because it is a duplicate.
+                if let Err(outcome) = self.sessions.admit(index, stamp) {
+                    return outcome;
+                }
+                return self.sessions.keep(index, stamp, self.state.apply(index, &entry.slice_ref(command)));
             }
-            Some(LogCommand::Compact(revision)) => {
+            LogCommand::Open => return self.sessions.open(index),
+            LogCommand::Close(session) => return self.sessions.close(session),
+            LogCommand::Expire { lease, attachment } => self.state.expire(lease, attachment),
+            LogCommand::Compact(revision) => {
                 self.state.compact(revision);
                 // Forget the last report, so that any excess that remains after this compaction is reported
                 // again.
                 self.excess = HistoryExcess::default();
-                EntryOutcome::Nothing
             }
-            Some(LogCommand::Upgrade { semantics }) => {
+            LogCommand::Upgrade { semantics } => {
                 // Stop if this build lacks the new semantics. With the older semantics, later commands would have
                 // different results here than on other members.
                 if !self.state.upgrade(semantics) {
                     self.damage =
                         Some("the log was written by a later release than this build; start that release");
                 }
-                EntryOutcome::Nothing
             }
-            Some(LogCommand::Quota(bytes)) => {
-                self.state.set_quota(bytes);
-                EntryOutcome::Nothing
-            }
-            // Every member decodes the same bytes, so all of them skip the entry and stay identical.
-            None => EntryOutcome::Malformed,
+            LogCommand::Quota(bytes) => self.state.set_quota(bytes),
         }
+        EntryOutcome::Nothing
     }
 
     /// Stores the deferred results that the last applied entry has produced. This runs after every entry, because the
@@ -404,7 +381,7 @@ impl<S: StateMachine> Machine<S> {
         let bytes = self.to_snapshot();
         let length = bytes.len() as u64;
         self.snapshots.put(id, bytes.into());
-        vec![ReplicaRequest::Raft(raft::RaftRequest::Snapshotted { last: self.applied.index, length })]
+        vec![ReplicaRequest::Raft(RaftRequest::Snapshotted { last: self.applied.index, length })]
     }
 
     /// Returns a snapshot of everything applied: the version, the sessions, the state and a checksum. The checksum
@@ -438,8 +415,7 @@ impl<S: StateMachine> Machine<S> {
             Err(_) => return self.damaged("the snapshot is damaged"),
         }
         self.applied = snapshot.id.last;
-        let mut requests: Vec<ReplicaRequest> =
-            self.report_semantics().into_iter().chain(self.note(true)).collect();
+        let mut requests: Vec<_> = self.report_semantics().into_iter().chain(self.note(true)).collect();
         requests.push(ReplicaRequest::Applied { through: self.applied.index, outcomes: Vec::new() });
         requests.extend(self.watched());
         requests

@@ -8,10 +8,11 @@
 //! ```
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::ops::Range;
 use std::time::Duration;
 
 use super::answers::{CommandSource, CommandWaiter};
-use super::{ForwardReply, RequestToken};
+use super::{ForwardReply, ReplicaMessage, RequestToken};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::time::Instant;
 use crate::raft::{CommandBatch, CommandBatchBuilder, Index, Run, Term};
@@ -25,7 +26,7 @@ const BLOCK_BYTES: usize = 64 << 10;
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct GatheredCommands {
     commands: CommandBatchBuilder,
-    waiters: Vec<CommandWaiter>,
+    pub(super) waiters: Vec<CommandWaiter>,
 }
 
 /// Commands with the callers that wait for them, in the same order.
@@ -48,10 +49,6 @@ impl GatheredCommands {
 
     pub(super) fn bytes(&self) -> usize {
         self.commands.bytes()
-    }
-
-    pub(super) fn waiters_mut(&mut self) -> impl Iterator<Item = &mut CommandWaiter> {
-        self.waiters.iter_mut()
     }
 
     /// Drops the commands whose caller no longer waits, once they make up more than half of the queue.
@@ -90,8 +87,8 @@ impl CommandParcel {
     pub(super) fn split_head(&mut self, bytes: usize) -> Option<Self> {
         let all = self.commands.len();
         let count = self.commands.fit(bytes).max(1).min(all);
-        let (commands, rest) = (self.commands.slice(0, count), self.commands.slice(count, all));
-        self.commands = rest;
+        let commands = self.commands.slice(0, count);
+        self.commands = self.commands.slice(count, all);
         let rest = self.waiters.split_off(count);
         let waiters = std::mem::replace(&mut self.waiters, rest);
         (count > 0).then_some(Self { commands, waiters })
@@ -113,9 +110,9 @@ pub(super) struct Proposal {
     pub(super) decided: usize,
 }
 
-/// The commands that this member proposed as leader and whose outcome is still unknown. The outcome is decided once an
-/// entry is committed at the command's index, whether that is the command's own entry or another. It is not enough that
-/// the entry is overwritten locally, or stored by many members (redpanda#3003).
+/// The commands that this member proposed as leader and whose outcome is still unknown. A command's outcome is decided
+/// only when some entry is committed at its index. An entry that is overwritten in the local log may still be
+/// committed, and an entry that many members store may still be lost (redpanda#3003).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Proposals {
     /// The proposals of the latest term in which this member led, in the order of the log.
@@ -199,30 +196,32 @@ impl Proposal {
     fn commit(&mut self, through: Index, committed: &mut VecDeque<(Index, CommandWaiter)>) {
         let reach = self.reach(through);
         let indexes = self.first + self.decided as u64..;
-        for (index, waiter) in indexes.zip(&self.parcel.waiters[self.decided..reach]) {
-            if !waiter.is_gone() {
-                committed.push_back((index, *waiter));
-            }
-        }
+        let waiters = indexes.zip(self.parcel.waiters[self.decided..reach].iter().copied());
+        committed.extend(waiters.filter(|(_, waiter)| !waiter.is_gone()));
         self.decided = reach;
     }
 
     fn lose(&mut self, through: Index, mut lost: impl FnMut(&[u8], CommandWaiter)) {
         let reach = self.reach(through);
-        for (command, waiter) in self.parcel.iter().take(reach).skip(self.decided) {
-            if !waiter.is_gone() {
-                lost(command, *waiter);
-            }
+        let commands = self.parcel.iter().take(reach).skip(self.decided);
+        for (command, waiter) in commands.filter(|(_, waiter)| !waiter.is_gone()) {
+            lost(command, *waiter);
         }
         self.decided = reach;
     }
 }
 
+/// A member that is believed to lead a term. Leaders of later terms compare as greater.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Leader {
+    pub(super) term: Term,
+    pub(super) id: NodeId,
+}
+
 /// Commands that were forwarded to the leader of a term.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ForwardedParcel {
-    pub(super) to: NodeId,
-    pub(super) term: Term,
+    pub(super) to: Leader,
     pub(super) sent: Instant,
     /// How long these commands, and those before them, may take to reach the leader and then its followers.
     /// Retrying sooner would only congest the connections.
@@ -236,28 +235,31 @@ pub(super) struct ForwardedParcel {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Forwards {
     parcels: BTreeMap<RequestToken, ForwardedParcel>,
-    bytes: usize,
+    pub(super) bytes: usize,
+    /// All tokens that this member has used for forwarded commands since it started.
+    pub(super) tokens: Range<RequestToken>,
 }
 
 impl Forwards {
-    pub(super) fn push(&mut self, first: RequestToken, mut forwarded: ForwardedParcel) {
-        self.bytes += forwarded.parcel.commands.bytes().len();
+    /// Records that these commands are sent to a leader. Returns the message to send.
+    pub(super) fn push(&mut self, now: Instant, to: Leader, parcel: CommandParcel) -> ReplicaMessage {
+        let (life, first, left) = (self.tokens.start, self.tokens.end, parcel.waiters.len());
+        self.tokens.end += left as u64;
+        // No caller waits for the tokens before `settled`. The leader uses this to close the gaps that lost messages
+        // leave in its `ForwardDedup`.
+        let settled = self.parcels.keys().next().copied().unwrap_or(first);
+        // The clocks of members are not compared, so the latest deadline is sent as a duration.
+        let timeout = parcel.waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or(now).since(now);
+        let commands = parcel.commands.clone();
+        self.bytes += commands.bytes().len();
         // This parcel queues behind all unanswered parcels, so their bytes count towards its travel time.
-        forwarded.travel_max = SLOW_BLOCK * (self.bytes / BLOCK_BYTES) as u32;
-        self.parcels.insert(first, forwarded);
+        let travel_max = SLOW_BLOCK * (self.bytes / BLOCK_BYTES) as u32;
+        self.parcels.insert(first, ForwardedParcel { to, sent: now, travel_max, parcel, left });
+        ReplicaMessage::Forward { term: to.term, life, settled, first, timeout, commands }
     }
 
     pub(super) fn is_empty(&self) -> bool {
         self.parcels.is_empty()
-    }
-
-    pub(super) const fn bytes(&self) -> usize {
-        self.bytes
-    }
-
-    /// Returns the oldest token for which a caller may still wait.
-    pub(super) fn first_token(&self) -> Option<RequestToken> {
-        self.parcels.keys().next().copied()
     }
 
     /// Takes the caller that waits for `token`, if its command was forwarded to `from`.
@@ -265,7 +267,7 @@ impl Forwards {
         // The token comes from another member and may be stale or repeated, so each step may find nothing.
         let (&first, forwarded) = self.parcels.range_mut(..=token).next_back()?;
         let offset = usize::try_from(token - first).ok()?;
-        let waiter = forwarded.parcel.waiters.get_mut(offset).filter(|_| forwarded.to == from)?;
+        let waiter = forwarded.parcel.waiters.get_mut(offset).filter(|_| forwarded.to.id == from)?;
         let taken = *waiter;
         waiter.asker = CommandSource::Gone;
         forwarded.left -= usize::from(!taken.is_gone());
@@ -282,31 +284,31 @@ impl Forwards {
         (token - first < forwarded.parcel.waiters.len() as u64).then_some(first)
     }
 
-    /// Takes back the commands that `from` has refused, with their callers. Returns the terms in which they
-    /// were forwarded.
+    /// Takes back the commands that `from` has refused, with their callers. Returns the leaders and terms
+    /// to which those commands were addressed.
     pub(super) fn take_refused(
         &mut self,
         from: NodeId,
         replies: &[(RequestToken, ForwardReply)],
         gathered: &mut GatheredCommands,
-    ) -> Vec<Term> {
+    ) -> Vec<Leader> {
         let refused = replies.iter().filter(|(_, reply)| matches!(reply, ForwardReply::Refused { .. }));
         let refused: Vec<_> = refused.map(|&(token, _)| (self.parcel_of(token), token)).collect();
-        let mut terms = Vec::new();
+        let mut leaders = Vec::new();
         // Group the tokens by parcel, so that each parcel is scanned only once for consecutive refusals.
         for group in refused.chunk_by(|one, other| one.0 == other.0) {
             if let Some(first) = group[0].0
-                && let Some(forwarded) = self.parcels.get_mut(&first).filter(|forwarded| forwarded.to == from)
+                && let Some(forwarded) = self.parcels.get_mut(&first).filter(|it| it.to.id == from)
             {
                 let offsets: BTreeSet<u64> = group.iter().map(|(_, token)| token - first).collect();
-                terms.push(forwarded.term);
+                leaders.push(forwarded.to);
                 forwarded.take_where(gathered, |offset, _| offsets.contains(&(offset as u64)));
             }
         }
-        if !terms.is_empty() {
+        if !leaders.is_empty() {
             self.forget_settled();
         }
-        terms
+        leaders
     }
 
     /// Takes back the repeatable commands of the parcels for which `is_lost` is true: they may have been
@@ -329,11 +331,10 @@ impl Forwards {
 
     /// Drops the parcels for which no caller waits any longer. Call this after answering waiters inside the parcels.
     pub(super) fn forget_settled(&mut self) {
-        let bytes = &mut self.bytes;
         self.parcels.retain(|_, forwarded| {
             forwarded.left = forwarded.parcel.waiters.iter().filter(|waiter| !waiter.is_gone()).count();
             if forwarded.left == 0 {
-                *bytes -= forwarded.parcel.commands.bytes().len();
+                self.bytes -= forwarded.parcel.commands.bytes().len();
             }
             forwarded.left > 0
         });
@@ -341,7 +342,7 @@ impl Forwards {
 
     /// Handles the loss of the connection to a leader: nothing is in flight to it any longer.
     pub(super) fn disconnected(&mut self, leader: NodeId) {
-        for forwarded in self.parcels.values_mut().filter(|forwarded| forwarded.to == leader) {
+        for forwarded in self.parcels.values_mut().filter(|forwarded| forwarded.to.id == leader) {
             forwarded.travel_max = Duration::ZERO;
         }
     }
@@ -352,21 +353,12 @@ impl Forwards {
 }
 
 impl ForwardedParcel {
-    pub(super) const fn new(to: NodeId, term: Term, sent: Instant, parcel: CommandParcel) -> Self {
-        let left = parcel.waiters.len();
-        Self { to, term, sent, travel_max: Duration::ZERO, parcel, left }
-    }
-
-    fn take_where(
-        &mut self,
-        gathered: &mut GatheredCommands,
-        mut wanted: impl FnMut(usize, &CommandWaiter) -> bool,
-    ) {
-        for (offset, (command, waiter)) in
-            self.parcel.commands.iter().zip(&mut self.parcel.waiters).enumerate()
-        {
+    /// Moves the commands for which `wanted` is true back to `queue`. `wanted` gets a command's offset and its waiter.
+    fn take_where(&mut self, queue: &mut GatheredCommands, wanted: impl Fn(usize, &CommandWaiter) -> bool) {
+        let commands = self.parcel.commands.iter().zip(&mut self.parcel.waiters);
+        for (offset, (command, waiter)) in commands.enumerate() {
             if !waiter.is_gone() && wanted(offset, waiter) {
-                gathered.push(command, *waiter);
+                queue.push(command, *waiter);
                 waiter.asker = CommandSource::Gone;
             }
         }

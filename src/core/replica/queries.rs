@@ -32,34 +32,26 @@ struct HandedQuery {
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct PendingQueries {
     /// The queued queries, in two lists: those that need a quorum, and those for which a lease is enough.
-    gathered: [Vec<PendingQuery>; 2],
+    pub(super) gathered: [Vec<PendingQuery>; 2],
     pub(super) reads: ReadBarrier<PendingQuery>,
     /// Queries that were handed to the application, by token.
     handed: BTreeMap<RequestToken, HandedQuery>,
     /// The number of queries in `handed` whose answer the application has deferred.
     pub(super) held: usize,
-    token: RequestToken,
+    pub(super) token: RequestToken,
     /// Whether Raft's last answer to a read was an error. If so, the queued queries wait until the leadership changes
     /// or the retry timer fires.
     pub(super) blocked: bool,
 }
 
 impl PendingQueries {
-    pub(super) fn starting_at(token: RequestToken) -> Self {
-        Self { token, ..Self::default() }
-    }
-
     pub(super) fn gather(&mut self, query: PendingQuery) {
         self.gathered[usize::from(query.consistency == Consistency::Lease)].push(query);
     }
 
-    pub(super) fn is_any_gathered(&self) -> bool {
-        self.gathered.iter().any(|queries| !queries.is_empty())
-    }
-
-    /// Takes the queued queries that accept a lease (if `lease` is true), or those that need a quorum (if false).
-    pub(super) fn take_gathered(&mut self, lease: bool) -> Vec<PendingQuery> {
-        std::mem::take(&mut self.gathered[usize::from(lease)])
+    /// Whether any queued queries may be passed to Raft now.
+    pub(super) fn can_dispatch(&self) -> bool {
+        !self.blocked && self.gathered.iter().any(|queries| !queries.is_empty())
     }
 
     /// Records that a query is handed to the application. Returns its token.
@@ -98,7 +90,8 @@ impl PendingQueries {
             queries.retain(|query| keep(query.id, query.deadline));
         }
         self.reads.retain(|query| keep(query.id, query.deadline));
-        // Report only deferred queries. If the application defers a removed query later, it gets `Forget` then.
+        // Return only the deferred queries. If the application defers another removed query later, the replica sends
+        // `Forget` for that query then.
         let mut forgotten = Vec::new();
         self.handed.retain(|token, handed| {
             let waits = keep(handed.id, handed.deadline);

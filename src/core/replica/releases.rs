@@ -28,11 +28,10 @@ impl MemberReleases {
     /// member that has reported nothing is assumed to support only version 1.
     pub(super) fn next(&self, (own, known): (NodeId, u16), membership: &Membership) -> Option<u16> {
         let known = self.later(known)?;
-        let all = membership.each().filter(|id| *id != own).try_fold(known, |all, id| {
-            Some(all.min(self.known.get(&id).copied().unwrap_or(1))).filter(|all| *all > self.present)
-        })?;
+        let others = membership.each().filter(|id| *id != own);
+        let all = others.map(|id| self.known.get(&id).copied().unwrap_or(1)).fold(known, u16::min);
         // With an empty membership, "all members agree" would be vacuously true.
-        (!membership.is_empty()).then_some(all)
+        (all > self.present && !membership.is_empty()).then_some(all)
     }
 
     /// Returns the quota that the leader should set, if any. `next` is the version of the semantics to which the leader
@@ -75,11 +74,8 @@ mod tests {
         releases.known.insert(NodeId(3), 1);
         assert_eq!(releases.next((OWN, 2), &membership), None, "an observer went back");
         assert_eq!(releases.next((OWN, 2), &Membership::of([OWN, NodeId(2)])), Some(2));
-        assert_eq!(
-            releases.next((OWN, 2), &Membership::of([OWN, NodeId(9)])),
-            None,
-            "an unknown member may run an old release"
-        );
+        let with_unknown = Membership::of([OWN, NodeId(9)]);
+        assert_eq!(releases.next((OWN, 2), &with_unknown), None, "an unknown member may run an old release");
         releases.present = 2;
         assert_eq!(releases.next((OWN, 2), &Membership::of([OWN])), None);
     }

@@ -9,9 +9,10 @@
 
 use std::collections::BTreeMap;
 
-use super::RequestToken;
 use super::answers::CommandSource;
+use super::pending::Leader;
 use super::queries::ReadBarrier;
+use super::{ReplicaMessage, RequestToken};
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
 use crate::raft::{Index, Term};
@@ -34,11 +35,10 @@ pub(super) struct Renewal {
 
 /// A request that was sent to the leader of a term.
 #[derive(Clone, Copy, Debug, PartialEq)]
-struct SentRenewal {
-    to: NodeId,
-    term: Term,
+pub(super) struct SentRenewal {
+    pub(super) to: Leader,
     at: Instant,
-    renewal: Renewal,
+    pub(super) renewal: Renewal,
 }
 
 /// All unanswered lease requests.
@@ -50,14 +50,15 @@ pub(super) struct Renewals {
     /// Requests for leases whose expiry has been proposed.
     pub(super) undecided: Vec<Renewal>,
     forwarded: BTreeMap<RequestToken, SentRenewal>,
-    token: RequestToken,
+    pub(super) token: RequestToken,
     /// Whether requests were refused. If so, they wait until the leadership changes or the retry timer fires.
     pub(super) blocked: bool,
 }
 
 impl Renewals {
-    pub(super) fn starting_at(token: RequestToken) -> Self {
-        Self { token, ..Self::default() }
+    /// Whether any queued requests may be sent now.
+    pub(super) const fn can_dispatch(&self) -> bool {
+        !self.gathered.is_empty() && !self.blocked
     }
 
     /// Whether any request waits for another member, or for a leader.
@@ -65,7 +66,7 @@ impl Renewals {
         !self.gathered.is_empty() || !self.forwarded.is_empty()
     }
 
-    /// Queues again the requests that this member accepted as the leader, so that they go to the next leader.
+    /// Requeues the requests that this member accepted while it was the leader, so that they go to the next leader.
     pub(super) fn step_down(&mut self) {
         while let Some(renewals) = self.reads.pop_ready(Index::MAX) {
             self.gathered.extend(renewals);
@@ -73,37 +74,30 @@ impl Renewals {
         self.gathered.append(&mut self.undecided);
     }
 
-    /// Records that these requests are sent to a leader. Returns them with their tokens.
-    pub(super) fn forward(
-        &mut self,
-        at: Instant,
-        term: Term,
-        to: NodeId,
-        renewals: &[Renewal],
-    ) -> Vec<(RequestToken, (LeaseId, bool))> {
+    /// Records that these requests are sent to a leader. Returns the message to send.
+    pub(super) fn forward(&mut self, at: Instant, to: Leader, renewals: &[Renewal]) -> ReplicaMessage {
         let mut asks = Vec::with_capacity(renewals.len());
         for &renewal in renewals {
             asks.push((self.token, (renewal.lease, renewal.renew)));
-            self.forwarded.insert(self.token, SentRenewal { to, term, at, renewal });
+            self.forwarded.insert(self.token, SentRenewal { to, at, renewal });
             self.token += 1;
         }
-        asks
+        ReplicaMessage::AskLeases { term: to.term, asks }
     }
 
-    /// Removes the request with this token, if it was forwarded to `from`. Also returns the term in which it was sent.
-    pub(super) fn take(&mut self, from: NodeId, token: RequestToken) -> Option<(Term, Renewal)> {
-        self.forwarded.get(&token).filter(|sent| sent.to == from)?;
-        self.forwarded.remove(&token).map(|sent| (sent.term, sent.renewal))
+    /// Removes the request with this token, if it was forwarded to `from`.
+    pub(super) fn take(&mut self, from: NodeId, token: RequestToken) -> Option<SentRenewal> {
+        self.forwarded.get(&token).filter(|sent| sent.to.id == from)?;
+        self.forwarded.remove(&token)
     }
 
     /// Takes back the requests that were sent before `before`, or to the leader of a term earlier than
     /// `term`.
     pub(super) fn reclaim(&mut self, before: Instant, term: Term) {
-        let gathered = &mut self.gathered;
         self.forwarded.retain(|_, sent| {
-            let lost = sent.at < before || sent.term < term;
+            let lost = sent.at < before || sent.to.term < term;
             if lost {
-                gathered.push(sent.renewal);
+                self.gathered.push(sent.renewal);
             }
             !lost
         });

@@ -12,6 +12,7 @@ use coterie_macros::Wire;
 use super::{EntryOutcome, SessionId, SessionStamp};
 use crate::base::wire::{Decode, Encode, Malformed, VERSION, WireReader, write_count};
 use crate::raft::Index;
+use crate::state::Deferrable;
 
 /// The limits of the session table. All members of a cluster must have the same limits, because they decide
 /// which commands are applied.
@@ -160,30 +161,31 @@ impl SessionTable {
         Ok(())
     }
 
-    /// Keeps the result of the command at `index`, which [`SessionTable::admit`] has just accepted.
-    pub fn keep(&mut self, index: Index, stamp: SessionStamp, result: Bytes) {
+    /// Keeps the result of the command at `index`, which [`SessionTable::admit`] has just accepted, or records that the
+    /// result is still to come. Returns the command's outcome.
+    #[inline]
+    pub fn keep(&mut self, index: Index, stamp: SessionStamp, result: Deferrable) -> EntryOutcome {
+        let (index, result, outcome) = match result {
+            Deferrable::Now(result) => (index, result.clone(), EntryOutcome::Result { index, result }),
+            Deferrable::Later => {
+                self.waiting.insert(index, (stamp.session, stamp.sequence));
+                (index | WAITING, Bytes::new(), EntryOutcome::Waiting { ticket: index })
+            }
+        };
         if let Some(session) = self.open.get_mut(&stamp.session) {
             let kept = KeptOutcome { sequence: stamp.sequence, index, result };
             self.result_bytes += kept.weight();
             session.insert(kept);
         }
-    }
-
-    /// Records that the result of the command at `index` is still to come. [`SessionTable::admit`] has just
-    /// accepted the command.
-    pub fn keep_waiting(&mut self, index: Index, stamp: SessionStamp) {
-        self.keep(index | WAITING, stamp, Bytes::new());
-        self.waiting.insert(index, (stamp.session, stamp.sequence));
+        outcome
     }
 
     /// Stores the deferred result of the command at index `ticket`.
     pub fn store_result(&mut self, ticket: Index, result: &Bytes) {
         let Some((session, sequence)) = self.waiting.remove(&ticket) else { return };
         let Some(session) = self.open.get_mut(&session) else { return };
-        if let Ok(at) = session.results.binary_search_by_key(&sequence, |kept| kept.sequence)
-            && let Some(kept) = session.results.get_mut(at)
-        {
-            (kept.index, kept.result) = (ticket, result.clone());
+        if let Ok(at) = session.results.binary_search_by_key(&sequence, |kept| kept.sequence) {
+            session.results[at] = KeptOutcome { sequence, index: ticket, result: result.clone() };
             self.result_bytes += result.len();
         }
     }
@@ -198,12 +200,8 @@ impl SessionTable {
 
     /// Makes room for results by expiring sessions other than `asking`. Returns whether there is room.
     fn make_room(&mut self, asking: SessionId) -> bool {
-        while self.result_bytes >= self.limits.result_bytes_max {
-            if !self.expire_oldest_but(asking) {
-                return false;
-            }
-        }
-        true
+        while self.result_bytes >= self.limits.result_bytes_max && self.expire_oldest_but(asking) {}
+        self.result_bytes < self.limits.result_bytes_max
     }
 
     /// Expires the least recently used session other than `spared`. Returns whether there was one.
@@ -215,7 +213,7 @@ impl SessionTable {
                 self.close(id);
                 return true;
             }
-            // The session was used since it was queued, so it moves to its true position.
+            // The session was used again after it was queued, so queue it again under the index of that use.
             session.queued_at = session.last_used;
             self.uses.insert(session.last_used, id);
         }
@@ -360,12 +358,19 @@ mod tests {
     }
 
     fn apply(sessions: &mut SessionTable, index: Index, stamp: SessionStamp) -> EntryOutcome {
-        if let Err(outcome) = sessions.admit(index, stamp) {
-            return outcome;
+        match sessions.admit(index, stamp) {
+            Ok(()) => sessions.keep(index, stamp, Deferrable::Now(format!("at {index}").into())),
+            Err(outcome) => outcome,
         }
-        let result = Bytes::from(format!("at {index}"));
-        sessions.keep(index, stamp, result.clone());
-        EntryOutcome::Result { index, result }
+    }
+
+    /// Returns a table with the open sessions `1..=count`.
+    fn table(count: u64, limits: SessionLimits) -> SessionTable {
+        let mut sessions = SessionTable::new(limits);
+        for index in 1..=count {
+            assert_eq!(sessions.open(index), EntryOutcome::Opened(index));
+        }
+        sessions
     }
 
     fn result(index: Index) -> EntryOutcome {
@@ -374,8 +379,7 @@ mod tests {
 
     #[test]
     fn a_duplicate_gets_the_first_result_however_late_and_in_whatever_order() {
-        let mut sessions = SessionTable::new(SessionLimits::default());
-        assert_eq!(sessions.open(1), EntryOutcome::Opened(1));
+        let mut sessions = table(1, SessionLimits::default());
         for (index, sequence) in [(2, 5), (3, 3), (4, 4)] {
             assert_eq!(apply(&mut sessions, index, stamp(1, sequence, 0)), result(index));
         }
@@ -386,14 +390,12 @@ mod tests {
 
     #[test]
     fn a_duplicate_of_a_waiting_command_waits_for_the_same_result() {
-        let mut sessions = SessionTable::new(SessionLimits::default());
-        sessions.open(1);
+        let mut sessions = table(1, SessionLimits::default());
         assert_eq!(sessions.admit(2, stamp(1, 1, 0)), Ok(()));
-        sessions.keep_waiting(2, stamp(1, 1, 0));
+        sessions.keep(2, stamp(1, 1, 0), Deferrable::Later);
         let waits = Err(EntryOutcome::Waiting { ticket: 2 });
         assert_eq!(sessions.admit(3, stamp(1, 1, 0)), waits);
-        let mut restored = SessionTable::from_bytes(sessions.to_bytes(), crate::base::wire::VERSION)
-            .expect("what was written");
+        let mut restored = SessionTable::from_bytes(sessions.to_bytes(), VERSION).expect("what was written");
         for sessions in [&mut sessions, &mut restored] {
             assert_eq!(sessions.admit(4, stamp(1, 1, 0)), waits);
             assert_eq!(sessions.result_at(2), None);
@@ -409,8 +411,7 @@ mod tests {
 
     #[test]
     fn an_answered_command_is_never_applied_again_though_its_result_is_forgotten() {
-        let mut sessions = SessionTable::new(SessionLimits::default());
-        sessions.open(1);
+        let mut sessions = table(1, SessionLimits::default());
         apply(&mut sessions, 2, stamp(1, 1, 0));
         assert_eq!(apply(&mut sessions, 3, stamp(1, 2, 2)), result(3));
         assert_eq!(apply(&mut sessions, 4, stamp(1, 1, 0)), EntryOutcome::Answered);
@@ -419,10 +420,7 @@ mod tests {
 
     #[test]
     fn the_least_recently_used_session_expires_by_the_order_of_the_log() {
-        let mut sessions = SessionTable::new(SessionLimits { sessions_max: 3, ..SessionLimits::default() });
-        for index in 1..=3 {
-            sessions.open(index);
-        }
+        let mut sessions = table(3, SessionLimits { sessions_max: 3, ..SessionLimits::default() });
         apply(&mut sessions, 4, stamp(1, 1, 0));
         sessions.open(5);
         assert!(sessions.is_open(1) && !sessions.is_open(2) && sessions.is_open(3));
@@ -434,8 +432,7 @@ mod tests {
 
     #[test]
     fn results_are_bounded_without_dropping_unacknowledged_ones() {
-        let mut sessions = SessionTable::new(SessionLimits { results_max: 2, ..SessionLimits::default() });
-        sessions.open(1);
+        let mut sessions = table(1, SessionLimits { results_max: 2, ..SessionLimits::default() });
         apply(&mut sessions, 2, stamp(1, 1, 0));
         apply(&mut sessions, 3, stamp(1, 2, 0));
         assert_eq!(apply(&mut sessions, 4, stamp(1, 3, 0)), EntryOutcome::TooManyResults);
@@ -445,10 +442,7 @@ mod tests {
 
     #[test]
     fn the_limit_on_result_bytes_expires_the_least_recently_used_session() {
-        let mut sessions =
-            SessionTable::new(SessionLimits { result_bytes_max: 100, ..SessionLimits::default() });
-        sessions.open(1);
-        sessions.open(2);
+        let mut sessions = table(2, SessionLimits { result_bytes_max: 100, ..SessionLimits::default() });
         for (index, sequence) in [(3, 1), (4, 2), (5, 3)] {
             assert_eq!(apply(&mut sessions, index, stamp(1, sequence, 0)), result(index));
         }
@@ -457,26 +451,19 @@ mod tests {
         assert!(!sessions.is_open(1));
         apply(&mut sessions, 7, stamp(2, 2, 0));
         apply(&mut sessions, 8, stamp(2, 3, 0));
-        assert_eq!(
-            apply(&mut sessions, 9, stamp(2, 4, 0)),
-            EntryOutcome::TooManyResults,
-            "alone with too much"
-        );
+        let refused = apply(&mut sessions, 9, stamp(2, 4, 0));
+        assert_eq!(refused, EntryOutcome::TooManyResults, "this session alone exceeds the limit");
         assert_eq!(apply(&mut sessions, 10, stamp(2, 4, 4)), result(10));
     }
 
     /// Found by the fuzz target `what_a_replica_keeps`.
     #[test]
     fn sessions_out_of_order_are_malformed() {
-        let mut sessions = SessionTable::new(SessionLimits::default());
-        for index in [1, 2] {
-            sessions.open(index);
-        }
+        let sessions = table(2, SessionLimits::default());
         let bytes = sessions.to_bytes();
         let (head, each) = bytes.split_at(3 * u64::SIZE_MIN + u32::SIZE_MIN);
         let (first, second) = each.split_at(ClientSession::SIZE_MIN);
-        let read =
-            |parts: [&[u8]; 3]| SessionTable::from_bytes(parts.concat().into(), crate::base::wire::VERSION);
+        let read = |parts: [&[u8]; 3]| SessionTable::from_bytes(parts.concat().into(), VERSION);
         assert_eq!(read([head, first, second]), Ok(sessions));
         assert!(read([head, second, first]).is_err());
         assert!(read([head, first, first]).is_err());
@@ -485,16 +472,11 @@ mod tests {
     #[test]
     fn a_restored_table_decides_as_the_one_that_was_saved() {
         let mut random = crate::base::random::Random::new(4);
-        let mut sessions =
-            SessionTable::new(SessionLimits { sessions_max: 5, results_max: 4, result_bytes_max: 300 });
+        let mut sessions = table(0, SessionLimits { sessions_max: 5, results_max: 4, result_bytes_max: 300 });
         let mut twin = sessions.clone();
         for index in 1..4_000u64 {
             if random.below(20) == 0 {
-                let mut bytes = Vec::new();
-                twin.encode(&mut bytes);
-                let mut input = WireReader::new(bytes.into(), VERSION);
-                twin = SessionTable::decode(&mut input).expect("what was just written");
-                input.finish().expect("all of it");
+                twin = SessionTable::from_bytes(twin.to_bytes(), VERSION).expect("what was just written");
             }
             let session = index.saturating_sub(random.below(40));
             if random.below(8) == 0 {

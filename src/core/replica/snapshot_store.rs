@@ -45,9 +45,7 @@ impl SnapshotStore {
 
     /// Returns a snapshot, if it is complete and has the expected length.
     pub fn finished(&mut self, snapshot: &Snapshot) -> Option<Bytes> {
-        let arrived =
-            self.arriving.get(&snapshot.id).is_some_and(|part| part.len() as u64 == snapshot.length);
-        if arrived {
+        if self.arriving.get(&snapshot.id).is_some_and(|part| part.len() as u64 == snapshot.length) {
             let whole = self.arriving.remove(&snapshot.id).unwrap_or_default();
             self.finished.insert(snapshot.id, whole.into());
         }

@@ -1,15 +1,15 @@
 //! Lease handling in the replica: tracks lease deadlines, answers renewals and queries, and proposes the
 //! entries that end expired leases.
 
-use super::super::answers::CommandSource;
+use super::super::answers::{CommandSource, LeaseReplies};
 use super::super::renewals::Renewal;
 use super::super::{LeaseReply, LogCommand, ReplicaMessage, ReplicaTimer, RequestToken};
-use super::{CommandRoute, Replica, arm};
+use super::{CommandRoute, RaftResult, Replica, arm};
 use crate::base::id::NodeId;
 use crate::base::protocol::Outbox;
 use crate::base::time::Instant;
 use crate::lease::LeaseStatus;
-use crate::raft::{self, RaftRole, Term};
+use crate::raft::{RaftAnswer, RaftRequest, RaftRole, Term};
 use crate::state::LeaseId;
 
 /// The maximum number of lease requests in one message.
@@ -22,7 +22,7 @@ impl Replica {
     pub(super) fn update_leadership(&mut self, now: Instant) {
         let term = self.led_term();
         self.leases.lead(now, term, mutant!(self, NewLeaderGrantsNoTime));
-        self.ages.lead(term.is_some());
+        self.ages.leads = term.is_some();
     }
 
     /// Whether any lease exists.
@@ -52,32 +52,26 @@ impl Replica {
         let leads = self.led_term() == Some(term);
         for (token, (lease, renew)) in asks {
             let asker = CommandSource::Peer(from, token);
-            if leads && self.answers.pending < self.settings.pending_max {
-                self.answers.pending += 1;
+            self.answers.pending += 1;
+            if leads && self.answers.pending <= self.settings.pending_max {
                 self.renewals.gathered.push(Renewal { asker, lease, renew, deadline, came: now, due: None });
             } else {
-                let (term, leader) = (self.raft.term(), self.raft.leader());
-                self.answers.reply_lease(from, token, LeaseReply::Refused { term, leader });
+                let refusal = LeaseReply::Refused { term: self.raft.term(), leader: self.raft.leader() };
+                self.answers.answer_lease(asker, refusal, out);
             }
         }
     }
 
-    pub(super) fn take_lease_replies(
-        &mut self,
-        from: NodeId,
-        replies: Vec<(RequestToken, LeaseReply)>,
-        out: &mut Outbox<Self>,
-    ) {
+    pub(super) fn take_lease_replies(&mut self, from: NodeId, replies: LeaseReplies, out: &mut Outbox<Self>) {
         for (token, reply) in replies {
-            let Some((sent_in, renewal)) = self.renewals.take(from, token) else { continue };
-            match reply {
-                LeaseReply::Refused { term, leader } => {
-                    self.note_hint(from, term, leader);
-                    self.renewals.gathered.push(renewal);
-                    // Block the requests if they would go to the same leader, which would refuse them again.
-                    self.renewals.blocked |= self.route() == CommandRoute::Forward(sent_in, from);
-                }
-                reply => self.answers.answer_lease(renewal.asker, reply, out),
+            let Some(sent) = self.renewals.take(from, token) else { continue };
+            if let LeaseReply::Refused { term, leader } = reply {
+                self.note_hint(from, term, leader);
+                self.renewals.gathered.push(sent.renewal);
+                // Block the requests if they would go to the same leader, which would refuse them again.
+                self.renewals.blocked |= self.route() == CommandRoute::Forward(sent.to);
+            } else {
+                self.answers.answer_lease(sent.renewal.asker, reply, out);
             }
         }
     }
@@ -87,37 +81,30 @@ impl Replica {
         if self.raft.role() != RaftRole::Leader {
             self.renewals.step_down();
         }
-        if self.renewals.gathered.is_empty() || self.renewals.blocked {
+        if !self.renewals.can_dispatch() {
             return;
         }
         let route = self.route();
-        if route != CommandRoute::Propose {
-            let (term, leader) = (self.raft.term(), self.raft.leader());
-            let answers = &mut self.answers;
-            // A peer that mistook this member for the leader is told who leads now. Forwarding the request
-            // again could create a loop.
-            self.renewals.gathered.retain(|renewal| {
-                let CommandSource::Peer(from, token) = renewal.asker else { return true };
-                answers.pending -= 1;
-                answers.reply_lease(from, token, LeaseReply::Refused { term, leader });
-                false
-            });
+        if route == CommandRoute::Propose {
+            return self.confirm_leases(now, out);
         }
-        match route {
-            CommandRoute::Propose => self.confirm_leases(out, now),
-            CommandRoute::Forward(term, to) => {
-                for renewals in std::mem::take(&mut self.renewals.gathered).chunks(ASKS_MAX) {
-                    let asks = self.renewals.forward(now, term, to, renewals);
-                    out.send(to, ReplicaMessage::AskLeases { term, asks });
-                }
+        // A peer that mistook this member for the leader is told who leads now. Forwarding the request
+        // again could create a loop.
+        let refusal = LeaseReply::Refused { term: self.raft.term(), leader: self.raft.leader() };
+        for renewal in self.renewals.gathered.extract_if(.., |it| matches!(it.asker, CommandSource::Peer(..)))
+        {
+            self.answers.answer_lease(renewal.asker, refusal, out);
+        }
+        if let CommandRoute::Forward(leader) = route {
+            for renewals in std::mem::take(&mut self.renewals.gathered).chunks(ASKS_MAX) {
+                out.send(leader.id, self.renewals.forward(now, leader, renewals));
             }
-            CommandRoute::Wait => {}
         }
     }
 
     /// Asks Raft to confirm that this member still leads. If it does, any future leader is elected after these requests
     /// arrived. That leader restarts every TTL, so no lease ends earlier than this member promises.
-    fn confirm_leases(&mut self, out: &mut Outbox<Self>, now: Instant) {
+    fn confirm_leases(&mut self, now: Instant, out: &mut Outbox<Self>) {
         let mut renewals = std::mem::take(&mut self.renewals.gathered);
         let latest = renewals.iter().map(|renewal| renewal.deadline).max().unwrap_or(now);
         for renewal in &mut renewals {
@@ -134,30 +121,27 @@ impl Replica {
             };
         }
         if mutant!(self, RenewalOfADeposedLeader) {
-            self.decide_leases(renewals, out);
-            return;
+            return self.decide_leases(renewals, out);
         }
         let id = self.next_request();
         self.renewals.reads.asked.insert(id, renewals);
         let lease = self.settings.raft.lease.is_some();
-        self.ask_raft(now, id, raft::RaftRequest::Read { lease, deadline: latest }, out);
+        self.ask_raft(now, id, RaftRequest::Read { lease, deadline: latest }, out);
     }
 
     pub(super) fn leadership_answered(
         &mut self,
         renewals: Vec<Renewal>,
-        answer: &Result<raft::RaftAnswer, raft::RaftError>,
+        answer: &RaftResult,
         out: &mut Outbox<Self>,
     ) {
+        let leads = self.raft.role() == RaftRole::Leader;
         match *answer {
-            Ok(raft::RaftAnswer::Read(index)) if self.raft.role() == RaftRole::Leader => {
-                // Until the read index is applied, a lease that was just granted would seem not to exist.
-                if index <= self.applied {
-                    self.decide_leases(renewals, out);
-                } else {
-                    self.renewals.reads.wait_for(index, renewals);
-                }
+            Ok(RaftAnswer::Read(index)) if leads && index <= self.applied => {
+                self.decide_leases(renewals, out);
             }
+            // Until the read index is applied, a lease that was just granted would seem not to exist.
+            Ok(RaftAnswer::Read(index)) if leads => self.renewals.reads.wait_for(index, renewals),
             // A lease request may always be repeated.
             _ => {
                 self.renewals.blocked = true;
@@ -189,8 +173,8 @@ impl Replica {
         }
     }
 
-    /// Handles the leases of a holder that has closed its connection to this member, and tells the member that has the
-    /// holder's other connection. If that message is lost, the only effect is that the leases last longer.
+    /// Records that the holder of these leases has closed its connection to this member. Also tells member `other`,
+    /// which has the holder's second connection. If that message is lost, the leases merely last longer.
     pub(super) fn take_half_closed(
         &mut self,
         now: Instant,
@@ -222,16 +206,13 @@ impl Replica {
         if !self.leases.unreported {
             return;
         }
-        match self.route() {
-            // The leader has already shortened the leases, when it recorded the disconnections.
-            CommandRoute::Propose => self.leases.unreported = false,
-            CommandRoute::Forward(_, leader) => {
-                self.leases.unreported = false;
-                for part in self.leases.ended_here().chunks(ASKS_MAX) {
-                    out.send(leader, ReplicaMessage::Detached(part.to_vec()));
-                }
+        let route = self.route();
+        self.leases.unreported = route == CommandRoute::Wait;
+        // A leader needs no report: it shortened the leases when it recorded the disconnections.
+        if let CommandRoute::Forward(leader) = route {
+            for part in self.leases.ended_here().chunks(ASKS_MAX) {
+                out.send(leader.id, ReplicaMessage::Detached(part.to_vec()));
             }
-            CommandRoute::Wait => {}
         }
     }
 
@@ -248,7 +229,7 @@ impl Replica {
 
     pub(super) fn forget_history(&mut self, now: Instant) {
         self.update_leadership(now);
-        if let Some(revision) = self.ages.take_old(now, self.settings.history) {
+        if let Some(revision) = self.ages.take_old(now) {
             self.propose_own(&LogCommand::Compact(revision));
         }
     }
@@ -257,7 +238,7 @@ impl Replica {
         if let Some(due) = self.leases.next_due() {
             arm(&mut self.lease_at, ReplicaTimer::Lease, due, out);
         }
-        if let Some(due) = self.ages.next_due(self.settings.history) {
+        if let Some(due) = self.ages.next_due() {
             arm(&mut self.history_at, ReplicaTimer::History, due, out);
         }
     }
