@@ -32,16 +32,17 @@ use crate::base::random::Random;
 use crate::base::time::Instant;
 
 /// The variant of the protocol.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub enum Phases {
     /// Two-phase commit. It blocks while the coordinator is down.
+    #[default]
     Two,
     /// Three-phase commit. It does not block, but it needs bounded delays.
     Three,
 }
 
 /// The settings of a transaction, which are the same for all members.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CommitSettings {
     /// Two-phase or three-phase commit.
     pub phases: Phases,
@@ -62,15 +63,8 @@ pub struct CommitSettings {
 impl CommitSettings {
     /// Creates the settings for a coordinator and its participants, with `delay` set to 100 ms.
     pub fn new(phases: Phases, coordinator: NodeId, participants: impl IntoIterator<Item = NodeId>) -> Self {
-        Self {
-            phases,
-            coordinator,
-            participants: participants.into_iter().collect(),
-            delay: Duration::from_millis(100),
-            obedient: false,
-            #[cfg(feature = "mutants")]
-            mutant: None,
-        }
+        let participants = participants.into_iter().collect();
+        Self { phases, coordinator, participants, delay: Duration::from_millis(100), ..Self::default() }
     }
 }
 
@@ -200,7 +194,7 @@ pub enum CommitError {
 }
 
 /// The state of one member in one transaction.
-#[derive(Clone, Debug, PartialEq, Eq, Hash)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Commit {
     id: NodeId,
     settings: CommitSettings,
@@ -233,16 +227,7 @@ const TURN: u32 = 8;
 impl Commit {
     /// Creates a member that has not started. All members get the same settings.
     pub fn new(id: NodeId, settings: CommitSettings) -> Self {
-        Self {
-            id,
-            settings,
-            state: CommitState::Idle,
-            was_down: false,
-            answered: BTreeSet::new(),
-            asking: None,
-            waiting: None,
-            is_set: false,
-        }
+        Self { id, settings, ..Self::default() }
     }
 
     /// Returns this member's progress in the transaction.
@@ -296,10 +281,8 @@ impl Commit {
         }
     }
 
+    /// Records the outcome of a transaction that was undecided here.
     fn end(&mut self, commits: bool, out: &mut Outbox<Self>) {
-        if self.state.outcome().is_some() {
-            return;
-        }
         if self.coordinates() && !commits && self.state < CommitState::Ready {
             // Presumed abort: without a record the transaction counts as aborted.
             self.state = CommitState::Aborted;
@@ -312,14 +295,10 @@ impl Commit {
         out.send_after_sync(self.id, CommitMessage::Decided(commits));
     }
 
-    /// Enters `state` as the coordinator, sends `message` to all participants, and waits for their answers.
-    fn begin_phase(
-        &mut self,
-        now: Instant,
-        state: CommitState,
-        message: CommitMessage,
-        out: &mut Outbox<Self>,
-    ) {
+    /// Begins a phase as the coordinator: enters `state` (`Asked` or `Ready`), tells all participants, and waits for
+    /// their answers.
+    fn begin_phase(&mut self, now: Instant, state: CommitState, out: &mut Outbox<Self>) {
+        let message = if state == CommitState::Ready { CommitMessage::Ready } else { CommitMessage::Prepare };
         self.reach(state, out);
         // Wait for the disk, because a coordinator that forgot these messages in a crash could contradict them.
         for participant in &self.settings.participants {
@@ -328,24 +307,21 @@ impl Commit {
         self.wait(now, ANSWERS, out);
     }
 
-    /// Continues after all participants have answered: with the next phase, or with the commit.
-    fn advance(&mut self, now: Instant, out: &mut Outbox<Self>) {
-        self.answered.clear();
-        if self.state == CommitState::Asked && self.settings.phases == Phases::Three {
-            self.begin_phase(now, CommitState::Ready, CommitMessage::Ready, out);
-        } else {
-            self.decide(true, out);
-        }
-    }
-
+    /// Counts a participant's answer. Once all have answered, begins the next phase or commits.
     fn hear_answer(&mut self, now: Instant, from: NodeId, out: &mut Outbox<Self>) {
         if !self.settings.participants.contains(&from) {
             return;
         }
         self.answered.insert(from);
         let missing = usize::from(planted!(self.settings, CommitMutant::OneVoteIsMissing));
-        if self.answered.len() + missing >= self.settings.participants.len() {
-            self.advance(now, out);
+        if self.answered.len() + missing < self.settings.participants.len() {
+            return;
+        }
+        self.answered.clear();
+        if self.state == CommitState::Asked && self.settings.phases == Phases::Three {
+            self.begin_phase(now, CommitState::Ready, out);
+        } else {
+            self.decide(true, out);
         }
     }
 
@@ -365,7 +341,7 @@ impl Commit {
         let others = self.others();
         if self.was_down {
             // If all members have restarted since they voted, and none knows of a decision, then no decision
-            // was made.
+            // was made, and it is safe to abort.
             let all_were = others.iter().all(|other| asking.heard.get(other).is_some_and(|heard| heard.1));
             return if all_were { self.decide(false, out) } else { self.ask(now, out) };
         }
@@ -376,20 +352,18 @@ impl Commit {
         // The coordinator commits only after all running participants are ready. So if no participant is ready, nobody
         // has committed, and it is safe to abort. If any participant is ready, all have voted yes.
         let ready = asking.heard.values().any(|(state, was_down)| *state == CommitState::Ready && !was_down);
-        if (ready || self.state == CommitState::Ready)
-            && !planted!(self.settings, CommitMutant::AbortsWhatIsReady)
-        {
-            self.reach(CommitState::Ready, out);
-            for other in others {
-                out.send_after_sync(other, CommitMessage::Ready);
-            }
-            // The others become ready before this member commits. So if this member crashes after committing, the next
-            // participant to take over commits too.
-            self.asking = Some(CommitRound { commits: true, ..CommitRound::default() });
-            self.wait(now, ANSWERS, out);
-        } else {
-            self.decide(false, out);
+        let ready = ready || self.state == CommitState::Ready;
+        if !ready || planted!(self.settings, CommitMutant::AbortsWhatIsReady) {
+            return self.decide(false, out);
         }
+        self.reach(CommitState::Ready, out);
+        for other in others {
+            out.send_after_sync(other, CommitMessage::Ready);
+        }
+        // The others become ready before this member commits. So if this member crashes after committing, the next
+        // participant to take over commits too.
+        self.asking = Some(CommitRound { commits: true, ..CommitRound::default() });
+        self.wait(now, ANSWERS, out);
     }
 
     /// Answers a member that asks for this member's state.
@@ -444,37 +418,28 @@ impl Protocol for Commit {
         if !is_member || !self.coordinates() && !self.participates() {
             return;
         }
+        let is_asked = from == self.settings.coordinator && self.participates();
+        let has_voted_yes = matches!(self.state, CommitState::Prepared | CommitState::Ready);
+        let awaits_votes = self.coordinates() && self.state == CommitState::Asked;
+        let awaits_acks = self.coordinates() && self.state == CommitState::Ready && !self.was_down;
         match message {
-            CommitMessage::Prepare if from == self.settings.coordinator && self.participates() => {
-                match self.state {
-                    CommitState::Idle => {
-                        self.state = CommitState::Asked;
-                        out.notify(CommitEvent::Prepare);
-                    }
-                    // The coordinator asks again, because the vote has not arrived.
-                    CommitState::Prepared => out.send_after_sync(from, CommitMessage::Vote(true)),
-                    _ => {}
-                }
+            CommitMessage::Prepare if is_asked && self.state == CommitState::Idle => {
+                self.state = CommitState::Asked;
+                out.notify(CommitEvent::Prepare);
             }
-            CommitMessage::Vote(true) if self.coordinates() && self.state == CommitState::Asked => {
-                self.hear_answer(now, from, out);
+            // The coordinator asks again, because the vote has not arrived.
+            CommitMessage::Prepare if is_asked && self.state == CommitState::Prepared => {
+                out.send_after_sync(from, CommitMessage::Vote(true));
             }
-            CommitMessage::Vote(false) if self.coordinates() && self.state == CommitState::Asked => {
-                self.decide(false, out);
-            }
+            CommitMessage::Vote(true) if awaits_votes => self.hear_answer(now, from, out),
+            CommitMessage::Vote(false) if awaits_votes => self.decide(false, out),
             // A participant that has restarted takes no part in the decision, and waits for the outcome.
-            CommitMessage::Ready if self.participates() && !self.was_down => {
-                if matches!(self.state, CommitState::Prepared | CommitState::Ready) {
-                    self.reach(CommitState::Ready, out);
-                    out.send_after_sync(from, CommitMessage::Acknowledged);
-                    self.wait_for_others(now, out);
-                }
+            CommitMessage::Ready if self.participates() && has_voted_yes && !self.was_down => {
+                self.reach(CommitState::Ready, out);
+                out.send_after_sync(from, CommitMessage::Acknowledged);
+                self.wait_for_others(now, out);
             }
-            CommitMessage::Acknowledged
-                if self.coordinates() && self.state == CommitState::Ready && !self.was_down =>
-            {
-                self.hear_answer(now, from, out);
-            }
+            CommitMessage::Acknowledged if awaits_acks => self.hear_answer(now, from, out),
             // The member sent this message to itself after a sync, so the decision is durable and may be reported.
             CommitMessage::Decided(commits) if from == self.id => {
                 out.notify(CommitEvent::Decided(commits));
@@ -482,7 +447,7 @@ impl Protocol for Commit {
                     out.answer(id, Ok(commits));
                 }
             }
-            CommitMessage::Decided(commits) => self.end(commits, out),
+            CommitMessage::Decided(commits) if self.state.outcome().is_none() => self.end(commits, out),
             CommitMessage::Ask { was_down } => self.report_state(now, from, was_down, out),
             CommitMessage::Stand { state, was_down } => {
                 let Some(asking) = &mut self.asking else { return };
@@ -501,20 +466,16 @@ impl Protocol for Commit {
         }
         if let Some(asking) = self.asking.take() {
             self.conclude(now, &asking, out);
-        } else if !self.coordinates() {
+        } else if self.coordinates() {
+            // A ready coordinator commits anyway: any participant that has not acknowledged `Ready` has crashed, and
+            // will ask for the outcome. Otherwise the coordinator aborts.
+            self.decide(self.state == CommitState::Ready && !self.settings.obedient, out);
+        } else if planted!(self.settings, CommitMutant::AbortsWhenInDoubt) {
+            self.decide(false, out);
+        } else {
             // This participant has voted yes, so the others may have committed. It must ask, and cannot abort
             // alone.
-            if planted!(self.settings, CommitMutant::AbortsWhenInDoubt) {
-                self.decide(false, out);
-            } else {
-                self.ask(now, out);
-            }
-        } else if self.state == CommitState::Ready && !self.settings.obedient {
-            // Commit anyway: any participant that has not acknowledged `Ready` has crashed, and will ask for
-            // the outcome.
-            self.decide(true, out);
-        } else {
-            self.decide(false, out);
+            self.ask(now, out);
         }
     }
 
@@ -525,7 +486,7 @@ impl Protocol for Commit {
             }
             CommitRequest::Commit if self.state == CommitState::Idle => {
                 self.waiting = Some(id);
-                self.begin_phase(now, CommitState::Asked, CommitMessage::Prepare, out);
+                self.begin_phase(now, CommitState::Asked, out);
             }
             CommitRequest::Abort
                 if self.state == CommitState::Asked

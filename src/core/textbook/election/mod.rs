@@ -106,7 +106,7 @@ pub enum ElectionMutant {
 }
 
 /// A member of a cluster that is led by the heaviest reachable member.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Election {
     id: NodeId,
     members: Vec<NodeId>,
@@ -133,19 +133,7 @@ const TERM_MAX: ElectionTerm = 1 << 62;
 impl Election {
     /// Creates a member that has not started. All members must be given the same `members`.
     pub fn new(id: NodeId, members: impl IntoIterator<Item = NodeId>, weight: u64) -> Self {
-        Self {
-            id,
-            members: members.into_iter().collect(),
-            weight,
-            random: Random::new(0),
-            term: 0,
-            vote: ElectionVote::default(),
-            votes: BTreeSet::new(),
-            leader: None,
-            is_waiting: false,
-            #[cfg(feature = "mutants")]
-            mutant: None,
-        }
+        Self { id, members: members.into_iter().collect(), weight, ..Self::default() }
     }
 
     /// Returns the member with a planted bug.
@@ -249,10 +237,8 @@ impl Protocol for Election {
 
     fn start(&mut self, now: Instant, random: Random, records: Vec<ElectionVote>, out: &mut Outbox<Self>) {
         self.random = random;
-        if let Some(vote) = records.last() {
-            self.vote = *vote;
-            self.term = vote.term;
-        }
+        self.vote = records.last().copied().unwrap_or_default();
+        self.term = self.vote.term;
         if self.members.contains(&self.id) {
             self.wait(now, ELECTION_TIMEOUT, out);
         }
@@ -297,24 +283,20 @@ impl Protocol for Election {
                     self.lead(now, out);
                 }
             }
-            ElectionMessage::Vote { .. } => {}
             ElectionMessage::Lead { .. } if term < self.term => {
                 // The sender has not noticed that it was replaced as leader. Replying with the later term makes it step
                 // down.
                 out.send(from, ElectionMessage::Vote { term: self.term, granted: false });
             }
-            ElectionMessage::Lead { weight, .. } => {
-                if from == self.id || self.leader == Some(self.id) {
-                    return;
-                }
+            ElectionMessage::Lead { weight, .. } if from != self.id && self.leader != Some(self.id) => {
                 self.name(from, out);
                 // Only a heavier leader restarts this member's timer. Under a lighter one, the member will campaign.
-                if (weight, from) > (self.weight, self.id)
-                    || planted!(self, ElectionMutant::LighterLeaderStays)
-                {
+                let is_heavier = (weight, from) > (self.weight, self.id);
+                if is_heavier || planted!(self, ElectionMutant::LighterLeaderStays) {
                     self.wait(now, ELECTION_TIMEOUT, out);
                 }
             }
+            _ => {}
         }
     }
 
@@ -328,12 +310,11 @@ impl Protocol for Election {
 
     fn request(&mut self, _now: Instant, id: RequestId, request: ElectionRequest, out: &mut Outbox<Self>) {
         let ElectionRequest::Weigh(weight) = request;
-        if self.members.contains(&self.id) {
-            self.weight = weight;
-            out.answer(id, Ok(()));
-        } else {
-            out.answer(id, Err(NotAMember));
+        if !self.members.contains(&self.id) {
+            return out.answer(id, Err(NotAMember));
         }
+        self.weight = weight;
+        out.answer(id, Ok(()));
     }
 }
 

@@ -91,7 +91,7 @@ pub enum GossipMutant {
 }
 
 /// A member that spreads its value, one exchange at a time.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Gossip {
     id: NodeId,
     members: Vec<NodeId>,
@@ -112,16 +112,7 @@ const CLOCK_MAX: u64 = 1 << 62;
 impl Gossip {
     /// Creates a member that has not started. All members are given the same `members`.
     pub fn new(id: NodeId, members: impl IntoIterator<Item = NodeId>) -> Self {
-        Self {
-            id,
-            members: members.into_iter().collect(),
-            random: Random::new(0),
-            current: Versioned::default(),
-            waiting: Vec::new(),
-            is_set: false,
-            #[cfg(feature = "mutants")]
-            mutant: None,
-        }
+        Self { id, members: members.into_iter().collect(), ..Self::default() }
     }
 
     /// Returns the member with a planted bug.
@@ -177,9 +168,7 @@ impl Protocol for Gossip {
 
     fn start(&mut self, now: Instant, random: Random, records: Vec<Versioned>, out: &mut Outbox<Self>) {
         self.random = random;
-        if let Some(last) = records.into_iter().max_by_key(|record| record.version) {
-            self.current = last;
-        }
+        self.current = records.into_iter().max_by_key(|record| record.version).unwrap_or_default();
         if self.members.len() > 1 && self.members.contains(&self.id) {
             self.alarm(now, out);
         }
@@ -233,8 +222,7 @@ impl Protocol for Gossip {
     fn request(&mut self, _now: Instant, id: RequestId, request: GossipRequest, out: &mut Outbox<Self>) {
         let GossipRequest::Write(value) = request;
         if !self.members.contains(&self.id) {
-            out.answer(id, Err(NotAMember));
-            return;
+            return out.answer(id, Err(NotAMember));
         }
         let seen = self.current.version;
         let is_own = seen.writer == self.id;
@@ -242,12 +230,11 @@ impl Protocol for Gossip {
         // The version is greater than every version seen here, so the write wins over any value that its
         // writer may have read.
         let version = GossipVersion { clock: clock + 1, writer: self.id };
-        let written = Versioned { version, value };
-        self.current = written.clone();
-        out.persist(written.clone());
+        self.current = Versioned { version, value };
+        out.persist(self.current.clone());
         self.waiting.push((version, id));
         // This message comes back once the record is durable, and then the request is answered.
-        out.send_after_sync(self.id, GossipMessage::Value(written));
+        out.send_after_sync(self.id, GossipMessage::Value(self.current.clone()));
     }
 }
 

@@ -177,6 +177,10 @@ impl LedgerLiar {
         let block = LedgerBlock { height, parent, entries: Vec::new() };
         let ballot = ledger.notarizes(&block);
         let signature = ledger.keys.sign(&ledger.secret, &ballot);
+        let certified = |ballot, signatures, block| {
+            let certificate = LedgerCertificate { ballot, signatures };
+            LedgerMessage::Certified(CertifiedHeight { certificate, block })
+        };
         Some(match self.random.below(4) {
             // A certificate that repeats the liar's own vote up to the size of a quorum.
             0 => certified(ballot, vec![(ledger.id, signature); ledger.keys.quorum()], Some(block)),
@@ -196,14 +200,6 @@ impl LedgerLiar {
             _ => LedgerMessage::Propose { block, signature, proof: Vec::new() },
         })
     }
-}
-
-const fn certified(
-    ballot: LedgerBallot,
-    signatures: Vec<(NodeId, Bytes)>,
-    block: Option<LedgerBlock>,
-) -> LedgerMessage {
-    LedgerMessage::Certified(CertifiedHeight { certificate: LedgerCertificate { ballot, signatures }, block })
 }
 
 impl Protocol for LedgerMember {
@@ -245,9 +241,7 @@ impl Protocol for LedgerMember {
     fn expire(&mut self, now: Instant, (face, timer): (u8, LedgerTimer), out: &mut Outbox<Self>) {
         match self {
             Self::Honest(_) => self.give(out, |ledger, out| ledger.expire(now, timer, out)),
-            Self::Liar(liar) => {
-                liar.run(usize::from(face), out, |ledger, out| ledger.expire(now, timer, out));
-            }
+            Self::Liar(liar) => liar.run(face.into(), out, |ledger, out| ledger.expire(now, timer, out)),
         }
     }
 

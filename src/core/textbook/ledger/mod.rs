@@ -132,8 +132,9 @@ const ASK_EVERY: Duration = Duration::from_millis(50);
 const HEIGHTS_AHEAD: u64 = 16;
 /// The maximum number of certificates in the answer to one catch-up request.
 const ANSWER_MAX: usize = 64;
-/// The maximum number of entries in a block, and of pending entries that a member accepts from others.
+/// The maximum number of entries in a block.
 const ENTRIES_MAX: usize = 100;
+/// The maximum number of pending entries that a member accepts from others.
 const WAITING_MAX: usize = 10_000;
 
 /// An honest member.
@@ -234,9 +235,8 @@ impl Ledger {
 
     /// Returns the certified vote that ends a height: the one that notarizes its block, or else the one that skips it.
     fn ending(&self, height: u64) -> Option<&LedgerBallot> {
-        let mut certified =
-            self.certified.range((height, BallotKind::Notarize)..(height, BallotKind::Finalize));
-        certified.next().map(|(_, it)| &it.certificate.ballot)
+        let endings = (height, BallotKind::Notarize)..(height, BallotKind::Finalize);
+        self.certified.range(endings).next().map(|(_, it)| &it.certificate.ballot)
     }
 
     /// Returns a notarized block.
@@ -339,12 +339,9 @@ impl Ledger {
         }
         // Only a member's first vote is kept, so a liar cannot fill the memory with votes for many blocks.
         self.votes.entry((height, kind, from)).or_insert((block.clone(), signature));
-        let signatures: Vec<_> = self
-            .votes
-            .range((height, kind, NodeId(0))..=(height, kind, NodeId(u64::MAX)))
-            .filter(|(_, (other, _))| *other == block)
-            .map(|((.., member), (_, signature))| (*member, signature.clone()))
-            .collect();
+        let votes = self.votes.range((height, kind, NodeId(0))..=(height, kind, NodeId(u64::MAX)));
+        let votes = votes.filter(|(_, (other, _))| *other == block);
+        let signatures: Vec<_> = votes.map(|((.., id), (_, signature))| (*id, signature.clone())).collect();
         let proposed = self.proposals.get(&height).filter(|_| kind == BallotKind::Notarize);
         let proposed = proposed.filter(|it| it.id(self.keys.scheme.hash).hash == block).cloned();
         // A notarization certificate is useless without its block. If the block is missing here, a member that has the
@@ -459,7 +456,7 @@ impl Ledger {
         let Some(branch) = self.branch(&block.parent) else { return false };
         let mut seen: BTreeSet<&LedgerEntry> = branch.iter().flat_map(|block| &block.entries).collect();
         block.parent.height < block.height
-            // A final height has no skip certificate, so no block can bypass a final block.
+            // The height of a final block never gets a skip certificate, so no later block can bypass a final block.
             && (block.parent.height + 1..block.height)
                 .all(|height| self.certified.contains_key(&(height, BallotKind::Skip)))
             && block.entries.iter().all(|entry| !self.written.contains_key(entry) && seen.insert(entry))
@@ -488,9 +485,8 @@ impl Ledger {
         }
         let finalized =
             self.chain.iter().rev().find_map(|id| self.certified.get(&(id.height, BallotKind::Finalize)));
-        if let Some(certified) =
-            finalized.filter(|it| it.certificate.ballot.height > last && it.certificate.ballot.height < from)
-        {
+        let is_missing = |height| last < height && height < from;
+        if let Some(certified) = finalized.filter(|it| is_missing(it.certificate.ballot.height)) {
             out.send(peer, LedgerMessage::Certified(certified.clone()));
         }
         // Individual votes help only at a height that has no certificate yet.

@@ -120,7 +120,7 @@ pub enum PaxosMutant {
 }
 
 /// A member of a cluster that chooses one value: proposer, acceptor and learner in one.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Paxos {
     id: NodeId,
     members: Vec<NodeId>,
@@ -160,23 +160,7 @@ const ROUND_MAX: u64 = 1 << 48;
 impl Paxos {
     /// Creates a member that has not started. All members get the same list.
     pub fn new(id: NodeId, members: impl IntoIterator<Item = NodeId>) -> Self {
-        Self {
-            id,
-            members: members.into_iter().collect(),
-            random: Random::new(0),
-            promised: Ballot::default(),
-            accepted: None,
-            chosen: None,
-            seen: Ballot::default(),
-            wanted: None,
-            waiting: Vec::new(),
-            attempt: None,
-            attempts: 0,
-            uninformed: BTreeSet::new(),
-            is_set: false,
-            #[cfg(feature = "mutants")]
-            mutant: None,
-        }
+        Self { id, members: members.into_iter().collect(), ..Self::default() }
     }
 
     /// Returns the member with a planted bug.
@@ -258,9 +242,8 @@ impl Paxos {
             return;
         }
         // Adopt the value that was accepted under the highest ballot, because that value may already be chosen.
-        let votes = attempt.prepared.values().flatten();
-        let vote =
-            votes.max_by_key(|vote| vote.0).filter(|_| !planted!(self, PaxosMutant::InsistsOnItsValue));
+        let highest = attempt.prepared.values().flatten().max_by_key(|(ballot, _)| *ballot);
+        let vote = highest.filter(|_| !planted!(self, PaxosMutant::InsistsOnItsValue));
         let value = vote.map_or(wanted, |(_, value)| value).clone();
         let ballot = attempt.ballot;
         attempt.value = Some(value.clone());
@@ -343,8 +326,7 @@ impl Protocol for Paxos {
             }
             // If a value is already chosen, tell the proposer, which then need not run both phases.
             if let Some(chosen) = &self.chosen {
-                out.send(from, PaxosMessage::Chosen(chosen.clone()));
-                return;
+                return out.send(from, PaxosMessage::Chosen(chosen.clone()));
             }
             self.seen = self.seen.max(*ballot);
         }
@@ -363,10 +345,9 @@ impl Protocol for Paxos {
                 out.send(from, PaxosMessage::Refused { ballot, promised: self.promised });
             }
             PaxosMessage::Prepared { ballot, accepted } => {
-                if let Some(attempt) = self.attempt_with(ballot) {
-                    attempt.prepared.insert(from, accepted);
-                    self.propose(out);
-                }
+                let Some(attempt) = self.attempt_with(ballot) else { return };
+                attempt.prepared.insert(from, accepted);
+                self.propose(out);
             }
             PaxosMessage::Accepted(ballot) => {
                 let Some(attempt) = self.attempt_with(ballot) else { return };

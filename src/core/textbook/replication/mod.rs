@@ -258,38 +258,6 @@ impl Replication {
             out.cancel(ReplicationTimer::Retry);
         }
     }
-
-    fn update(
-        &mut self,
-        from: NodeId,
-        view: PrimaryView,
-        version: WriteVersion,
-        value: Bytes,
-        out: &mut Outbox<Self>,
-    ) {
-        if view.epoch < self.view.epoch && !planted!(self, ReplicationMutant::TakesFromEarlierEpochs) {
-            out.send(from, ReplicationMessage::Superseded(self.view.epoch));
-            return;
-        }
-        // Ignore invalid views. Two different views with one epoch are a mistake of whoever created them.
-        if view.primary != from
-            || !view.backups.contains(&self.id)
-            || view.epoch == self.view.epoch && view != self.view
-        {
-            return;
-        }
-        if view.epoch > self.view.epoch {
-            self.enter(view, out);
-        }
-        // A write carries the whole value, so a newer one replaces any that were lost on the way.
-        if version > self.version {
-            self.hold(version, value.clone(), out);
-            out.notify(ReplicationEvent::Changed(version, value));
-        }
-        // A repeated write is confirmed, too, because the first confirmation may have been lost.
-        let skips_sync = planted!(self, ReplicationMutant::HeldBeforeItsRecord);
-        send_durably(out, from, ReplicationMessage::Held(version), skips_sync);
-    }
 }
 
 impl Protocol for Replication {
@@ -301,13 +269,7 @@ impl Protocol for Replication {
     type Answer = ReplicationAnswer;
     type Error = ReplicationError;
 
-    fn start(
-        &mut self,
-        now: Instant,
-        _random: Random,
-        records: Vec<ReplicationRecord>,
-        out: &mut Outbox<Self>,
-    ) {
+    fn start(&mut self, now: Instant, _random: Random, records: Vec<Self::Record>, out: &mut Outbox<Self>) {
         for record in records {
             match record {
                 ReplicationRecord::View(view) => self.view = view,
@@ -330,7 +292,26 @@ impl Protocol for Replication {
                 }
             }
             ReplicationMessage::Update { view, version, value } => {
-                self.update(from, view, version, value, out);
+                if view.epoch < self.view.epoch && !planted!(self, ReplicationMutant::TakesFromEarlierEpochs)
+                {
+                    return out.send(from, ReplicationMessage::Superseded(self.view.epoch));
+                }
+                // Ignore invalid views. Two different views with one epoch are a mistake of whoever created them.
+                let conflicts = view.epoch == self.view.epoch && view != self.view;
+                if conflicts || view.primary != from || !view.backups.contains(&self.id) {
+                    return;
+                }
+                if view.epoch > self.view.epoch {
+                    self.enter(view, out);
+                }
+                // A write carries the whole value, so a newer one replaces any that were lost on the way.
+                if version > self.version {
+                    self.hold(version, value.clone(), out);
+                    out.notify(ReplicationEvent::Changed(version, value));
+                }
+                // A repeated write is confirmed, too, because the first confirmation may have been lost.
+                let skips_sync = planted!(self, ReplicationMutant::HeldBeforeItsRecord);
+                send_durably(out, from, ReplicationMessage::Held(version), skips_sync);
             }
             ReplicationMessage::Held(version) => self.hear_held(from, version, out),
             // Whoever creates the next view also informs the members, so there is nothing to do.
@@ -339,12 +320,11 @@ impl Protocol for Replication {
     }
 
     fn expire(&mut self, now: Instant, _timer: ReplicationTimer, out: &mut Outbox<Self>) {
-        if !std::mem::take(&mut self.is_set) {
-            return;
+        if std::mem::take(&mut self.is_set) {
+            let mut late = self.view.backups.clone();
+            late.retain(|backup| self.held_by(*backup) < self.version.number);
+            self.tell(now, late, out);
         }
-        let mut late = self.view.backups.clone();
-        late.retain(|backup| self.held_by(*backup) < self.version.number);
-        self.tell(now, late, out);
     }
 
     fn request(&mut self, now: Instant, id: RequestId, request: ReplicationRequest, out: &mut Outbox<Self>) {
