@@ -14,12 +14,13 @@
 
 use coterie_macros::Wire;
 use sha2::{Digest as _, Sha256};
+use smallvec::SmallVec;
 
 use super::callers::CallerHeader;
 use super::places::QueuePlace;
 use super::roles::ROLES_KEY;
 use super::versions::KeyHistory;
-use super::{CommandOutcome, Revision, StoreCommand, StoreOperation, StoreRefusal};
+use super::{CommandOutcome, Put, Revision, StoreCommand, StoreOperation, StoreRefusal};
 
 /// The position and hash of an audit trail's last line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Wire)]
@@ -50,49 +51,43 @@ pub(super) struct AuditTrail {
     fields: Vec<u8>,
     /// The lines that have not been taken yet. Unless `keeps` is set, this is only a buffer for the latest line.
     pub(super) lines: AuditLines,
+    /// Whether lines are kept until they are taken.
     pub(super) keeps: bool,
+    /// The time in the latest line, and its text. Caching it pays because all puts of a batch have the same time.
+    time: Option<(u64, [u8; 26])>,
 }
 
 impl AuditTrail {
     /// Records the keys that the current command has changed. `slots` must be in key order.
     #[inline]
-    pub(super) fn note_changes<'a>(&mut self, slots: &(impl Iterator<Item = &'a KeyHistory> + Clone)) {
-        let out = &mut self.fields;
+    pub(super) fn note_changes<'a>(&mut self, slots: impl Iterator<Item = &'a KeyHistory>) {
         // Write the fields in a fixed order, because the line is hashed and must be identical on all members.
-        for field in ["put", "delete", "acquire", "release", "roles"] {
-            let mut is_first = true;
-            for (_, text) in slots.clone().map(change_of).filter(|(its, _)| *its == field) {
-                if std::mem::take(&mut is_first) {
-                    write_name(field, out);
-                    out.push(b'[');
-                } else {
-                    // Replaces the bracket that closed the list with a comma.
-                    out.pop();
-                    out.push(b',');
-                }
-                write_json_text(text, out);
-                out.push(b']');
+        const ORDER: [&str; 5] = ["put", "delete", "acquire", "release", "roles"];
+        let mut changes: SmallVec<[_; 4]> = slots.map(change_of).collect();
+        changes.sort_by_key(|(field, _)| ORDER.iter().position(|other| other == field));
+        for list in changes.chunk_by(|one, next| one.0 == next.0) {
+            write_name(list[0].0, &mut self.fields);
+            for (at, (_, text)) in list.iter().enumerate() {
+                self.fields.push(if at == 0 { b'[' } else { b',' });
+                write_json_text(text, &mut self.fields);
             }
+            self.fields.push(b']');
         }
     }
 
     /// Records what a command has done besides changing keys, or why it was refused.
     #[inline]
-    pub(super) fn note_answer(
-        &mut self,
-        answer: &CommandOutcome,
-        command: impl FnOnce() -> Option<StoreCommand>,
-    ) {
+    pub(super) fn note_answer(&mut self, answer: &CommandOutcome, command: Option<&StoreCommand>) {
         let (reason, key) = match answer {
             CommandOutcome::Compacted { revision } => return self.note_number("compact", *revision),
             CommandOutcome::Disarmed => return self.fields.extend_from_slice(br#","disarm":true"#),
-            CommandOutcome::Denied { right, key } => (right.word(), Some(key.clone())),
+            CommandOutcome::Denied { right, key } => (right.word(), Some(key)),
             // This refusal is not recorded, because it is how clients normally learn that a lease has ended.
             CommandOutcome::Refused(StoreRefusal::LeaseNotFound) => return,
             // The reason is one of two fixed words, because an error's message may change between releases.
             CommandOutcome::Refused(refusal) => {
                 let reason = if matches!(refusal, StoreRefusal::Quota { .. }) { "quota" } else { "invalid" };
-                (reason, command().and_then(first_key))
+                (reason, command.and_then(first_key))
             }
             _ => return,
         };
@@ -100,7 +95,7 @@ impl AuditTrail {
         write_json_text(reason.as_bytes(), &mut self.fields);
         if let Some(key) = key.filter(|key| !key.is_empty()) {
             write_name("key", &mut self.fields);
-            write_json_text(&key, &mut self.fields);
+            write_json_text(key, &mut self.fields);
         }
     }
 
@@ -130,11 +125,13 @@ impl AuditTrail {
         }
         let (start, line) = (out.len(), self.head.line + 1);
         AuditHead::begin_line(line, revision, out);
-        if let Some(caller) = caller {
+        if let Some(&CallerHeader { name, milliseconds, .. }) = caller {
+            self.time.take_if(|(cached, _)| *cached != milliseconds);
+            let (_, time) = self.time.get_or_insert_with(|| (milliseconds, time_text(milliseconds)));
             write_name("time", out);
-            write_time(caller.milliseconds, out);
+            out.extend_from_slice(time);
             write_name("user", out);
-            write_json_text(caller.name, out);
+            write_json_text(name, out);
         }
         out.append(&mut self.fields);
         // Each line contains the hash of the one before, so the last hash covers the whole trail.
@@ -204,11 +201,11 @@ fn change_of(slot: &KeyHistory) -> (&'static str, &[u8]) {
 }
 
 /// Returns the first key, or the name of the lock, that a command would change.
-fn first_key(command: StoreCommand) -> Option<bytes::Bytes> {
+fn first_key(command: &StoreCommand) -> Option<&bytes::Bytes> {
     match command {
-        StoreCommand::Put(put) => Some(put.key),
-        StoreCommand::Delete { keys, .. } => Some(keys.start().clone()),
-        StoreCommand::CompareAndSwap { key, .. }
+        StoreCommand::Delete { keys, .. } => Some(keys.start()),
+        StoreCommand::Put(Put { key, .. })
+        | StoreCommand::CompareAndSwap { key, .. }
         | StoreCommand::Claim { queue: key, .. }
         | StoreCommand::TakeItem { queue: key, .. }
         | StoreCommand::ReturnItem { queue: key, .. }
@@ -216,9 +213,9 @@ fn first_key(command: StoreCommand) -> Option<bytes::Bytes> {
         | StoreCommand::Acquire { name: key, .. }
         | StoreCommand::AcquireFor { name: key, .. } => Some(key),
         StoreCommand::Transaction { success, failure, .. } => {
-            success.into_iter().chain(failure).find_map(|step| match step {
-                StoreOperation::Put(put) => Some(put.key),
-                StoreOperation::Delete { keys, .. } => Some(keys.start().clone()),
+            success.iter().chain(failure).find_map(|step| match step {
+                StoreOperation::Put(put) => Some(&put.key),
+                StoreOperation::Delete { keys, .. } => Some(keys.start()),
                 StoreOperation::Range(_) => None,
             })
         }
@@ -267,8 +264,8 @@ const fn hexadecimal(byte: u8) -> [u8; 2] {
     [DIGITS[(byte >> 4) as usize], DIGITS[(byte & 15) as usize]]
 }
 
-/// Appends a time as in RFC 3339.
-fn write_time(milliseconds: u64, out: &mut Vec<u8>) {
+/// Returns a time as a JSON string in the format of RFC 3339.
+fn time_text(milliseconds: u64) -> [u8; 26] {
     // `Date` ends with the year 9999, but every timestamp must be formatted. The calendar repeats every 400
     // years, so the date is computed within the first cycle, and the full cycles are added to its year.
     const DAYS_IN_400_YEARS: u64 = 146_097;
@@ -277,29 +274,21 @@ fn write_time(milliseconds: u64, out: &mut Vec<u8>) {
         time::OffsetDateTime::UNIX_EPOCH.date() + time::Duration::days((days % DAYS_IN_400_YEARS) as i64);
     let (year, month, day) = date.to_calendar_date();
     let (year, month, day) = (year as u64 + days / DAYS_IN_400_YEARS * 400, month as u64, u64::from(day));
-    let mut text = *b"\"0000-00-00T00:00:00.000Z\"";
     let (hour, minute, second) = (rest / 3_600_000, rest / 60_000 % 60, rest / 1000 % 60);
-    for (at, number) in
-        [(1, year / 100), (3, year), (6, month), (9, day), (12, hour), (15, minute), (18, second)]
-    {
-        text[at] += (number / 10 % 10) as u8;
-        text[at + 1] += (number % 10) as u8;
+    let mut text = *b"\"0000-00-00T00:00:00.000Z\"";
+    // Each run of zeros is filled with the last digits of its number.
+    let runs = text.split_mut(|byte| *byte != b'0').skip(1);
+    for (digits, mut number) in runs.zip([year, month, day, hour, minute, second, rest]) {
+        for digit in digits.iter_mut().rev() {
+            (*digit, number) = (b'0' + (number % 10) as u8, number / 10);
+        }
     }
-    for (at, digit) in [(21, rest / 100), (22, rest / 10), (23, rest)] {
-        text[at] += (digit % 10) as u8;
-    }
-    out.extend_from_slice(&text);
+    text
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    fn written(write: impl FnOnce(&mut Vec<u8>)) -> String {
-        let mut out = Vec::new();
-        write(&mut out);
-        String::from_utf8(out).expect("text")
-    }
 
     #[test]
     fn timestamps_match_the_calendar() {
@@ -312,14 +301,15 @@ mod tests {
             (253_402_300_799_999, "9999-12-31T23:59:59.999Z"),
             (253_402_300_800_000, "0000-01-01T00:00:00.000Z"), // a year keeps its last four digits
         ] {
-            assert_eq!(written(|out| write_time(milliseconds, out)), format!("\"{time}\""));
+            assert_eq!(String::from_utf8_lossy(&time_text(milliseconds)), format!("\"{time}\""));
         }
     }
 
     #[test]
     fn any_key_stays_one_string_on_one_line() {
-        let key = b"a\"b\\c\nd\xffe\xc3\xa4";
-        assert_eq!(written(|out| write_json_text(key, out)), r#""a\"b\\c\u000ad\udcffeä""#);
+        let mut out = Vec::new();
+        write_json_text(b"a\"b\\c\nd\xffe\xc3\xa4", &mut out);
+        assert_eq!(String::from_utf8_lossy(&out), r#""a\"b\\c\u000ad\udcffeä""#);
     }
 
     #[test]

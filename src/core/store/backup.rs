@@ -62,8 +62,8 @@ impl BackupPages {
     /// Appends entries, leaving out those that have a lease. Each key must be added only once.
     pub fn add(&mut self, entries: Vec<KeyEntry>, out: &mut Vec<u8>) {
         let start = out.len();
-        // A lease represents a process that is connected to this cluster, so its keys mean nothing in a
-        // restored one.
+        // A lease represents a process that is connected to this cluster, so the lease's keys would mean nothing in a
+        // restored cluster.
         for entry in entries.into_iter().filter(|entry| entry.lease == 0) {
             let KeyEntry { key, value, create_revision, mod_revision, version: count, .. } = entry;
             let origin = KeyOrigin { create_revision, count, lease: 0 };
@@ -223,20 +223,22 @@ mod tests {
     use super::*;
     use crate::replica::StateMachine as _;
     use crate::store::{
-        CommandOutcome, KeyRange, Put, PutLease, RangeQuery, StoreCommand, StoreQuery, StoreRefusal,
-        WatchQuery,
+        CommandOutcome, KeyRange, OperationOutcome, Put, PutLease, RangeQuery, StoreCommand, StoreQuery,
+        StoreRefusal, WatchQuery,
     };
 
-    fn text(text: &str) -> Bytes {
-        Bytes::copy_from_slice(text.as_bytes())
+    fn put(key: impl Into<Bytes>, value: &'static str) -> StoreCommand {
+        StoreCommand::Put(Put::new(key.into(), value.into()))
+    }
+
+    fn read(store: &Store, keys: KeyRange) -> Vec<KeyEntry> {
+        let reply = store.query(&StoreQuery::Range(RangeQuery::of(keys))).reply;
+        let CommandOutcome::Done(OperationOutcome::Range { entries, .. }) = reply else { panic!("a range") };
+        entries
     }
 
     fn backup(store: &Store) -> Bytes {
-        let CommandOutcome::Done(super::super::OperationOutcome::Range { entries, .. }) =
-            store.query(&StoreQuery::Range(RangeQuery::of(KeyRange::all()))).reply
-        else {
-            panic!("a range")
-        };
+        let entries = read(store, KeyRange::all());
         let (mut backup, mut pages) = (BackupPages::new(store.revision()), Vec::new());
         let length = backup.head().len();
         let (first, second) = entries.split_at(entries.len() / 2);
@@ -250,17 +252,13 @@ mod tests {
     fn store() -> Store {
         let mut store = Store::new(StoreLimits::default());
         store.upgrade(SNAPSHOT_LAYOUT);
-        for n in 0..10 {
-            store.operate(n + 1, StoreCommand::Put(Put::new(text(&format!("k{}", n % 7)), text("v"))));
-        }
         let grant = StoreCommand::Grant { lease: 7, ttl: std::time::Duration::from_secs(9), home: 0 };
-        store.operate(11, grant);
-        store.operate(
-            12,
-            StoreCommand::Acquire { name: text("door"), lease: 7, value: Bytes::new(), wait: false },
-        );
-        let leased = Put { lease: PutLease::With(7), ..Put::new(text("leased"), text("v")) };
-        store.operate(13, StoreCommand::Put(leased));
+        let lock = StoreCommand::Acquire { name: "door".into(), lease: 7, value: Bytes::new(), wait: false };
+        let leased = Put { lease: PutLease::With(7), ..Put::new("leased".into(), "v".into()) };
+        let puts = (0..10).map(|n| put(format!("k{}", n % 7), "v"));
+        for (index, command) in (1..).zip(puts.chain([grant, lock, StoreCommand::Put(leased)])) {
+            store.operate(index, command);
+        }
         store
     }
 
@@ -270,9 +268,7 @@ mod tests {
         let after = Store::from_backup(&backup(&before), 1 << 20).expect("a backup");
         assert_eq!(after.revision(), before.revision() + RESTORED_BY);
         assert_eq!((after.status().keys, after.status().leases), (7, 0));
-        let one =
-            |store: &Store, key: &str| store.query(&StoreQuery::Range(RangeQuery::one(text(key)))).reply;
-        assert_eq!(one(&after, "k1"), one(&before, "k1"));
+        assert_eq!(read(&after, KeyRange::One("k1".into())), read(&before, KeyRange::One("k1".into())));
         for from in [1, before.revision() + 1, after.revision() - 1] {
             let watch =
                 WatchQuery { keys: KeyRange::all(), from, previous: false, wait: false, places: false };
@@ -288,9 +284,9 @@ mod tests {
     fn a_differential_backup_and_its_base_give_the_later_backup() {
         let mut store = store();
         let base = backup(&store);
-        store.operate(20, StoreCommand::Put(Put::new(text("k1"), text("new"))));
-        store.operate(21, StoreCommand::Put(Put::new(text("more"), text("new"))));
-        store.operate(22, StoreCommand::Delete { keys: KeyRange::One(text("k2")), previous: false });
+        store.operate(20, put("k1", "new"));
+        store.operate(21, put("more", "new"));
+        store.operate(22, StoreCommand::Delete { keys: KeyRange::One("k2".into()), previous: false });
         let full = backup(&store);
         let differential = Bytes::from(differential_backup(&base, &full).expect("backups"));
         assert_eq!(combine_backups(&base, &differential).as_deref(), Ok(&full[..]));

@@ -14,8 +14,8 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::places::is_place;
 use super::roles::{ROLES_KEY, Right, Roles, UserRights};
 use super::{
-    CommandOutcome, KeyRange, LeaseId, Put, PutLease, RangeQuery, Store, StoreCommand, StoreOperation,
-    StoreQuery, StoreRefusal, WatchQuery,
+    CommandOutcome, KeyRange, LeaseId, Put, PutLease, RangeQuery, Refusable, Store, StoreCommand,
+    StoreOperation, StoreQuery, StoreRefusal, WatchQuery,
 };
 
 /// The first version of the [semantics](super::SEMANTICS) whose commands may name their caller.
@@ -45,7 +45,7 @@ pub(super) struct UserId(pub(super) u64);
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CallerHeader<'a> {
     pub(super) name: &'a [u8],
-    is_trusted: bool,
+    pub(super) user: ServedUser,
     /// When the member received the request, by its own clock.
     pub(super) milliseconds: u64,
 }
@@ -84,11 +84,8 @@ impl Caller {
 
     /// Returns a description of the caller for messages.
     pub fn described(&self) -> String {
-        if self.name.is_empty() {
-            "a client without a name".to_owned()
-        } else {
-            format!("the client {:?}", self.name)
-        }
+        let name = &self.name;
+        if name.is_empty() { "a client without a name".to_owned() } else { format!("the client {name:?}") }
     }
 
     fn short_name(&self) -> &[u8] {
@@ -111,12 +108,8 @@ impl<'a> CallerHeader<'a> {
             return None;
         };
         let (name, rest) = rest.split_at_checked(usize::from(length))?;
-        Some((Self { name, is_trusted: is_trusted == 1, milliseconds: u64::from_le_bytes(time) }, rest))
-    }
-
-    #[inline]
-    pub(super) fn served(&self) -> ServedUser {
-        ServedUser { id: UserId::of(self.name), is_limited: !self.is_trusted }
+        let user = ServedUser { id: UserId::of(name), is_limited: is_trusted != 1 };
+        Some((Self { name, user, milliseconds: u64::from_le_bytes(time) }, rest))
     }
 }
 
@@ -157,7 +150,7 @@ impl Store {
             StoreQuery::Range(range) => check_range(user, range),
             StoreQuery::Holder(name) => require(user.sees_queue(name), Right::Read, name),
             StoreQuery::Lease(lease) => self.check_lease(self.served.id, *lease),
-            // The list would show the leases of other users.
+            // Only administrators may list the leases, because the list includes the leases of other users.
             StoreQuery::Leases => require(false, Right::Administer, &Bytes::new()),
             StoreQuery::Status => Ok(()),
             StoreQuery::Watch(watch) if sees_queue(user, watch) => Ok(()),
@@ -168,15 +161,13 @@ impl Store {
 
     /// Refuses a watch if the caller's read rights within the watched range have changed since the watch's
     /// first revision. Otherwise a client's cached copy of these keys would silently become wrong.
-    pub(super) fn check_continuity(&self, watch: &WatchQuery) -> Result<(), StoreRefusal> {
+    pub(super) fn check_continuity(&self, watch: &WatchQuery) -> Refusable<()> {
         // Single-key watches need no check here: they are denied outright if the caller may not read the key.
-        let is_of_keys = self.served.is_limited && watch.from > 0 && !matches!(watch.keys, KeyRange::One(_));
-        let Some(slot) = is_of_keys.then(|| self.history.find(ROLES_KEY)).flatten() else { return Ok(()) };
-        let slot = self.history.slot(slot);
+        let is_range = self.served.is_limited && watch.from > 0 && !matches!(watch.keys, KeyRange::One(_));
+        let Some(slot) = is_range.then(|| self.history.slot_of(ROLES_KEY)).flatten() else { return Ok(()) };
         let now = self.limits_of(self.served);
-        if slot.latest.mod_revision < watch.from
-            || (watch.places && now.is_none_or(|user| sees_queue(user, watch)))
-        {
+        let is_of_queue = watch.places && now.is_none_or(|user| sees_queue(user, watch));
+        if slot.latest.mod_revision < watch.from || is_of_queue {
             return Ok(());
         }
         let earlier =
@@ -240,18 +231,15 @@ impl Store {
         require(!is_place(&put.key), Right::Administer, &put.key)?;
         require(user.write.contain(&put.key), Right::Write, &put.key)?;
         require(!put.previous || user.read.contain(&put.key), Right::Read, &put.key)?;
-        match put.lease {
-            // Lease ids are easy to guess, so only the user who created a lease may use it.
-            PutLease::With(lease) => self.check_lease(self.served.id, lease),
-            PutLease::None | PutLease::Keep => Ok(()),
-        }
+        // Lease ids are easy to guess, so only the user who created a lease may use it.
+        if let PutLease::With(lease) = put.lease { self.check_lease(self.served.id, lease) } else { Ok(()) }
     }
 
     /// Checks that a user may use a lease. Leases that were created before commands named their callers have
     /// no owner.
     fn check_lease(&self, user: UserId, lease: LeaseId) -> Result<(), Denial> {
         // A lease that does not exist passes the check, so that its former holder is told that it has ended.
-        let owner = self.leases.all.get(&lease).map_or(user, |lease| lease.owner);
+        let owner = self.leases.get(&lease).map_or(user, |lease| lease.owner);
         require(owner == user || owner == UserId::default(), Right::Lease, &Bytes::new())
     }
 }
@@ -273,10 +261,8 @@ fn check_change(user: &UserRights, keys: &KeyRange, previous: bool) -> Result<()
 
 fn check_range(user: &UserRights, range: &RangeQuery) -> Result<(), Denial> {
     // Counting the key `\0` needs no rights, because clients do that on each reconnection to learn the revision.
-    if range.count_only && matches!(&range.keys, KeyRange::One(key) if key[..] == [0]) {
-        return Ok(());
-    }
-    check_reading(user, &range.keys)
+    let is_probe = range.count_only && matches!(&range.keys, KeyRange::One(key) if key[..] == [0]);
+    if is_probe { Ok(()) } else { check_reading(user, &range.keys) }
 }
 
 /// Returns whether a watch observes a lock or an election that the user may see.

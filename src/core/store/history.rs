@@ -19,11 +19,18 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::order::{KeyId, KeyOrder};
 use super::versions::{KeyBytes, KeyHistory, KeyOrigin, KeyVersion};
-use super::{KeyEvent, KeyRange, LeaseId, Revision};
+use super::{KeyRange, LeaseId, Revision};
 
-/// `changes_by_key` gives up after `n / LOG_STEPS_PER_KEY` steps, where `n` is the number of log entries that are
-/// scanned instead. This bounds the work wasted on a range with many keys.
+/// If a scan of the change log would visit `n` entries, `changes_by_key` gives up after `n / LOG_STEPS_PER_KEY` steps.
+/// This bounds the work that it wastes on a range with many keys.
 const LOG_STEPS_PER_KEY: usize = 4;
+
+/// A key, and the version of it that a query reads.
+pub(super) type Match<'a> = (&'a KeyHistory, &'a KeyVersion);
+
+/// A revision, and a key that changed in it.
+type Change<'a> = (Revision, &'a KeyHistory);
+type Changes<'a> = Box<dyn Iterator<Item = Change<'a>> + 'a>;
 
 /// An entry of the change log. There may be one for each key, so it is packed: 12 bytes instead of 16.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,7 +57,7 @@ pub(super) struct StoreHistory {
     /// The size of all versions, in bytes.
     pub(super) bytes: u64,
     /// The size of the latest versions of existing keys, in bytes.
-    live_bytes: u64,
+    pub(super) live_bytes: u64,
     /// The sum of the digests of all versions.
     pub(super) digest: u64,
     /// The states that are pinned while snapshots of them are written, by the id of the snapshot.
@@ -92,10 +99,16 @@ impl StoreHistory {
         self.table.find(hash, |key_id| *self.slots[*key_id as usize].key == *key).copied()
     }
 
+    /// Returns the slot of a key that has a history, even if the key is deleted.
+    #[inline]
+    pub(super) fn slot_of(&self, key: &[u8]) -> Option<&KeyHistory> {
+        self.find(key).map(|key_id| self.slot(key_id))
+    }
+
     /// Returns the slot of a key that exists now.
     #[inline]
     pub(super) fn get(&self, key: &[u8]) -> Option<&KeyHistory> {
-        self.find(key).map(|key_id| self.slot(key_id)).filter(|slot| !slot.latest.is_deletion())
+        self.slot_of(key).filter(|slot| !slot.latest.is_deletion())
     }
 
     /// Returns the number of keys that exist now.
@@ -113,35 +126,26 @@ impl StoreHistory {
         self.present(&KeyRange::prefix(prefix.into())).map(|key_id| self.slot(key_id))
     }
 
-    /// Returns the keys of a range that existed at `revision`, in order, each with its version at that revision.
-    pub(super) fn past(
-        &self,
-        keys: &KeyRange,
-        revision: Revision,
-    ) -> impl DoubleEndedIterator<Item = (&KeyHistory, &KeyVersion)> + use<'_> {
+    /// Returns the keys of a range that existed at revision `at`, in order, each with its version at that revision.
+    pub(super) fn past(&self, keys: &KeyRange, at: Revision) -> impl DoubleEndedIterator<Item = Match<'_>> {
         let slots = self.keys.range(&self.slots, keys).map(|key_id| self.slot(key_id));
-        slots
-            .filter_map(move |slot| slot.at(revision).map(|version| (slot, version)))
-            .filter(|(_, version)| !version.is_deletion())
+        slots.filter_map(move |slot| Some((slot, slot.at(at).filter(|version| !version.is_deletion())?)))
     }
 
-    /// Sets a key at `revision`. The key must not have been changed in that revision yet.
+    /// Sets a key at revision `at`, in which the key must not have been changed yet. Returns the key's id and its
+    /// previous lease.
     #[inline]
-    pub(super) fn put(&mut self, revision: Revision, key: &[u8], value: &[u8], lease: LeaseId) -> KeyId {
+    pub(super) fn put(&mut self, at: Revision, key: &[u8], value: &[u8], lease: LeaseId) -> (KeyId, LeaseId) {
         let hash = xxh3_64(key);
-        let mut origin = KeyOrigin { create_revision: revision, count: 1, lease };
-        let Some(key_id) = self.find_hashed(key, hash) else {
-            return self.create(key, hash, KeyVersion::new(revision, origin, value));
-        };
-        let latest = &self.slot(key_id).latest;
-        if !latest.is_deletion() {
-            let before = latest.origin();
-            // Only an existing key keeps its create revision. A deleted key starts again at this revision,
-            // with version 1.
-            origin = KeyOrigin { count: before.count + 1, lease, ..before };
-        }
-        self.add_latest(key_id, hash, KeyVersion::new(revision, origin, value));
-        key_id
+        let key_id = self.find_hashed(key, hash);
+        // A new or deleted key has an origin of all zeros. Such a key is created at this revision, with version 1.
+        let before = key_id.map_or_else(KeyOrigin::default, |key_id| self.slot(key_id).latest.origin());
+        let create_revision = if before.count == 0 { at } else { before.create_revision };
+        let origin = KeyOrigin { create_revision, count: before.count + 1, lease };
+        let version = KeyVersion::new(at, origin, value);
+        let Some(key_id) = key_id else { return (self.create(key, hash, version), 0) };
+        self.add_latest(key_id, hash, version);
+        (key_id, before.lease)
     }
 
     /// Deletes existing keys at `revision`. They must not have been changed in that revision yet.
@@ -174,8 +178,8 @@ impl StoreHistory {
         key_id
     }
 
-    /// Adds the newest version of a key. If it is a deletion, the caller must remove the key from `live`.
-    /// That is left to the caller because removing many keys at once is faster.
+    /// Adds the newest version of a key. If that version is a deletion, the caller must remove the key from `live`,
+    /// because the caller can remove many keys at once, which is faster.
     #[inline]
     fn add_latest(&mut self, key_id: KeyId, hash: u64, version: KeyVersion) {
         let slot = &mut self.slots[key_id as usize];
@@ -219,9 +223,12 @@ impl StoreHistory {
         let within = self.log.partition_point(|change| change.revision <= revision);
         for at in 0..within {
             let KeyChange { revision: changed, key_id } = self.log[at];
-            self.drop_versions_before(key_id, changed);
+            let is_before = |first: &KeyVersion| first.mod_revision < changed;
+            while let Some(version) = self.slots[key_id as usize].earlier.pop_front_if(is_before) {
+                self.subtract_from_totals(key_id, &version);
+            }
         }
-        // The events at `revision` can still be watched, so its deletions stay until the next compaction.
+        // The events at `revision` can still be watched, so that revision's deletions stay until the next compaction.
         let reach = if forgets_deletions { revision + 1 } else { revision };
         let mut gone = Vec::new();
         while let Some(&KeyChange { revision: changed, key_id }) = self.log.front()
@@ -243,13 +250,6 @@ impl StoreHistory {
         }
     }
 
-    fn drop_versions_before(&mut self, key_id: KeyId, revision: Revision) {
-        let is_before = |first: &KeyVersion| first.mod_revision < revision;
-        while let Some(version) = self.slots[key_id as usize].earlier.pop_front_if(is_before) {
-            self.subtract_from_totals(key_id, &version);
-        }
-    }
-
     /// Removes a deletion whose previous versions are gone. Returns true if the deletion is the key's latest version,
     /// in which case nothing is left of the key.
     fn forget_deletion(&mut self, key_id: KeyId, revision: Revision) -> bool {
@@ -268,60 +268,21 @@ impl StoreHistory {
         let slot = &self.slots[key_id as usize];
         self.bytes -= slot.weight(version);
         self.digest = self.digest.wrapping_sub(version.digest(xxh3_64(&slot.key)));
-        let key = &slot.key;
         // Save the version for each unfinished snapshot that includes its revision and has not written its key yet.
         for pin in self.pins.values_mut() {
-            if version.mod_revision <= pin.revision
-                && pin.written.as_ref().is_none_or(|written| written < key)
-            {
-                pin.saved.push((key.clone(), version.clone()));
+            let is_unwritten = pin.written.as_ref().is_none_or(|written| *written < slot.key);
+            if version.mod_revision <= pin.revision && is_unwritten {
+                pin.saved.push((slot.key.clone(), version.clone()));
             }
         }
-    }
-
-    /// Returns the events of the keys for which `shown` is true, starting at revision `from`, which must not
-    /// be compacted. Adds whole revisions until the events reach `bytes_max`, but at least one revision if
-    /// there are events. Also returns the revision from which the next call should continue.
-    pub(super) fn events(
-        &self,
-        (keys, shown): (&KeyRange, impl Fn(&KeyHistory) -> bool),
-        from: Revision,
-        previous: bool,
-        bytes_max: u64,
-        splits: bool,
-    ) -> (Vec<KeyEvent>, Revision) {
-        let mut events: Vec<KeyEvent> = Vec::new();
-        let mut bytes = 0;
-        let mut latest = 0;
-        for (revision, slot) in self.changes(keys, from).filter(|(_, slot)| shown(slot)) {
-            // An answer ends only between two revisions: a client continues by revision, so it would miss the
-            // rest of a revision that was split.
-            if bytes >= bytes_max && !events.is_empty() && (revision > latest || splits) {
-                return (events, latest + 1);
-            }
-            latest = revision;
-            if let Some((event, weight)) = slot.event(revision, previous) {
-                bytes += weight;
-                events.push(event);
-            }
-        }
-        // The client may have seen a later revision at another member, and must not be told to continue from
-        // an earlier one.
-        (events, from.max(self.revision + 1))
     }
 
     /// Returns each change of these keys from a revision on, in order.
-    fn changes<'a>(
-        &'a self,
-        keys: &'a KeyRange,
-        from: Revision,
-    ) -> Box<dyn Iterator<Item = (Revision, &'a KeyHistory)> + 'a> {
+    pub(super) fn changes<'a>(&'a self, keys: &'a KeyRange, from: Revision) -> Changes<'a> {
         if let KeyRange::One(key) = keys {
             // For a single key, scan its own versions, which are fewer than the entries of the change log.
-            let slot = self.find(key).map(|key_id| self.slot(key_id));
-            return Box::new(
-                slot.into_iter().flat_map(move |slot| slot.revisions_from(from).map(move |at| (at, slot))),
-            );
+            let slot = self.slot_of(key).into_iter();
+            return Box::new(slot.flat_map(move |slot| slot.revisions_from(from).map(move |at| (at, slot))));
         }
         let start = self.log.partition_point(|change| change.revision < from);
         if let Some(changes) = self.changes_by_key(keys, from, (self.log.len() - start) / LOG_STEPS_PER_KEY) {
@@ -333,12 +294,7 @@ impl StoreHistory {
 
     /// Finds the changes by scanning each key's versions, so that a watch on a few keys need not scan all writes since
     /// its revision. Returns `None` if that takes `steps_max` steps or more, counting one per key and one per change.
-    fn changes_by_key(
-        &self,
-        keys: &KeyRange,
-        from: Revision,
-        steps_max: usize,
-    ) -> Option<Vec<(Revision, &KeyHistory)>> {
+    fn changes_by_key(&self, keys: &KeyRange, from: Revision, steps_max: usize) -> Option<Vec<Change<'_>>> {
         let mut steps_left = steps_max.checked_sub(1)?;
         let mut changes = Vec::new();
         for slot in self.keys.range(&self.slots, keys).map(|key_id| self.slot(key_id)) {
@@ -397,16 +353,5 @@ impl StoreHistory {
         // The changes are in the order of their keys, and a stable sort keeps that order within a revision.
         changes.sort_by_key(|change| change.revision);
         self.log = changes.into();
-    }
-
-    /// Returns the size of all past versions and deletions, in bytes.
-    pub(super) const fn past_bytes(&self) -> u64 {
-        self.bytes - self.live_bytes
-    }
-
-    /// Returns the greatest revision that set a key which still exists.
-    #[cfg(feature = "mutants")]
-    pub(super) fn latest_mod_revision(&self) -> Revision {
-        self.present(&KeyRange::all()).map(|key_id| self.slot(key_id).latest.mod_revision).max().unwrap_or(1)
     }
 }

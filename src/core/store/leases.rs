@@ -8,7 +8,8 @@ use bytes::Bytes;
 
 use super::callers::UserId;
 use super::history::fold;
-use super::{CommandOutcome, CommandTicket, KeyRange, LeaseChange, LeaseId, LeaseTerms, Store, StoreRefusal};
+use super::{CommandOutcome, KeyRange, LeaseChange, LeaseId, LeaseTerms, Refusable, Store, StoreRefusal};
+use crate::raft::Index;
 
 /// The maximum time to live of a lease.
 const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
@@ -26,82 +27,61 @@ pub(super) struct StoreLease {
 }
 
 /// All leases that have not ended.
-#[derive(Clone, Debug, Default)]
-pub(super) struct StoreLeases {
-    pub(super) all: BTreeMap<LeaseId, StoreLease>,
+pub(super) type StoreLeases = BTreeMap<LeaseId, StoreLease>;
+
+/// Moves a key from one lease to another. 0 stands for no lease.
+///
+/// If this removes the last key of a lease that has [no holder](LeaseTerms::NO_HOLDER), returns a change
+/// that sets the lease's TTL to zero. The lease is not removed here but by the leader's expiry entry, so
+/// that the state stays the same as on members of earlier releases.
+#[inline]
+pub(super) fn move_key(all: &mut StoreLeases, key: &[u8], from: LeaseId, to: LeaseId) -> Option<LeaseChange> {
+    if from == to {
+        return None;
+    }
+    if let Some(lease) = all.get_mut(&to) {
+        lease.keys.insert(Bytes::copy_from_slice(key));
+    }
+    // `from` may not exist: `revoke` removes a lease before it deletes the lease's keys.
+    let lease = all.get_mut(&from)?;
+    lease.keys.remove(key);
+    let is_unused = lease.terms.home == LeaseTerms::NO_HOLDER && lease.keys.is_empty();
+    let terms = LeaseTerms { ttl: Duration::ZERO, ..lease.terms };
+    is_unused.then_some(LeaseChange { lease: from, terms: Some(terms) })
 }
 
-impl StoreLeases {
-    pub(super) fn contains(&self, lease: LeaseId) -> bool {
-        self.all.contains_key(&lease)
-    }
-
-    /// Moves a key from one lease to another. 0 stands for no lease.
-    ///
-    /// If this removes the last key of a lease that has [no holder](LeaseTerms::NO_HOLDER), returns a change
-    /// that sets the lease's TTL to zero. The lease is not removed here but by the leader's expiry entry, so
-    /// that the state stays the same as on members of earlier releases.
-    #[inline]
-    pub(super) fn moves(&mut self, key: &[u8], from: LeaseId, to: LeaseId) -> Option<LeaseChange> {
-        if from == to {
-            return None;
-        }
-        if let Some(lease) = self.all.get_mut(&to) {
-            lease.keys.insert(Bytes::copy_from_slice(key));
-        }
-        // `from` may not exist: `revoke` removes a lease before it deletes the lease's keys.
-        let lease = self.all.get_mut(&from)?;
-        lease.keys.remove(key);
-        let is_unused = lease.terms.home == LeaseTerms::NO_HOLDER && lease.keys.is_empty();
-        let terms = LeaseTerms { ttl: Duration::ZERO, ..lease.terms };
-        is_unused.then_some(LeaseChange { lease: from, terms: Some(terms) })
-    }
-
-    pub(super) fn digest(&self) -> u64 {
-        self.all.iter().fold(0, |sum, (id, lease)| {
-            let LeaseTerms { ttl, home, attachment } = lease.terms;
-            // A lease without an owner has owner 0, so its digest is the same as in releases that know no
-            // owners.
-            [*id ^ lease.owner.0, ttl.as_nanos() as u64, home, attachment].into_iter().fold(sum, fold)
-        })
-    }
+pub(super) fn digest(all: &StoreLeases) -> u64 {
+    all.iter().fold(0, |sum, (id, lease)| {
+        let LeaseTerms { ttl, home, attachment } = lease.terms;
+        // A lease without an owner has owner 0, so its digest is the same as in releases that know no owners.
+        [*id ^ lease.owner.0, ttl.as_nanos() as u64, home, attachment].into_iter().fold(sum, fold)
+    })
 }
 
 impl Store {
-    pub(super) fn grant(
-        &mut self,
-        index: CommandTicket,
-        mut lease: LeaseId,
-        ttl: Duration,
-        home: u64,
-    ) -> Result<CommandOutcome, StoreRefusal> {
+    pub(super) fn grant(&mut self, index: Index, mut lease: LeaseId, ttl: Duration, home: u64) -> Refusable {
         if ttl.is_zero() || ttl > TTL_MAX {
             return Err(StoreRefusal::BadTtl);
         }
-        if self.leases.contains(lease) {
+        if self.leases.contains_key(&lease) {
             return Err(StoreRefusal::LeaseExists);
         }
         self.reserve_quota(LEASE_WEIGHT)?;
         if lease == 0 {
-            // The log entry's index is unique and the same on all members, but a client may have chosen it as an id.
+            // The log index is unique and the same on all members, but a client may already use it as a lease id.
             lease = index.max(1);
-            while self.leases.contains(lease) {
+            while self.leases.contains_key(&lease) {
                 lease += 1;
             }
         }
         let terms = LeaseTerms { ttl, home, attachment: index };
-        self.leases.all.insert(lease, StoreLease { terms, keys: BTreeSet::new(), owner: self.served.id });
+        self.leases.insert(lease, StoreLease { terms, keys: BTreeSet::new(), owner: self.served.id });
         self.lease_changes.push(LeaseChange { lease, terms: Some(terms) });
         Ok(CommandOutcome::Granted { lease, attachment: index })
     }
 
-    pub(super) fn attach(
-        &mut self,
-        index: CommandTicket,
-        lease: LeaseId,
-        home: u64,
-    ) -> Result<CommandOutcome, StoreRefusal> {
-        let terms = &mut self.leases.all.get_mut(&lease).ok_or(StoreRefusal::LeaseNotFound)?.terms;
+    pub(super) fn attach(&mut self, index: Index, lease: LeaseId, home: u64) -> Refusable {
+        let terms = &mut self.leases.get_mut(&lease).ok_or(StoreRefusal::LeaseNotFound)?.terms;
         // An expiry entry applies only to the attachment that it names. So the new attachment cancels any expiry
         // that the leader has already proposed.
         (terms.home, terms.attachment) = (home, index);
@@ -109,10 +89,10 @@ impl Store {
         Ok(CommandOutcome::Attached { attachment: index })
     }
 
-    pub(super) fn revoke(&mut self, lease: LeaseId) -> Result<CommandOutcome, StoreRefusal> {
+    pub(super) fn revoke(&mut self, lease: LeaseId) -> Refusable {
         // The lease is removed first, so that its waiting commands are told that it has ended, not that they
         // were released.
-        let removed = self.leases.all.remove(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
+        let removed = self.leases.remove(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
         self.lease_changes.push(LeaseChange { lease, terms: None });
         let count = removed.keys.len() as u64;
         for key in removed.keys {
@@ -121,17 +101,15 @@ impl Store {
         Ok(CommandOutcome::Revoked { count })
     }
 
-    pub(super) fn describe_lease(&self, lease: LeaseId) -> Result<CommandOutcome, StoreRefusal> {
-        let lease = self.leases.all.get(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
+    pub(super) fn describe_lease(&self, lease: LeaseId) -> Refusable {
+        let lease = self.leases.get(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
         let mut bytes = 0;
         let fits = |key: &&Bytes| {
             // Each key is preceded by a 4-byte length.
             bytes += key.len() as u64 + 4;
             bytes <= self.limits.answer_bytes_max
         };
-        Ok(CommandOutcome::Lease {
-            ttl: lease.terms.ttl,
-            keys: lease.keys.iter().take_while(fits).cloned().collect(),
-        })
+        let keys = lease.keys.iter().take_while(fits).cloned().collect();
+        Ok(CommandOutcome::Lease { ttl: lease.terms.ttl, keys })
     }
 }

@@ -1,4 +1,4 @@
-//! Locks, elections and semaphores: the queues, and the commands that wait for their turn.
+//! Locks, elections and semaphores: their commands, and the queues in which commands wait for their turn.
 //!
 //! A *place* is a position in a queue, and is stored as a key. The keys themselves form the queue, so this module adds
 //! only the waiting commands. A name's queue is tracked only while a command waits in it.
@@ -9,10 +9,14 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::history::{StoreHistory, fold};
-use super::places::{PlaceAge, QueuePlace, QueuePlaces, key_of};
+use super::history::fold;
+use super::leases::LEASE_WEIGHT;
+use super::places::{PlaceAge, QueuePlace, QueuePlaces, key_of, permits};
 use super::versions::KeyHistory;
-use super::{CommandTicket, LeaseId, QueuePurpose, Revision};
+use super::{
+    CommandOutcome, CommandTicket, KeyRange, LeaseId, OperationOutcome, QueuePurpose, Refusable, Revision,
+    Store, StoreRefusal,
+};
 
 /// The number of bytes that a waiting command counts towards the quota.
 const TICKET_WEIGHT: u64 = 64;
@@ -50,82 +54,153 @@ pub(super) enum EndedWait {
     Gone { tickets: Vec<CommandTicket>, lease: LeaseId },
 }
 
-impl LockQueues {
-    pub(super) const fn new(semantics: u16) -> Self {
-        Self { semantics, queues: BTreeMap::new(), ticket_count: 0 }
+impl Store {
+    /// Queues for a lock, an election or a permit. Returns `None` if the command has to wait for its turn.
+    pub(super) fn acquire(
+        &mut self,
+        index: CommandTicket,
+        (name, purpose): (&Bytes, QueuePurpose),
+        lease: LeaseId,
+        value: &Bytes,
+        wait: bool,
+    ) -> Refusable<Option<CommandOutcome>> {
+        // Check the lease when the command is applied, because the lease may have ended since the command was sent.
+        if !self.leases.contains_key(&lease) && !mutant!(self, LockOfADeadLease) {
+            return Err(StoreRefusal::LeaseNotFound);
+        }
+        let (key, purpose) = self.place(purpose, name, lease);
+        let places = self.places(name, purpose);
+        if purpose == QueuePurpose::Permit {
+            let wanted = permits(value).ok_or(StoreRefusal::Malformed)?;
+            // All holders must agree on the number of permits. Otherwise one program could admit more holders than
+            // another expects.
+            if let Some(permits) = places.permits().filter(|permits| *permits != wanted) {
+                return Err(StoreRefusal::Permits { permits });
+            }
+        }
+        let there = self.history.get(&key).map(|slot| &slot.latest);
+        // A lease that acquires again keeps its place and its token. A new place gets the next revision, so
+        // it is the youngest, and its token is greater than all previous ones.
+        let own = (there.map_or(self.revision() + 1, |place| place.origin().create_revision), key.clone());
+        let ignored = match purpose {
+            QueuePurpose::Reader => {
+                mutant!(self, WaitingWriterIsOvertaken)
+                    && places.barrier(purpose) != places.barrier(QueuePurpose::Writer)
+            }
+            QueuePurpose::Permit => mutant!(self, PermitsWithoutEnd),
+            _ => false,
+        };
+        // The barrier is the oldest place that blocks all younger places. The barrier itself holds the lock,
+        // so this place has to wait only if it is strictly younger.
+        let barrier = places.barrier(purpose).filter(|barrier| own > **barrier && !ignored);
+        let holder = barrier.map(|(token, _)| *token);
+        // A failed non-blocking attempt must not leave a place in the queue, because that place would later get the
+        // lock unnoticed. A repeated acquire rewrites its place only if the value or the lease differs.
+        let stays_out = there.is_none() && holder.is_some() && !wait;
+        if !stays_out && there.is_none_or(|place| place.value() != value || place.lease() != lease) {
+            self.reserve_quota((key.len() + value.len()) as u64 + LEASE_WEIGHT)?;
+            self.set(&key, value, lease);
+        }
+        match holder {
+            None => Ok(Some(CommandOutcome::Locked { key, token: own.0 })),
+            Some(token) if !wait => Ok(Some(CommandOutcome::Held { token })),
+            Some(_) => {
+                // This command is answered when a later log entry hands the lock over. So the client need not ask
+                // again, which saves a round trip.
+                self.add_waits(name, key, lease, &[index]);
+                Ok(None)
+            }
+        }
     }
 
-    /// Returns the places in the queue of `name` that can block a place for `purpose`.
-    pub(super) fn places(
-        &self,
-        history: &StoreHistory,
-        name: &[u8],
-        purpose: QueuePurpose,
-    ) -> Cow<'_, QueuePlaces> {
-        match self.queues.get(name) {
-            Some(queue) => Cow::Borrowed(&queue.places),
-            // Nobody waits for this name, so its places are read from the keys. Thus an uncontended lock
-            // leaves no state behind.
-            None => Cow::Owned(QueuePlaces::of(history, self.semantics, name, purpose.exclusive())),
+    pub(super) fn release(&mut self, name: &[u8], lease: LeaseId) -> CommandOutcome {
+        let mut was_queued = false;
+        // A release does not name a purpose, so it deletes the lease's places for all purposes.
+        for key in self.locks.keys(name, lease).collect::<Vec<_>>() {
+            was_queued |=
+                matches!(self.delete(&KeyRange::One(key), false), OperationOutcome::Deleted { count: 1, .. });
+        }
+        CommandOutcome::Released { was_queued }
+    }
+
+    /// Queues the answers to the commands whose wait has ended.
+    #[inline]
+    pub(super) fn answer_ended_waits(&mut self, ended: Vec<EndedWait>) {
+        for wait in ended {
+            let (tickets, reply) = match wait {
+                EndedWait::Holds { tickets, key, token } => {
+                    (tickets, Ok(CommandOutcome::Locked { key, token }))
+                }
+                // If the lease still exists, its place was released or deleted. Otherwise the end of the lease has
+                // deleted the place.
+                EndedWait::Gone { tickets, lease } if self.leases.contains_key(&lease) => {
+                    (tickets, Ok(CommandOutcome::Released { was_queued: true }))
+                }
+                EndedWait::Gone { tickets, .. } => (tickets, Err(StoreRefusal::LeaseNotFound)),
+            };
+            let answer = self.answer(reply);
+            self.woken.extend(tickets.into_iter().map(|ticket| (ticket, answer.clone())));
         }
     }
 
     /// Returns the place of an election's leader. A place created under version 1 of the semantics also
     /// counts, because it may belong to an election.
-    pub(super) fn leader<'a>(&self, history: &'a StoreHistory, name: &[u8]) -> Option<&'a KeyHistory> {
-        let first = |purpose| self.places(history, name, purpose).barrier(purpose).cloned();
+    pub(super) fn leader(&self, name: &[u8]) -> Option<&KeyHistory> {
+        let first = |purpose| self.places(name, purpose).barrier(purpose).cloned();
         let leader: PlaceAge = first(QueuePurpose::Election)?;
         let is_any = QueuePlace::read(&leader.1).is_none_or(|place| place.purpose == QueuePurpose::Any);
         // A version 1 place may stand for a lock or an election, so it leads only if no older lock of the
         // same name blocks it.
         let holds = !is_any || first(QueuePurpose::Any).as_ref() == Some(&leader);
-        history.get(&leader.1).filter(|_| holds)
+        self.history.get(&leader.1).filter(|_| holds)
+    }
+
+    /// Returns the places in the queue of `name` that can block a place for `purpose`.
+    fn places(&self, name: &[u8], purpose: QueuePurpose) -> Cow<'_, QueuePlaces> {
+        match self.locks.queues.get(name) {
+            Some(queue) => Cow::Borrowed(&queue.places),
+            // Nobody waits for this name, so its places are read from the keys. Thus an uncontended lock
+            // leaves no state behind.
+            None => Cow::Owned(QueuePlaces::of(&self.history, self.semantics(), name, purpose.exclusive())),
+        }
     }
 
     /// Returns the key and the purpose of a lease's place in a queue. If the lease has no place yet, returns the key
     /// and the purpose that a new place would have.
-    pub(super) fn place(
-        &self,
-        history: &StoreHistory,
-        purpose: QueuePurpose,
-        name: &[u8],
-        lease: LeaseId,
-    ) -> (Bytes, QueuePurpose) {
-        let key = |purpose| (key_of(self.semantics, purpose, name, lease), purpose);
+    fn place(&self, purpose: QueuePurpose, name: &[u8], lease: LeaseId) -> (Bytes, QueuePurpose) {
+        let key = |purpose| (key_of(self.semantics(), purpose, name, lease), purpose);
         // A version 1 client cannot say whether it wants a lock or an election, so the lease may already have a place
         // under another purpose. Reuse that place, because a second place would have to wait for the first.
-        let purposes = QueuePurpose::of(self.semantics).iter().copied().filter(|other| other.covers(purpose));
-        purposes.map(key).find(|(key, _)| history.get(key).is_some()).unwrap_or_else(|| key(purpose))
+        let purposes = QueuePurpose::of(self.semantics()).filter(|other| other.covers(purpose));
+        purposes.map(key).find(|(key, _)| self.history.get(key).is_some()).unwrap_or_else(|| key(purpose))
     }
 
-    /// Returns every key that a lease's place can have in the queue for `name`.
-    pub(super) fn keys(&self, name: &[u8], lease: LeaseId) -> impl Iterator<Item = Bytes> {
-        let purposes = QueuePurpose::of(self.semantics).iter();
-        purposes.map(move |purpose| key_of(self.semantics, *purpose, name, lease))
-    }
-
-    /// Adds a command that waits until the place `key` holds the lock `name`.
-    pub(super) fn wait(
-        &mut self,
-        history: &StoreHistory,
-        name: &Bytes,
-        key: Bytes,
-        lease: LeaseId,
-        ticket: CommandTicket,
-    ) {
+    /// Adds commands that wait until the place `key` holds the lock `name`.
+    pub(super) fn add_waits(&mut self, name: &[u8], key: Bytes, lease: LeaseId, tickets: &[CommandTicket]) {
+        let semantics = self.semantics();
         // The name is copied, because a slice would keep its whole log entry in memory.
-        let queue = self.queues.entry(Bytes::copy_from_slice(name)).or_insert_with(|| {
+        let queue = self.locks.queues.entry(Bytes::copy_from_slice(name)).or_insert_with(|| {
             // Places of all purposes are loaded, because later commands for this name share the queue,
             // whatever their purpose.
-            let purposes = QueuePurpose::of(self.semantics).iter().copied();
-            let places = QueuePlaces::of(history, self.semantics, name, purposes);
+            let places = QueuePlaces::of(&self.history, semantics, name, QueuePurpose::of(semantics));
             LockQueue { places, waits: BTreeMap::new() }
         });
         let waits = queue.waits.entry(key).or_default();
         waits.lease = lease;
         // The same lease may acquire again while its first command waits. Both are answered together.
-        waits.tickets.push(ticket);
-        self.ticket_count += 1;
+        waits.tickets.extend(tickets);
+        self.locks.ticket_count += tickets.len() as u64;
+    }
+}
+
+impl LockQueues {
+    pub(super) const fn new(semantics: u16) -> Self {
+        Self { semantics, queues: BTreeMap::new(), ticket_count: 0 }
+    }
+
+    /// Returns every key that a lease's place can have in the queue for `name`.
+    pub(super) fn keys(&self, name: &[u8], lease: LeaseId) -> impl Iterator<Item = Bytes> {
+        QueuePurpose::of(self.semantics).map(move |purpose| key_of(self.semantics, purpose, name, lease))
     }
 
     /// Returns all waiting commands, with the name that they wait for and the key of their place.
@@ -189,7 +264,7 @@ impl LockQueues {
                 ended.push(EndedWait::Holds { tickets, key, token: *token });
             }
         }
-        // Stop tracking a queue without waiters. Its places remain as keys, from which `wait` can rebuild it.
+        // Stop tracking a queue without waiters. Its places remain as keys, from which `add_waits` can rebuild it.
         if queue.waits.is_empty() {
             self.queues.remove(name);
         }

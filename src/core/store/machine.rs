@@ -2,7 +2,6 @@
 
 mod claims;
 mod keys;
-mod locks;
 mod migration;
 mod reads;
 
@@ -13,7 +12,7 @@ use bytes::Bytes;
 use super::audit::AuditTrail;
 use super::callers::{CallerHeader, ServedUser};
 use super::history::{StoreHistory, fold};
-use super::leases::{LEASE_WEIGHT, StoreLeases};
+use super::leases::{self, LEASE_WEIGHT, StoreLeases};
 use super::locks::LockQueues;
 use super::order::KeyId;
 use super::places::purpose_of_version_1;
@@ -23,7 +22,7 @@ use super::work::WorkIndex;
 use super::{
     AuditLines, CALLERS_FROM, CommandOutcome, CommandTicket, Contents, Deferrable, KeyEntry,
     LOGGED_QUOTA_FROM, LeaseChange, LeaseId, LeaseTerms, OperationOutcome, Put, QueuePurpose, ROLES_KEY,
-    Revision, SEMANTICS, StoreAnswer, StoreCommand, StoreLimits, StoreOperation, StoreQuery, StoreRefusal,
+    Refusable, Revision, SEMANTICS, StoreAnswer, StoreCommand, StoreLimits, StoreQuery, StoreRefusal,
     StoreStatus, WatchToken,
 };
 use crate::base::wire::{Decode, Encode};
@@ -45,10 +44,10 @@ pub struct Store {
     pub(super) audit: AuditTrail,
     pub(super) watches: WaitingWatches,
     pub(super) lease_changes: Vec<LeaseChange>,
-    /// The indexes of the work queues, by key prefix. A queue has an index only if it has items and has received a
-    /// claim.
+    /// The indexes of the work queues, by key prefix. An index is built when a consumer first uses the queue, and
+    /// is dropped when the queue has no items left.
     work: BTreeMap<Box<[u8]>, WorkIndex>,
-    woken: Vec<(CommandTicket, StoreAnswer)>,
+    pub(super) woken: Vec<(CommandTicket, StoreAnswer)>,
     pub(super) watched: Vec<(WatchToken, StoreAnswer)>,
     /// The keys that the current command has changed.
     changed_keys: Vec<KeyId>,
@@ -116,25 +115,25 @@ impl Store {
 
     /// Returns the terms of a lease, if the lease exists.
     pub fn lease(&self, lease: LeaseId) -> Option<LeaseTerms> {
-        self.leases.all.get(&lease).map(|lease| lease.terms)
+        self.leases.get(&lease).map(|lease| lease.terms)
     }
 
     /// Returns all leases with their terms.
     pub fn leases(&self) -> impl Iterator<Item = (LeaseId, LeaseTerms)> {
-        self.leases.all.iter().map(|(id, lease)| (*id, lease.terms))
+        self.leases.iter().map(|(id, lease)| (*id, lease.terms))
     }
 
     /// Returns the size of all entries, their history, leases and waiting commands, in bytes.
     pub fn bytes(&self) -> u64 {
-        self.history.bytes + self.leases.all.len() as u64 * LEASE_WEIGHT + self.locks.bytes()
+        self.history.bytes + self.leases.len() as u64 * LEASE_WEIGHT + self.locks.bytes()
     }
 
     /// Returns a digest of all replicated state. It is equal on all members that have applied the same
     /// entries.
     pub fn digest(&self) -> u64 {
         let StoreHistory { revision, compacted, digest, .. } = self.history;
-        let words =
-            [revision, compacted, u64::from(self.alarm), digest, self.leases.digest(), self.locks.digest()];
+        let (leases, locks) = (leases::digest(&self.leases), self.locks.digest());
+        let words = [revision, compacted, u64::from(self.alarm), digest, leases, locks];
         // Without an audit trail the hash is all zeros, so the digest matches that of earlier releases.
         let trail = self.audit.head.hash.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         let sum = words.into_iter().fold(trail, fold);
@@ -146,8 +145,8 @@ impl Store {
     pub fn contents(&self) -> Contents {
         let slots = self.history.after(None);
         let versions = slots.flat_map(|slot| slot.versions().map(|version| version.entry(&slot.key)));
-        let leases = self.leases.all.iter();
-        let leases = leases.map(|(id, lease)| (*id, lease.terms, lease.keys.iter().cloned().collect()));
+        let leases =
+            self.leases.iter().map(|(id, lease)| (*id, lease.terms, lease.keys.iter().cloned().collect()));
         let waits =
             self.locks.waits().map(|(_, key, waits)| (key.clone(), waits.lease, waits.tickets.clone()));
         let mut waits: Vec<_> = waits.collect();
@@ -169,83 +168,68 @@ impl Store {
     pub fn execute(&mut self, index: CommandTicket, command: &Bytes) -> Deferrable {
         let (caller, rest) = self.header_of(command).unzip();
         let command = rest.map_or_else(|| command.clone(), |rest| command.slice_ref(rest));
-        let (bytes, limit, semantics) =
-            (command.len() as u64, self.limits.request_bytes_max, self.semantics());
-        // `decode` is a closure so that the audit trail can decode a refused command again to get its key.
-        // Otherwise every command would have to be cloned for that rare case.
-        let decode = || {
-            let decoded = StoreCommand::from_bytes(command.clone(), super::VERSION).ok();
-            decoded.filter(|command| !command.is_too_new(semantics))
-        };
         // `bytes` excludes the caller's header, so that the limit does not depend on the length of the caller's name.
-        let decoded = if bytes > limit {
-            Err(StoreRefusal::TooLarge { bytes, limit })
-        } else {
-            decode().ok_or(StoreRefusal::Malformed)
-        };
-        encoded(match decoded {
-            Ok(StoreCommand::PutMany(items)) => {
-                let reply = self.put_each(items, |store, put| {
-                    store.execute_as(caller, index, Ok(put.clone()), || Some(put))
-                });
-                Deferrable::Now(self.answer(Ok(reply)))
-            }
-            decoded => self.execute_as(caller, index, decoded, decode),
-        })
+        let (bytes, limit) = (command.len() as u64, self.limits.request_bytes_max);
+        let too_large = (bytes > limit).then_some(StoreRefusal::TooLarge { bytes, limit });
+        // An oversized command is decoded too, because the audit line of its refusal names its key.
+        let command = StoreCommand::from_bytes(command, super::VERSION).ok();
+        encoded(self.execute_as(caller, index, command, too_large))
     }
 
-    /// Executes a command with the rights of its caller, and records it in the audit trail. `again` must
-    /// return another copy of the command, which is needed for the audit line if the command is refused.
-    #[inline]
+    /// Executes the command at `index` of the log. Each command needs a greater index than the previous command.
+    pub fn operate(&mut self, index: CommandTicket, command: StoreCommand) -> Deferrable<StoreAnswer> {
+        self.execute_as(None, index, Some(command), None)
+    }
+
+    /// Executes a command with the rights of its caller, and records it in the audit trail. `command` is `None` if
+    /// it could not be decoded, and `too_large` is the refusal of an oversized command.
     fn execute_as(
         &mut self,
         caller: Option<CallerHeader<'_>>,
         index: CommandTicket,
-        command: Result<StoreCommand, StoreRefusal>,
-        again: impl FnOnce() -> Option<StoreCommand>,
+        command: Option<StoreCommand>,
+        too_large: Option<StoreRefusal>,
     ) -> Deferrable<StoreAnswer> {
-        // The audit trail begins with the first command that names its caller. From then on, a command without a caller
-        // gets no rights. Such a command comes from a member that did not name callers yet. `memory:` stores and
-        // simulations never name callers.
+        let command = match command {
+            Some(command) if command.is_too_new(self.semantics()) => None,
+            Some(StoreCommand::PutMany(items)) if too_large.is_none() => {
+                let mut reply = CommandOutcome::Done(OperationOutcome::Put { previous: None });
+                for (key, value) in items {
+                    let put = StoreCommand::Put(Put::new(key, value));
+                    if let Deferrable::Now(answer) = self.execute_as(caller, index, Some(put), None)
+                        && matches!(reply, CommandOutcome::Done(_))
+                    {
+                        reply = answer.reply;
+                    }
+                }
+                return Deferrable::Now(self.answer(Ok(reply)));
+            }
+            command => command,
+        };
+        // The audit trail begins with the first command that names its caller. From then on, a command that names no
+        // caller gets no rights, because it comes from a member that had not yet started to name callers. `memory:`
+        // stores and simulations never name callers.
         let is_named = caller.is_some() || self.audit.head.line > 0;
         let nobody = ServedUser { is_limited: is_named, ..ServedUser::default() };
-        (self.served, self.audit.is_recording) = (caller.map_or(nobody, |caller| caller.served()), is_named);
-        let response = match command {
-            Err(refusal) => self.refuse(refusal),
-            // Rights are checked here, when the entry is applied, so all members use the roles of the same
-            // revision.
-            Ok(command) => match self.deny_command(&command) {
-                Some(reply) => Deferrable::Now(StoreAnswer { revision: self.revision(), reply }),
-                None => self.operate(index, command),
-            },
+        (self.served, self.audit.is_recording) = (caller.map_or(nobody, |caller| caller.user), is_named);
+        let reply = match (&command, too_large) {
+            (Some(command), None) => self.carry_out(index, command).transpose(),
+            _ => Some(Err(too_large.unwrap_or(StoreRefusal::Malformed))),
         };
+        // Commit once, so that all changes of the command share one revision. Commit before building the
+        // answer, which carries that revision.
+        self.commit();
+        let response = reply.map_or(Deferrable::Later, |reply| Deferrable::Now(self.answer(reply)));
         // Reset the caller, so that its rights do not restrict what the store does next, such as ending a lease.
         self.served = ServedUser::default();
         if is_named {
             if let Deferrable::Now(answer) = &response {
-                self.audit.note_answer(&answer.reply, again);
+                self.audit.note_answer(&answer.reply, command.as_ref());
             }
             // A command that waits for a lock also gets an audit line, because it has created its place in the queue.
             self.audit.finish(self.revision(), caller.as_ref());
         }
         response
-    }
-
-    /// Executes the puts of a [`StoreCommand::PutMany`] with `execute`, and returns their combined outcome.
-    fn put_each(
-        &mut self,
-        items: Vec<(Bytes, Bytes)>,
-        mut execute: impl FnMut(&mut Self, StoreCommand) -> Deferrable<StoreAnswer>,
-    ) -> CommandOutcome {
-        let mut reply = CommandOutcome::Done(OperationOutcome::Put { previous: None });
-        for (key, value) in items {
-            if let Deferrable::Now(answer) = execute(self, StoreCommand::Put(Put::new(key, value)))
-                && matches!(reply, CommandOutcome::Done(_))
-            {
-                reply = answer.reply;
-            }
-        }
-        reply
     }
 
     /// Splits a command into the caller's header and the rest. Returns `None` under semantics before `CALLERS_FROM`, so
@@ -255,72 +239,68 @@ impl Store {
         CallerHeader::split(command).filter(|_| self.semantics() >= CALLERS_FROM)
     }
 
-    /// Executes the command at `index` of the log. Each command needs a greater index than the previous command.
-    pub fn operate(&mut self, index: CommandTicket, command: StoreCommand) -> Deferrable<StoreAnswer> {
-        // Commit once, so that all changes of the command share one revision. Commit before building the
-        // answer, which carries that revision.
-        let reply = self.carry_out(index, command).transpose();
-        self.commit();
-        reply.map_or(Deferrable::Later, |reply| Deferrable::Now(self.answer(reply)))
-    }
-
     /// Makes the changes of a command, without committing them. Returns `None` if the command waits for a lock.
     #[inline]
     fn carry_out(
         &mut self,
         index: CommandTicket,
-        command: StoreCommand,
-    ) -> Result<Option<CommandOutcome>, StoreRefusal> {
+        command: &StoreCommand,
+    ) -> Refusable<Option<CommandOutcome>> {
+        // Rights are checked when the log entry is applied, so that all members use the roles of the same revision.
+        if let Some(denial) = self.deny_command(command) {
+            return Ok(Some(denial));
+        }
         let semantics = self.semantics();
         let reply = match command {
-            _ if command.is_too_new(semantics) => Err(StoreRefusal::Malformed),
-            StoreCommand::Put(put) => self.transact_one(StoreOperation::Put(put)),
+            StoreCommand::Put(put) => self.try_put(put).map(CommandOutcome::Done),
             StoreCommand::Delete { keys, previous } => {
-                self.transact_one(StoreOperation::Delete { keys, previous })
+                self.admit_deletion(keys, *previous)?;
+                Ok(CommandOutcome::Done(self.delete(keys, *previous)))
             }
             StoreCommand::Transaction { compares, success, failure } => {
-                self.transact(&compares, &success, &failure)
+                self.transact(compares, success, failure)
             }
             StoreCommand::CompareAndSwap { key, expected, value, lease } => {
-                self.compare_and_swap(&key, expected.as_ref(), value, lease)
+                self.compare_and_swap(key, expected.as_ref(), value.as_ref(), *lease)
             }
-            StoreCommand::Grant { lease, ttl, home } => self.grant(index, lease, ttl, home),
-            StoreCommand::Revoke { lease } => self.revoke(lease),
-            StoreCommand::Attach { lease, home } => self.attach(index, lease, home),
+            StoreCommand::Grant { lease, ttl, home } => self.grant(index, *lease, *ttl, *home),
+            StoreCommand::Revoke { lease } => self.revoke(*lease),
+            StoreCommand::Attach { lease, home } => self.attach(index, *lease, *home),
             // The leader may already have compacted after a large deletion. A client that then compacts the
             // same revision must not get an error.
-            StoreCommand::Compact { revision }
+            &StoreCommand::Compact { revision }
                 if semantics >= LOGGED_QUOTA_FROM
                     && revision == self.revision()
                     && revision == self.compacted() =>
             {
                 Ok(CommandOutcome::Compacted { revision })
             }
-            StoreCommand::Compact { revision } => self.compact_to(revision),
+            StoreCommand::Compact { revision } => self.compact_to(*revision),
             StoreCommand::Acquire { name, lease, value, wait } => {
                 // Clients of the first release do not say whether they want a lock or an election.
-                let purpose = if semantics > 1 { purpose_of_version_1(&value) } else { QueuePurpose::Any };
-                return self.acquire(index, (&name, purpose), lease, &value, wait);
+                let purpose = if semantics > 1 { purpose_of_version_1(value) } else { QueuePurpose::Any };
+                return self.acquire(index, (name, purpose), *lease, value, *wait);
             }
             StoreCommand::AcquireFor { purpose, name, lease, value, wait } => {
                 // Members of earlier releases refuse this command or this purpose, because they cannot decode it. Until
                 // the upgrade, every other member must refuse it too.
-                if semantics == 1 || !QueuePurpose::of(semantics).contains(&purpose) {
+                if semantics == 1 || !QueuePurpose::of(semantics).any(|known| known == *purpose) {
                     return Err(StoreRefusal::Malformed);
                 }
-                return self.acquire(index, (&name, purpose), lease, &value, wait);
+                return self.acquire(index, (name, *purpose), *lease, value, *wait);
             }
-            StoreCommand::Release { name, lease } => Ok(self.release(&name, lease)),
+            StoreCommand::Release { name, lease } => Ok(self.release(name, *lease)),
             StoreCommand::Disarm => self.disarm(),
-            StoreCommand::Claim { queue, consumer, now, tries } => self.claim(&queue, &consumer, now, tries),
+            StoreCommand::Claim { queue, consumer, now, tries } => self.claim(queue, consumer, *now, *tries),
             StoreCommand::TakeItem { queue, request } => {
-                self.take_item(&queue, &request).map(CommandOutcome::Offer)
+                self.take_item(queue, request).map(CommandOutcome::Offer)
             }
             StoreCommand::ReturnItem { queue, name, revision, header, has_failed } => {
-                self.return_item((&queue, &name), revision, &header, has_failed)
+                self.return_item((queue, name), *revision, header, *has_failed)
             }
-            StoreCommand::HeldItems { queue, consumer } => self.held_items(&queue, &consumer),
-            StoreCommand::PutMany(items) => Ok(self.put_each(items, |store, put| store.operate(index, put))),
+            StoreCommand::HeldItems { queue, consumer } => self.held_items(queue, consumer),
+            // This arm is never reached, because `execute_as` splits a batch into single puts.
+            StoreCommand::PutMany(_) => Err(StoreRefusal::Malformed),
         };
         reply.map(Some)
     }
@@ -328,17 +308,15 @@ impl Store {
     /// Answers an encoded query.
     pub fn ask(&mut self, token: WatchToken, query: &Bytes) -> Deferrable {
         // Queries are not replicated, so a caller's header is accepted under every version of the semantics.
-        let (user, rest) = CallerHeader::split(query)
-            .map_or((self.served, &query[..]), |(caller, rest)| (caller.served(), rest));
-        self.served = user;
-        let response = match StoreQuery::from_bytes(query.slice_ref(rest), super::VERSION) {
+        let (caller, rest) = CallerHeader::split(query).unzip();
+        self.served = caller.map_or(self.served, |caller| caller.user);
+        let malformed = || Deferrable::Now(self.answer(Err(StoreRefusal::Malformed)));
+        let response = match StoreQuery::from_bytes(query.slice_ref(rest.unwrap_or(query)), super::VERSION) {
             // A store that simulates the first release refuses this watch, because that release cannot decode it.
-            Ok(StoreQuery::Watch(watch)) if !watch.places && self.known == 1 => {
-                self.refuse(StoreRefusal::Malformed)
-            }
+            Ok(StoreQuery::Watch(watch)) if !watch.places && self.known == 1 => malformed(),
             Ok(StoreQuery::Watch(watch)) => self.watch(token, watch),
             Ok(query) => Deferrable::Now(self.query(&query)),
-            Err(_) => self.refuse(StoreRefusal::Malformed),
+            Err(_) => malformed(),
         };
         self.served = ServedUser::default();
         encoded(response)
@@ -346,19 +324,19 @@ impl Store {
 
     /// Answers a query at once. Unlike [`Store::watch`], it never waits for events.
     pub fn query(&self, query: &StoreQuery) -> StoreAnswer {
-        if let Some(reply) = self.deny_query(query) {
-            return StoreAnswer { revision: self.revision(), reply };
+        if let Some(denial) = self.deny_query(query) {
+            return self.answer(Ok(denial));
         }
         let reply = match query {
             StoreQuery::Range(range) => self.range(range).map(CommandOutcome::Done),
             StoreQuery::Holder(name) => {
-                let entry = self.locks.leader(&self.history, name).map(|slot| slot.latest.entry(&slot.key));
+                let entry = self.leader(name).map(|slot| slot.latest.entry(&slot.key));
                 Ok(CommandOutcome::of_entries(entry.into_iter().collect()))
             }
             StoreQuery::Lease(lease) => self.describe_lease(*lease),
             StoreQuery::Leases => {
                 let fit = self.limits.answer_bytes_max as usize / size_of::<LeaseId>();
-                Ok(CommandOutcome::Leases(self.leases.all.keys().take(fit).copied().collect()))
+                Ok(CommandOutcome::Leases(self.leases.keys().take(fit).copied().collect()))
             }
             StoreQuery::Status => Ok(CommandOutcome::Status(self.status())),
             StoreQuery::Watch(watch) => self.check_continuity(watch).and_then(|()| self.read_events(watch)),
@@ -371,7 +349,7 @@ impl Store {
         StoreStatus {
             compacted: self.compacted(),
             keys: self.history.len() as u64,
-            leases: self.leases.all.len() as u64,
+            leases: self.leases.len() as u64,
             bytes: self.bytes(),
             alarm: self.alarm,
             digest: self.digest(),
@@ -383,27 +361,9 @@ impl Store {
         std::mem::take(&mut self.woken)
     }
 
-    fn refuse(&self, refusal: StoreRefusal) -> Deferrable<StoreAnswer> {
-        Deferrable::Now(self.answer(Err(refusal)))
-    }
-
     #[inline]
-    fn answer(&self, reply: Result<CommandOutcome, StoreRefusal>) -> StoreAnswer {
+    pub(super) fn answer(&self, reply: Refusable) -> StoreAnswer {
         StoreAnswer { revision: self.revision(), reply: reply.unwrap_or_else(CommandOutcome::Refused) }
-    }
-
-    /// Replaces the state with that of a snapshot. A waiting watch is answered if the new state has events
-    /// for it, and otherwise keeps waiting.
-    pub(super) fn adopt(&mut self, mut other: Self) {
-        self.watches.wake_all(self.revision());
-        // Keep this member's watches, their answers and its `audit.keeps` flag. They are local, and not part
-        // of a snapshot.
-        other.watches = std::mem::take(&mut self.watches);
-        other.watched = std::mem::take(&mut self.watched);
-        // Record that the next audit lines follow the snapshot's last line, so that the audit file's writer can
-        // detect the gap.
-        (other.audit.keeps, other.audit.lines.after) = (self.audit.keeps, other.audit.head);
-        *self = other;
     }
 
     /// Makes the store keep audit lines until they are taken. By default, it keeps only the hash of the last line.
@@ -424,7 +384,7 @@ impl Store {
         std::mem::replace(&mut self.audit.lines, AuditLines { after: self.audit.head, text })
     }
 
-    /// Reads the roles from their key. `admit` ensures that its value is well formed.
+    /// Reads the roles from their key, whose value `admit_roles` has already validated.
     pub(super) fn read_roles(&mut self) {
         let value = self.history.get(ROLES_KEY).map(|slot| slot.latest.value());
         self.roles = value.and_then(Roles::parse).unwrap_or_default();

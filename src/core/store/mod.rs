@@ -85,6 +85,9 @@ pub const ITEMS_FROM: u16 = 6;
 /// The first version of the semantics that has [`StoreCommand::PutMany`].
 pub const BATCHES_FROM: u16 = 7;
 
+/// The result of a command or a query that the store may refuse.
+type Refusable<T = CommandOutcome> = Result<T, StoreRefusal>;
+
 pub use audit::{AuditHead, AuditLines, write_json_text};
 pub use backup::{
     BackupPages, RESTORED_BY, combine_backups, decode_backup, differential_backup, encode_backup,

@@ -100,20 +100,12 @@ impl KeyOrder {
     }
 
     /// Returns the slots of all keys that sort after `key`, in order.
-    pub(super) fn after(
-        &self,
-        slots: &[KeyHistory],
-        key: Option<&[u8]>,
-    ) -> impl Iterator<Item = KeyId> + use<'_> {
+    pub(super) fn after(&self, slots: &[KeyHistory], key: Option<&[u8]>) -> impl Iterator<Item = KeyId> {
         let from = key.map_or((0, 0), |key| self.position(slots, key, true));
         self.between(from, (self.chunks.len(), 0))
     }
 
-    fn between(
-        &self,
-        from: OrderPosition,
-        to: OrderPosition,
-    ) -> impl DoubleEndedIterator<Item = KeyId> + use<'_> {
+    fn between(&self, from: OrderPosition, to: OrderPosition) -> impl DoubleEndedIterator<Item = KeyId> {
         let part = |chunk: usize, from: usize, to: usize| {
             self.chunks.get(chunk).map_or(&[][..], |chunk| &chunk[from..to.min(chunk.len())])
         };
@@ -147,14 +139,11 @@ mod tests {
         assert_eq!(order.len(), twin.len());
         assert_eq!(ids_in(&KeyRange::One(start.clone())), of(&|key| key == start));
         assert_eq!(ids_in(&KeyRange::From(start.clone())), of(&|key| key >= &start[..]));
-        let after: Vec<_> = order.after(slots, Some(&start)).collect();
-        assert_eq!(after, of(&|key| key > &start[..]));
+        assert_eq!(order.after(slots, Some(&start)).collect::<Vec<_>>(), of(&|key| key > &start[..]));
         let between = KeyRange::Between(start.clone(), end.clone());
         let forwards = ids_in(&between);
         assert_eq!(forwards, of(&|key| key >= &start[..] && key < &end[..]));
-        let mut backwards: Vec<_> = order.range(slots, &between).rev().collect();
-        backwards.reverse();
-        assert_eq!(backwards, forwards);
+        assert!(order.range(slots, &between).rev().eq(forwards.into_iter().rev()));
     }
 
     #[test]

@@ -34,12 +34,12 @@ impl QueuePurpose {
     const ALL: [Self; 6] = [Self::Any, Self::Lock, Self::Election, Self::Reader, Self::Writer, Self::Permit];
 
     /// Returns the purposes that places have in a version of the [semantics](super::SEMANTICS).
-    pub(super) fn of(semantics: u16) -> &'static [Self] {
-        match semantics {
-            1 => &Self::ALL[..1],
-            2 => &Self::ALL[..3],
-            _ => &Self::ALL,
-        }
+    pub(super) fn of(semantics: u16) -> impl Iterator<Item = Self> {
+        Self::ALL.into_iter().take(match semantics {
+            1 => 1,
+            2 => 3,
+            _ => Self::ALL.len(),
+        })
     }
 
     const fn area(self) -> &'static [u8] {
@@ -84,13 +84,6 @@ pub(super) fn permits(value: &[u8]) -> Option<u64> {
 /// Returns whether a key is in the key range of places.
 pub(super) fn is_place(key: &[u8]) -> bool {
     key.starts_with(AREA)
-}
-
-/// Returns whether places are visible to a query of this range. They are hidden if the range begins outside
-/// the key range of places.
-pub(super) fn asks_for_places(keys: &KeyRange) -> bool {
-    // A query of a single key always sees places, because a lock's holder compares its place's key in transactions.
-    matches!(keys, KeyRange::One(_)) || is_place(keys.start())
 }
 
 /// The parts of a place's key.
@@ -164,7 +157,7 @@ impl QueuePlaces {
             if semantics > 1 {
                 let prefix = [purpose.area(), name, &[END]].concat();
                 let start = prefix.len();
-                // Another separator means that the place belongs to a longer name, which contains a zero byte.
+                // Skip keys with a further separator. They belong to a longer name that contains a zero byte.
                 let slots = history.under(prefix).filter(|slot| !slot.key[start..].contains(&END));
                 slots.for_each(|slot| places.insert(purpose, slot));
             } else if purpose == QueuePurpose::Any {

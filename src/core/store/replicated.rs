@@ -20,7 +20,7 @@ impl StateMachine for Store {
     }
 
     fn sender(&self, command: &[u8]) -> u64 {
-        self.header_of(command).map_or(0, |(caller, _)| caller.served().id.0)
+        self.header_of(command).map_or(0, |(caller, _)| caller.user.id.0)
     }
 
     fn query(&mut self, token: RequestToken, query: &Bytes) -> Deferrable {
@@ -37,7 +37,7 @@ impl StateMachine for Store {
 
     fn expire(&mut self, lease: LeaseId, attachment: u64) {
         let ignores = mutant!(self, ExpiryOfAnotherConnection);
-        // The holder may have connected again between the leader's decision and this entry, and then keeps
+        // A holder that has reconnected since the leader proposed this expiry has a new attachment, and keeps
         // its lease.
         if self.lease(lease).is_some_and(|terms| terms.attachment == attachment || ignores) {
             // A revocation is refused only if the lease does not exist, and this one does.
@@ -56,7 +56,8 @@ impl StateMachine for Store {
     }
 
     fn crowded(&self) -> Option<HistoryExcess> {
-        let (quota, past) = (self.limits.quota, self.history.past_bytes());
+        // `past` is the size of all past versions and deletions.
+        let (quota, past) = (self.limits.quota, self.history.bytes - self.history.live_bytes);
         let bound = quota / HISTORY_PART;
         // In version 1 of the semantics, the store compacts itself after a fixed number of revisions.
         if self.semantics() == 1 || past <= bound {
@@ -108,13 +109,11 @@ impl StateMachine for Store {
     }
 
     fn take_woken(&mut self) -> Vec<(Index, Bytes)> {
-        let woken = Self::take_woken(self);
-        woken.into_iter().map(|(ticket, answer)| (ticket, answer.to_bytes())).collect()
+        Self::take_woken(self).into_iter().map(|(ticket, answer)| (ticket, answer.to_bytes())).collect()
     }
 
     fn take_watched(&mut self) -> Vec<(RequestToken, Bytes)> {
-        let watched = Self::take_watched(self);
-        watched.into_iter().map(|(token, answer)| (token, answer.to_bytes())).collect()
+        Self::take_watched(self).into_iter().map(|(token, answer)| (token, answer.to_bytes())).collect()
     }
 
     fn take_lease_changes(&mut self) -> Vec<LeaseChange> {

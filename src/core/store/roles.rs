@@ -146,9 +146,8 @@ impl Prefixes {
 
     /// Returns whether a single prefix covers all keys of a range. No prefix covers the keys of lock queues.
     pub(super) fn cover(&self, keys: &KeyRange) -> bool {
-        let Some(prefix) = self.prefix_of(keys.start()).filter(|_| !is_place(keys.start())) else {
-            return false;
-        };
+        let start = keys.start();
+        let Some(prefix) = self.prefix_of(start).filter(|_| !is_place(start)) else { return false };
         match keys {
             KeyRange::One(_) => true,
             keys => match (KeyRange::prefix(prefix.clone()), keys) {

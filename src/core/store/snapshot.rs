@@ -73,8 +73,8 @@ impl SnapshotPieces for Store {
         if pinned.done {
             return false;
         }
-        // Take the pin out of the map, so that it can be modified while the history is read. It is missing if
-        // another snapshot has replaced the state.
+        // Take the pin out of the map, so that it can be modified while the history is read. The pin is missing if
+        // the store has been restored from another snapshot meanwhile.
         let Some(mut pin) = self.history.pins.remove(&pinned.id) else { return false };
         let mut last = None;
         // Resume after the last key written instead of at an index, because keys may be added or removed between two
@@ -86,9 +86,7 @@ impl SnapshotPieces for Store {
             slot.encode_through(pin.revision, out);
             last = Some(slot);
         }
-        if let Some(slot) = last {
-            pin.written = Some(slot.key.clone());
-        }
+        pin.written = last.map(|slot| slot.key.clone()).or(pin.written);
         while out.len() < end
             && let Some((key, version)) = pin.saved.pop()
         {
@@ -131,9 +129,17 @@ impl Store {
     pub fn restore(&mut self, bytes: Bytes) -> Result<(), Malformed> {
         let mut input = WireReader::versioned(bytes)?;
         // The snapshot is read into a separate store, so that an error leaves this one unchanged.
-        let restored = self.read(&mut input)?;
+        let mut restored = self.read(&mut input)?;
         input.finish()?;
-        self.adopt(restored);
+        self.watches.wake_all(self.revision());
+        // Keep this member's watches, their answers and its `audit.keeps` flag. They are local, and not part
+        // of a snapshot.
+        restored.watches = std::mem::take(&mut self.watches);
+        restored.watched = std::mem::take(&mut self.watched);
+        // Record that the next audit lines follow the snapshot's last line, so that the audit file's writer can
+        // detect the gap.
+        (restored.audit.keeps, restored.audit.lines.after) = (self.audit.keeps, restored.audit.head);
+        *self = restored;
         Ok(())
     }
 
@@ -154,8 +160,8 @@ impl Store {
         for word in [quota, request_bytes_max, answer_bytes_max, operations_max, revisions_max] {
             word.encode(out);
         }
-        write_count(self.leases.all.len(), out);
-        for (id, lease) in &self.leases.all {
+        write_count(self.leases.len(), out);
+        for (id, lease) in &self.leases {
             id.encode(out);
             lease.terms.encode(out);
             // The semantics, not the wire version, decide whether the owner is written. So members of earlier
@@ -188,13 +194,9 @@ impl Store {
         }
         // The snapshot's limits replace this member's own, because they decide which commands are refused.
         let mut limits = self.limits;
-        for limit in [
-            &mut limits.quota,
-            &mut limits.request_bytes_max,
-            &mut limits.answer_bytes_max,
-            &mut limits.operations_max,
-            &mut limits.revisions_max,
-        ] {
+        let StoreLimits { quota, request_bytes_max, answer_bytes_max, operations_max, revisions_max, .. } =
+            &mut limits;
+        for limit in [quota, request_bytes_max, answer_bytes_max, operations_max, revisions_max] {
             *limit = input.u64()?;
         }
         let mut store = Self::knowing(limits, self.known);
@@ -205,7 +207,7 @@ impl Store {
             let (id, terms) = (input.u64()?, LeaseTerms::decode(input)?);
             let owner = UserId(if semantics >= CALLERS_FROM { input.u64()? } else { 0 });
             let lease = StoreLease { terms, keys: BTreeSet::new(), owner };
-            if id == 0 || store.leases.all.insert(id, lease).is_some() {
+            if id == 0 || store.leases.insert(id, lease).is_some() {
                 return Err(input.malformed("a lease of its own before this"));
             }
         }
@@ -231,7 +233,8 @@ impl Store {
         }
         #[cfg(feature = "mutants")]
         if mutant!(store, RestartFindsTheRevision) {
-            store.history.revision = store.history.latest_mod_revision();
+            let live = store.history.under(Vec::new());
+            store.history.revision = live.map(|slot| slot.latest.mod_revision).max().unwrap_or(1);
             store.history.compacted = compacted.min(store.history.revision);
         }
         Ok(store)
@@ -240,7 +243,7 @@ impl Store {
     /// Rebuilds each lease's set of keys.
     fn link_leases(&mut self, input: &WireReader) -> Result<(), Malformed> {
         for slot in self.history.after(None).filter(|slot| slot.latest.lease() != 0) {
-            match self.leases.all.get_mut(&slot.latest.lease()) {
+            match self.leases.get_mut(&slot.latest.lease()) {
                 Some(lease) => _ = lease.keys.insert(slot.read_key()),
                 // With a planted bug, keys may outlive their leases.
                 #[cfg(feature = "mutants")]
@@ -258,10 +261,7 @@ impl Store {
                 return Err(input.malformed("waits of keys that are there"));
             }
             // The key is copied, because a slice would keep the whole snapshot in memory.
-            let key = Bytes::copy_from_slice(&key);
-            for ticket in tickets {
-                self.locks.wait(&self.history, &name, key.clone(), lease, ticket);
-            }
+            self.add_waits(&name, Bytes::copy_from_slice(&key), lease, &tickets);
         }
         Ok(())
     }

@@ -17,7 +17,8 @@ use super::{
 #[derive(Clone, Debug, Default)]
 pub(super) struct WaitingWatches {
     waiting: BTreeMap<WatchToken, Watcher>,
-    /// The watches without events, by the kind of their range and then by its first key. No index is empty.
+    /// The watches that have no events yet. There is one index per kind of range, which maps the first key of a range
+    /// to its watches. Empty indexes are removed.
     indexes: BTreeMap<RangeKind, BTreeMap<Bytes, BTreeSet<WatchToken>>>,
     /// The watches that may have events, with the first revision that may have one. They are not in `indexes`,
     /// so that a command which changes many keys visits each watch only once.
@@ -104,7 +105,7 @@ impl WaitingWatches {
     /// Marks the watches of a changed key as ready.
     pub(super) fn changed(&mut self, key: &[u8], revision: Revision) {
         let mut concerned: Vec<WatchToken> = Vec::new();
-        // One look-up for each length of prefix that is in use, however many watches there are.
+        // This costs one lookup for each prefix length that is in use, however many watches there are.
         for (kind, index) in self.indexes.range(..=RangeKind::Prefix(key.len())) {
             let start = if let RangeKind::Prefix(length) = *kind { &key[..length] } else { key };
             concerned.extend(index.get(start).into_iter().flatten());

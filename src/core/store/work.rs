@@ -32,6 +32,7 @@ pub(super) const ITEMS: &[u8] = b"item/";
 pub(super) const CONSUMERS: &[u8] = b"consumer/";
 
 /// The value of an item's key.
+#[derive(Default)]
 pub(super) struct ItemRecord<'a> {
     /// The text before the field `tries`, which a claim keeps unchanged.
     start: &'a str,
@@ -114,17 +115,15 @@ impl WorkIndex {
         let key = key.unwrap_or_else(|| Bytes::copy_from_slice(&slot.key));
         // An item whose value cannot be parsed has no known position. Such an item sorts first, so that no other item
         // overtakes it.
-        let (priority, due, tries, consumer) = ItemRecord::parse(slot.latest.value())
-            .map_or((i64::MIN, 0, 0, ""), |record| {
-                (record.priority, record.due, record.tries, record.consumer)
-            });
+        let ItemRecord { priority, due, tries, consumer, .. } = ItemRecord::parse(slot.latest.value())
+            .unwrap_or(ItemRecord { priority: i64::MIN, ..ItemRecord::default() });
         let position = (priority, slot.latest.origin().create_revision, key.clone());
         self.by_consumer.entry(consumer.into()).or_default().ready.insert(position.clone(), due);
         self.items.insert(key, IndexedItem { position, due, tries, consumer: consumer.into() });
     }
 
     /// Returns the key of the first item that is due at `now` and that no live consumer holds. If `passed_try` is
-    /// `Some(n)`, skips the items that a dead consumer has left and whose next attempt would be their `n`th.
+    /// `Some(n)`, skips each item of a dead consumer if the item's next attempt would be attempt number `n`.
     pub(super) fn first_free(
         &mut self,
         now: u64,
@@ -146,10 +145,9 @@ impl WorkIndex {
     /// Returns when the next free item is due. Call it only if `first_free` found none for the same `now`.
     pub(super) fn next_due(&self, now: u64, is_alive: impl Fn(&str) -> bool) -> Option<u64> {
         let free = self.by_consumer.iter().filter(|(id, _)| id.is_empty() || !is_alive(id));
-        free.flat_map(|(_, group)| group.ready.values().chain(group.delayed.first().map(|(due, _)| due)))
-            .copied()
-            .filter(|due| *due > now)
-            .min()
+        let times =
+            free.flat_map(|(_, group)| group.ready.values().chain(group.delayed.first().map(|(due, _)| due)));
+        times.copied().filter(|due| *due > now).min()
     }
 
     /// Returns the key and the attempt count of each item that a consumer holds. The order depends on earlier
@@ -165,9 +163,8 @@ impl WorkIndex {
     /// Returns whether a free item is a suspect: its consumer has died, and only one of its `tries` attempts
     /// is left.
     pub(super) fn is_suspect(&self, key: &[u8], tries: u64) -> bool {
-        self.items
-            .get(key)
-            .is_some_and(|item| !item.consumer.is_empty() && u64::from(item.tries) + 1 == tries)
+        let item = self.items.get(key);
+        item.is_some_and(|item| !item.consumer.is_empty() && u64::from(item.tries) + 1 == tries)
     }
 
     /// Forgets an item, and returns its key if it was known.

@@ -9,8 +9,7 @@ use super::Store;
 use crate::store::places::is_place;
 use crate::store::work::{CONSUMERS, FAILED, ITEMS, ItemRecord, LIVE, TICKETS, WorkIndex, queue_of};
 use crate::store::{
-    CLAIMS_FROM, CommandOutcome, ItemRequest, KeyRange, Put, Revision, StoreOperation, StoreRefusal,
-    WorkOffer,
+    CLAIMS_FROM, CommandOutcome, ItemRequest, KeyRange, Put, Refusable, Revision, StoreRefusal, WorkOffer,
 };
 
 /// The maximum size, in bytes, of a consumer id and of a returned item's first line.
@@ -18,11 +17,7 @@ const HEADER_BYTES_MAX: usize = 1024;
 
 impl Store {
     /// Executes [`StoreCommand::TakeItem`](crate::store::StoreCommand::TakeItem).
-    pub(super) fn take_item(
-        &mut self,
-        queue: &[u8],
-        request: &ItemRequest,
-    ) -> Result<WorkOffer, StoreRefusal> {
+    pub(super) fn take_item(&mut self, queue: &[u8], request: &ItemRequest) -> Refusable<WorkOffer> {
         let live = Self::live_prefix(queue)?;
         let id = plain_id(&request.consumer).filter(|id| id.len() <= HEADER_BYTES_MAX);
         let id = id.ok_or(StoreRefusal::Malformed)?;
@@ -49,7 +44,7 @@ impl Store {
             return Ok(WorkOffer::Exhausted(version.entry(&key)));
         }
         let value = if id.is_empty() { record.taken_until(until) } else { record.taken_by(id) };
-        self.replace(&key, &value);
+        self.set(&key, &value, 0);
         self.get(&key).map(WorkOffer::Taken).ok_or(StoreRefusal::KeyNotFound)
     }
 
@@ -60,7 +55,7 @@ impl Store {
         revision: Revision,
         header: &[u8],
         has_failed: bool,
-    ) -> Result<CommandOutcome, StoreRefusal> {
+    ) -> Refusable {
         let key = [&Self::live_prefix(queue)?[..], ITEMS, name].concat();
         if header.len() > HEADER_BYTES_MAX || first_line(header) != Some(header) {
             return Err(StoreRefusal::Malformed);
@@ -73,19 +68,15 @@ impl Store {
         if has_failed {
             self.delete(&KeyRange::One(key.into()), false);
             self.delete(&KeyRange::One([queue, TICKETS, name].concat().into()), false);
-            self.replace(&[queue, FAILED, name].concat(), &value);
+            self.set(&[queue, FAILED, name].concat(), &value, 0);
         } else {
-            self.replace(&key, &value);
+            self.set(&key, &value, 0);
         }
         Ok(CommandOutcome::Transaction { succeeded: true, results: Vec::new() })
     }
 
     /// Executes [`StoreCommand::HeldItems`](crate::store::StoreCommand::HeldItems).
-    pub(super) fn held_items(
-        &mut self,
-        queue: &[u8],
-        consumer: &[u8],
-    ) -> Result<CommandOutcome, StoreRefusal> {
+    pub(super) fn held_items(&mut self, queue: &[u8], consumer: &[u8]) -> Refusable {
         let live = Self::live_prefix(queue)?;
         let id = plain_id(consumer).ok_or(StoreRefusal::Malformed)?;
         self.build_index(&live);
@@ -98,13 +89,7 @@ impl Store {
 
     /// Executes [`StoreCommand::Claim`](crate::store::StoreCommand::Claim). Unlike the other commands here, it is
     /// subject to the quota.
-    pub(super) fn claim(
-        &mut self,
-        live: &[u8],
-        consumer: &[u8],
-        now: u64,
-        tries: u64,
-    ) -> Result<CommandOutcome, StoreRefusal> {
+    pub(super) fn claim(&mut self, live: &[u8], consumer: &[u8], now: u64, tries: u64) -> Refusable {
         // Before `CLAIMS_FROM`, refuse the command as malformed, as members of earlier releases do.
         let id = plain_id(consumer).filter(|id| !id.is_empty() && self.semantics() >= CLAIMS_FROM);
         let id = id.ok_or(StoreRefusal::Malformed)?;
@@ -122,7 +107,7 @@ impl Store {
                 if bytes > limit {
                     return Err(StoreRefusal::TooLarge { bytes, limit });
                 }
-                self.transact_one(StoreOperation::Put(Put::new(key.clone(), value)))?;
+                self.try_put(&Put::new(key.clone(), value))?;
                 entries.extend(self.get(&key));
             }
         }
@@ -130,14 +115,8 @@ impl Store {
     }
 
     /// Returns the key prefix of a queue's items and consumers. Refuses a queue in the reserved key range.
-    fn live_prefix(queue: &[u8]) -> Result<Bytes, StoreRefusal> {
+    fn live_prefix(queue: &[u8]) -> Refusable<Bytes> {
         if is_place(queue) { Err(StoreRefusal::ReservedKey) } else { Ok([queue, LIVE].concat().into()) }
-    }
-
-    /// Sets a key, without a lease and regardless of the quota.
-    fn replace(&mut self, key: &[u8], value: &[u8]) {
-        let lease = self.history.get(key).map_or(0, |slot| slot.latest.lease());
-        self.set(key, value, 0, lease);
     }
 
     /// Builds the index of a queue, unless the queue already has an index or has no items.
@@ -148,11 +127,8 @@ impl Store {
         let mut index = WorkIndex::default();
         // The index serves all callers, so it includes every item. The current caller's right to read the whole
         // queue has already been checked.
-        for slot in self.history.under([live, ITEMS].concat()) {
-            if queue_of(&slot.key) == Some(live) {
-                index.update(slot);
-            }
-        }
+        let items = self.history.under([live, ITEMS].concat());
+        items.filter(|slot| queue_of(&slot.key) == Some(live)).for_each(|slot| index.update(slot));
         if !index.is_empty() {
             self.work.insert(live.into(), index);
         }

@@ -5,23 +5,23 @@ use std::collections::BTreeSet;
 use bytes::Bytes;
 
 use super::Store;
-use crate::store::leases::LEASE_WEIGHT;
+use crate::store::leases::{LEASE_WEIGHT, move_key};
 use crate::store::order::KeyId;
 use crate::store::places::{QueuePlace, is_place};
 use crate::store::roles::Roles;
 use crate::store::versions::{KeyHistory, KeyVersion};
 use crate::store::{
     CALLERS_FROM, CommandOutcome, Compare, ComparedValue, Comparison, KeyRange, LOGGED_QUOTA_FROM, LeaseId,
-    OperationOutcome, Put, PutLease, ROLES_KEY, Revision, StoreOperation, StoreRefusal,
+    OperationOutcome, Put, PutLease, ROLES_KEY, Refusable, Revision, StoreOperation, StoreRefusal,
 };
 
 impl Store {
-    /// Executes a transaction that has one step and no conditions.
+    /// Sets a key, unless the put is invalid or would exceed the quota.
     #[inline]
-    pub(super) fn transact_one(&mut self, operation: StoreOperation) -> Result<CommandOutcome, StoreRefusal> {
-        self.admit(&operation)?;
-        self.make_room(std::slice::from_ref(&operation))?;
-        Ok(CommandOutcome::Done(self.step(operation)?))
+    pub(super) fn try_put(&mut self, put: &Put) -> Refusable<OperationOutcome> {
+        self.admit_put(put)?;
+        self.reserve_quota(self.weight(put))?;
+        Ok(self.put(put))
     }
 
     pub(super) fn transact(
@@ -29,12 +29,11 @@ impl Store {
         compares: &[Compare],
         success: &[StoreOperation],
         failure: &[StoreOperation],
-    ) -> Result<CommandOutcome, StoreRefusal> {
-        for count in [compares.len(), success.len(), failure.len()] {
-            let (count, limit) = (count as u64, self.limits.operations_max);
-            if count > limit {
-                return Err(StoreRefusal::TooMany { count, limit });
-            }
+    ) -> Refusable {
+        let limit = self.limits.operations_max;
+        let counts = [compares.len(), success.len(), failure.len()].map(|count| count as u64);
+        if let Some(count) = counts.into_iter().find(|count| *count > limit) {
+            return Err(StoreRefusal::TooMany { count, limit });
         }
         // Both branches are checked, so that an invalid transaction always fails, not only when its
         // conditions choose the invalid branch.
@@ -46,17 +45,19 @@ impl Store {
         if !mutant!(self, HalfATransaction) {
             // No two steps change the same key, so all refusals can be found before the first step changes
             // anything.
-            for step in steps {
-                self.admit(step)?;
-            }
+            steps.iter().try_for_each(|step| self.admit(step))?;
         }
-        self.make_room(steps)?;
+        self.reserve_quota(puts(steps).map(|put| self.weight(put)).sum())?;
         let mut results = Vec::with_capacity(steps.len());
         for step in steps {
             if mutant!(self, HalfATransaction) {
                 self.admit(step)?;
             }
-            results.push(self.step(step.clone())?);
+            results.push(match step {
+                StoreOperation::Put(put) => self.put(put),
+                StoreOperation::Delete { keys, previous } => self.delete(keys, *previous),
+                StoreOperation::Range(range) => self.range(range)?,
+            });
             if mutant!(self, RevisionPerStep) {
                 self.commit();
             }
@@ -68,64 +69,61 @@ impl Store {
         &mut self,
         key: &Bytes,
         expected: Option<&ComparedValue>,
-        value: Option<Bytes>,
+        value: Option<&Bytes>,
         lease: PutLease,
-    ) -> Result<CommandOutcome, StoreRefusal> {
+    ) -> Refusable {
         let there = self.history.get(key);
         let as_expected = match (there, expected) {
-            (None, None) => true,
             (Some(slot), Some(expected)) => compares(&slot.latest, Comparison::Equal, expected),
-            _ => false,
+            _ => there.is_none() && expected.is_none(),
         };
         // The previous entry is returned even if the swap fails, so that a caller can retry without another
         // read.
         let previous = there.map(|slot| slot.latest.entry(&slot.key));
-        let step = match value {
-            Some(value) => StoreOperation::Put(Put { lease, ..Put::new(key.clone(), value) }),
-            None => StoreOperation::Delete { keys: KeyRange::One(key.clone()), previous: false },
-        };
-        // An invalid step is refused even when the key is not as expected.
-        self.admit(&step)?;
-        if as_expected {
-            self.make_room(std::slice::from_ref(&step))?;
-            self.step(step)?;
+        match value.map(|value| Put { lease, ..Put::new(key.clone(), value.clone()) }) {
+            Some(put) if as_expected => _ = self.try_put(&put)?,
+            // An invalid put is refused even when the key is not as expected.
+            Some(put) => self.admit_put(&put)?,
+            None if as_expected => _ = self.delete(&KeyRange::One(key.clone()), false),
+            None => {}
         }
         Ok(CommandOutcome::Swapped { swapped: as_expected, previous })
     }
 
     /// Refuses an invalid step. A step that passes this check cannot fail later.
-    #[inline]
-    fn admit(&self, step: &StoreOperation) -> Result<(), StoreRefusal> {
+    fn admit(&self, step: &StoreOperation) -> Refusable<()> {
         match step {
-            StoreOperation::Put(put) if put.key.is_empty() => Err(StoreRefusal::EmptyKey),
-            // The keys of lock queues (places) are reserved, because by setting one, a client could jump the queue
-            // or forge a holder. Version 1 of the semantics reserves no keys.
-            StoreOperation::Put(put) if self.semantics() > 1 && is_place(&put.key) => self.admit_roles(put),
-            StoreOperation::Put(put) => {
-                if matches!(put.lease, PutLease::With(lease) if lease != 0 && !self.leases.contains(lease)) {
-                    return Err(StoreRefusal::LeaseNotFound);
-                }
-                let keeps = put.value.is_none() || put.lease == PutLease::Keep;
-                if keeps && self.history.get(&put.key).is_none() {
-                    return Err(StoreRefusal::KeyNotFound);
-                }
-                Ok(())
-            }
-            StoreOperation::Delete { previous: false, .. } => Ok(()),
-            StoreOperation::Delete { keys, previous: true } => {
-                let weight = |slot: &KeyHistory| (slot.key.len() + slot.latest.value().len()) as u64;
-                // A range query can be truncated and continued. Deleted entries cannot be queried again, so
-                // the deletion is refused if they do not all fit into the answer.
-                let bytes = self.present(keys).map(weight).sum();
-                let limit = self.limits.answer_bytes_max;
-                if bytes > limit { Err(StoreRefusal::TooLarge { bytes, limit }) } else { Ok(()) }
-            }
+            StoreOperation::Put(put) => self.admit_put(put),
+            StoreOperation::Delete { keys, previous } => self.admit_deletion(keys, *previous),
             StoreOperation::Range(range) => self.resolve_revision(range.past).map(|_| ()),
         }
     }
 
+    #[inline]
+    fn admit_put(&self, put: &Put) -> Refusable<()> {
+        let keeps = put.value.is_none() || put.lease == PutLease::Keep;
+        match put.lease {
+            _ if put.key.is_empty() => Err(StoreRefusal::EmptyKey),
+            // The keys of lock queues (places) are reserved, because by setting one, a client could jump the queue
+            // or forge a holder. Version 1 of the semantics reserves no keys.
+            _ if self.semantics() > 1 && is_place(&put.key) => self.admit_roles(put),
+            PutLease::With(id @ 1..) if !self.leases.contains_key(&id) => Err(StoreRefusal::LeaseNotFound),
+            _ if keeps && self.history.get(&put.key).is_none() => Err(StoreRefusal::KeyNotFound),
+            _ => Ok(()),
+        }
+    }
+
+    /// Refuses a deletion if the deleted entries are wanted and do not all fit into the answer. Such an answer must not
+    /// be truncated, because the client could not read the remaining entries afterwards.
+    pub(super) fn admit_deletion(&self, keys: &KeyRange, previous: bool) -> Refusable<()> {
+        let weight = |slot: &KeyHistory| (slot.key.len() + slot.latest.value().len()) as u64;
+        let bytes = if previous { self.present(keys).map(weight).sum() } else { 0 };
+        let limit = self.limits.answer_bytes_max;
+        if bytes > limit { Err(StoreRefusal::TooLarge { bytes, limit }) } else { Ok(()) }
+    }
+
     /// Refuses to set a reserved key, unless it is the key of the roles and the value is valid.
-    fn admit_roles(&self, put: &Put) -> Result<(), StoreRefusal> {
+    fn admit_roles(&self, put: &Put) -> Refusable<()> {
         // The roles key must not have a lease. Otherwise the roles would vanish when the lease ends, and everybody
         // would have all rights.
         if self.semantics() < CALLERS_FROM || put.key != ROLES_KEY || put.lease != PutLease::None {
@@ -137,24 +135,18 @@ impl Store {
         if is_locked_out { Err(StoreRefusal::LockedOut) } else { Ok(()) }
     }
 
-    /// Refuses steps that would exceed the quota, and sets the alarm.
+    /// Estimates the quota that a put needs, in bytes. Changing this estimate would change the semantics, because all
+    /// members must refuse the same commands.
     #[inline]
-    fn make_room(&mut self, steps: &[StoreOperation]) -> Result<(), StoreRefusal> {
-        let exempts_roles = self.semantics() >= LOGGED_QUOTA_FROM;
-        let weight = |step: &StoreOperation| match step {
-            // An operator must be able to revoke the rights of a client that has filled the store.
-            StoreOperation::Put(put) if exempts_roles && put.key == ROLES_KEY => 0,
-            StoreOperation::Put(put) => {
-                // Changing this estimate would change the semantics: all members must refuse the same
-                // commands.
-                put.key.len() as u64 + put.value.as_ref().map_or(0, |value| value.len() as u64) + LEASE_WEIGHT
-            }
-            _ => 0,
-        };
-        self.reserve_quota(steps.iter().map(weight).sum())
+    fn weight(&self, put: &Put) -> u64 {
+        // The roles need no quota, so that an operator can revoke the rights of a client that has filled the store.
+        let is_exempt = self.semantics() >= LOGGED_QUOTA_FROM && put.key == ROLES_KEY;
+        let bytes = put.key.len() + put.value.as_ref().map_or(0, Bytes::len);
+        if is_exempt { 0 } else { bytes as u64 + LEASE_WEIGHT }
     }
 
-    pub(in crate::store) fn reserve_quota(&mut self, bytes: u64) -> Result<(), StoreRefusal> {
+    /// Refuses to add `bytes` if that would exceed the quota, and then sets the alarm.
+    pub(in crate::store) fn reserve_quota(&mut self, bytes: u64) -> Refusable<()> {
         let limit = self.limits.quota;
         // Deletions and reads are allowed even while the alarm is set: deleting is how a full store regains
         // space.
@@ -167,39 +159,30 @@ impl Store {
         Err(StoreRefusal::Quota { limit })
     }
 
-    /// Executes a step that `admit` has accepted.
     #[inline]
-    fn step(&mut self, step: StoreOperation) -> Result<OperationOutcome, StoreRefusal> {
-        match step {
-            StoreOperation::Put(put) => Ok(self.put(put)),
-            StoreOperation::Delete { keys, previous } => Ok(self.delete(&keys, previous)),
-            StoreOperation::Range(range) => self.range(&range),
-        }
-    }
-
-    #[inline]
-    fn put(&mut self, put: Put) -> OperationOutcome {
-        let there = self.history.get(&put.key);
-        let before = there.map_or(0, |slot| slot.latest.lease());
-        let value = put.value.or_else(|| there.map(|slot| slot.latest.read_value())).unwrap_or_default();
-        let previous = there.filter(|_| put.previous).map(|slot| slot.latest.entry(&slot.key));
+    fn put(&mut self, put: &Put) -> OperationOutcome {
+        // Most puts need nothing of the current entry, and so save this lookup.
+        let needs_entry = put.previous || put.value.is_none() || put.lease == PutLease::Keep;
+        let entry = needs_entry.then(|| self.get(&put.key)).flatten();
+        let value = put.value.as_deref().or_else(|| Some(&entry.as_ref()?.value)).unwrap_or_default();
         let lease = match put.lease {
             PutLease::None => 0,
             PutLease::With(lease) => lease,
-            PutLease::Keep => before,
+            PutLease::Keep => entry.as_ref().map_or(0, |entry| entry.lease),
         };
-        self.set(&put.key, &value, lease, before);
-        OperationOutcome::Put { previous }
+        self.set(&put.key, value, lease);
+        OperationOutcome::Put { previous: entry.filter(|_| put.previous) }
     }
 
-    pub(super) fn set(&mut self, key: &[u8], value: &[u8], lease: LeaseId, before: LeaseId) {
+    /// Sets a key, regardless of the quota.
+    pub(in crate::store) fn set(&mut self, key: &[u8], value: &[u8], lease: LeaseId) {
         // The key's new version gets the next revision, which `commit` creates. Later steps of the same
         // transaction already see this version, because they read each key's latest one.
-        let key_id = self.history.put(self.revision() + 1, key, value, lease);
+        let (key_id, before) = self.history.put(self.revision() + 1, key, value, lease);
         self.changed_keys.push(key_id);
         if before != lease {
             let before = if mutant!(self, KeyOfTwoLeases) { 0 } else { before };
-            self.lease_changes.extend(self.leases.moves(&self.history.slot(key_id).key, before, lease));
+            self.lease_changes.extend(move_key(&mut self.leases, key, before, lease));
         }
     }
 
@@ -221,7 +204,7 @@ impl Store {
                 entries.push(slot.latest.entry(&slot.key));
             }
             // Detach the key from its lease. Otherwise the end of the lease would delete a later key of the same name.
-            self.lease_changes.extend(self.leases.moves(&slot.key, slot.latest.lease(), 0));
+            self.lease_changes.extend(move_key(&mut self.leases, &slot.key, slot.latest.lease(), 0));
         }
         self.history.delete(revision, &key_ids);
         let count = key_ids.len() as u64;
@@ -237,7 +220,7 @@ impl Store {
             return;
         }
         if self.semantics() > 1 {
-            // This may delete more keys. It runs before `history.commit`, so that they join the same revision.
+            // Run this before `history.commit`, so that the keys that it deletes join the same revision.
             self.delete_ordinary_keys();
         }
         let revision = self.revision() + 1;
@@ -247,12 +230,12 @@ impl Store {
         }
         let slots = self.changed_keys.iter().map(|key_id| self.history.slot(*key_id));
         if self.audit.is_recording {
-            self.audit.note_changes(&slots);
+            self.audit.note_changes(slots.clone());
         }
         let changes_roles = slots.clone().any(|slot| *slot.key == *ROLES_KEY);
         // Locks pass to their next holders in the revision that frees them, whatever deleted the holder's
         // place: a release, the end of its lease, or a plain deletion.
-        let turns = self.locks.changed(slots, mutant!(self, UnfairQueue));
+        let ended = self.locks.changed(slots, mutant!(self, UnfairQueue));
         if changes_roles {
             self.read_roles();
             // Wake the watches of restricted users, who must learn of lost rights even if no watched key changes.
@@ -270,10 +253,8 @@ impl Store {
             }
         }
         self.changed_keys.clear();
-        for turn in turns {
-            // The revision has advanced by now, so each answer carries the revision in which its wait ended.
-            self.answer_ended_wait(turn);
-        }
+        // The revision has advanced by now, so each answer carries the revision in which its wait ended.
+        self.answer_ended_waits(ended);
         // `revisions_max` applies only in version 1 of the semantics. Compact last, because the code above
         // reads the keys' earlier versions.
         let keeps = self.limits.revisions_max;
@@ -282,10 +263,7 @@ impl Store {
         }
     }
 
-    pub(in crate::store) fn compact_to(
-        &mut self,
-        revision: Revision,
-    ) -> Result<CommandOutcome, StoreRefusal> {
+    pub(in crate::store) fn compact_to(&mut self, revision: Revision) -> Refusable {
         if revision > self.revision() {
             return Err(StoreRefusal::Future { revision: self.revision() });
         }
@@ -293,18 +271,17 @@ impl Store {
             return Err(StoreRefusal::Compacted { revision: self.compacted() });
         }
         self.history.compact(revision, mutant!(self, CompactionForgetsTheDeletion));
-        // Send an empty answer to each idle watch with an old revision, so that its client continues from a
-        // newer one. Otherwise that old revision would eventually be compacted, and every member would refuse
+        // Send an empty answer to each idle watch that began at an old revision, so that its client continues from the
+        // current revision. Otherwise the old revision would eventually be compacted, and every member would refuse
         // the client's next query.
         for token in self.watches.begun_by(revision.midpoint(self.revision())) {
-            if let Some(answer) = self.advance_watch(token) {
-                self.watched.push((token, answer));
-            }
+            let answer = self.advance_watch(token);
+            self.watched.extend(answer.map(|answer| (token, answer)));
         }
         Ok(CommandOutcome::Compacted { revision })
     }
 
-    pub(super) fn disarm(&mut self) -> Result<CommandOutcome, StoreRefusal> {
+    pub(super) fn disarm(&mut self) -> Refusable {
         if self.bytes() >= self.limits.quota {
             return Err(StoreRefusal::Quota { limit: self.limits.quota });
         }
@@ -325,12 +302,15 @@ impl Store {
     }
 }
 
+fn puts(steps: &[StoreOperation]) -> impl Iterator<Item = &Put> {
+    steps.iter().filter_map(|step| if let StoreOperation::Put(put) = step { Some(put) } else { None })
+}
+
 /// Refuses steps that set a key twice, or both set and delete it, because a key has only one change in a
 /// revision. Deletions may overlap.
-fn distinct(steps: &[StoreOperation]) -> Result<(), StoreRefusal> {
+fn distinct(steps: &[StoreOperation]) -> Refusable<()> {
     let mut set: BTreeSet<&Bytes> = BTreeSet::new();
-    let sets_twice =
-        steps.iter().any(|step| matches!(step, StoreOperation::Put(put) if !set.insert(&put.key)));
+    let sets_twice = puts(steps).any(|put| !set.insert(&put.key));
     let deletes_set_key = |step: &StoreOperation| match step {
         StoreOperation::Delete { keys, .. } => set.iter().any(|key| keys.contains(key)),
         _ => false,

@@ -3,23 +3,19 @@
 use bytes::Bytes;
 
 use super::Store;
-use crate::store::locks::{EndedWait, LockQueues};
+use crate::store::leases::move_key;
+use crate::store::locks::{EndedWait, LockQueues, WaitingCommands};
 use crate::store::places::{QueuePlace, place_of_version_1, places_of};
 use crate::store::versions::{KeyHistory, KeyVersion};
 use crate::store::{KeyEvent, KeyRange, WatchQuery};
 
 impl Store {
     /// A version 1 client watches a lock's queue through the prefix `name/`. For such a watch, returns the
-    /// key ranges that now hold that queue's places (its keys).
+    /// reserved key ranges in which that queue is stored now.
     pub(super) fn places_watched(&self, watch: &WatchQuery) -> Vec<KeyRange> {
-        match &watch.keys {
-            KeyRange::Between(start, _)
-                if watch.places && self.semantics() > 1 && KeyRange::prefix(start.clone()) == watch.keys =>
-            {
-                start.strip_suffix(b"/").map_or(Vec::new(), places_of)
-            }
-            _ => Vec::new(),
-        }
+        let start = watch.keys.start();
+        let name = start.strip_suffix(b"/").filter(|_| watch.places && self.semantics() > 1);
+        name.filter(|_| KeyRange::prefix(start.clone()) == watch.keys).map_or(Vec::new(), places_of)
     }
 
     /// Moves each version 1 place to a key in the reserved range, with the same token, value and lease. Waiting
@@ -39,37 +35,32 @@ impl Store {
         for (key, version) in places {
             let lease = version.lease();
             self.history.restore_version(&key, version);
-            self.leases.moves(&key, 0, lease);
+            move_key(&mut self.leases, &key, 0, lease);
             self.changed_keys.extend(self.history.find(&key));
         }
         // Remove the lock queues, so that the commit does not answer any waiting command. The loop below queues
         // those commands again, under the new keys of their places.
         let queues = std::mem::replace(&mut self.locks, LockQueues::new(semantics)).queues;
         self.commit();
-        let mut turns = Vec::new();
+        let mut ended = Vec::new();
         for (name, queue) in queues {
-            for waits in queue.waits.into_values() {
-                let place = self.locks.keys(&name, waits.lease).find(|key| self.history.get(key).is_some());
-                let Some(key) = place else {
+            for WaitingCommands { lease, tickets } in queue.waits.into_values() {
+                let place = self.locks.keys(&name, lease).find(|key| self.history.get(key).is_some());
+                match place {
+                    Some(key) => self.add_waits(&name, key, lease, &tickets),
                     // The key was detached from its lease, so it is no longer a place.
-                    turns.push(EndedWait::Gone { tickets: waits.tickets, lease: waits.lease });
-                    continue;
-                };
-                for ticket in waits.tickets {
-                    self.locks.wait(&self.history, &name, key.clone(), waits.lease, ticket);
+                    None => ended.push(EndedWait::Gone { tickets, lease }),
                 }
             }
             // Version 1 counts every key under the name as a place. The key that blocked a command may no longer count
             // as a place, so look for new holders.
-            self.locks.end_waits_of_holders(&name, false, &mut turns);
+            self.locks.end_waits_of_holders(&name, false, &mut ended);
         }
-        for turn in turns {
-            self.answer_ended_wait(turn);
-        }
+        self.answer_ended_waits(ended);
     }
 
-    /// When a place that was migrated from version 1 is deleted, deletes its old, ordinary key too. That key
-    /// is recognised by having the same create revision as the place, which only the migration can cause.
+    /// When a place that was migrated from version 1 is deleted, deletes its old, ordinary key too. The old key is
+    /// recognized by its create revision: only the migration gives a key and a place the same create revision.
     pub(super) fn delete_ordinary_keys(&mut self) {
         // Iterates by index, because the loop appends to the list. It need not visit the appended keys.
         for at in 0..self.changed_keys.len() {
@@ -81,7 +72,7 @@ impl Store {
             let KeyHistory { key, latest, .. } = self.history.slot(ordinary);
             // A key has at most one version per revision, so skip a key that this revision has changed.
             if latest.origin().create_revision == created && latest.mod_revision < revision {
-                self.leases.moves(key, latest.lease(), 0);
+                move_key(&mut self.leases, key, latest.lease(), 0);
                 self.history.delete(revision, &[ordinary]);
                 self.changed_keys.push(ordinary);
             }

@@ -4,30 +4,29 @@ use bytes::Bytes;
 
 use super::Store;
 use super::migration::as_ordinary_key;
+use crate::store::history::Match;
 use crate::store::order::KeyId;
-use crate::store::places::{asks_for_places, is_place};
+use crate::store::places::is_place;
 use crate::store::versions::{KeyHistory, KeyVersion};
 use crate::store::{
-    CommandOutcome, EntryField, KeyEvent, KeyRange, OperationOutcome, RangeQuery, ReadAt, Revision,
-    SortDirection, StoreRefusal, WatchQuery,
+    CommandOutcome, EntryField, KeyEvent, KeyRange, OperationOutcome, RangeQuery, ReadAt, Refusable,
+    Revision, SortDirection, StoreRefusal, WatchQuery,
 };
-
-/// A key, and the version of it that a query reads.
-type Match<'a> = (&'a KeyHistory, &'a KeyVersion);
 
 impl Store {
     /// Returns a filter for the slots that are visible to a query of `keys`. The keys of lock queues (places)
-    /// are visible only to a query that asks for them.
+    /// are visible only to a query whose range begins among those keys.
     fn shows(&self, keys: &KeyRange) -> impl Fn(&KeyHistory) -> bool + use<> {
-        // In version 1 places are ordinary keys, and no key is hidden.
-        let all = self.semantics() == 1 || asks_for_places(keys);
+        // In version 1 places are ordinary keys, and no key is hidden. A query of a single key sees places too, because
+        // a lock's holder compares the key of its place in transactions.
+        let all = self.semantics() == 1 || matches!(keys, KeyRange::One(_)) || is_place(keys.start());
         move |slot| all || !is_place(&slot.key)
     }
 
-    /// Returns a filter for the slots that the current caller may read.
-    fn readable(&self) -> impl Fn(&KeyHistory) -> bool {
-        let user = self.limits_of(self.served);
-        move |slot| user.is_none_or(|user| user.sees(&slot.key))
+    /// Like [`Store::shows`], but also hides the slots that the current caller may not read.
+    fn readable(&self, keys: &KeyRange) -> impl Fn(&KeyHistory) -> bool {
+        let (shown, user) = (self.shows(keys), self.limits_of(self.served));
+        move |slot| shown(slot) && user.is_none_or(|user| user.sees(&slot.key))
     }
 
     /// Returns the existing keys of a range, in order.
@@ -42,23 +41,20 @@ impl Store {
 
     /// Returns the past revision to read, or `None` for the current state. Refuses revisions that were
     /// compacted or are not reached yet.
-    pub(super) fn resolve_revision(&self, past: ReadAt) -> Result<Option<Revision>, StoreRefusal> {
+    pub(super) fn resolve_revision(&self, past: ReadAt) -> Refusable<Option<Revision>> {
+        let (oldest, latest) = (self.compacted(), self.revision());
         match past {
             ReadAt::Now => Ok(None),
-            ReadAt::At(revision) if revision > self.revision() => {
-                Err(StoreRefusal::Future { revision: self.revision() })
-            }
+            ReadAt::At(revision) if revision > latest => Err(StoreRefusal::Future { revision: latest }),
             // A compaction keeps the versions that are visible at the compacted revision, so that revision can still be
             // read.
-            ReadAt::At(revision) if revision < self.compacted() => {
-                Err(StoreRefusal::Compacted { revision: self.compacted() })
-            }
+            ReadAt::At(revision) if revision < oldest => Err(StoreRefusal::Compacted { revision: oldest }),
             ReadAt::At(revision) => Ok(Some(revision)),
         }
     }
 
     /// Reads the keys of a range, at the current or a past revision.
-    pub(super) fn range(&self, range: &RangeQuery) -> Result<OperationOutcome, StoreRefusal> {
+    pub(super) fn range(&self, range: &RangeQuery) -> Refusable<OperationOutcome> {
         let within =
             |bounds: Option<(u64, u64)>, at| bounds.is_none_or(|(least, most)| least <= at && at <= most);
         let fits = |version: &KeyVersion| {
@@ -68,23 +64,21 @@ impl Store {
         let past = self.resolve_revision(range.past)?;
         // A single key needs no filter for rights, because a caller who may not read it has already been denied.
         if let KeyRange::One(key) = &range.keys {
-            let slot = self.history.find(key).map(|key_id| self.history.slot(key_id));
+            let slot = self.history.slot_of(key);
             // A read of the current state uses `Revision::MAX` instead of `self.revision()`, because a transaction must
             // see the uncommitted changes of its earlier steps.
             let version_at = slot.and_then(|slot| Some((slot, slot.at(past.unwrap_or(Revision::MAX))?)));
             let version_at = version_at.filter(|(_, version)| !version.is_deletion() && fits(version));
             return Ok(self.gather(range, version_at.into_iter()));
         }
-        let readable = self.readable();
+        let readable = self.readable(&range.keys);
+        let is_wanted = |(slot, version): &Match<'_>| readable(slot) && fits(version);
+        if let Some(revision) = past {
+            return Ok(self.gather_sorted(range, self.history.past(&range.keys, revision).filter(is_wanted)));
+        }
         // For the current state, use the index of live keys, which omits the deleted keys that history still holds.
-        let Some(revision) = past else {
-            let all =
-                self.present(&range.keys).filter(|slot| readable(slot)).map(|slot| (slot, &slot.latest));
-            return Ok(self.gather_sorted(range, all.filter(|pair| fits(pair.1))));
-        };
-        let shown = self.shows(&range.keys);
-        let all = self.history.past(&range.keys, revision).filter(|(slot, _)| shown(slot) && readable(slot));
-        Ok(self.gather_sorted(range, all.filter(|pair| fits(pair.1))))
+        let slots = self.history.present(&range.keys).map(|key_id| self.history.slot(key_id));
+        Ok(self.gather_sorted(range, slots.map(|slot| (slot, &slot.latest)).filter(is_wanted)))
     }
 
     fn gather_sorted<'a>(
@@ -111,18 +105,13 @@ impl Store {
         }
     }
 
-    fn gather<'a>(
-        &self,
-        range: &RangeQuery,
-        mut matches: impl Iterator<Item = Match<'a>>,
-    ) -> OperationOutcome {
+    fn gather<'a>(&self, range: &RangeQuery, mut pairs: impl Iterator<Item = Match<'a>>) -> OperationOutcome {
         if range.count_only {
-            let count = matches.count() as u64;
-            return OperationOutcome::Range { entries: Vec::new(), more: false, count };
+            return OperationOutcome::Range { entries: Vec::new(), more: false, count: pairs.count() as u64 };
         }
         let limit = if range.limit == 0 { u64::MAX } else { range.limit };
         let (mut entries, mut bytes, mut more) = (Vec::new(), 0, false);
-        for (slot, version) in matches.by_ref() {
+        for (slot, version) in pairs.by_ref() {
             let entry = if range.keys_only { version.outline(&slot.key) } else { version.entry(&slot.key) };
             bytes += (entry.key.len() + entry.value.len()) as u64;
             // The first entry is returned whatever its size, or a client that reads page by page would never
@@ -135,27 +124,20 @@ impl Store {
             entries.push(entry);
         }
         // Count the remaining entries only if there is no limit. A query with a limit wants one page quickly.
-        let rest = if more && range.limit == 0 { 1 + matches.count() as u64 } else { u64::from(more) };
-        let count = entries.len() as u64 + rest;
-        OperationOutcome::Range { entries, more, count }
+        let rest = if more && range.limit == 0 { 1 + pairs.count() as u64 } else { u64::from(more) };
+        OperationOutcome::Range { count: entries.len() as u64 + rest, entries, more }
     }
 
     /// Returns the events of the watched keys from the watch's revision on.
-    pub(super) fn read_events(&self, watch: &WatchQuery) -> Result<CommandOutcome, StoreRefusal> {
+    pub(super) fn read_events(&self, watch: &WatchQuery) -> Refusable {
         let from = if watch.from == 0 { self.revision() + 1 } else { watch.from };
         // Compacted events are gone. Refuse the watch, or its client would miss them without noticing.
         if from < self.compacted() {
             return Err(StoreRefusal::Compacted { revision: self.compacted() });
         }
-        let splits = mutant!(self, EventsSplitARevision);
-        let fit = self.limits.answer_bytes_max;
-        let (shown, readable) = (self.shows(&watch.keys), self.readable());
-        let is_seen = |slot: &KeyHistory| shown(slot) && readable(slot);
-        let (mut events, mut next) =
-            self.history.events((&watch.keys, is_seen), from, watch.previous, fit, splits);
+        let (mut events, mut next) = self.events(&watch.keys, from, watch.previous);
         for keys in self.places_watched(watch) {
-            let (places, stopped_at) =
-                self.history.events((&keys, &readable), from, watch.previous, fit, splits);
+            let (places, stopped_at) = self.events(&keys, from, watch.previous);
             events.extend(places.into_iter().map(as_ordinary_key));
             next = next.min(stopped_at);
         }
@@ -163,10 +145,34 @@ impl Store {
             // Each key range may have stopped at a different revision, and `next` is the earliest of them. Drop the
             // events from `next` on, because the next answer includes them and they would otherwise arrive twice.
             events.retain(|event| event.entry.mod_revision < next);
-            // The sort is stable, so when a queue key has moved, its deletion stays before the event that sets it.
+            // A queue key that has moved has two events in one revision. The sort is stable, so the event that deletes
+            // the key stays before the event that sets it.
             events.sort_by(|one, other| order_of(one).cmp(&order_of(other)));
         }
         Ok(CommandOutcome::Events { events, next })
+    }
+
+    /// Returns the events of the readable `keys`, starting at revision `from`, which must not be compacted. Adds whole
+    /// revisions until the answer is full, but at least one revision if there are events. Also returns the revision
+    /// from which the next call should continue.
+    fn events(&self, keys: &KeyRange, from: Revision, previous: bool) -> (Vec<KeyEvent>, Revision) {
+        let (readable, splits) = (self.readable(keys), mutant!(self, EventsSplitARevision));
+        let (mut events, mut bytes, mut latest) = (Vec::new(), 0, 0);
+        for (revision, slot) in self.history.changes(keys, from).filter(|(_, slot)| readable(slot)) {
+            // An answer ends only between two revisions: a client continues by revision, so it would miss the
+            // rest of a revision that was split.
+            if bytes >= self.limits.answer_bytes_max && !events.is_empty() && (revision > latest || splits) {
+                return (events, latest + 1);
+            }
+            latest = revision;
+            if let Some((event, weight)) = slot.event(revision, previous) {
+                bytes += weight;
+                events.push(event);
+            }
+        }
+        // `from` may be ahead of this member, if the client has read from another member before. The client must not
+        // be told to continue from an earlier revision.
+        (events, from.max(self.revision() + 1))
     }
 }
 
