@@ -1,5 +1,6 @@
 //! Sets many keys with few commands.
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use coterie_core::base::time::Instant;
 use coterie_core::store::{Put, Revision, StoreCommand, StoreRefusal};
 
 use super::calls::{CallHandler, CallResult, ClientInner};
-use super::{Client, ClientFailure, now};
+use super::{Client, ClientFailure, OnDone, now};
 use crate::system::locked;
 
 /// The maximum size of a batch. It is small because a member serves no other request while it applies a batch.
@@ -30,19 +31,14 @@ pub(super) struct BatchSupport {
 impl Client {
     /// Sets each key in its own revision, and passes the latest revision to `done` (0 if there are no items).
     /// If some items fail, the others are still set, and `done` receives the failure of the earliest item.
-    pub fn put_many(
-        &self,
-        items: Vec<(Bytes, Bytes)>,
-        timeout: Duration,
-        done: impl FnOnce(Result<Revision, ClientFailure>) + Send + 'static,
-    ) {
+    pub fn put_many(&self, items: Vec<(Bytes, Bytes)>, timeout: Duration, done: impl OnDone<Revision>) {
         let (inner, deadline, done) = (Arc::clone(&self.inner), now() + timeout, Box::new(done));
         let BatchSupport { bytes_max, test_at } = *locked(&inner.batches);
         if items.len() < 2 || now() < test_at {
             return inner.put_all(items, bytes_max, deadline, done);
         }
-        // Test for support with an empty batch first. If real batches were refused and their items sent again, the
-        // writes to one key could be reordered.
+        // Test for support with an empty batch. A real batch would have to be resent item by item if it were refused,
+        // which could reorder the writes to one key.
         self.command(&StoreCommand::PutMany(Vec::new()), timeout, move |answer| {
             let (bytes_max, test_at) = match answer {
                 Ok(_) => (BATCH_BYTES_MAX, Instant::NEVER),
@@ -68,7 +64,7 @@ impl ClientInner {
         if items.is_empty() {
             return done(Ok(0));
         }
-        let outcome = Outcome { left: items.len(), revision: 0, failure: None, done: Some(done) };
+        let outcome = Outcome { left: items.len(), revision: 0, failures: BTreeMap::new(), done: Some(done) };
         let (outcome, mut items) = (Arc::new(Mutex::new(outcome)), items.into_iter().peekable());
         for position in 0.. {
             let Some(first) = items.next() else { return };
@@ -99,8 +95,8 @@ struct Outcome {
     /// The number of items whose command has not been answered.
     left: usize,
     revision: Revision,
-    /// The position and the failure of the earliest command that has failed.
-    failure: Option<(usize, ClientFailure)>,
+    /// The failures so far, by the position of their command.
+    failures: BTreeMap<usize, ClientFailure>,
     done: Option<CallHandler<Revision>>,
 }
 
@@ -109,14 +105,11 @@ impl Outcome {
     fn add(&mut self, position: usize, count: usize, answer: CallResult) {
         match answer {
             Ok(answer) => self.revision = self.revision.max(answer.revision),
-            Err(failure) if self.failure.as_ref().is_none_or(|(first, _)| position < *first) => {
-                self.failure = Some((position, failure));
-            }
-            Err(_) => {}
+            Err(failure) => _ = self.failures.insert(position, failure),
         }
         self.left -= count;
         if let Some(done) = self.done.take_if(|_| self.left == 0) {
-            done(self.failure.take().map_or(Ok(self.revision), |(_, failure)| Err(failure)));
+            done(self.failures.pop_first().map_or(Ok(self.revision), |(_, failure)| Err(failure)));
         }
     }
 }

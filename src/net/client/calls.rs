@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -15,7 +15,7 @@ use coterie_core::store::{self, RESTORED_BY, Revision, StoreAnswer, StoreCommand
 use super::batches::BatchSupport;
 use super::leases::LeaseRenewer;
 use super::stamps::Stamps;
-use super::transport::{ConnectionObserver, MemberConnection, Transport};
+use super::transport::{MemberConnection, Transport};
 use super::{ClientFailure, WaitingCall, now};
 use crate::system::locked;
 
@@ -41,14 +41,15 @@ pub struct Client {
     pub(super) inner: Arc<ClientInner>,
 }
 
-pub(super) struct ClientInner {
+/// The state of a client, which its handles share. The transport reports changes of the connection to it.
+pub struct ClientInner {
     pub(super) transport: Arc<dyn Transport>,
     pub(super) settings: ClientSettings,
     sessions: Mutex<ClientSessions>,
     pub(super) leases: Arc<LeaseRenewer>,
     closed: AtomicBool,
     /// Whether the connected member runs Coterie's first release, and so knows no newer requests.
-    first_release: AtomicBool,
+    pub(super) first_release: AtomicBool,
     pub(super) batches: Mutex<BatchSupport>,
     /// The latest revision in any answer so far.
     seen: AtomicU64,
@@ -62,26 +63,32 @@ pub(super) struct ClientInner {
 pub(super) type CallResult = Result<StoreAnswer, ClientFailure>;
 
 /// The callback that receives the result of a call.
+pub trait OnDone<T>: FnOnce(Result<T, ClientFailure>) + Send + 'static {}
+impl<T, F: FnOnce(Result<T, ClientFailure>) + Send + 'static> OnDone<T> for F {}
+
+/// A stored [`OnDone`].
 pub(super) type CallHandler<T> = Box<dyn FnOnce(Result<T, ClientFailure>) + Send>;
 
 #[derive(Default)]
 struct ClientSessions {
     /// The session in which commands are sent, if one is open.
     current: Option<Stamps>,
-    /// The commands that wait for a session. The queue exists from the request for the session until all of them
-    /// have been sent, and new commands join it meanwhile.
-    queue: Option<VecDeque<PendingCommand>>,
+    /// The commands that wait for a session. The queue is created when a session is requested, and is removed when all
+    /// its commands have been sent. While it exists, new commands join it.
+    queue: Option<CommandQueue>,
     /// Sessions that were replaced, but have commands that still wait for their results.
     retired: BTreeMap<SessionId, Stamps>,
 }
 
 impl ClientSessions {
     /// Retires the current session, if there is one. Returns the commands that have not been sent yet.
-    fn retire(&mut self) -> VecDeque<PendingCommand> {
+    fn retire(&mut self) -> CommandQueue {
         self.retired.extend(self.current.take().map(|stamps| (stamps.session, stamps)));
         self.queue.take().unwrap_or_default()
     }
 }
+
+type CommandQueue = VecDeque<PendingCommand>;
 
 /// A command that waits for its result.
 struct PendingCommand {
@@ -133,38 +140,22 @@ impl Client {
         });
         // Use a weak reference. The client owns the transport, so a strong reference from the transport to the client
         // would keep both alive forever.
-        let observer: Weak<dyn ConnectionObserver> = Arc::<ClientInner>::downgrade(&inner);
-        inner.transport.listen(observer);
+        inner.transport.listen(Arc::downgrade(&inner));
         Self { inner }
     }
 
     /// Executes a command.
-    pub fn command(
-        &self,
-        command: &StoreCommand,
-        timeout: Duration,
-        done: impl FnOnce(CallResult) + Send + 'static,
-    ) {
+    pub fn command(&self, command: &StoreCommand, timeout: Duration, done: impl OnDone<StoreAnswer>) {
         self.inner.command(command, now() + timeout, done);
     }
 
     /// Sends a query to the store. If the cluster uses leader leases, the leader may answer without a quorum.
-    pub fn query(
-        &self,
-        query: &StoreQuery,
-        timeout: Duration,
-        done: impl FnOnce(CallResult) + Send + 'static,
-    ) {
+    pub fn query(&self, query: &StoreQuery, timeout: Duration, done: impl OnDone<StoreAnswer>) {
         self.inner.query(query, Consistency::Lease, now() + timeout, done);
     }
 
     /// Asks a member about itself or its cluster.
-    pub fn ask(
-        &self,
-        ask: MemberRequest,
-        timeout: Duration,
-        done: impl FnOnce(Result<asks::MemberAnswer, ClientFailure>) + Send + 'static,
-    ) {
+    pub fn ask(&self, ask: MemberRequest, timeout: Duration, done: impl OnDone<asks::MemberAnswer>) {
         self.inner.submit(timeout, ask, |inner, reply| done(reply.map_err(|error| inner.failure(error))));
     }
 
@@ -187,8 +178,7 @@ impl Client {
             return done();
         }
         // The transport closes when the last of the requests below is answered, or at once if there are none.
-        let guard =
-            Arc::new(CloseOnDrop { inner: Arc::clone(inner), done: Mutex::new(Some(Box::new(done))) });
+        let guard = Arc::new(CloseOnDrop(Arc::clone(inner), Mutex::new(Some(done))));
         let send = |ask| {
             let guard = Arc::clone(&guard);
             inner.transport.submit(CLOSE_TIMEOUT, ask, Box::new(move |_| drop(guard)));
@@ -220,17 +210,14 @@ impl Client {
     }
 }
 
-/// Closes the client's transport when dropped. Each of the client's final requests holds a reference to this guard
-/// until its reply arrives.
-struct CloseOnDrop {
-    inner: Arc<ClientInner>,
-    done: Mutex<Option<Box<dyn FnOnce() + Send>>>,
-}
+/// When dropped, closes the client's transport and runs the callback. Each of the client's final requests holds a
+/// reference to this guard until its reply arrives.
+struct CloseOnDrop<F: FnOnce()>(Arc<ClientInner>, Mutex<Option<F>>);
 
-impl Drop for CloseOnDrop {
+impl<F: FnOnce()> Drop for CloseOnDrop<F> {
     fn drop(&mut self) {
-        self.inner.transport.close();
-        if let Some(done) = locked(&self.done).take() {
+        self.0.transport.close();
+        if let Some(done) = locked(&self.1).take() {
             done();
         }
     }
@@ -287,7 +274,7 @@ impl ClientInner {
         self: &Arc<Self>,
         command: &StoreCommand,
         deadline: Instant,
-        done: impl FnOnce(CallResult) + Send + 'static,
+        done: impl OnDone<StoreAnswer>,
     ) {
         if self.is_closed() {
             return done(Err(self.stopped()));
@@ -301,7 +288,7 @@ impl ClientInner {
         query: &StoreQuery,
         consistency: Consistency,
         deadline: Instant,
-        done: impl FnOnce(CallResult) + Send + 'static,
+        done: impl OnDone<StoreAnswer>,
     ) {
         if self.is_closed() {
             return done(Err(self.stopped()));
@@ -387,11 +374,7 @@ impl ClientInner {
 
     /// Opens a new session for the commands in `queue`, which must not be empty. The current session is
     /// retired, and lasts until its commands are answered.
-    fn open_another(
-        self: &Arc<Self>,
-        mut sessions: MutexGuard<'_, ClientSessions>,
-        queue: VecDeque<PendingCommand>,
-    ) {
+    fn open_another(self: &Arc<Self>, mut sessions: MutexGuard<'_, ClientSessions>, queue: CommandQueue) {
         let deadline = queue.iter().map(|waiting| waiting.deadline).max().unwrap_or(Instant::NEVER);
         sessions.retire();
         sessions.queue = Some(queue);
@@ -439,15 +422,10 @@ impl ClientInner {
     fn send_stamped(self: &Arc<Self>, stamp: SessionStamp, waiting: PendingCommand) {
         let ask = MemberRequest::Command { stamp: Some(stamp), command: waiting.command.clone() };
         let timeout = waiting.deadline - now();
-        self.submit(timeout, ask, move |inner, reply| inner.command_answered(stamp, waiting, reply));
+        self.submit(timeout, ask, move |inner, reply| inner.handle_reply(stamp, waiting, reply));
     }
 
-    fn command_answered(
-        self: &Arc<Self>,
-        stamp: SessionStamp,
-        mut waiting: PendingCommand,
-        reply: MemberResult,
-    ) {
+    fn handle_reply(self: &Arc<Self>, stamp: SessionStamp, mut waiting: PendingCommand, reply: MemberResult) {
         waiting.tries += 1;
         let has_tries = waiting.tries < TRIES_MAX;
         if reply == Err(ReplicaError::Unknown) && has_tries && waiting.deadline > now() && !self.is_closed() {
@@ -491,7 +469,7 @@ impl ClientInner {
     /// Converts an error into a failure for the caller, and adds the cause if the client knows it.
     fn failure(&self, error: ReplicaError) -> ClientFailure {
         match (error, self.transport.trouble()) {
-            // The transport only knows that it was closed. The client knows why.
+            // If the client has closed itself, report the client's reason, which the transport does not know.
             (ReplicaError::Stopped(_), _) if self.why.get().is_some() => self.stopped(),
             (ReplicaError::TimedOut, Some(trouble)) => ClientFailure::Unavailable(trouble),
             (error, _) => error.into(),
@@ -525,39 +503,21 @@ impl ClientInner {
             self.transport.submit(CLOSE_TIMEOUT, ask, Box::new(|_| {}));
         }
     }
-}
 
-/// Returns the back-off after this many refusals.
-fn backoff(refusals: u32) -> Duration {
-    // The bound on the exponent keeps the shift from overflowing.
-    (BACKOFF_MIN * (1 << refusals.min(16))).min(BACKOFF_MAX)
-}
-
-impl Drop for ClientInner {
-    fn drop(&mut self) {
-        self.leases.abandon();
-    }
-}
-
-impl ConnectionObserver for ClientInner {
-    fn changed(&self) {
-        // The new member may run a later release, so the client tries the newer requests again.
-        self.first_release.store(false, Ordering::Release);
-        self.follow_transport();
-    }
-
-    fn seen(&self) -> Revision {
+    /// Returns the latest revision that the client has seen, or 0 if it has seen none.
+    pub(super) fn seen(&self) -> Revision {
         self.seen.load(Ordering::Acquire)
     }
 
+    /// Checks the cluster's current `revision` after a lost connection, before the transport sends any request.
+    ///
     /// Returns `false`, and closes the client, if the cluster was rolled back or restored from a backup. Such a cluster
     /// would answer as usual, but watches would miss events, and session ids could belong to other clients.
-    fn knows(&self, revision: Revision) -> bool {
+    pub(super) fn knows(&self, revision: Revision) -> bool {
         let seen = self.seen();
         // A restore adds `RESTORED_BY` to the revision. No cluster advances by half that much while a client is
         // reconnecting, so a larger jump means a restore.
-        let is_known = (seen..seen.saturating_add(RESTORED_BY / 2)).contains(&revision);
-        if is_known {
+        if (seen..seen.saturating_add(RESTORED_BY / 2)).contains(&revision) {
             return true;
         }
         let why = format!(
@@ -571,10 +531,12 @@ impl ConnectionObserver for ClientInner {
         }
         false
     }
+}
 
-    fn relies_on(&self, socket: u64) -> bool {
-        self.leases.relies_on(socket)
-    }
+/// Returns the back-off after this many refusals.
+fn backoff(refusals: u32) -> Duration {
+    // The bound on the exponent keeps the shift from overflowing.
+    (BACKOFF_MIN * (1 << refusals.min(16))).min(BACKOFF_MAX)
 }
 
 #[cfg(test)]
@@ -582,95 +544,75 @@ mod tests {
     use coterie_core::store::Put;
 
     use super::*;
-    use crate::client::{AnswerHandler, MemberConnection};
+    use crate::client::AnswerHandler;
 
-    /// A member that answers commands with the given errors, in their order.
-    struct ScriptedMember(Mutex<VecDeque<ReplicaError>>);
+    /// A transport that passes each request to a function.
+    struct FakeMember<F>(F);
 
-    impl Transport for ScriptedMember {
+    impl<F: Fn(MemberRequest, AnswerHandler) + Send + Sync> Transport for FakeMember<F> {
         fn submit(&self, _timeout: Duration, ask: MemberRequest, respond: AnswerHandler) {
+            self.0(ask, respond);
+        }
+
+        fn connection(&self) -> Option<MemberConnection> {
+            None
+        }
+
+        fn close(&self) {}
+    }
+
+    fn client_of(member: impl Fn(MemberRequest, AnswerHandler) + Send + Sync + 'static) -> Client {
+        Client::new(Arc::new(FakeMember(member)), ClientSettings::default())
+    }
+
+    fn command(n: usize) -> StoreCommand {
+        StoreCommand::Put(Put::new(Bytes::from(n.to_string()), Bytes::new()))
+    }
+
+    /// Returns the failure of a command whose attempts the member answers with `errors`, in order.
+    fn put<const N: usize>(errors: [ReplicaError; N]) -> ClientFailure {
+        let errors = Mutex::new(errors.into_iter());
+        let client = client_of(move |ask, respond| {
             respond(match ask {
                 MemberRequest::OpenSession => Ok(asks::MemberAnswer::Session(7)),
-                MemberRequest::Command { .. } => {
-                    Err(locked(&self.0).pop_front().expect("asked as often as that"))
-                }
+                MemberRequest::Command { .. } => Err(locked(&errors).next().expect("no further attempt")),
                 _ => Ok(asks::MemberAnswer::Done),
             });
-        }
-
-        fn connection(&self) -> Option<MemberConnection> {
-            None
-        }
-
-        fn close(&self) {}
-    }
-
-    fn put(answers: impl IntoIterator<Item = ReplicaError>) -> ClientFailure {
-        let script = Arc::new(ScriptedMember(Mutex::new(answers.into_iter().collect())));
-        let client = Client::new(script, ClientSettings::default());
+        });
         let (sender, receiver) = crossbeam_channel::unbounded();
-        let put = StoreCommand::Put(Put::new(Bytes::from_static(b"x"), Bytes::new()));
-        client.command(&put, Duration::from_secs(10), move |answer| drop(sender.send(answer)));
+        client.command(&command(0), Duration::from_secs(10), move |answer| drop(sender.send(answer)));
         receiver.recv_timeout(Duration::from_secs(10)).expect("an answer").expect_err("no result")
-    }
-
-    /// A member that keeps its requests, so that the test can answer them later.
-    #[derive(Default)]
-    struct SlowMember {
-        openings: Mutex<VecDeque<AnswerHandler>>,
-        commands: Mutex<Vec<(SessionStamp, Bytes)>>,
-    }
-
-    impl Transport for SlowMember {
-        fn submit(&self, _timeout: Duration, ask: MemberRequest, respond: AnswerHandler) {
-            match ask {
-                MemberRequest::OpenSession => locked(&self.openings).push_back(respond),
-                MemberRequest::Command { stamp: Some(stamp), command } => {
-                    locked(&self.commands).push((stamp, command));
-                }
-                _ => {}
-            }
-        }
-
-        fn connection(&self) -> Option<MemberConnection> {
-            None
-        }
-
-        fn close(&self) {}
     }
 
     #[test]
     fn queued_commands_keep_their_order_across_several_sessions() {
         const COMMANDS: usize = 10_000;
-        let member = Arc::new(SlowMember::default());
-        let client = Client::new(member.clone(), ClientSettings::default());
-        let command = |n: usize| StoreCommand::Put(Put::new(Bytes::from(n.to_string()), Bytes::new()));
+        let ((open, openings), (send, sent)) =
+            (crossbeam_channel::unbounded(), crossbeam_channel::unbounded());
+        let client = client_of(move |ask, respond| match ask {
+            MemberRequest::OpenSession => drop(open.send(respond)),
+            MemberRequest::Command { stamp: Some(stamp), command } => drop(send.send((stamp, command))),
+            _ => {}
+        });
         for n in 0..COMMANDS {
             client.command(&command(n), Duration::from_secs(10), |_| {});
         }
         for session in 1..=3 {
-            let opening = locked(&member.openings).pop_front().expect("one is asked for");
+            let opening = openings.try_recv().expect("one is asked for");
             opening(Ok(asks::MemberAnswer::Session(session)));
         }
-        assert!(locked(&member.openings).is_empty());
-        let asked = locked(&member.commands).clone();
-        let expected: Vec<_> = (0..COMMANDS).map(|n| command(n).to_bytes()).collect();
-        assert_eq!(asked.iter().map(|(_, command)| command.clone()).collect::<Vec<_>>(), expected);
-        for session in 1..=3 {
-            let stamps = asked.iter().filter(|(stamp, _)| stamp.session == session).count();
-            assert_eq!(stamps, SPAN_MAX.min(COMMANDS - (session as usize - 1) * SPAN_MAX));
-        }
+        assert!(openings.is_empty());
+        let expected = (0..COMMANDS).map(|n| (1 + (n / SPAN_MAX) as SessionId, command(n).to_bytes()));
+        assert!(sent.try_iter().map(|(stamp, command)| (stamp.session, command)).eq(expected));
     }
 
     #[test]
     fn a_command_in_back_off_fails_when_the_cluster_turns_out_to_be_restored() {
-        let client = Client::new(Arc::new(SlowMember::default()), ClientSettings::default());
+        let client = client_of(|_, _| {});
         let (sender, receiver) = crossbeam_channel::unbounded();
         // This task stands in for the back-off of a command that an overloaded member has refused. A real back-off
         // lasts milliseconds.
-        client.inner.run_later(Duration::from_secs(3600), move |inner| {
-            let _ = sender.send(inner.is_closed());
-        });
+        client.inner.run_later(Duration::from_secs(3600), move |inner| _ = sender.send(inner.is_closed()));
         assert!(!client.inner.knows(RESTORED_BY));
         assert_eq!(receiver.recv_timeout(Duration::from_secs(10)), Ok(true));
     }
@@ -678,13 +620,11 @@ mod tests {
     #[test]
     fn an_unknown_outcome_stays_unknown_after_a_failed_retry() {
         let stopped = || ReplicaError::Stopped("the member has ended".into());
-        assert_eq!(put([stopped()]), ClientFailure::Stopped("the member has ended".to_owned()));
+        let ended = ClientFailure::Stopped("the member has ended".to_owned());
+        assert_eq!(put([stopped()]), ended);
         assert_eq!(put([ReplicaError::Unknown, stopped()]), ClientFailure::Unknown);
         assert_eq!(put([ReplicaError::Unknown, ReplicaError::TimedOut]), ClientFailure::Unknown);
         assert_eq!(put([ReplicaError::Unknown, ReplicaError::SessionExpired]), ClientFailure::Unknown);
-        assert_eq!(
-            put([ReplicaError::SessionExpired, stopped()]),
-            ClientFailure::Stopped("the member has ended".to_owned())
-        );
+        assert_eq!(put([ReplicaError::SessionExpired, stopped()]), ended);
     }
 }

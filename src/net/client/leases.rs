@@ -12,6 +12,7 @@
 //! client's threads has run again.
 
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
@@ -23,7 +24,7 @@ use coterie_core::store::{CommandOutcome, LeaseId, StoreCommand, StoreRefusal};
 
 use super::calls::ClientInner;
 use super::transport::MemberConnection;
-use super::{ClientFailure, Lost, now};
+use super::{ClientFailure, Lost, OnDone, now};
 use crate::system::locked;
 
 /// The state that a client shares with its renewal thread, which also runs the client's delayed tasks.
@@ -132,17 +133,15 @@ impl ClientInner {
         name: Bytes,
         kind: LeaseKind,
         deadline: Instant,
-        done: impl FnOnce(Result<LeaseId, ClientFailure>) + Send + 'static,
+        done: impl OnDone<LeaseId>,
     ) {
         let time = now();
         let mut state = locked(&self.leases.state);
-        // Skip leases with less than a quarter of their time to live left. Renewal starts when two thirds are
-        // left, so their renewals must be failing, and a lock that used such a lease would soon be lost.
-        let free = state.leases.iter_mut().find(|(_, lease)| {
-            lease.kind == kind
-                && !lease.names.contains_key(&name)
-                && lease.trusted_until - time > kind.ttl / 4
-        });
+        // Renewal starts when two thirds of the time to live are left. With less than a quarter left, the renewals must
+        // be failing, and a lock that used the lease would soon be lost.
+        let is_healthy = |lease: &ClientLease| lease.trusted_until - time > kind.ttl / 4;
+        let is_free = |lease: &ClientLease| lease.kind == kind && !lease.names.contains_key(&name);
+        let free = state.leases.iter_mut().find(|(_, lease)| is_free(lease) && is_healthy(lease));
         if let Some((&id, lease)) = free {
             lease.names.entry(name).or_default().count = 1;
             drop(state);
@@ -151,14 +150,41 @@ impl ClientInner {
         drop(state);
         let is_connected = self.transport.connection().is_some();
         self.transport.expect_leases();
-        let grant = move |inner: &Arc<Self>| grant(inner, name, kind, deadline, done);
+        let grant = move |inner: &Arc<Self>| inner.grant(name, kind, deadline, done);
         if is_connected {
-            grant(self);
-        } else {
-            // The time to live counts from when the lease is requested, so first wait for a connection, by
-            // sending a read-only request.
-            self.submit(deadline - now(), MemberRequest::Members, |inner, _| grant(inner));
+            return grant(self);
         }
+        // The time to live counts from when the lease is requested. So send a read-only request first, whose reply
+        // shows that there is a connection.
+        self.submit(deadline - now(), MemberRequest::Members, |inner, _| grant(inner));
+    }
+
+    /// Requests a new lease, which is attached to the current connection and reserved for `name`.
+    fn grant(self: &Arc<Self>, name: Bytes, kind: LeaseKind, deadline: Instant, done: impl OnDone<LeaseId>) {
+        let command = StoreCommand::Grant { lease: 0, ttl: kind.ttl, home: self.transport.home() };
+        let (asked, this) = (now(), Arc::clone(self));
+        self.command(&command, deadline, move |answer| {
+            done(match answer.map(|answer| answer.reply) {
+                Ok(CommandOutcome::Granted { lease, attachment }) => {
+                    let mut granted = ClientLease {
+                        kind,
+                        connection: this.transport.hold(lease, attachment),
+                        trusted_until: if kind.outlasts_outages { Instant::NEVER } else { asked },
+                        names: BTreeMap::from([(name, LeaseUse { count: 1, ..LeaseUse::default() })]),
+                        ..ClientLease::default()
+                    };
+                    granted.extend(asked, kind.ttl);
+                    this.add_lease(lease, granted);
+                    Ok(lease)
+                }
+                Ok(_) => {
+                    Err(ClientFailure::Internal("the answer to the request for a lease has the wrong type"))
+                }
+                // Report a plain timeout. If the lease was granted after all, it expires unused.
+                Err(ClientFailure::Unknown) => Err(ReplicaError::TimedOut.into()),
+                Err(failure) => Err(failure),
+            });
+        });
     }
 
     fn add_lease(self: &Arc<Self>, id: LeaseId, mut lease: ClientLease) {
@@ -221,9 +247,11 @@ impl ClientInner {
         lives
     }
 
-    /// Records the transport's current connection, so that the renewal thread attaches the leases to it. Also checks
-    /// which earlier connections have ended.
+    /// Called by the transport when its connection has changed or a socket has closed. Records the current connection,
+    /// so that the renewal thread attaches the leases to it, and checks which earlier connections have ended.
     pub(super) fn follow_transport(&self) {
+        // The new member may run a later release, so the client tries the newer requests again.
+        self.first_release.store(false, Ordering::Release);
         let mut state = locked(&self.leases.state);
         state.connection = self.transport.connection();
         // Cache the result per connection, because most leases share a connection and each check costs a system call.
@@ -250,6 +278,14 @@ impl ClientInner {
             // The command has no session stamp, because the closing client ends its sessions too.
             send(MemberRequest::Command { stamp: None, command: StoreCommand::Revoke { lease }.to_bytes() });
         }
+    }
+}
+
+/// Stops the renewal thread of a client that was dropped without being closed.
+impl Drop for ClientInner {
+    fn drop(&mut self) {
+        locked(&self.leases.state).is_closed = true;
+        self.leases.wakeup.notify_all();
     }
 }
 
@@ -353,12 +389,6 @@ impl LeaseRenewer {
         std::mem::take(&mut state.leases).into_iter().chain(std::mem::take(&mut state.over)).collect()
     }
 
-    /// Stops the thread of a client that was dropped without being closed.
-    pub(super) fn abandon(&self) {
-        locked(&self.state).is_closed = true;
-        self.wakeup.notify_all();
-    }
-
     /// Unlocks the state, and then wakes the thread.
     fn wake(&self, state: MutexGuard<'_, RenewerState>) {
         drop(state);
@@ -388,10 +418,9 @@ impl LeaseRenewer {
         // Run the remaining delayed tasks, because callers wait for them. Tasks remain if the client has closed itself.
         let later = std::mem::take(&mut state.delayed_tasks);
         drop(state);
-        if let Some(inner) = inner.upgrade() {
-            for then in later.into_values() {
-                then(&inner);
-            }
+        let Some(inner) = inner.upgrade() else { return };
+        for then in later.into_values() {
+            then(&inner);
         }
     }
 }
@@ -416,12 +445,7 @@ impl ClientLease {
     /// lease that is only waiting for locks keeps its queue positions if it is reattached in time.
     fn is_over(&self, time: Instant) -> bool {
         let is_cut_off = self.cut_off_at.is_some_and(|at| at <= time) && !self.kind.outlasts_outages;
-        self.trusted_until <= time || is_cut_off && self.is_held()
-    }
-
-    /// Whether a lock is held by this lease.
-    fn is_held(&self) -> bool {
-        self.names.values().any(|used| used.lost.is_some())
+        self.trusted_until <= time || is_cut_off && self.names.values().any(|used| used.lost.is_some())
     }
 
     /// Marks the granted locks as held, and returns their callbacks for the caller to run.
@@ -532,38 +556,6 @@ impl LeaseActions {
     }
 }
 
-/// Requests a new lease, which is attached to the current connection and reserved for `name`.
-fn grant(
-    inner: &Arc<ClientInner>,
-    name: Bytes,
-    kind: LeaseKind,
-    deadline: Instant,
-    done: impl FnOnce(Result<LeaseId, ClientFailure>) + Send + 'static,
-) {
-    let command = StoreCommand::Grant { lease: 0, ttl: kind.ttl, home: home(inner) };
-    let (asked, again) = (now(), Arc::clone(inner));
-    inner.command(&command, deadline, move |answer| match answer.map(|answer| answer.reply) {
-        Ok(CommandOutcome::Granted { lease, attachment }) => {
-            let mut granted = ClientLease {
-                kind,
-                connection: again.transport.hold(lease, attachment),
-                trusted_until: if kind.outlasts_outages { Instant::NEVER } else { asked },
-                names: BTreeMap::from([(name, LeaseUse { count: 1, ..LeaseUse::default() })]),
-                ..ClientLease::default()
-            };
-            granted.extend(asked, kind.ttl);
-            again.add_lease(lease, granted);
-            done(Ok(lease));
-        }
-        Ok(_) => {
-            done(Err(ClientFailure::Internal("the answer to the request for a lease has the wrong type")));
-        }
-        // Report a plain timeout. If the lease was granted after all, it expires unused.
-        Err(ClientFailure::Unknown) => done(Err(ReplicaError::TimedOut.into())),
-        Err(failure) => done(Err(failure)),
-    });
-}
-
 fn renew(inner: &Arc<ClientInner>, lease: LeaseId, timeout: Duration) {
     let asked = now();
     inner.submit(timeout, MemberRequest::Lease { lease, renew: true }, move |inner, reply| {
@@ -593,45 +585,36 @@ fn renew(inner: &Arc<ClientInner>, lease: LeaseId, timeout: Duration) {
 /// Attaches a lease to a new connection of its holder, so that the members know which connection to watch.
 fn attach(inner: &Arc<ClientInner>, lease: LeaseId) {
     let (asked, again) = (now(), Arc::clone(inner));
-    inner.command(
-        &StoreCommand::Attach { lease, home: home(inner) },
-        asked + ATTACH_TIMEOUT,
-        move |answer| {
-            let connection = match answer.map(|answer| answer.reply) {
-                Ok(CommandOutcome::Attached { attachment }) => Some(again.transport.hold(lease, attachment)),
-                Err(ClientFailure::Refused(StoreRefusal::LeaseNotFound)) => return again.leases.lose(lease),
-                _ => None,
-            };
-            let mut state = locked(&again.leases.state);
-            let current = again.transport.connection();
-            state.connection = current;
-            let Some(attached) = state.leases.get_mut(&lease) else { return };
-            let mut granted = Vec::new();
-            if let Some(connection) = connection {
-                // A request to expire a lease names one attachment and affects no other. So with the new
-                // attachment in place, losing the earlier connection can no longer end the lease.
-                (attached.connection, attached.cut_off_at, attached.attach_at) = (connection, None, asked);
-                attached.check_connection(&again);
-                attached.extend(asked, attached.kind.ttl);
-                // If the connection has changed again, the granted locks wait for the next attachment.
-                if connection.is_some() && connection == current {
-                    granted = attached.take_granted();
-                }
-            } else {
-                attached.attach_at = now() + RETRY_DELAY;
+    let command = StoreCommand::Attach { lease, home: inner.transport.home() };
+    inner.command(&command, asked + ATTACH_TIMEOUT, move |answer| {
+        let connection = match answer.map(|answer| answer.reply) {
+            Ok(CommandOutcome::Attached { attachment }) => Some(again.transport.hold(lease, attachment)),
+            Err(ClientFailure::Refused(StoreRefusal::LeaseNotFound)) => return again.leases.lose(lease),
+            _ => None,
+        };
+        let mut state = locked(&again.leases.state);
+        let current = again.transport.connection();
+        state.connection = current;
+        let Some(attached) = state.leases.get_mut(&lease) else { return };
+        let mut granted = Vec::new();
+        if let Some(connection) = connection {
+            // The loss of the earlier connection can no longer end the lease, because the members ignore an expiry
+            // that names an outdated attachment.
+            (attached.connection, attached.cut_off_at, attached.attach_at) = (connection, None, asked);
+            attached.check_connection(&again);
+            attached.extend(asked, attached.kind.ttl);
+            // If the connection has changed again, the granted locks wait for the next attachment.
+            if connection.is_some() && connection == current {
+                granted = attached.take_granted();
             }
-            again.leases.wake(state);
-            for done in granted {
-                done(true);
-            }
-        },
-    );
-}
-
-/// Returns the id of the member whose process this client's leases are tied to, or 0 if there is none. The leases end
-/// with that process.
-fn home(inner: &ClientInner) -> u64 {
-    inner.transport.home().map_or(0, |member| member.0)
+        } else {
+            attached.attach_at = now() + RETRY_DELAY;
+        }
+        again.leases.wake(state);
+        for done in granted {
+            done(true);
+        }
+    });
 }
 
 #[cfg(test)]

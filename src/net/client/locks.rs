@@ -12,7 +12,7 @@ use coterie_core::store::{CommandOutcome, LeaseId, QueuePurpose, Revision, Store
 
 use super::calls::{CallHandler, CallResult, ClientInner};
 use super::leases::{LeaseClaim, LeaseKind};
-use super::{Client, ClientFailure, Lost, now};
+use super::{Client, ClientFailure, Lost, OnDone, now};
 use crate::system::locked;
 
 /// The options for acquiring a lock or a permit, or running for election.
@@ -62,7 +62,7 @@ struct AcquireState {
     tries: u32,
 }
 
-/// The maximum number of consecutive attempts to join the queue when the client keeps losing its position at once.
+/// The maximum number of attempts to join the queue, if the client loses its position right after each attempt.
 const TRIES_MAX: u32 = 8;
 
 /// The count of attempts is reset if the client kept its position in the queue for longer than this.
@@ -81,11 +81,7 @@ const UNKNOWN_FOR: Duration = Duration::from_secs(1);
 impl Client {
     /// Acquires a lock. `done` receives the held lock, or `None` if the lock is held elsewhere and `wait` is
     /// false.
-    pub fn acquire(
-        &self,
-        acquire: AcquireOptions,
-        done: impl FnOnce(Result<Option<HeldLock>, ClientFailure>) + Send + 'static,
-    ) -> Arc<Acquisition> {
+    pub fn acquire(&self, acquire: AcquireOptions, done: impl OnDone<Option<HeldLock>>) -> Arc<Acquisition> {
         let progress = AcquireState { done: Some(Box::new(done)), lease: None, since: now(), tries: 0 };
         let acquisition = Arc::new(Acquisition {
             inner: Arc::clone(&self.inner),
@@ -107,12 +103,9 @@ impl Acquisition {
     pub fn cancel(&self) -> bool {
         let mut progress = locked(&self.progress);
         // Cancelling and `finish` race for the callback, so exactly one of them decides the outcome.
-        let pending = progress.done.take();
-        let lease = progress.lease;
+        let (pending, lease) = (progress.done.take(), progress.lease);
         drop(progress);
-        if pending.is_some()
-            && let Some(lease) = lease
-        {
+        if let (Some(_), Some(lease)) = (&pending, lease) {
             self.claim(lease).leave_queue();
         }
         pending.is_some()
@@ -158,11 +151,10 @@ impl Acquisition {
         progress.since = now();
         progress.tries += 1;
         drop(progress);
-        // Members of Coterie's first release know only `Acquire`. It is exclusive, so it cannot replace `AcquireFor`
-        // for a reader, a writer or a permit.
-        let has_replacement =
-            matches!(purpose, QueuePurpose::Any | QueuePurpose::Lock | QueuePurpose::Election);
-        let is_of_first_release = self.inner.is_of_first_release() && has_replacement;
+        // Members of Coterie's first release know only `Acquire`. That command takes an exclusive lock, so it is not a
+        // fallback for a reader, a writer or a permit.
+        let has_fallback = matches!(purpose, QueuePurpose::Any | QueuePurpose::Lock | QueuePurpose::Election);
+        let is_of_first_release = self.inner.is_of_first_release() && has_fallback;
         let command = if is_of_first_release {
             StoreCommand::Acquire { name, lease, value, wait }
         } else {
@@ -172,7 +164,7 @@ impl Acquisition {
         self.inner.command(&command, self.deadline, move |answer| {
             // A store reports an unknown command as malformed.
             let is_unknown = answer == Err(ClientFailure::Refused(StoreRefusal::Malformed));
-            if is_unknown && !has_replacement {
+            if is_unknown && !has_fallback {
                 this.await_upgrade(lease);
             } else if is_unknown && !is_of_first_release {
                 // Members of the first release have a single command for locks and elections.
@@ -290,17 +282,13 @@ impl HeldLock {
 
     /// Releases the lock. `done` receives whether the lock was held until then. If the request fails, the
     /// client goes on trying.
-    pub fn release(
-        mut self,
-        timeout: Duration,
-        done: impl FnOnce(Result<bool, ClientFailure>) + Send + 'static,
-    ) {
+    pub fn release(mut self, timeout: Duration, done: impl OnDone<bool>) {
         // Set `kept`, because otherwise dropping `self` would release the lock a second time.
         self.kept = true;
         self.unlock(timeout, done);
     }
 
-    fn unlock(&self, timeout: Duration, done: impl FnOnce(Result<bool, ClientFailure>) + Send + 'static) {
+    fn unlock(&self, timeout: Duration, done: impl OnDone<bool>) {
         // Call `is_lost` before `settle`, because a settled lock no longer checks its lease.
         let is_lost = self.lost.is_lost();
         self.lost.settle();
@@ -331,7 +319,7 @@ impl LeaseClaim {
 
     /// Releases the lock, or the position in its queue, and retries as long as the client has the lease. `done`
     /// receives the result of the first attempt.
-    fn release(&self, timeout: Duration, done: impl FnOnce(Result<bool, ClientFailure>) + Send + 'static) {
+    fn release(&self, timeout: Duration, done: impl OnDone<bool>) {
         self.send_release(timeout, |claim, answer| {
             if answer.is_ok() {
                 claim.leave();
@@ -363,8 +351,8 @@ impl LeaseClaim {
     }
 
     fn send_release(&self, timeout: Duration, done: impl FnOnce(Self, CallResult) + Send + 'static) {
-        let (claim, command) =
-            (self.clone(), StoreCommand::Release { name: self.name.clone(), lease: self.lease });
+        let claim = self.clone();
+        let command = StoreCommand::Release { name: self.name.clone(), lease: self.lease };
         self.inner.command(&command, now() + timeout, |answer| done(claim, answer));
     }
 }

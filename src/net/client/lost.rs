@@ -21,6 +21,7 @@ use crate::system::locked;
 const QUERY_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Reports that a lock is lost, either because its lease was lost or because its key was deleted.
+#[derive(Default)]
 pub struct Lost {
     inner: Weak<ClientInner>,
     lease: LeaseId,
@@ -35,15 +36,7 @@ pub struct Lost {
 
 impl Lost {
     pub(super) fn new(inner: &Arc<ClientInner>, lease: LeaseId, key: Bytes, token: Revision) -> Self {
-        Self {
-            inner: Arc::downgrade(inner),
-            lease,
-            key,
-            token,
-            over: AtomicBool::new(false),
-            settled: AtomicBool::new(false),
-            hear: Mutex::default(),
-        }
+        Self { inner: Arc::downgrade(inner), lease, key, token, ..Self::default() }
     }
 
     /// Whether the lock is lost. Checks the clock and the connection itself, without relying on another

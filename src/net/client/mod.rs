@@ -26,7 +26,6 @@
 
 mod batches;
 mod calls;
-mod deadlines;
 mod failure;
 mod leases;
 mod local;
@@ -40,14 +39,14 @@ mod transport;
 mod turns;
 mod watch;
 
-pub use calls::{Client, ClientSettings};
+pub use calls::{Client, ClientSettings, OnDone};
 pub use failure::ClientFailure;
 pub use local::Local;
 pub use locks::{AcquireOptions, Acquisition, HeldLock};
 pub use lost::Lost;
 pub use memory::MemoryMember;
 pub use network::{ClientNetwork, Endpoints};
-pub use transport::{AnswerHandler, ConnectionObserver, MemberConnection, Transport, WatchHandler};
+pub use transport::{AnswerHandler, MemberConnection, Transport, WatchHandler};
 pub use turns::{WaitingCall, park};
 pub use watch::{EventBatch, Watcher};
 

@@ -22,7 +22,7 @@ mod sockets;
 mod witness;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use std::thread::JoinHandle;
 use std::time::Duration;
 
@@ -38,7 +38,8 @@ use self::requests::{AnswerListener, WaitingRequest, weight};
 use self::shared::SharedConnection;
 use self::sockets::TrackedConnection;
 use self::witness::WitnessSearch;
-use super::transport::{AnswerHandler, ConnectionObserver, MemberConnection, Transport, WatchHandler};
+use super::calls::ClientInner;
+use super::transport::{AnswerHandler, MemberConnection, Transport, WatchHandler};
 use super::turns::Turns;
 use super::{WaitingCall, now};
 use crate::rpc::{self, CLIENT_PAYLOAD_MAX, Secret, Tls};
@@ -68,7 +69,7 @@ pub struct ClientNetwork {
     forks: u64,
     turns: Arc<Turns>,
     runtime: Weak<Runtime>,
-    thread: Mutex<Option<JoinHandle<()>>>,
+    thread: Option<JoinHandle<()>>,
 }
 
 /// The initial timeout of an attempt to connect, including the handshake. It doubles whenever an attempt times out,
@@ -95,8 +96,7 @@ impl ClientNetwork {
                 runtime.shutdown_background();
             }
         })?;
-        let thread = Mutex::new(Some(thread));
-        Ok(Arc::new(Self { shared, forks: rpc::forks(), turns, runtime: weak, thread }))
+        Ok(Arc::new(Self { shared, forks: rpc::forks(), turns, runtime: weak, thread: Some(thread) }))
     }
 
     fn is_inherited(&self) -> bool {
@@ -170,7 +170,7 @@ impl Transport for ClientNetwork {
         locked(&self.shared.trouble).describe()
     }
 
-    fn listen(&self, observer: Weak<dyn ConnectionObserver>) {
+    fn listen(&self, observer: Weak<ClientInner>) {
         *locked(&self.shared.observer) = Some(observer);
     }
 
@@ -189,7 +189,7 @@ impl Transport for ClientNetwork {
 impl Drop for ClientNetwork {
     fn drop(&mut self) {
         self.close();
-        let thread = self.thread.get_mut().unwrap_or_else(std::sync::PoisonError::into_inner).take();
+        let thread = self.thread.take();
         if self.is_inherited() {
             // The thread does not exist in this process, so it can be neither joined nor detached.
             std::mem::forget(thread);
@@ -207,6 +207,7 @@ struct NetworkTask {
     shared: Arc<SharedConnection>,
     waiting: BTreeMap<u64, WaitingRequest>,
     deadlines: BTreeSet<(Instant, u64)>,
+    /// The id of the next request. Ids only increase, so `waiting` is in the order of submission.
     next: u64,
     /// The request id of each watch, by the watch's number.
     watches: BTreeMap<u64, u64>,
@@ -221,8 +222,8 @@ struct NetworkTask {
     dial_timeout: Duration,
     /// The longest recent round-trip time to a member.
     round_trip: Duration,
-    /// The recent response time of the connected member. A long response time delays the next leader query and any move
-    /// to another member, because a move would resend all watches and leases to a leader that is already busy.
+    /// The recent response time of the connected member. The slower the member is, the longer the client waits before
+    /// it asks who leads or moves to another member. A move would resend all watches and leases to a busy leader.
     lag: Duration,
     /// The addresses to dial, the likeliest first.
     addresses: Vec<String>,
@@ -232,17 +233,13 @@ struct NetworkTask {
 
 impl NetworkTask {
     fn new(endpoints: Endpoints, waits: bool, shared: Arc<SharedConnection>) -> Self {
-        let addresses = endpoints.addresses.clone();
-        // Seed from the clock, so that the clients on one machine do not all back off for the same time.
-        let random = Random::new(now().as_nanos());
         Self {
+            addresses: endpoints.addresses.clone(),
             endpoints: Arc::new(endpoints),
             waits,
             shared,
             waiting: BTreeMap::new(),
             deadlines: BTreeSet::new(),
-            // Ids rise with each request, so `waiting` is in the order of submission, also after a
-            // reconnection.
             next: MEMBERS_REQUEST_ID + 1,
             watches: BTreeMap::new(),
             unwanted: Vec::new(),
@@ -251,22 +248,22 @@ impl NetworkTask {
             dial_timeout: DIAL_TIMEOUT,
             round_trip: Duration::ZERO,
             lag: Duration::ZERO,
-            addresses,
             search: WitnessSearch::default(),
-            random,
+            // Seed from the clock, so that the clients on one machine do not all back off for the same time.
+            random: Random::new(now().as_nanos()),
         }
     }
 
     async fn run(mut self) {
         let mut next = None;
         for number in 1.. {
-            let mut line = match next.take() {
-                Some(line) => line,
-                None => match self.find_member(number == 1).await {
-                    Some(line) => TrackedConnection::new(line, &self.shared),
-                    None => break,
-                },
-            };
+            if next.is_none() {
+                next = self
+                    .find_member(number == 1)
+                    .await
+                    .map(|line| TrackedConnection::new(line, &self.shared));
+            }
+            let Some(mut line) = next.take() else { break };
             locked(&self.shared.trouble).connect();
             self.search.restart();
             let disconnect = self.serve_connection(&mut line).await;

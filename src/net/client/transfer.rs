@@ -7,7 +7,7 @@ use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{MemberAnswer, MemberRequest};
 
 use super::calls::CallHandler;
-use super::{Client, ClientFailure, now};
+use super::{Client, ClientFailure, OnDone, now};
 
 /// The delay before a failed transfer is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(20);
@@ -16,12 +16,7 @@ impl Client {
     /// Transfers leadership to the voter `to`. The call succeeds once `to` leads, whichever member led before.
     /// One attempt lasts an election timeout at most, which may be too short for a slow disk, so the client
     /// retries until `timeout` is over.
-    pub fn transfer(
-        &self,
-        to: NodeId,
-        timeout: Duration,
-        done: impl FnOnce(Result<MemberAnswer, ClientFailure>) + Send + 'static,
-    ) {
+    pub fn transfer(&self, to: NodeId, timeout: Duration, done: impl OnDone<MemberAnswer>) {
         self.transfer_unless_leading(to, now() + timeout, Box::new(done));
     }
 

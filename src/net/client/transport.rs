@@ -6,8 +6,9 @@ use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::replica::asks::{MemberRequest, MemberResult};
 use coterie_core::replica::cut_off_at;
-use coterie_core::store::{LeaseId, Revision, StoreAnswer, StoreQuery, WatchQuery};
+use coterie_core::store::{LeaseId, StoreAnswer, StoreQuery, WatchQuery};
 
+use super::calls::ClientInner;
 use super::now;
 use super::turns::{self, WaitingCall};
 
@@ -30,24 +31,6 @@ pub struct MemberConnection {
     pub socket: u64,
     /// The transport's number for the socket to the witness.
     pub witness: Option<u64>,
-}
-
-/// Receives the changes of a client's connection.
-pub trait ConnectionObserver: Send + Sync {
-    /// Called when [`Transport::connection`] has changed, or a socket has closed.
-    fn changed(&self);
-
-    /// Returns the latest revision that the client has seen, or 0 if it has seen none. After a connection was
-    /// lost, the transport sends no requests to the cluster until [`ConnectionObserver::knows`] has confirmed
-    /// that its history is the same.
-    fn seen(&self) -> Revision;
-
-    /// Returns whether the cluster's current `revision` is consistent with the history that the client has
-    /// seen. If not, the client stops using the cluster.
-    fn knows(&self, revision: Revision) -> bool;
-
-    /// Whether a lease is attached to this socket.
-    fn relies_on(&self, socket: u64) -> bool;
 }
 
 /// Carries a client's requests to a member, and changes to another member when necessary.
@@ -81,9 +64,10 @@ pub trait Transport: Send + Sync {
     /// Returns the current connection, if there is one to which leases can be attached.
     fn connection(&self) -> Option<MemberConnection>;
 
-    /// Returns the member that runs in the same process as the client, if there is one.
-    fn home(&self) -> Option<NodeId> {
-        None
+    /// Returns the id of the member that runs in the same process as the client, or 0 if there is none. The client's
+    /// leases end with that process.
+    fn home(&self) -> u64 {
+        0
     }
 
     /// Notes that the client is about to have a lease, for which the transport may need a witness.
@@ -107,9 +91,9 @@ pub trait Transport: Send + Sync {
         None
     }
 
-    /// Sets the observer of this transport's connections. The default does nothing, which suits a transport
-    /// whose connection lasts for the whole life of its client.
-    fn listen(&self, _observer: std::sync::Weak<dyn ConnectionObserver>) {}
+    /// Sets the observer, which is the client to notify when the connection changes. The default does nothing, which
+    /// suits a transport whose connection lasts for the whole life of its client.
+    fn listen(&self, _observer: std::sync::Weak<ClientInner>) {}
 
     /// Polls `call` on this thread until it is ready or the time is `until`. Returns whether it is ready. The
     /// thread may do the transport's work meanwhile.

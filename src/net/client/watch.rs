@@ -17,7 +17,7 @@ use coterie_core::store::{
 };
 
 use super::calls::{CallHandler, CallResult, ClientInner};
-use super::{Client, ClientFailure, now};
+use super::{Client, ClientFailure, OnDone, now};
 use crate::system::locked;
 
 /// All events of a watch up to a revision.
@@ -32,12 +32,10 @@ pub struct EventBatch {
 /// A watch of a range of keys.
 pub struct Watcher {
     inner: Arc<ClientInner>,
-    keys: KeyRange,
-    previous: bool,
+    /// The keys and the options. Each request sets its own `from` and `wait`.
+    query: WatchQuery,
     /// The number that identifies the watch in its transport.
     number: u64,
-    /// Whether to report changes in the queues of locks and elections, too.
-    places: bool,
     progress: Mutex<WatchState>,
 }
 
@@ -69,26 +67,21 @@ const READY_BYTES_MAX: usize = 1 << 20;
 impl Client {
     /// Watches keys from revision `from` on, or from now on.
     pub fn watch(&self, keys: KeyRange, from: Option<Revision>, previous: bool) -> Arc<Watcher> {
-        self.begin_watch(keys, from, previous, false)
+        self.begin_watch(WatchQuery { keys, from: 0, previous, wait: false, places: false }, from)
     }
 
     /// Watches the queue of a lock or an election. The watch reports each change to the queue and to the keys
     /// under `name/`.
     pub fn watch_queue(&self, name: &[u8], from: Option<Revision>) -> Arc<Watcher> {
-        self.begin_watch(KeyRange::prefix([name, b"/"].concat().into()), from, false, true)
+        let keys = KeyRange::prefix([name, b"/"].concat().into());
+        self.begin_watch(WatchQuery { keys, from: 0, previous: false, wait: false, places: true }, from)
     }
 
-    fn begin_watch(
-        &self,
-        keys: KeyRange,
-        from: Option<Revision>,
-        previous: bool,
-        places: bool,
-    ) -> Arc<Watcher> {
+    fn begin_watch(&self, query: WatchQuery, from: Option<Revision>) -> Arc<Watcher> {
         let inner = Arc::clone(&self.inner);
         let number = inner.watches.fetch_add(1, Ordering::Relaxed);
         let progress = Mutex::new(WatchState { next: from, ..WatchState::default() });
-        let watcher = Arc::new(Watcher { inner, keys, previous, number, places, progress });
+        let watcher = Arc::new(Watcher { inner, query, number, progress });
         watcher.ask_if_idle();
         watcher
     }
@@ -102,10 +95,7 @@ impl Watcher {
 
     /// Waits for the next batch. `done` receives `None` when the watch was closed. Only one caller can wait
     /// at a time.
-    pub fn next(
-        self: &Arc<Self>,
-        done: impl FnOnce(Result<Option<EventBatch>, ClientFailure>) + Send + 'static,
-    ) {
+    pub fn next(self: &Arc<Self>, done: impl OnDone<Option<EventBatch>>) {
         let mut progress = locked(&self.progress);
         if progress.is_closed {
             drop(progress);
@@ -130,7 +120,7 @@ impl Watcher {
 
     /// Waits until the first revision of the watch is known. No event after that revision is missed. Only one caller
     /// can wait at a time.
-    pub fn begun(&self, done: impl FnOnce(Result<(), ClientFailure>) + Send + 'static) {
+    pub fn begun(&self, done: impl OnDone<()>) {
         let mut progress = locked(&self.progress);
         if progress.next.is_none() && progress.ready.is_none() && !progress.is_closed {
             progress.begun = Some(Box::new(done));
@@ -203,20 +193,15 @@ impl Watcher {
     fn ask_or_subscribe(self: &Arc<Self>, wait: bool, subscribe: bool) {
         let from = locked(&self.progress).next;
         // Members of Coterie's first release always report the queues of locks and elections.
-        let places = self.places || self.inner.is_of_first_release();
+        let places = self.query.places || self.inner.is_of_first_release();
         // The callback holds the watch weakly, so that a watch which was dropped ends with the current
         // request.
         let this: Weak<Self> = Arc::downgrade(self);
-        // Any member can serve the events from a given revision on, because every member eventually applies them. But
-        // the current revision must come from a quorum or from a leader with a lease.
+        // Any member can serve the events from a given revision on, because every member eventually applies them. But a
+        // watch that starts now needs the current revision, which only a quorum or a leader with a lease can confirm.
         let consistency = if from.is_some() { Consistency::Stale } else { Consistency::Lease };
-        let watch = WatchQuery {
-            keys: self.keys.clone(),
-            from: from.unwrap_or(0),
-            previous: self.previous,
-            wait: wait && from.is_some(),
-            places,
-        };
+        let mut watch = WatchQuery { places, ..self.query.clone() };
+        (watch.from, watch.wait) = (from.unwrap_or(0), wait && from.is_some());
         if subscribe && from.is_some() && self.subscribe(&watch) {
             return;
         }
@@ -282,9 +267,8 @@ impl Watcher {
     fn answered(self: &Arc<Self>, waited: bool, answer: CallResult) -> Option<bool> {
         let mut progress = locked(&self.progress);
         // A timeout does not end the wait for the first revision, because the watch asks again.
-        let begun =
-            if matches!(answer, Err(ClientFailure::Unavailable(_))) { None } else { progress.begun.take() };
-        if let Some(begun) = begun {
+        if let Some(begun) = progress.begun.take_if(|_| !matches!(answer, Err(ClientFailure::Unavailable(_))))
+        {
             if let Ok(StoreAnswer { reply: CommandOutcome::Events { next, .. }, .. }) = &answer {
                 // Set the position before running the callback, because the callback may read the position.
                 progress.next = progress.next.or(Some(*next));
@@ -349,12 +333,12 @@ impl WatchState {
 
     /// Whether there is room for more events.
     fn has_room(&self) -> bool {
-        let has_room = match &self.ready {
+        match &self.ready {
+            _ if self.is_closed => false,
             None => true,
             Some(Ok(batch)) => batch.events.iter().map(KeyEvent::weight).sum::<usize>() < READY_BYTES_MAX,
             Some(Err(_)) => false,
-        };
-        has_room && !self.is_closed
+        }
     }
 
     /// Keeps a batch or an error for the next caller.

@@ -92,11 +92,12 @@ impl NetworkTask {
         let mut asked: Option<Instant> = None;
         // When the last leader query was sent, and the grace that the client has asked for.
         let (mut sent, mut requested_grace) = (Instant::ZERO, Duration::ZERO);
+        // An attempt to connect to the member to which the client wants to move.
         let mut moving: Option<DialFuture> = None;
         // Whether `moving` was started because the member is silent, rather than to follow the leader.
         let mut is_suspect = false;
-        // Whether the connection is new, or a caller has woken the task, since the last check. If this is false and no
-        // request waits, the client is idle and sends no leader queries.
+        // Set for a new connection and whenever a caller wakes the task, and cleared when a leader query is due. If it
+        // is clear and no request waits, the client is idle and sends no leader queries.
         let mut fresh = true;
         // Whether the member has answered that it is stopping.
         let mut stopping = false;
@@ -115,17 +116,15 @@ impl NetworkTask {
                 return Disconnect::Lost;
             }
             let search = self.choose_sockets(time, socket.number, here, agreement);
-            if looked + self.look_every(fresh || asked.is_some(), time) <= time
-                && (fresh || !self.waiting.is_empty())
-            {
+            let is_idle = !fresh && self.waiting.is_empty();
+            if !is_idle && looked + self.look_every(fresh || asked.is_some(), time) <= time {
                 if moving.is_none() && asked.is_some_and(|asked| time - asked > self.silence_max(asked)) {
                     // The member may only be slow, and leases are safe while the connection lasts. So the
                     // client leaves only once another member has answered.
                     moving = Some(self.dial_first(&self.other_addresses(here), |_| true));
                     is_suspect = true;
                 }
-                fresh = false;
-                looked = time;
+                (fresh, looked) = (false, time);
                 if asked.is_none() {
                     (asked, sent) = (Some(time), time);
                     out.ask(MEMBERS_REQUEST_ID, SILENT, MemberRequest::Members);
@@ -159,8 +158,7 @@ impl NetworkTask {
                 () = sleep_until(wake) => {}
                 dialled = poll(&mut self.search.dialling) => self.take_witness(dialled),
                 moved = poll(&mut moving) => {
-                    moving = None;
-                    is_suspect = false;
+                    (moving, is_suspect) = (None, false);
                     match moved {
                         Ok(line) if self.may_move() => return Disconnect::Moved(Box::new(line)),
                         Ok(_) => {}

@@ -193,15 +193,8 @@ pub(super) async fn dial(
         let agreement = rpc::dial_in(&mut stream, &own, VERSION, secret.as_ref()).await?;
         let (address, socket) = (address.to_owned(), stream.tcp().as_raw_fd());
         let (receiving, sending) = stream.split();
-        Ok(OpenConnection {
-            address,
-            agreement,
-            socket,
-            handshake: now() - begun,
-            receiving,
-            sending,
-            _mark: mark,
-        })
+        let handshake = now() - begun;
+        Ok(OpenConnection { address, agreement, socket, handshake, receiving, sending, _mark: mark })
     });
     tokio::time::timeout(timeout, reach).await.unwrap_or(Err(HandshakeError::TooSlow))
 }

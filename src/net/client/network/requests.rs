@@ -72,8 +72,7 @@ impl WaitingRequest {
 impl NetworkTask {
     /// Sends all waiting requests over this connection.
     pub(super) fn send_all(&mut self, out: &ConnectionWriter) {
-        let all: Vec<u64> = self.waiting.keys().copied().collect();
-        self.send(out, all);
+        self.send(out, self.waiting.keys().copied().collect::<Vec<_>>());
     }
 
     /// Returns when the oldest large request in flight was submitted, if there is one.
@@ -185,17 +184,15 @@ impl NetworkTask {
         if matches!(reply, Err(ReplicaError::Stopped(_))) && may_repeat {
             return false;
         }
-        if let Some(pending) = self.remove(id) {
-            let earlier = pending.sent - 1;
-            pending.finish(earlier, reply);
+        if let Some(pending @ WaitingRequest { sent, .. }) = self.remove(id) {
+            pending.finish(sent - 1, reply);
         }
         true
     }
 
     /// Fails a request that got no reply: with `error` if it certainly had no effect, and otherwise with `Unknown`.
     fn give_up(&mut self, id: u64, error: ReplicaError) {
-        if let Some(pending) = self.remove(id) {
-            let sent = pending.sent;
+        if let Some(pending @ WaitingRequest { sent, .. }) = self.remove(id) {
             pending.finish(sent, Err(error));
         }
     }

@@ -11,7 +11,8 @@ use tokio::sync::Notify;
 
 use super::requests::{AnswerListener, WaitingRequest};
 use super::sockets::Sockets;
-use crate::client::transport::{ConnectionObserver, MemberConnection};
+use crate::client::calls::ClientInner;
+use crate::client::transport::MemberConnection;
 use crate::rpc::Counters;
 use crate::system::{locked, now};
 
@@ -24,7 +25,7 @@ pub(super) struct SharedConnection {
     pub(super) wakeup: Notify,
     pub(super) sockets: Mutex<Sockets>,
     pub(super) trouble: Mutex<ConnectionTrouble>,
-    pub(super) observer: Mutex<Option<Weak<dyn ConnectionObserver>>>,
+    pub(super) observer: Mutex<Option<Weak<ClientInner>>>,
     pub(super) counters: Counters,
 }
 
@@ -85,7 +86,7 @@ impl SharedConnection {
 
     pub(super) fn notify_observer(&self) {
         if let Some(observer) = self.observer() {
-            observer.changed();
+            observer.follow_transport();
         }
     }
 
@@ -97,7 +98,7 @@ impl SharedConnection {
         }
     }
 
-    pub(super) fn observer(&self) -> Option<Arc<dyn ConnectionObserver>> {
+    pub(super) fn observer(&self) -> Option<Arc<ClientInner>> {
         locked(&self.observer).as_ref().and_then(Weak::upgrade)
     }
 }

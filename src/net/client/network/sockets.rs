@@ -44,6 +44,7 @@ struct SocketState {
     /// The time at which the connection ended. It is set when the client closes the socket, and the descriptor is
     /// invalid from then on.
     closed: Option<Instant>,
+    /// Whether the socket is connected directly to the member, without a proxy.
     is_direct: bool,
     /// Whether the member is known to have closed its end first. If so, the member never ends a lease because
     /// of this disconnect.
@@ -67,8 +68,8 @@ pub(super) struct TrackedSocket {
 
 /// How often the client checks whether a replaced socket can be closed.
 pub(super) const LINGER_EVERY: Duration = Duration::from_secs(2);
-/// A task that has not run for this long treats its connection as lost. The member's timeout counts from the client's
-/// last message, which may be one ping interval older than the task's last run. So that interval is subtracted.
+/// A task that has not run for this long treats its connection as lost. This is the member's silence timeout minus one
+/// ping interval, because the client's last message may have been sent that long before the task last ran.
 const STALL_MAX: Duration = Duration::from_secs(rpc::SILENCE_MAX.as_secs() - rpc::PING_EVERY.as_secs());
 /// The resolution with which the client records when its tasks last ran.
 const RAN_EVERY: Duration = Duration::from_millis(1);
@@ -77,7 +78,7 @@ impl Sockets {
     /// Notes that the client is about to have a lease. Returns whether this is its first lease.
     pub(super) fn expect_leases(&mut self) -> bool {
         let is_first = !std::mem::replace(&mut self.has_leases, true);
-        // Clear the choice before the first lease, so that the client's thread chooses again, now with a witness.
+        // Before the first lease, clear `current`, so that the client's thread chooses sockets that include a witness.
         self.current.take_if(|_| is_first);
         is_first
     }
@@ -210,7 +211,7 @@ impl TrackedConnection {
 impl TrackedSocket {
     /// Whether a lease is attached to this socket.
     pub(super) fn is_relied_on(&self) -> bool {
-        self.shared.observer().is_some_and(|observer| observer.relies_on(self.number))
+        self.shared.observer().is_some_and(|observer| observer.leases.relies_on(self.number))
     }
 
     /// Notes the grace that the member has granted in a ping.
