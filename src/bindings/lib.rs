@@ -6,7 +6,7 @@
 #![expect(
     clippy::doc_link_with_quotes,
     clippy::doc_markdown,
-    reason = "what stands above a `pyclass` or a `pymethod` is a Python docstring, in numpydoc's markup"
+    reason = "the doc comment of a `pyclass` or a `pymethod` is a Python docstring, in numpydoc's markup"
 )]
 
 mod array;
@@ -47,7 +47,6 @@ mod _coterie {
     #[cfg(any(target_os = "linux", target_os = "macos"))]
     #[pymodule_export]
     use super::bell::Bell;
-    #[cfg(unix)]
     #[pymodule_export]
     use super::cluster::backup::{decode_backup, encode_backup};
     #[pymodule_export]

@@ -25,9 +25,8 @@ impl Classes {
     fn nested(&self, value: &Bound<'_, PyAny>, depth: usize) -> PyResult<WireValue> {
         // The depth limit also stops a list that contains itself from overflowing the stack.
         let Some(below) = depth.checked_sub(1) else {
-            return Err(PyValueError::new_err(format!(
-                "the value is nested too deeply; at most {DEPTH_MAX} levels are allowed"
-            )));
+            let message = format!("the value is nested too deeply; at most {DEPTH_MAX} levels are allowed");
+            return Err(PyValueError::new_err(message));
         };
         if value.is_none() {
             return Ok(WireValue::None);
@@ -90,12 +89,8 @@ impl Classes {
         let known = guard::attached(py, &self.0, |classes| {
             classes.entry(name.clone()).or_insert_with(|| class.clone().unbind()).clone_ref(py)
         })?;
-        if known.is(class) {
-            return Ok(name);
-        }
-        Err(PyTypeError::new_err(format!(
-            "two classes of this world are called {name}; their names must differ"
-        )))
+        let conflict = || format!("two classes of this world are called {name}; their names must differ");
+        if known.is(class) { Ok(name) } else { Err(PyTypeError::new_err(conflict())) }
     }
 
     /// Decodes a value to a Python object.
@@ -119,28 +114,20 @@ impl Classes {
                 }
                 dict.into_any()
             }
-            WireValue::Record { name, fields } => self.revive(py, name, fields)?,
+            WireValue::Record { name, fields } => {
+                let unknown = || PyTypeError::new_err(format!("no class of this world is called {name}"));
+                let class = guard::attached(py, &self.0, |classes| Some(classes.get(name)?.clone_ref(py)))?;
+                // The dataclass's `__init__` is skipped, because it has already checked these fields in the original.
+                let object = py.get_type::<PyAny>();
+                let instance = object.call_method1("__new__", (class.ok_or_else(unknown)?,))?;
+                // Set the fields with `object.__setattr__`, because a frozen dataclass refuses plain assignment.
+                let set = object.getattr("__setattr__")?;
+                for (field, value) in fields {
+                    set.call1((&instance, field, self.decode(py, value)?))?;
+                }
+                instance
+            }
         })
-    }
-
-    /// Creates an instance of a dataclass without calling `__init__`: the fields were checked when the
-    /// original was made.
-    fn revive<'py>(
-        &self,
-        py: Python<'py>,
-        name: &str,
-        fields: &[(String, WireValue)],
-    ) -> PyResult<Bound<'py, PyAny>> {
-        let class = guard::attached(py, &self.0, |classes| Some(classes.get(name)?.clone_ref(py)))?
-            .ok_or_else(|| PyTypeError::new_err(format!("no class of this world is called {name}")))?;
-        let object = py.get_type::<PyAny>();
-        let revived = object.call_method1("__new__", (class,))?;
-        // Set fields with `object.__setattr__`, as a frozen dataclass's `__init__` does, because assignment would fail.
-        let set = object.getattr("__setattr__")?;
-        for (field, value) in fields {
-            set.call1((&revived, field, self.decode(py, value)?))?;
-        }
-        Ok(revived)
     }
 }
 

@@ -33,13 +33,9 @@ pub(crate) fn encode_backup(
     entries: Vec<BackupEntry<'_>>,
 ) -> PyResult<Vec<u8>> {
     let copied = |bytes: Bound<'_, PyBytes>| Bytes::copy_from_slice(bytes.as_bytes());
-    let entry = |(key, value, create_revision, mod_revision, version)| KeyEntry {
-        key: copied(key),
-        value: copied(value),
-        create_revision,
-        mod_revision,
-        version,
-        lease: 0,
+    let entry = |(key, value, create_revision, mod_revision, version)| {
+        let (key, value) = (copied(key), copied(value));
+        KeyEntry { key, value, create_revision, mod_revision, version, lease: 0 }
     };
     let entries = entries.into_iter().map(entry).collect();
     py.detach(|| store::encode_backup(revision, entries)).map_err(errors::config)

@@ -14,8 +14,8 @@ mod queue;
 
 use std::ffi::CString;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
-use std::task::{Context, Poll, Waker};
+use std::pin::Pin;
+use std::sync::Arc;
 use std::time::Duration;
 
 use convert::{bytes, keys, text};
@@ -32,7 +32,7 @@ use coterie_net::client::{
     WaitingCall,
 };
 use coterie_net::node::{BackupWriter, Certificates, SecretSource};
-use coterie_net::system::{is_main_thread, locked};
+use coterie_net::system::is_main_thread;
 pub(crate) use handles::{ClientAcquisition, ClientHold, ClientWatch};
 use pyo3::exceptions::{PyResourceWarning, PyValueError};
 use pyo3::inspect::PyStaticExpr;
@@ -41,6 +41,7 @@ use pyo3::types::PyTuple;
 use pyo3::{Borrowed, IntoPyObjectExt as _, type_hint_union};
 use queue::AnswerTicket;
 pub(crate) use queue::ClientQueue;
+use tokio::sync::oneshot;
 
 use super::member;
 use super::member::Setting as _;
@@ -52,6 +53,12 @@ use crate::guard::ProcessBound;
 pub(crate) struct ClientCore {
     client: ProcessBound<Client>,
 }
+
+/// An argument that has not been converted yet.
+type Arg<'py> = Bound<'py, PyAny>;
+
+/// A result for Python.
+type PyReply = PyResult<Py<PyAny>>;
 
 /// Where the result of a call goes if no thread waits for it: a queue, and the future to resolve.
 type AnswerTarget<'py> = Option<(Bound<'py, ClientQueue>, Bound<'py, PyAny>)>;
@@ -85,11 +92,11 @@ impl<'py> FromPyObject<'_, 'py> for CallMode<'py> {
 type Finished<T> = Result<T, ClientFailure>;
 
 /// Converts the answer to a call to a Python object.
-type AnswerView<T> = fn(Python<'_>, T) -> PyResult<Py<PyAny>>;
+type AnswerView<T> = fn(Python<'_>, T) -> PyReply;
 
 /// The caller that waits for the result of a call.
 enum CallWaiter<T> {
-    Thread(Arc<BlockedCall<T>>),
+    Thread(oneshot::Sender<Finished<T>>),
     EventLoop(AnswerTicket, AnswerView<T>),
 }
 
@@ -97,27 +104,25 @@ impl<T: Send + 'static> CallWaiter<T> {
     /// Hands the result to the caller, without the interpreter.
     fn finish(self, finished: Finished<T>) {
         match self {
-            Self::Thread(blocked) => blocked.finish(finished),
+            Self::Thread(sender) => drop(sender.send(finished)),
             Self::EventLoop(ticket, view) => ticket.send(Box::new(move |py| show(py, finished, view))),
         }
     }
 }
 
 /// Converts the result of a call to a Python object or an exception.
-fn show<T>(py: Python<'_>, finished: Finished<T>, view: AnswerView<T>) -> PyResult<Py<PyAny>> {
+fn show<T>(py: Python<'_>, finished: Finished<T>, view: AnswerView<T>) -> PyReply {
     view(py, finished.map_err(|failure| errors::failure(py, &failure))?)
 }
 
-/// The slot in which a blocked thread waits for the result of its call.
-struct BlockedCall<T>(Mutex<BlockedState<T>>);
+/// The channel on which a blocked thread waits for the result of its call.
+struct BlockedCall<T>(oneshot::Receiver<Finished<T>>);
 
-struct BlockedState<T> {
-    finished: Option<Finished<T>>,
-    waker: Option<Waker>,
-}
+/// The failure of a call whose callback was dropped without being called.
+const NO_RESULT: ClientFailure = ClientFailure::Internal("a call has ended without a result");
 
-/// How long a thread may run the client's tasks itself while it waits for a lock or for watch events. The value
-/// exceeds the delay after which the client's background thread takes the tasks back from calling threads.
+/// How long a thread may run the client's tasks itself while it waits for a lock or for watch events. By the end of
+/// this time, the client's background thread has taken the tasks back.
 const CALLER_WAIT: Duration = Duration::from_millis(3);
 
 /// How often a blocked main thread checks for signals.
@@ -126,41 +131,21 @@ const SIGNAL_CHECK_INTERVAL: Duration = Duration::from_millis(150);
 const SIGNAL_CHECK_INTERVAL_LONG: Duration = Duration::from_secs(10);
 
 impl<T: Send> BlockedCall<T> {
-    /// Returns an empty slot, and the waiter that fills it.
-    fn new() -> (Arc<Self>, CallWaiter<T>) {
-        let blocked = Arc::new(Self(Mutex::new(BlockedState { finished: None, waker: None })));
-        (Arc::clone(&blocked), CallWaiter::Thread(blocked))
-    }
-
-    fn finish(&self, finished: Finished<T>) {
-        let mut state = locked(&self.0);
-        state.finished = Some(finished);
-        let waker = state.waker.take();
-        drop(state);
-        if let Some(waker) = waker {
-            waker.wake();
-        }
-    }
-
-    fn poll(&self, context: &Context<'_>) -> Poll<()> {
-        let mut state = locked(&self.0);
-        if state.finished.is_some() {
-            return Poll::Ready(());
-        }
-        // The waker is stored under the same lock as the result, so that no wake-up is lost.
-        state.waker = Some(context.waker().clone());
-        Poll::Pending
+    /// Returns both ends of a new channel.
+    fn new() -> (Self, CallWaiter<T>) {
+        let (sender, receiver) = oneshot::channel();
+        (Self(receiver), CallWaiter::Thread(sender))
     }
 
     /// Waits for the result. Returns `None` if there is none by `until`.
-    fn wait(&self, py: Python<'_>, until: Instant) -> PyResult<Option<Finished<T>>> {
+    fn wait(&mut self, py: Python<'_>, until: Instant) -> PyResult<Option<Finished<T>>> {
         self.start_and_wait(py, None, until, || {})
     }
 
     /// Waits for the answer, and cancels the call at `until` or when a signal handler raises. `cancel` returns false if
     /// it is too late to cancel, because the result has arrived or is on its way.
     fn wait_or_cancel(
-        &self,
+        &mut self,
         py: Python<'_>,
         client: &Client,
         until: Instant,
@@ -183,7 +168,7 @@ impl<T: Send> BlockedCall<T> {
     /// Starts a call, and waits for the result. With a `client`, this thread may run the client's tasks while
     /// it waits.
     fn start_and_wait(
-        &self,
+        &mut self,
         py: Python<'_>,
         client: Option<&Client>,
         until: Instant,
@@ -194,10 +179,10 @@ impl<T: Send> BlockedCall<T> {
             None => client::park(until, call),
         };
         let look_up = if is_main_thread() { SIGNAL_CHECK_INTERVAL } else { SIGNAL_CHECK_INTERVAL_LONG };
-        let mut start = Some(start);
+        let (mut start, mut finished) = (Some(start), None);
         loop {
             // Python runs signal handlers only on an attached thread, so the wait is cut into slices.
-            let finished = py.detach(|| {
+            py.detach(|| {
                 let soon = until.min(client::now() + look_up);
                 wait(soon, &mut |context| {
                     // Start the call inside the wait, so that this thread sends the request itself if it is
@@ -205,9 +190,9 @@ impl<T: Send> BlockedCall<T> {
                     if let Some(start) = start.take() {
                         start();
                     }
-                    self.poll(context)
+                    let received = Pin::new(&mut self.0).poll(context);
+                    received.map(|result| finished = Some(result.unwrap_or(Err(NO_RESULT))))
                 });
-                locked(&self.0).finished.take()
             });
             if finished.is_some() {
                 return Ok(finished);
@@ -221,13 +206,13 @@ impl<T: Send> BlockedCall<T> {
 }
 
 /// Makes a call. If `to` is set, the result resolves its future. Otherwise this waits for the result.
-fn call<'py, T: Send + 'static>(
-    py: Python<'py>,
+fn call<T: Send + 'static>(
+    py: Python<'_>,
     client: Option<&Client>,
-    to: AnswerTarget<'py>,
+    to: AnswerTarget<'_>,
     view: AnswerView<T>,
     start: impl FnOnce(CallWaiter<T>) + Send,
-) -> PyResult<Py<PyAny>> {
+) -> PyReply {
     if let Some((queue, future)) = to {
         start(CallWaiter::EventLoop(queue.get().expect(future)?, view));
         return Ok(py.None());
@@ -241,9 +226,9 @@ fn call_blocking<T: Send>(
     client: Option<&Client>,
     start: impl FnOnce(CallWaiter<T>) + Send,
 ) -> PyResult<Finished<T>> {
-    let (blocked, waiter) = BlockedCall::new();
+    let (mut blocked, waiter) = BlockedCall::new();
     let finished = blocked.start_and_wait(py, client, Instant::NEVER, || start(waiter))?;
-    finished.ok_or_else(|| errors::internal("a call has ended without a result"))
+    Ok(finished.unwrap_or(Err(NO_RESULT)))
 }
 
 /// Returns the instant at which a wait of `timeout` seconds ends, or `Instant::NEVER` for `None`.
@@ -276,38 +261,28 @@ impl Drop for ClientCore {
 }
 
 impl ClientCore {
-    fn command(
-        &self,
-        how: CallMode<'_>,
-        command: &StoreCommand,
-        view: AnswerView<StoreAnswer>,
-    ) -> PyResult<Py<PyAny>> {
+    fn command(&self, how: CallMode<'_>, command: &StoreCommand, view: AnswerView<StoreAnswer>) -> PyReply {
         let client = self.client.get()?;
         call(how.py, Some(client), how.to, view, |waiter| {
             client.command(command, how.timeout, |answer| waiter.finish(answer));
         })
     }
 
-    fn query(
-        &self,
-        how: CallMode<'_>,
-        query: &StoreQuery,
-        view: AnswerView<StoreAnswer>,
-    ) -> PyResult<Py<PyAny>> {
+    fn query(&self, how: CallMode<'_>, query: &StoreQuery, view: AnswerView<StoreAnswer>) -> PyReply {
         let client = self.client.get()?;
         call(how.py, Some(client), how.to, view, |waiter| {
             client.query(query, how.timeout, |answer| waiter.finish(answer));
         })
     }
 
-    fn ask(&self, how: CallMode<'_>, ask: MemberRequest) -> PyResult<Py<PyAny>> {
+    fn ask(&self, how: CallMode<'_>, ask: MemberRequest) -> PyReply {
         let client = self.client.get()?;
         call(how.py, Some(client), how.to, convert::member, |waiter| {
             client.ask(ask, how.timeout, |answer| waiter.finish(answer));
         })
     }
 
-    fn change(&self, how: CallMode<'_>, change: MemberChange) -> PyResult<Py<PyAny>> {
+    fn change(&self, how: CallMode<'_>, change: MemberChange) -> PyReply {
         self.ask(how, MemberRequest::Change(vec![change]))
     }
 
@@ -331,8 +306,8 @@ impl ClientCore {
         py: Python<'_>,
         addresses: Vec<String>,
         cluster: String,
-        secret: &Bound<'_, PyAny>,
-        tls: &Bound<'_, PyAny>,
+        secret: &Arg<'_>,
+        tls: &Arg<'_>,
         grace: Option<f64>,
         waits: bool,
         stays: bool,
@@ -353,24 +328,14 @@ impl ClientCore {
     }
 
     /// Set a key, and return its revision.
-    fn put(
-        &self,
-        key: &Bound<'_, PyAny>,
-        value: &Bound<'_, PyAny>,
-        lease: LeaseId,
-        how: CallMode<'_>,
-    ) -> PyResult<Py<PyAny>> {
+    fn put(&self, key: &Arg<'_>, value: &Arg<'_>, lease: LeaseId, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         let lease = if lease == 0 { PutLease::None } else { PutLease::With(lease) };
         let put = Put { key: text(key)?, value: Some(bytes(value)?), lease, previous: false };
         self.command(how, &StoreCommand::Put(put), convert::revision)
     }
 
     /// Set many keys, each in a revision of its own, and return the latest revision.
-    fn put_many(
-        &self,
-        items: Vec<(Bound<'_, PyAny>, Bound<'_, PyAny>)>,
-        how: CallMode<'_>,
-    ) -> PyResult<Py<PyAny>> {
+    fn put_many(&self, items: Vec<(Arg<'_>, Arg<'_>)>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         let client = self.client.get()?;
         // All items are converted first, so that a wrong type raises before any key is set.
         let items =
@@ -381,17 +346,12 @@ impl ClientCore {
     }
 
     /// Return the value of a key, or None.
-    fn get(&self, key: &Bound<'_, PyAny>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
+    fn get(&self, key: &Arg<'_>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         self.query(how, &StoreQuery::Range(RangeQuery::one(text(key)?)), convert::value)
     }
 
     /// Return the entry of a key with all its fields, or None.
-    fn entry(
-        &self,
-        key: &Bound<'_, PyAny>,
-        revision: Option<Revision>,
-        how: CallMode<'_>,
-    ) -> PyResult<Py<PyAny>> {
+    fn entry(&self, key: &Arg<'_>, revision: Option<Revision>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         let past = revision.map_or(ReadAt::Now, ReadAt::At);
         let query = StoreQuery::Range(RangeQuery { past, ..RangeQuery::one(text(key)?) });
         self.query(how, &query, convert::first)
@@ -401,8 +361,8 @@ impl ClientCore {
     #[expect(clippy::too_many_arguments, reason = "a range has as many parts")]
     fn range(
         &self,
-        start: &Bound<'_, PyAny>,
-        end: Option<&Bound<'_, PyAny>>,
+        start: &Arg<'_>,
+        end: Option<&Arg<'_>>,
         prefix: bool,
         limit: u64,
         descending: bool,
@@ -424,18 +384,17 @@ impl ClientCore {
     }
 
     /// Delete keys, and return their number.
-    fn delete(&self, key: &Bound<'_, PyAny>, prefix: bool, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
-        let command = StoreCommand::Delete { keys: keys(key, prefix)?, previous: false };
-        self.command(how, &command, convert::count)
+    fn delete(&self, key: &Arg<'_>, prefix: bool, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
+        self.command(how, &StoreCommand::Delete { keys: keys(key, prefix)?, previous: false }, convert::count)
     }
 
     /// Set or delete a key if its value or revision is as expected, and return whether the comparison succeeded.
     fn compare_and_swap(
         &self,
-        key: &Bound<'_, PyAny>,
-        expected: Option<&Bound<'_, PyAny>>,
+        key: &Arg<'_>,
+        expected: Option<&Arg<'_>>,
         revision: Option<Revision>,
-        value: Option<&Bound<'_, PyAny>>,
+        value: Option<&Arg<'_>>,
         how: CallMode<'_>,
     ) -> PyResult<Py<PyAny>> {
         let expected = match (expected, revision) {
@@ -444,9 +403,8 @@ impl ClientCore {
             (_, Some(revision)) => Some(ComparedValue::Modified(revision)),
             (Some(expected), None) => Some(ComparedValue::Value(bytes(expected)?)),
         };
-        let value = value.map(bytes).transpose()?;
-        let command =
-            StoreCommand::CompareAndSwap { key: text(key)?, expected, value, lease: PutLease::None };
+        let (value, key) = (value.map(bytes).transpose()?, text(key)?);
+        let command = StoreCommand::CompareAndSwap { key, expected, value, lease: PutLease::None };
         self.command(how, &command, convert::swapped)
     }
 
@@ -455,9 +413,9 @@ impl ClientCore {
     /// Return whether the conditions held, the result of each operation, and the revision.
     fn transaction(
         &self,
-        compares: Vec<Bound<'_, PyAny>>,
-        success: Vec<Bound<'_, PyAny>>,
-        failure: Vec<Bound<'_, PyAny>>,
+        compares: Vec<Arg<'_>>,
+        success: Vec<Arg<'_>>,
+        failure: Vec<Arg<'_>>,
         how: CallMode<'_>,
     ) -> PyResult<Py<PyAny>> {
         let command = StoreCommand::Transaction {
@@ -470,12 +428,7 @@ impl ClientCore {
 
     /// Request an item from a work queue with `(consumer, now, until, tries, isolates)`. Return the kind of offer, the
     /// item's entry, the time at which the next item is due, and the revision.
-    fn take_item(
-        &self,
-        queue: &Bound<'_, PyAny>,
-        request: &Bound<'_, PyAny>,
-        how: CallMode<'_>,
-    ) -> PyResult<Py<PyAny>> {
+    fn take_item(&self, queue: &Arg<'_>, request: &Arg<'_>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         let queue = text(queue)?;
         let (consumer, now, until, tries, isolates) = request.extract()?;
         let request = ItemRequest { consumer: text(&consumer)?, now, until, tries, isolates };
@@ -486,10 +439,10 @@ impl ClientCore {
     /// result has the same form as that of `transaction`.
     fn return_item(
         &self,
-        queue: &Bound<'_, PyAny>,
-        name: &Bound<'_, PyAny>,
+        queue: &Arg<'_>,
+        name: &Arg<'_>,
         revision: Revision,
-        header: &Bound<'_, PyAny>,
+        header: &Arg<'_>,
         has_failed: bool,
         how: CallMode<'_>,
     ) -> PyResult<Py<PyAny>> {
@@ -499,18 +452,13 @@ impl ClientCore {
     }
 
     /// List the items of a consumer, without their values. The result has the same form as that of `range`.
-    fn held_items(
-        &self,
-        queue: &Bound<'_, PyAny>,
-        consumer: &Bound<'_, PyAny>,
-        how: CallMode<'_>,
-    ) -> PyResult<Py<PyAny>> {
+    fn held_items(&self, queue: &Arg<'_>, consumer: &Arg<'_>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         let command = StoreCommand::HeldItems { queue: text(queue)?, consumer: text(consumer)? };
         self.command(how, &command, convert::range)
     }
 
     /// Return the entry of a lock's holder, or None.
-    fn holder(&self, name: &Bound<'_, PyAny>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
+    fn holder(&self, name: &Arg<'_>, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         self.query(how, &StoreQuery::Holder(text(name)?), convert::first)
     }
 
@@ -593,8 +541,8 @@ impl ClientCore {
     #[pyo3(signature = (name, value, ttl, wait, how, *, purpose = "lock"))]
     fn acquire(
         &self,
-        name: &Bound<'_, PyAny>,
-        value: &Bound<'_, PyAny>,
+        name: &Arg<'_>,
+        value: &Arg<'_>,
         ttl: f64,
         wait: Option<f64>,
         how: CallMode<'_>,
@@ -619,7 +567,7 @@ impl ClientCore {
         }
         // With `wait=0`, the call does not queue for the lock, so only the request's timeout limits it.
         let until = deadline(wait.filter(|wait| *wait > 0.0));
-        let (blocked, waiter) = BlockedCall::new();
+        let (mut blocked, waiter) = BlockedCall::new();
         let under_way = client.acquire(acquire, |held| waiter.finish(held));
         convert::held(py, blocked.wait_or_cancel(py, client, until, || under_way.cancel())?.flatten())
     }
@@ -627,7 +575,7 @@ impl ClientCore {
     /// Watch keys, starting at a given revision or at the current one.
     fn watch(
         &self,
-        key: &Bound<'_, PyAny>,
+        key: &Arg<'_>,
         prefix: bool,
         start: Option<Revision>,
         previous: bool,
@@ -637,7 +585,7 @@ impl ClientCore {
     }
 
     /// Watch the queue of a lock or an election, starting at a given revision or at the current one.
-    fn watch_queue(&self, name: &Bound<'_, PyAny>, start: Option<Revision>) -> PyResult<ClientWatch> {
+    fn watch_queue(&self, name: &Arg<'_>, start: Option<Revision>) -> PyResult<ClientWatch> {
         let client = self.client.get()?;
         Ok(ClientWatch { watcher: ProcessBound::new(client.watch_queue(&text(name)?, start)) })
     }
@@ -663,7 +611,7 @@ impl ClientCore {
 
     /// Close the client: release its locks and end its sessions.
     #[pyo3(signature = (to = None))]
-    fn close<'py>(&self, py: Python<'py>, to: AnswerTarget<'py>) -> PyResult<Py<PyAny>> {
+    fn close(&self, py: Python<'_>, to: AnswerTarget<'_>) -> PyResult<Py<PyAny>> {
         let client = self.client.get()?;
         call(py, Some(client), to, convert::nothing, |waiter| client.close(|| waiter.finish(Ok(()))))
     }

@@ -3,6 +3,5 @@
 #![forbid(unsafe_code)]
 
 pub(super) mod backup;
-#[cfg(unix)]
 pub(super) mod client;
 pub(super) mod member;

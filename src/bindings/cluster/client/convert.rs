@@ -3,12 +3,13 @@
 #![expect(
     clippy::needless_pass_by_value,
     clippy::unnecessary_wraps,
-    reason = "shapes of answers have one signature"
+    reason = "all converters must have the same signature"
 )]
 
 use bytes::Bytes;
 use coterie_core::raft::RaftRole;
 use coterie_core::replica::MemberAnswer;
+use coterie_core::store::CommandOutcome::Done;
 use coterie_core::store::{
     CommandOutcome, Compare, ComparedValue, Comparison, EventKind, KeyEntry, KeyRange, LeaseId,
     OperationOutcome, Put, RangeQuery, StoreAnswer, StoreOperation, WorkOffer,
@@ -19,23 +20,20 @@ use pyo3::exceptions::PyTypeError;
 use pyo3::prelude::*;
 use pyo3::types::{PyByteArray, PyBytes, PyList, PyString};
 
-use super::ClientHold;
 use super::handles::WatchedEvents;
+use super::{Arg, ClientHold, PyReply};
 use crate::errors;
 
 /// Reads a key or a name. A str is encoded as UTF-8.
-pub(super) fn text(key: &Bound<'_, PyAny>) -> PyResult<Bytes> {
-    if let Ok(text) = key.cast::<PyString>() {
-        return Ok(Bytes::copy_from_slice(text.to_cow()?.as_bytes()));
-    }
-    if let Ok(bytes) = key.cast::<PyBytes>() {
-        return Ok(Bytes::copy_from_slice(bytes.as_bytes()));
+pub(super) fn text(key: &Arg<'_>) -> PyResult<Bytes> {
+    if key.is_instance_of::<PyString>() || key.is_instance_of::<PyBytes>() {
+        return bytes(key);
     }
     Err(PyTypeError::new_err(format!("a key must be str or bytes, not {}", key.get_type().name()?)))
 }
 
 /// Reads a value: a bytes-like object, or a str, which is encoded as UTF-8.
-pub(super) fn bytes(value: &Bound<'_, PyAny>) -> PyResult<Bytes> {
+pub(super) fn bytes(value: &Arg<'_>) -> PyResult<Bytes> {
     if let Ok(bytes) = value.cast::<PyBytes>() {
         return Ok(Bytes::copy_from_slice(bytes.as_bytes()));
     }
@@ -54,15 +52,14 @@ pub(super) fn bytes(value: &Bound<'_, PyAny>) -> PyResult<Bytes> {
 }
 
 /// Returns the range of one key, or of all keys with that prefix.
-pub(super) fn keys(key: &Bound<'_, PyAny>, prefix: bool) -> PyResult<KeyRange> {
+pub(super) fn keys(key: &Arg<'_>, prefix: bool) -> PyResult<KeyRange> {
     let key = text(key)?;
     Ok(if prefix { KeyRange::prefix(key) } else { KeyRange::One(key) })
 }
 
 /// Reads a condition, `(what, comparison, key, prefix, expected)`.
-pub(super) fn compare(compare: &Bound<'_, PyAny>) -> PyResult<Compare> {
-    let (what, is, key, prefix, expected): (String, String, Bound<'_, PyAny>, bool, Bound<'_, PyAny>) =
-        compare.extract()?;
+pub(super) fn compare(compare: &Arg<'_>) -> PyResult<Compare> {
+    let (what, is, key, prefix, expected): (String, String, Arg<'_>, bool, Arg<'_>) = compare.extract()?;
     let is = match is.as_str() {
         "==" => Comparison::Equal,
         "!=" => Comparison::NotEqual,
@@ -82,8 +79,8 @@ pub(super) fn compare(compare: &Bound<'_, PyAny>) -> PyResult<Compare> {
 }
 
 /// Reads an operation: `("put", key, value)`, `("delete", key, prefix)` or `("get", key, prefix)`.
-pub(super) fn operation(operation: &Bound<'_, PyAny>) -> PyResult<StoreOperation> {
-    let (kind, key, rest): (String, Bound<'_, PyAny>, Bound<'_, PyAny>) = operation.extract()?;
+pub(super) fn operation(operation: &Arg<'_>) -> PyResult<StoreOperation> {
+    let (kind, key, rest): (String, Arg<'_>, Arg<'_>) = operation.extract()?;
     Ok(match kind.as_str() {
         "put" => StoreOperation::Put(Put::new(text(&key)?, bytes(&rest)?)),
         "delete" => StoreOperation::Delete { keys: keys(&key, rest.extract()?)?, previous: false },
@@ -96,39 +93,35 @@ fn unexpected() -> PyErr {
 }
 
 /// Converts the answer to a lease grant into the lease id.
-pub(super) fn lease(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
+pub(super) fn lease(py: Python<'_>, answer: StoreAnswer) -> PyReply {
     let CommandOutcome::Granted { lease, .. } = answer.reply else { return Err(unexpected()) };
     lease.into_py_any(py)
 }
 
 /// Converts an answer for which `PyO3` has a conversion.
-pub(super) fn plain<T: for<'py> IntoPyObject<'py>>(py: Python<'_>, answer: T) -> PyResult<Py<PyAny>> {
+pub(super) fn plain<T: for<'py> IntoPyObject<'py>>(py: Python<'_>, answer: T) -> PyReply {
     answer.into_py_any(py)
 }
 
-pub(super) fn nothing<T>(py: Python<'_>, _answer: T) -> PyResult<Py<PyAny>> {
+pub(super) fn nothing<T>(py: Python<'_>, _answer: T) -> PyReply {
     Ok(py.None())
 }
 
-pub(super) fn revision(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
+pub(super) fn revision(py: Python<'_>, answer: StoreAnswer) -> PyReply {
     answer.revision.into_py_any(py)
 }
 
-pub(super) fn value(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
-    let CommandOutcome::Done(OperationOutcome::Range { entries, .. }) = answer.reply else {
-        return Err(unexpected());
-    };
+pub(super) fn value(py: Python<'_>, answer: StoreAnswer) -> PyReply {
+    let Done(OperationOutcome::Range { entries, .. }) = answer.reply else { return Err(unexpected()) };
     entries.first().map(|entry| PyBytes::new(py, &entry.value)).into_py_any(py)
 }
 
-pub(super) fn first(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
-    let CommandOutcome::Done(OperationOutcome::Range { entries, .. }) = answer.reply else {
-        return Err(unexpected());
-    };
+pub(super) fn first(py: Python<'_>, answer: StoreAnswer) -> PyReply {
+    let Done(OperationOutcome::Range { entries, .. }) = answer.reply else { return Err(unexpected()) };
     entries.first().map(entry).into_py_any(py)
 }
 
-pub(super) fn offer(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
+pub(super) fn offer(py: Python<'_>, answer: StoreAnswer) -> PyReply {
     let CommandOutcome::Offer(offer) = answer.reply else { return Err(unexpected()) };
     let (kind, item, due) = match offer {
         WorkOffer::Taken(item) => ("taken", Some(item), None),
@@ -139,26 +132,24 @@ pub(super) fn offer(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> 
     (kind, item.as_ref().map(entry), due, answer.revision).into_py_any(py)
 }
 
-pub(super) fn range(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
-    let CommandOutcome::Done(OperationOutcome::Range { entries, more, count }) = answer.reply else {
+pub(super) fn range(py: Python<'_>, answer: StoreAnswer) -> PyReply {
+    let Done(OperationOutcome::Range { entries, more, count }) = answer.reply else {
         return Err(unexpected());
     };
     (entries_of(py, &entries)?, more, count, answer.revision).into_py_any(py)
 }
 
-pub(super) fn count(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
-    let CommandOutcome::Done(OperationOutcome::Deleted { count, .. }) = answer.reply else {
-        return Err(unexpected());
-    };
+pub(super) fn count(py: Python<'_>, answer: StoreAnswer) -> PyReply {
+    let Done(OperationOutcome::Deleted { count, .. }) = answer.reply else { return Err(unexpected()) };
     count.into_py_any(py)
 }
 
-pub(super) fn swapped(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
+pub(super) fn swapped(py: Python<'_>, answer: StoreAnswer) -> PyReply {
     let CommandOutcome::Swapped { swapped, .. } = answer.reply else { return Err(unexpected()) };
     swapped.into_py_any(py)
 }
 
-pub(super) fn transaction(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
+pub(super) fn transaction(py: Python<'_>, answer: StoreAnswer) -> PyReply {
     let CommandOutcome::Transaction { succeeded, results } = answer.reply else { return Err(unexpected()) };
     let shown = PyList::empty(py);
     for result in results {
@@ -171,18 +162,18 @@ pub(super) fn transaction(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<Py
     (succeeded, shown, answer.revision).into_py_any(py)
 }
 
-pub(super) fn status(py: Python<'_>, answer: StoreAnswer) -> PyResult<Py<PyAny>> {
+pub(super) fn status(py: Python<'_>, answer: StoreAnswer) -> PyReply {
     let CommandOutcome::Status(status) = answer.reply else { return Err(unexpected()) };
     (answer.revision, status.compacted, status.keys, status.leases, status.bytes, status.alarm, status.digest)
         .into_py_any(py)
 }
 
-pub(super) fn held(py: Python<'_>, held: Option<HeldLock>) -> PyResult<Py<PyAny>> {
+pub(super) fn held(py: Python<'_>, held: Option<HeldLock>) -> PyReply {
     held.map(ClientHold::new).into_py_any(py)
 }
 
 /// Converts events to tuples `(is_put, entry, previous)`, and the end of a watch to None.
-pub(super) fn batch(py: Python<'_>, mut events: WatchedEvents) -> PyResult<Py<PyAny>> {
+pub(super) fn batch(py: Python<'_>, mut events: WatchedEvents) -> PyReply {
     let Some(batch) = events.batch.take() else { return Ok(py.None()) };
     let shown = batch
         .events
@@ -192,7 +183,7 @@ pub(super) fn batch(py: Python<'_>, mut events: WatchedEvents) -> PyResult<Py<Py
 }
 
 /// Converts answers about members, such as a status, to tuples.
-pub(super) fn member(py: Python<'_>, answer: MemberAnswer) -> PyResult<Py<PyAny>> {
+pub(super) fn member(py: Python<'_>, answer: MemberAnswer) -> PyReply {
     match answer {
         MemberAnswer::Status(status) => {
             let role = match status.role {

@@ -53,18 +53,13 @@ impl ClientHold {
     ///
     /// With ``to``, resolve a future when the lock is lost.
     #[pyo3(signature = (timeout, to = None))]
-    fn wait_lost<'py>(
-        &self,
-        py: Python<'py>,
-        timeout: Option<f64>,
-        to: AnswerTarget<'py>,
-    ) -> PyResult<Py<PyAny>> {
+    fn wait_lost(&self, py: Python<'_>, timeout: Option<f64>, to: AnswerTarget<'_>) -> PyResult<Py<PyAny>> {
         let lost = self.lost.get()?;
         let listen = |waiter: CallWaiter<bool>| lost.listen(|| waiter.finish(Ok(true)));
         if to.is_some() {
             return call(py, None, to, convert::plain, |waiter| _ = listen(waiter));
         }
-        let (blocked, waiter) = BlockedCall::new();
+        let (mut blocked, waiter) = BlockedCall::new();
         let listener = listen(waiter);
         let heard = blocked.wait(py, deadline(timeout));
         // The listener is removed, because a holder may call this in a loop for months and listeners would pile up.
@@ -76,9 +71,8 @@ impl ClientHold {
     /// Release the lock, and return whether it was held until then. A second call returns None.
     fn release(&self, how: CallMode<'_>) -> PyResult<Py<PyAny>> {
         // The lock is moved out of `held`, so that only one thread releases it even if several try.
-        let Some(held) = guard::attached(how.py, self.held.get()?, Option::take)? else {
-            return Ok(how.py.None());
-        };
+        let held = guard::attached(how.py, self.held.get()?, Option::take)?;
+        let Some(held) = held else { return Ok(how.py.None()) };
         let client = held.client();
         call(how.py, Some(&client), how.to, convert::plain, |waiter| {
             held.release(how.timeout, |released| waiter.finish(released));
@@ -129,7 +123,7 @@ impl ClientWatch {
     ///
     /// Return an empty list if there were no events in time, and None if the watch was closed.
     #[pyo3(signature = (timeout, to = None))]
-    fn next<'py>(&self, py: Python<'py>, timeout: Option<f64>, to: AnswerTarget<'py>) -> PyResult<Py<PyAny>> {
+    fn next(&self, py: Python<'_>, timeout: Option<f64>, to: AnswerTarget<'_>) -> PyResult<Py<PyAny>> {
         let watcher = self.watcher.get()?;
         let start = |waiter: CallWaiter<WatchedEvents>| {
             let source = Arc::clone(watcher);
@@ -138,7 +132,7 @@ impl ClientWatch {
         if to.is_some() {
             return call(py, None, to, convert::batch, start);
         }
-        let (blocked, waiter) = BlockedCall::new();
+        let (mut blocked, waiter) = BlockedCall::new();
         start(waiter);
         match blocked.wait_or_cancel(py, &watcher.client(), deadline(timeout), || watcher.cancel())? {
             Some(events) => convert::batch(py, events),
@@ -148,7 +142,7 @@ impl ClientWatch {
 
     /// Wait until the first revision of the watch is known.
     #[pyo3(signature = (to = None))]
-    fn begun<'py>(&self, py: Python<'py>, to: AnswerTarget<'py>) -> PyResult<Py<PyAny>> {
+    fn begun(&self, py: Python<'_>, to: AnswerTarget<'_>) -> PyResult<Py<PyAny>> {
         let watcher = self.watcher.get()?;
         call(py, None, to, convert::nothing, |waiter| watcher.begun(|begun| waiter.finish(begun)))
     }

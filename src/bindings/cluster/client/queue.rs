@@ -1,15 +1,15 @@
 //! Passes results from the threads of a client to an event loop.
 
+use std::collections::BTreeMap;
 use std::io::{PipeReader, PipeWriter, Read, Write};
 use std::os::fd::{AsRawFd, RawFd};
 use std::sync::{Arc, Mutex};
 
 use coterie_macros::shielded;
 use coterie_net::system::locked;
-use pyo3::PyTraverseError;
 use pyo3::gc::PyVisit;
-use pyo3::intern;
 use pyo3::prelude::*;
+use pyo3::{PyTraverseError, intern};
 use rustix::io::ioctl_fionbio;
 
 use crate::guard::{self, ProcessBound};
@@ -22,20 +22,14 @@ type QueuedResult = Box<dyn FnOnce(Python<'_>) -> PyResult<Py<PyAny>> + Send>;
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(crate) struct ClientQueue {
     shared: ProcessBound<Arc<SharedFutures>>,
-    futures: Mutex<Futures>,
+    /// The futures that wait for a result, by the slot of their ticket.
+    futures: Mutex<BTreeMap<usize, Py<PyAny>>>,
 }
 
 struct SharedFutures {
     finished: Mutex<Vec<(usize, Option<QueuedResult>)>>,
     reads: PipeReader,
     writes: PipeWriter,
-}
-
-/// The futures, indexed by slot. Free slots are reused.
-#[derive(Default)]
-struct Futures {
-    expected: Vec<Option<Py<PyAny>>>,
-    free: Vec<usize>,
 }
 
 /// A one-time permit to send a result to the queue. If the ticket is dropped without a result, the queue just
@@ -72,25 +66,11 @@ impl ClientQueue {
     pub(super) fn expect(&self, future: Bound<'_, PyAny>) -> PyResult<AnswerTicket> {
         let shared = Arc::clone(self.shared.get()?);
         let (py, future) = (future.py(), future.unbind());
-        let slot = guard::attached(py, &self.futures, |futures| futures.add(future))?;
-        Ok(AnswerTicket { shared, slot, result: None })
-    }
-}
-
-impl Futures {
-    fn add(&mut self, future: Py<PyAny>) -> usize {
-        let slot = self.free.pop().unwrap_or_else(|| {
-            self.expected.push(None);
-            self.expected.len() - 1
-        });
-        self.expected[slot] = Some(future);
-        slot
-    }
-
-    fn take(&mut self, slot: usize) -> Option<Py<PyAny>> {
-        let future = self.expected.get_mut(slot)?.take()?;
-        self.free.push(slot);
-        Some(future)
+        guard::attached(py, &self.futures, |futures| {
+            let slot = futures.last_key_value().map_or(0, |(last, _)| last + 1);
+            futures.insert(slot, future);
+            AnswerTicket { shared, slot, result: None }
+        })
     }
 }
 
@@ -120,8 +100,8 @@ impl ClientQueue {
         let results = std::mem::take(&mut *locked(&shared.finished));
         let count = results.len();
         for (slot, result) in results {
-            // The future is first removed from the locked table, because using or dropping it may run Python code.
-            let future = guard::attached(py, &self.futures, |futures| futures.take(slot))?;
+            // Use the future only after the lock is released, because using or dropping it may run Python code.
+            let future = guard::attached(py, &self.futures, |futures| futures.remove(&slot))?;
             let (Some(future), Some(result)) = (future, result) else { continue };
             let future = future.bind(py);
             // The result for a cancelled future is dropped. Dropping it releases an acquired lock, or returns
@@ -139,8 +119,6 @@ impl ClientQueue {
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         // A future refers to its loop, whose reader refers to this queue. The collector must see that cycle.
-        guard::collecting(&self.futures, |futures| {
-            futures.expected.iter().flatten().try_for_each(|future| visit.call(future))
-        })
+        guard::collecting(&self.futures, |futures| futures.values().try_for_each(|future| visit.call(future)))
     }
 }
