@@ -84,9 +84,7 @@ impl CheckHistory {
         // A Python model may partition the history with its own function instead of by key.
         let objects = keys.map(HistoryTable::objects).transpose()?;
         let rows = Rows { py, table: &self.table, objects: objects.as_deref(), part: None };
-        with_model!(rows, model, settings, |prepared| {
-            self.judge(py, prepared, JudgeBudget::new(timeout, memory))
-        })
+        with_model!(rows, model, settings, |prepared| rows.judge(prepared, JudgeBudget::new(timeout, memory)))
     }
 
     /// Return the smallest conflict in a part that is not linearizable.
@@ -103,7 +101,7 @@ impl CheckHistory {
         // user never asks for the conflict.
         let rows = Rows { py, table: &self.table, objects: None, part: Some(&part.records) };
         with_model!(rows, model, settings, |prepared| {
-            self.conflict(py, prepared, part.position, JudgeBudget::new(timeout, memory))
+            rows.conflict(prepared, part.position, JudgeBudget::new(timeout, memory))
         })
     }
 
@@ -146,30 +144,29 @@ impl JudgeBudget {
     }
 }
 
-impl CheckHistory {
+impl Rows<'_> {
     fn judge<M: Raises>(
         &self,
-        py: Python<'_>,
         (model, operations): Prepared<M>,
         budget: JudgeBudget,
     ) -> PyResult<PyJudgment> {
-        // The thread detaches before creating the checker, because a new checker sorts the operations, which is slow
-        // for a long history.
-        let (mut verdict, mut judge) = py.detach(|| {
+        // Detach from the interpreter before creating the checker, because a new checker sorts the operations, which
+        // is slow for a long history.
+        let (mut verdict, mut judge) = self.py.detach(|| {
             let mut judge = Judge::new(model, operations, budget.memory);
             (judge.advance(SLICE), judge)
         });
         loop {
             // Raise the model's exception instead of returning a verdict. After an exception the model refuses every
             // step, so the verdict proves nothing about the history.
-            judge.model().check(py)?;
+            judge.model().check(self.py)?;
             match verdict {
                 // The deadline applies only while there is no verdict, so a short history is checked even
                 // with a timeout of 0.
                 None if budget.is_over() => {
                     return Ok(("unknown", Some("the timeout has passed".to_owned()), None));
                 }
-                None => py.check_signals()?,
+                None => self.py.check_signals()?,
                 Some(Verdict::Linearizable) => return Ok(("linearizable", None, None)),
                 Some(Verdict::Unknown(reason)) => return Ok(("unknown", Some(explanation(reason)), None)),
                 Some(Verdict::Violation { position }) => {
@@ -178,13 +175,12 @@ impl CheckHistory {
                     return Ok(("violation", None, Some(CheckPart { records, position })));
                 }
             }
-            verdict = py.detach(|| judge.advance(SLICE));
+            verdict = self.py.detach(|| judge.advance(SLICE));
         }
     }
 
     fn conflict<M: Raises>(
         &self,
-        py: Python<'_>,
         (model, operations): Prepared<M>,
         position: Option<u32>,
         budget: JudgeBudget,
@@ -192,11 +188,11 @@ impl CheckHistory {
         let mut conflict = Conflict::new(model, operations, position, budget.memory);
         // A timeout is not an error here, because at every stage the remaining operations form a conflict, though
         // perhaps not the smallest one.
-        while !py.detach(|| conflict.advance(SLICE)) && !budget.is_over() {
-            conflict.model().check(py)?;
-            py.check_signals()?;
+        while !self.py.detach(|| conflict.advance(SLICE)) && !budget.is_over() {
+            conflict.model().check(self.py)?;
+            self.py.check_signals()?;
         }
-        conflict.model().check(py)?;
+        conflict.model().check(self.py)?;
         let word = |role| match role {
             ConflictRole::Answered => "answered",
             ConflictRole::Perhaps => "perhaps",

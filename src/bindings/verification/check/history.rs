@@ -105,9 +105,8 @@ fn freeze<'py>(value: &Bound<'py, PyAny>, depth: usize) -> PyResult<Bound<'py, P
         return Ok(value.clone());
     }
     let Some(below) = depth.checked_sub(1) else {
-        return Err(errors::config(format!(
-            "the value contains itself, or has more than {DEPTH_MAX} levels"
-        )));
+        let message = format!("the value contains itself, or has more than {DEPTH_MAX} levels");
+        return Err(errors::config(message));
     };
     let items = || value.try_iter()?.map(|item| freeze(&item?, below)).collect::<PyResult<Vec<_>>>();
     if value.is_instance_of::<PyList>() || value.is_exact_instance_of::<PyTuple>() {
@@ -160,7 +159,7 @@ impl HistoryTable {
             false_number: None,
             empty_list: NOTHING,
         };
-        let names = PyDict::new(py);
+        let mut names = InternedValues { numbers: PyDict::new(py).unbind(), values: Vec::new() };
         let (mut processes, mut keys) = (InternedValues::with_none(py)?, InternedValues::with_none(py)?);
         let (process, operation, value, result) = (process?, operation?, value?, result?);
         let (start, end, outcome, key) = (start?, end?, outcome?, key?);
@@ -171,16 +170,11 @@ impl HistoryTable {
                 }
             };
             let name = operation.get_item(index)?;
-            let name_number = if let Some(number) = names.get_item(&name).map_err(say("operation"))? {
-                number.extract()?
-            } else {
-                let text = name.extract::<String>();
-                let text = text.map_err(|_| malformed(index, "the operation is a name, such as \"read\""))?;
-                let number = table.names.len() as u32;
-                names.set_item(&name, number)?;
-                table.names.push(text);
-                number
-            };
+            let name_number = names.intern(name.clone()).map_err(say("operation"))?;
+            if name_number as usize == table.names.len() {
+                let wrong = |_| malformed(index, "the operation is a name, such as \"read\"");
+                table.names.push(name.extract().map_err(wrong)?);
+            }
             let given = value.get_item(index)?;
             let mut record = HistoryRecord {
                 process: processes.number(&process.get_item(index)?).map_err(say("process"))?,
@@ -216,6 +210,10 @@ impl HistoryTable {
     /// Returns the records that took effect or may have taken effect, in call order.
     pub(super) fn calls(&self) -> impl Iterator<Item = u32> + '_ {
         self.at.iter().copied().filter(|&record| record != u32::MAX)
+    }
+
+    pub(super) fn has_appends(&self) -> bool {
+        self.names.iter().any(|name| name == "append")
     }
 
     /// Returns the record whose call is at this position.
@@ -279,7 +277,7 @@ impl HistoryTable {
 
     /// Finds the items of all values, for the models that need them.
     fn look_inside(&mut self, py: Python<'_>) -> PyResult<()> {
-        let appends = self.names.iter().any(|name| name == "append");
+        let appends = self.has_appends();
         // The list model starts with the empty list, so intern it even if it is not in the history.
         self.empty_list = self.values.number(&PyTuple::empty(py))?;
         // `True == 1` and `False == 0` in Python, so these are also the numbers of 1 and 0.
@@ -344,19 +342,17 @@ fn outcome_of(index: usize, outcome: &Bound<'_, PyAny>) -> PyResult<RecordOutcom
     if outcome.is(intern!(py, "ok")) {
         return Ok(RecordOutcome::Ok);
     }
+    let expected = r#"the outcome is "ok", "fail" or "unknown""#;
     match outcome.extract::<String>().as_deref() {
         Ok("ok") => Ok(RecordOutcome::Ok),
         Ok("fail") => Ok(RecordOutcome::Fail),
         Ok("unknown") => Ok(RecordOutcome::Unknown),
-        _ => Err(malformed(
-            index,
-            format_args!("the outcome is \"ok\", \"fail\" or \"unknown\", not {}", outcome.repr()?),
-        )),
+        _ => Err(malformed(index, format_args!("{expected}, not {}", outcome.repr()?))),
     }
 }
 
-/// Returns the times of calls and ends, as integers that sort alike. Index `2 * i` holds the call time of record `i`,
-/// and index `2 * i + 1` holds its end time.
+/// Converts the times of calls and ends to integers that have the same order. Index `2 * i` holds the call time of
+/// record `i`, and index `2 * i + 1` holds its end time.
 fn times(
     records: &[HistoryRecord],
     start: &Bound<'_, PyList>,

@@ -37,23 +37,6 @@ macro_rules! with_model {
 }
 pub(super) use with_model;
 
-#[derive(Clone, Copy, PartialEq)]
-enum RegisterVerb {
-    Read,
-    Write,
-    Delete,
-    CompareAndSwap,
-    Append,
-}
-
-#[derive(Clone, Copy)]
-enum SetVerb {
-    Add,
-    Remove,
-    Contains,
-    Read,
-}
-
 /// The rows of a history to check.
 pub(super) struct Rows<'a> {
     pub(super) py: Python<'a>,
@@ -82,16 +65,21 @@ impl Rows<'_> {
         }
     }
 
-    /// Checks that each operation name in the history is one of `known`, and returns the `meaning` of each.
-    fn verbs<V>(&self, model: &str, known: &[&str], meaning: fn(&str) -> V) -> PyResult<Vec<V>> {
+    /// Checks that each operation name in the history is one of `known`.
+    fn check_names(&self, model: &str, known: &[&str]) -> PyResult<()> {
         let HistoryTable { names, records, .. } = self.table;
-        if let Some(number) = names.iter().position(|name| !known.contains(&name.as_str())) {
-            // Names are validated once, not per record, so find a record with this name for the error message.
-            let record = records.iter().position(|record| record.operation as usize == number);
-            let what = format!("a {model} has no operation '{}'; it has {}", names[number], known.join(", "));
-            return Err(malformed(record.unwrap_or_default(), what));
-        }
-        Ok(names.iter().map(|name| meaning(name)).collect())
+        let Some(number) = names.iter().position(|name| !known.contains(&name.as_str())) else {
+            return Ok(());
+        };
+        // Names are validated once, not per record, so find a record with this name for the error message.
+        let record = records.iter().position(|record| record.operation as usize == number);
+        let what = format!("a {model} has no operation '{}'; it has {}", names[number], known.join(", "));
+        Err(malformed(record.unwrap_or_default(), what))
+    }
+
+    /// Returns the name of a record's operation.
+    fn name(&self, record: &HistoryRecord) -> &str {
+        &self.table.names[record.operation as usize]
     }
 
     fn value(&self, value: ValueNumber) -> &Bound<'_, PyAny> {
@@ -132,19 +120,12 @@ impl Rows<'_> {
             "cas-register" => &["read", "write", "cas", "get", "put", "set"],
             _ => &["get", "put", "delete", "cas", "append", "read", "write", "set"],
         };
-        let verbs = self.verbs(model, names, |name| match name {
-            "read" | "get" => RegisterVerb::Read,
-            "delete" => RegisterVerb::Delete,
-            "cas" => RegisterVerb::CompareAndSwap,
-            "append" => RegisterVerb::Append,
-            _ => RegisterVerb::Write,
-        })?;
+        self.check_names(model, names)?;
         let known = self.table.number(initial)?;
-        let operations = self.operations(|record| match verbs[record.operation as usize] {
-            RegisterVerb::Read => Ok(RegisterAction::Read(record.result)),
-            RegisterVerb::Write => Ok(RegisterAction::Write(record.value)),
-            RegisterVerb::Delete => Ok(RegisterAction::Write(NOTHING)),
-            RegisterVerb::CompareAndSwap => {
+        let operations = self.operations(|record| match self.name(record) {
+            "read" | "get" => Ok(RegisterAction::Read(record.result)),
+            "delete" => Ok(RegisterAction::Write(NOTHING)),
+            "cas" => {
                 let (expected, new) = record.pair.ok_or("the value of a cas is a pair: (expected, new)")?;
                 let wrong = || {
                     format!("the result of a cas is True or False, not {}", show(self.value(record.result)))
@@ -153,13 +134,14 @@ impl Rows<'_> {
                 let swapped = record.is_answered() && self.truth(record).ok_or_else(wrong)?;
                 Ok(RegisterAction::CompareAndSwap { expected, new, swapped })
             }
-            RegisterVerb::Append if self.kind(record.value) == SequenceKind::Opaque => {
+            "append" if self.kind(record.value) == SequenceKind::Opaque => {
                 Err("append takes a str, bytes or a list".into())
             }
-            RegisterVerb::Append => Ok(self.append(record.value, record)),
+            "append" => Ok(self.append(record.value, record)),
+            _ => Ok(RegisterAction::Write(record.value)),
         })?;
         // Only appends need the contents of values. If there are no appends, the state is just a value's number.
-        let mut contents = verbs.contains(&RegisterVerb::Append).then(|| self.table.contents.clone());
+        let mut contents = self.table.has_appends().then(|| self.table.contents.clone());
         // An initial value that does not occur in the history gets the next free number.
         if let (Some(contents), None) = (&mut contents, known) {
             contents.push(self.table.content_of(initial)?);
@@ -169,9 +151,9 @@ impl Rows<'_> {
     }
 
     pub(super) fn list(&self) -> PyResult<Prepared<Register>> {
-        let appends = self.verbs("list", &["append", "read", "get"], |name| name == "append")?;
+        self.check_names("list", &["append", "read", "get"])?;
         let operations = self.operations(|record| {
-            if appends[record.operation as usize] {
+            if self.name(record) == "append" {
                 // An append to a list adds one item, while an append to a register adds a whole sequence. So the item
                 // is passed as a one-item sequence.
                 return Ok(self.append(record.single, record));
@@ -188,27 +170,26 @@ impl Rows<'_> {
     }
 
     pub(super) fn queue(&self) -> PyResult<Prepared<Queue>> {
-        let names = ["enqueue", "dequeue", "put", "get", "push", "pop"];
-        let enqueues = self.verbs("queue", &names, |name| matches!(name, "enqueue" | "put" | "push"))?;
-        let operations = self.operations(|record| match enqueues[record.operation as usize] {
-            true if record.value == NOTHING => {
+        self.check_names("queue", &["enqueue", "dequeue", "put", "get", "push", "pop"])?;
+        let operations = self.operations(|record| match self.name(record) {
+            "enqueue" | "put" | "push" if record.value == NOTHING => {
                 Err("None cannot be enqueued, because an empty queue returns None".into())
             }
-            true => Ok(QueueAction::Enqueue(record.value)),
-            false if !record.is_answered() => Ok(QueueAction::DequeueUnheard),
-            false => Ok(record.reported().map_or(QueueAction::DequeueEmpty, QueueAction::Dequeue)),
+            "enqueue" | "put" | "push" => Ok(QueueAction::Enqueue(record.value)),
+            _ if !record.is_answered() => Ok(QueueAction::DequeueUnheard),
+            _ => Ok(record.reported().map_or(QueueAction::DequeueEmpty, QueueAction::Dequeue)),
         })?;
         Ok((Queue::default(), operations))
     }
 
     pub(super) fn lock(&self, expires: bool) -> PyResult<Prepared<Lock>> {
-        let acquires = self.verbs("lock", &["acquire", "release"], |name| name == "acquire")?;
+        self.check_names("lock", &["acquire", "release"])?;
         let mut tokens = BTreeMap::new();
-        // `unknown` ends up as one more than the number of acquires with an unknown outcome. A gap of this size between
-        // two tokens has room for all those acquires.
+        // `unknown` counts the acquires with an unknown outcome, plus one. If two tokens differ by this much, all
+        // those acquires fit between them.
         let mut unknown = 1;
         let records = self.table.records.iter().enumerate();
-        for (index, record) in records.filter(|(_, record)| acquires[record.operation as usize]) {
+        for (index, record) in records.filter(|(_, record)| self.name(record) == "acquire") {
             unknown += i64::from(record.outcome == RecordOutcome::Unknown);
             // The result of an acquire may be a bool instead of a token.
             let is_token = |value: &ValueNumber| !self.value(*value).is_instance_of::<PyBool>();
@@ -235,38 +216,30 @@ impl Rows<'_> {
         }
         let operations = self.operations(|record| {
             let (process, refused) = (record.process, self.truth(record) == Some(false));
-            Ok(match (acquires[record.operation as usize], refused) {
-                (true, true) => LockAction::AcquireRefused,
-                (true, false) => {
+            Ok(match (self.name(record), refused) {
+                ("acquire", true) => LockAction::AcquireRefused,
+                ("acquire", false) => {
                     let token = self.reported_integer(record).and_then(|token| tokens.get(&token).copied());
                     LockAction::Acquire { process, token }
                 }
-                (false, true) => LockAction::ReleaseRefused { process },
-                (false, false) => LockAction::Release { process },
+                (_, true) => LockAction::ReleaseRefused { process },
+                (_, false) => LockAction::Release { process },
             })
         })?;
         Ok((Lock::new(fenced, expires), operations))
     }
 
     pub(super) fn counter(&self, initial: i64) -> PyResult<Prepared<Counter>> {
-        // Each name maps to the sign of the amount that it adds, or to 0 for a read.
-        let names = ["add", "increment", "decrement", "read", "get"];
-        let signs = self.verbs("counter", &names, |name| match name {
-            "add" | "increment" => 1,
-            "decrement" => -1,
-            _ => 0,
-        })?;
-        let operations = self.operations(|record| match signs[record.operation as usize] {
-            0 if record.is_answered() => {
-                self.integer(record.result, "the result of a read").map(CounterAction::Read)
-            }
+        self.check_names("counter", &["add", "increment", "decrement", "read", "get"])?;
+        let operations = self.operations(|record| match self.name(record) {
             // The checker ignores a read without an answer, so any value will do for it.
-            0 => Ok(CounterAction::Read(0)),
-            sign => {
+            "read" | "get" if !record.is_answered() => Ok(CounterAction::Read(0)),
+            "read" | "get" => self.integer(record.result, "the result of a read").map(CounterAction::Read),
+            name => {
                 let amount =
                     if record.value == NOTHING { 1 } else { self.integer(record.value, "the amount")? };
-                let amount =
-                    amount.checked_mul(sign).ok_or("the amount is too large: a counter is below 2^63")?;
+                let amount = if name == "decrement" { amount.checked_neg() } else { Some(amount) };
+                let amount = amount.ok_or("the amount is too large: a counter is below 2^63")?;
                 let reported = record.reported().map(|sum| self.integer(sum, "the new value"));
                 Ok(CounterAction::Add(amount, reported.transpose()?))
             }
@@ -275,25 +248,20 @@ impl Rows<'_> {
     }
 
     pub(super) fn set(&self) -> PyResult<Prepared<Set>> {
-        let names = ["add", "remove", "contains", "read", "insert", "discard", "get"];
-        let verbs = self.verbs("set", &names, |name| match name {
-            "add" | "insert" => SetVerb::Add,
-            "remove" | "discard" => SetVerb::Remove,
-            "contains" => SetVerb::Contains,
-            _ => SetVerb::Read,
-        })?;
+        self.check_names("set", &["add", "remove", "contains", "read", "insert", "discard", "get"])?;
         let (mut seen, mut numbers) = (Vec::new(), BTreeMap::new());
         let operations = self.operations(|record| {
-            Ok(match verbs[record.operation as usize] {
-                SetVerb::Add => SetAction::Insert(record.value, self.truth(record)),
-                SetVerb::Remove => SetAction::Remove(record.value, self.truth(record)),
-                SetVerb::Contains => {
+            Ok(match self.name(record) {
+                "add" | "insert" => SetAction::Insert(record.value, self.truth(record)),
+                "remove" | "discard" => SetAction::Remove(record.value, self.truth(record)),
+                "contains" => {
                     let wrong = "the result of contains is True or False";
                     let is_member = record.is_answered() && self.truth(record).ok_or(wrong)?;
                     SetAction::Contains(record.value, is_member)
                 }
-                SetVerb::Read if !record.is_answered() => SetAction::Members(0),
-                SetVerb::Read => {
+                // The remaining operations read all members.
+                _ if !record.is_answered() => SetAction::Members(0),
+                _ => {
                     // Equal results share one list of members, which is sorted only once.
                     let number = *numbers.entry(record.result).or_insert(seen.len());
                     if number == seen.len() {

@@ -1,5 +1,7 @@
 //! Small sets of small numbers, copied by value.
 
+use crate::base::random::GOLDEN;
+
 /// A set of numbers below `64 * N`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Bits<const N: usize>([u64; N]);
@@ -33,8 +35,6 @@ impl<const N: usize> Bits<N> {
     /// Mixes the set into a hash.
     #[inline]
     pub(super) fn hash(&self, seed: u64) -> u64 {
-        self.0
-            .iter()
-            .fold(seed, |hash, word| (hash ^ word).wrapping_mul(0x9e37_79b9_7f4a_7c15).rotate_left(29))
+        self.0.iter().fold(seed, |hash, word| (hash ^ word).wrapping_mul(GOLDEN).rotate_left(29))
     }
 }

@@ -140,7 +140,7 @@ impl<M: Model> Conflict<M> {
         }
     }
 
-    /// Works for about `steps` steps. Returns whether the conflict is final.
+    /// Works for about `steps` steps. Returns whether the search for a smaller conflict is over.
     pub fn advance(&mut self, mut steps: u64) -> bool {
         loop {
             let Some((trial, steps_left)) = &mut self.trial else {
@@ -209,10 +209,8 @@ impl<M: Model> Conflict<M> {
     /// Returns the possible effect of an operation whose answer is forgotten; `None` if there is none.
     fn forget(&self, index: usize, last: u32) -> Option<M::Action> {
         let operation = &self.operations[index];
-        let answered = operation.end <= last;
-        (!answered || !self.model.is_pure(operation.action))
-            .then(|| self.model.forget(operation.action))
-            .flatten()
+        let changed_nothing = operation.end <= last && self.model.is_pure(operation.action);
+        if changed_nothing { None } else { self.model.forget(operation.action) }
     }
 
     /// Returns the history up to position `last`, without the operations in `left_out`. The operations in

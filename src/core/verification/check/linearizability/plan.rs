@@ -28,7 +28,7 @@ pub(super) struct UnansweredOperation<A> {
     call: u32,
 }
 
-/// The operations that are pending at an event, as indices into `others`.
+/// The operations that are pending at an event (an answer), as ranges of [`HistoryPlan::others`].
 #[derive(Clone, Copy, Debug, Default)]
 struct PendingOperation {
     /// The index of the first impure operation.
@@ -105,20 +105,14 @@ impl<A: Copy + Ord> HistoryPlan<A> {
             unknown,
             foresight: None,
         };
-        if model.grows() {
-            plan.foresight = Some(plan.resets_ahead(model));
-        }
+        plan.foresight = model.grows().then(|| plan.resets_ahead(model));
         plan.overlap(pending_max).then_some(plan)
     }
 
     fn resets_ahead<M: Model<Action = A>>(&self, model: &M) -> Foresight {
         // The resets in the order of their calls, each with the first event by which it has completed.
-        let mut resets: Vec<(u32, u32)> = Vec::new();
-        for (event, known) in (0..).zip(&self.known) {
-            if !known.is_pure && model.resets(known.action) {
-                resets.push((known.call, event + 1));
-            }
-        }
+        let answered = (0..).zip(&self.known).filter(|(_, it)| !it.is_pure && model.resets(it.action));
+        let mut resets: Vec<(u32, u32)> = answered.map(|(event, it)| (it.call, event + 1)).collect();
         // A reset of unknown outcome never completes, since it may take effect at any later time.
         resets.extend(self.unknown.iter().filter(|it| model.resets(it.action)).map(|it| (it.call, u32::MAX)));
         resets.sort_unstable();
@@ -214,14 +208,10 @@ impl<A: Copy + Ord> HistoryPlan<A> {
             }
             self.others.extend_from_slice(&waiting[0]);
             self.others.extend_from_slice(&waiting[1]);
-            self.pending.push(PendingOperation {
-                impure: impure as u32,
-                pure: pure as u32,
-                end: last as u32,
-                unknown: begun as u32,
-            });
+            let [impure, pure, end, unknown] = [impure, pure, last, begun].map(|index| index as u32);
+            self.pending.push(PendingOperation { impure, pure, end, unknown });
         }
-        // A node's three sets are separate, so the width is that of the widest set, not their sum.
+        // The search keeps impure, pure and unknown operations in separate bit sets, so the widest set decides.
         self.width = self.width.max(slots[0].max(slots[1]) as usize);
         true
     }

@@ -31,19 +31,14 @@ impl Counter {
     }
 
     fn value(&self, state: StateNumber) -> i64 {
-        match *self.values.content(state) {
-            [low, high] => (u64::from(high) << 32 | u64::from(low)) as i64,
-            _ => self.initial,
-        }
+        let [low, high] = *self.values.content(state) else { return self.initial };
+        (u64::from(high) << 32 | u64::from(low)) as i64
     }
 
     fn number(&mut self, value: i64) -> StateNumber {
         // Equal values must map to the same state number, and the initial value maps to state 0.
-        if value == self.initial {
-            0
-        } else {
-            self.values.number(&[value as u32, (value as u64 >> 32) as u32])
-        }
+        let halves = [value as u32, (value as u64 >> 32) as u32];
+        if value == self.initial { 0 } else { self.values.number(&halves) }
     }
 }
 

@@ -103,10 +103,11 @@ struct LockClient {
     releases: Vec<OperationSpan>,
     /// The refused releases, in the order of their calls.
     refusals: Vec<OperationSpan>,
-    /// The call positions of the process's acquires and releases of unknown outcome, and how many of each the sweep has
-    /// used. Calls of the same kind are interchangeable, so they are used in order.
+    /// The call positions of the acquires of unknown outcome. These acquires are interchangeable, so the sweep uses
+    /// them in order, and has used the first `acquired`.
     perhaps_acquired: Vec<u32>,
     acquired: usize,
+    /// The same for the releases of unknown outcome.
     perhaps_released: Vec<u32>,
     released: usize,
 }
@@ -189,12 +190,9 @@ impl LockClient {
         let Some(&acquire) = self.perhaps_acquired.get(self.acquired) else { return false };
         let release = self.perhaps_released.get(self.released).copied().unwrap_or(NEVER);
         let since = self.earliest_start(free.max(acquire), release.min(next));
-        let release = release.max(since);
-        since < refused.end
-            && (next == NEVER || release <= next)
-            && self
-                .until(since, OperationSpan::from(release), next)
-                .is_some_and(|until| refused.call <= until)
+        let release = OperationSpan::from(release.max(since));
+        let fits = since < refused.end && release.call <= next;
+        fits && self.until(since, release, next).is_some_and(|until| refused.call <= until)
     }
 }
 
@@ -229,8 +227,7 @@ impl Sections {
     fn of(clients: &LockClients, grants: &[Grant]) -> Option<Self> {
         let mut sections = Self { releases: vec![None; grants.len()], unmatched: Vec::new() };
         for (&process, client) in clients {
-            let mut changes: Vec<(OperationSpan, Option<usize>)> = Vec::new();
-            changes.extend(client.grants.iter().map(|&number| (grants[number].span, Some(number))));
+            let mut changes: Vec<_> = client.grants.iter().map(|&it| (grants[it].span, Some(it))).collect();
             changes.extend(client.releases.iter().map(|&release| (release, None)));
             changes.sort_unstable_by_key(|(span, _)| span.call);
             if !changes.windows(2).all(|pair| pair[0].0.end < pair[1].0.call) {
@@ -286,9 +283,9 @@ struct Sweep<'a> {
     refusals: Vec<OperationSpan>,
     explained: usize,
     held: Option<Section>,
-    /// The last token that was granted.
+    /// The token of the latest section that was placed.
     token: u32,
-    /// The next known token.
+    /// The token of the next known grant, or [`NEVER`] if none is left.
     next_token: u32,
 }
 
@@ -364,9 +361,7 @@ impl<'a> Sweep<'a> {
     /// Returns the span of the current section's release, starting at the first moment at which it can take
     /// effect.
     fn release(&self) -> OperationSpan {
-        let Some(Section { process, since, release }) = self.held else {
-            return OperationSpan { call: 0, end: NEVER };
-        };
+        let Some(Section { process, since, release }) = self.held else { return OperationSpan::from(0) };
         let client = &self.clients[&process];
         let unknown = || client.perhaps_released.get(client.released).map(|&call| OperationSpan::from(call));
         let release = release.or_else(unknown).unwrap_or(OperationSpan::from(NEVER));

@@ -47,10 +47,7 @@ impl Lock {
 
     /// Returns the holder's process number plus one (0 if the lock is free), and the last token.
     fn state(&self, state: StateNumber) -> (u32, u32) {
-        match *self.states.content(state) {
-            [holder, token] => (holder, token),
-            _ => (0, 0),
-        }
+        if let [holder, token] = *self.states.content(state) { (holder, token) } else { (0, 0) }
     }
 
     fn number(&mut self, holder: u32, token: u32) -> StateNumber {

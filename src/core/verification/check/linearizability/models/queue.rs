@@ -198,11 +198,8 @@ fn is_in_order(spans: &[ValueSpan]) -> bool {
 
 /// Returns whether each dequeue that found the queue empty had a moment at which the queue may have been empty.
 fn empty_was_possible(spans: &[ValueSpan], operations: &[Operation<QueueAction>]) -> bool {
-    let mut inside: Vec<(u32, u32)> = spans
-        .iter()
-        .map(|span| (span.put_in_before(), span.taken_out_after()))
-        .filter(|(from, to)| from < to)
-        .collect();
+    let inside = spans.iter().map(|span| (span.put_in_before(), span.taken_out_after()));
+    let mut inside: Vec<(u32, u32)> = inside.filter(|(from, to)| from < to).collect();
     inside.sort_unstable();
     // The merged intervals in which the queue was certainly not empty: moments `from..to`, each right after a
     // position.

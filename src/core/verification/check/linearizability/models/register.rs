@@ -116,11 +116,9 @@ impl Model for Register {
         }
         let sequences = self.sequences.as_ref()?;
         let is_list = |operation: &Operation<_>| match operation.action {
-            Append(piece, length) => {
-                // `growing_list` does not check reported lengths, so such histories go to the search.
-                length.is_none()
-                    && sequences.kind(piece) == SequenceKind::List
-                    && sequences.length(piece) == 1
+            // `growing_list` does not check reported lengths, so a history with such a length goes to the search.
+            Append(piece, None) => {
+                sequences.kind(piece) == SequenceKind::List && sequences.length(piece) == 1
             }
             Read(value) => !operation.is_known() || sequences.kind(value) == SequenceKind::List,
             _ => false,
@@ -138,17 +136,13 @@ impl Model for Register {
     }
 
     fn grows_to(&self, state: StateNumber, read: RegisterAction) -> bool {
-        match (read, &self.sequences) {
-            (Read(value), Some(sequences)) => sequences.may_begin(state, value),
-            _ => true,
-        }
+        let (Read(value), Some(sequences)) = (read, &self.sequences) else { return true };
+        sequences.may_begin(state, value)
     }
 
     fn size(&self, read: RegisterAction) -> u64 {
-        match (read, &self.sequences) {
-            (Read(value), Some(sequences)) => sequences.length(value),
-            _ => u64::MAX,
-        }
+        let (Read(value), Some(sequences)) = (read, &self.sequences) else { return u64::MAX };
+        sequences.length(value)
     }
 
     fn memory(&self) -> usize {

@@ -163,21 +163,16 @@ impl Sequences {
     fn is_equal(&self, index: StateNumber, entry: &SequenceEntry) -> bool {
         let other = &self.entries[index as usize];
         // Compare the symbols even if the hashes match, because a hash collision must not change a verdict.
-        other.kind == entry.kind
-            && other.length == entry.length
-            && other.hash == entry.hash
+        (other.kind, other.length, other.hash) == (entry.kind, entry.length, entry.hash)
             && self.backwards(other).eq(self.backwards(entry))
     }
 
     /// Returns the symbols of an entry, from the last to the first.
     fn backwards<'a>(&'a self, entry: &'a SequenceEntry) -> impl Iterator<Item = u32> + 'a {
-        let mut next = Some(entry);
-        std::iter::from_fn(move || {
-            let entry = next?;
-            next = (entry.parent != 0).then(|| &self.entries[entry.parent as usize]);
-            Some(self.given[entry.piece as usize].iter().rev().copied())
-        })
-        .flatten()
+        let parent =
+            |entry: &&SequenceEntry| (entry.parent != 0).then(|| &self.entries[entry.parent as usize]);
+        let lineage = std::iter::successors(Some(entry), parent);
+        lineage.flat_map(|entry| self.given[entry.piece as usize].iter().rev().copied())
     }
 
     /// Returns the memory that the table uses, in bytes.
@@ -207,15 +202,8 @@ mod tests {
     #[test]
     fn equal_contents_from_different_pieces_have_the_same_number() {
         let nothing = (SequenceKind::Opaque, [].into());
-        let mut sequences = Sequences::new(vec![
-            nothing,
-            text("a"),
-            text("bc"),
-            text("ab"),
-            text("c"),
-            text("abc"),
-            text(""),
-        ]);
+        let texts = ["a", "bc", "ab", "c", "abc", ""].map(text);
+        let mut sequences = Sequences::new([nothing].into_iter().chain(texts).collect());
         let (left, right) = (sequences.append(1, 2), sequences.append(3, 4));
         assert_eq!((left, right), (Some(5), Some(5)));
         assert_eq!(sequences.append(5, 6), Some(5), "the empty piece changes nothing");
@@ -228,12 +216,8 @@ mod tests {
     #[test]
     fn values_of_different_kinds_cannot_be_appended() {
         let bytes = (SequenceKind::Bytes, [97].into());
-        let mut sequences = Sequences::new(vec![
-            (SequenceKind::Opaque, [].into()),
-            text("a"),
-            bytes,
-            (SequenceKind::Opaque, [].into()),
-        ]);
+        let opaque = || (SequenceKind::Opaque, [].into());
+        let mut sequences = Sequences::new(vec![opaque(), text("a"), bytes, opaque()]);
         assert_eq!(sequences.append(1, 2), None);
         assert_eq!(sequences.append(3, 1), None);
     }

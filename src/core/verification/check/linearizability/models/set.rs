@@ -31,12 +31,9 @@ pub struct Set {
 }
 
 impl Set {
-    /// Creates an empty set. `seen` has the results of reads of all members.
-    pub fn new(mut seen: Vec<Box<[ValueNumber]>>) -> Self {
+    /// Creates an empty set. `seen` has the results of reads of all members, each in ascending order.
+    pub fn new(seen: Vec<Box<[ValueNumber]>>) -> Self {
         let mut states = Interned::default();
-        for members in &mut seen {
-            members.sort_unstable();
-        }
         // Each state is a sorted list with a unique number, so checking a read of all members only compares two
         // numbers.
         let seen_as = seen.iter().map(|members| states.number(members)).collect();
@@ -56,18 +53,14 @@ impl Model for Set {
             Insert(element, was_new) => match self.position(state, element) {
                 Ok(_) => (was_new != Some(true)).then_some(state),
                 Err(_) if was_new == Some(false) => None,
-                Err(position) => {
-                    Some(self.states.changed(state, |members| members.insert(position, element)))
-                }
+                Err(at) => Some(self.states.changed(state, |members| members.insert(at, element))),
             },
             Remove(element, was_there) => match self.position(state, element) {
                 Err(_) => (was_there != Some(true)).then_some(state),
                 Ok(_) if was_there == Some(false) => None,
-                Ok(position) => Some(self.states.changed(state, |members| _ = members.remove(position))),
+                Ok(at) => Some(self.states.changed(state, |members| _ = members.remove(at))),
             },
-            Contains(element, reported) => {
-                (self.position(state, element).is_ok() == reported).then_some(state)
-            }
+            Contains(element, found) => (self.position(state, element).is_ok() == found).then_some(state),
             Members(seen) => (self.seen_as[seen as usize] == state).then_some(state),
         }
     }
@@ -141,10 +134,9 @@ fn grows(mut inserts: Inserts<'_>, mut reads: Vec<(&[ValueNumber], &Operation<Se
             return false;
         }
         // The read must have seen every insertion that ended before the moment at which the read is placed.
-        while let Some((_, element)) = ended.next_if(|(end, _)| *end <= earliest.now) {
-            if seen.binary_search(&element).is_err() {
-                return false;
-            }
+        let mut finished = std::iter::from_fn(|| ended.next_if(|(end, _)| *end <= earliest.now));
+        if finished.any(|(_, element)| seen.binary_search(&element).is_err()) {
+            return false;
         }
         before = seen;
     }
