@@ -15,8 +15,8 @@ use coterie_core::replica::{
     ReplicaMessage, ReplicaRequest, ReplicaTimer, SessionLimits, SnapshotStore,
 };
 use coterie_core::store::{CommandOutcome, Store, StoreAnswer};
-use coterie_core::verification::sim::standard::RaftInside;
 use coterie_core::verification::sim::standard::replicated::{self, LIMITS, ReplicatedScenario};
+use coterie_core::verification::sim::standard::{EPILOGUE, HORIZON, RaftInside};
 use coterie_core::verification::sim::{
     ClientOperation, ClientWorkload, Fingerprint, SimulatedHost, ValueMedium, WorldFailure, WorldSettings,
     replay,
@@ -87,8 +87,8 @@ fn simulated_clients_follow_their_workload_settings() {
 
 #[test]
 fn operation_names_round_trip() {
-    for kind in ClientOperation::ALL {
-        assert_eq!(ClientOperation::from_name(kind.name()), Some(kind));
+    for (kind, name) in ClientOperation::ALL {
+        assert_eq!(ClientOperation::from_name(name), Some(kind));
     }
     assert_eq!(ClientOperation::from_name("push"), None);
 }
@@ -111,7 +111,8 @@ fn with_replica_bug(replica_bug: ReplicaBug) -> impl FnMut(ReplicatedScenario) -
             replica_bug,
             count: 0,
         };
-        replicated::finish(&mut scenario.build_with::<BuggyReplica, Altered, ValueMedium>(make))
+        let mut world = scenario.build_with::<BuggyReplica, Altered, ValueMedium>(make);
+        replicated::finish_within(&mut world, HORIZON + EPILOGUE)
     }
 }
 

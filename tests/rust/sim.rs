@@ -251,9 +251,8 @@ impl WorldWatch<Replicator, NoApplication> for Cuts {
         Ok(())
     }
 
-    fn crashed(&mut self, _at: Instant, _node: NodeId) -> Result<(), Violation> {
+    fn crashed(&mut self, _at: Instant, _node: NodeId) {
         self.cut.push((self.done, self.planned));
-        Ok(())
     }
 }
 
@@ -348,7 +347,7 @@ fn the_time_of_a_process_never_goes_back_under_clock_faults() {
     let mut latest = [Instant::ZERO; 4];
     for seed in 0..30 {
         let mut settings = swarm(seed, 3);
-        settings.clock.drift_ppm_max = 100_000;
+        settings.drift_ppm_max = 100_000;
         let mut world = replicators(settings);
         latest.fill(Instant::ZERO);
         for _ in 0..3_000 {
@@ -548,9 +547,8 @@ impl WorldWatch<Replicator, NoApplication> for FixedTargets {
             .map(|(_, node)| node)
     }
 
-    fn crashed(&mut self, _at: Instant, node: NodeId) -> Result<(), Violation> {
+    fn crashed(&mut self, _at: Instant, node: NodeId) {
         self.crashed.push(node);
-        Ok(())
     }
 }
 

@@ -21,9 +21,7 @@ use coterie_core::verification::sim::standard::PROGRESS_BOUND;
 use coterie_core::verification::sim::standard::replicated::LIMITS;
 #[cfg(feature = "mutants")]
 use coterie_core::verification::sim::standard::{EPILOGUE, HORIZON};
-use coterie_core::verification::sim::{
-    ClockSettings, Fault, FaultKind, Latency, Links, World, WorldSettings, replay,
-};
+use coterie_core::verification::sim::{Fault, FaultKind, Latency, Links, World, WorldSettings, replay};
 
 use crate::helpers::{bytes, ms};
 use crate::stores::{self as stored, Scenario, StoreHost};
@@ -167,8 +165,8 @@ struct Cluster {
 impl Cluster {
     fn new(grace: Option<Duration>) -> Self {
         // The clocks have no skew or drift, so that tests can set exact deadlines.
-        let clock = ClockSettings { skew_max: Duration::ZERO, drift_ppm_max: 0 };
-        let settings = WorldSettings { clock, ..WorldSettings::new(5, 3) };
+        let settings =
+            WorldSettings { skew_max: Duration::ZERO, drift_ppm_max: 0, ..WorldSettings::new(5, 3) };
         let replica = replica::ReplicaSettings { grace, ..replica::ReplicaSettings::default() };
         let make = move |id| Replica::new(id, replica.clone()).expect("settings that work");
         let mut world = World::with(settings, make, (), ());

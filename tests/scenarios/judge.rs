@@ -102,13 +102,7 @@ impl WorldWatch<Raft, KeyWrites> for StandardJudge {
         self.raft.recovered(node, records)
     }
 
-    fn asked(
-        &mut self,
-        _at: Instant,
-        _node: NodeId,
-        id: RequestId,
-        request: &RaftRequest,
-    ) -> Result<(), Violation> {
+    fn asked(&mut self, _at: Instant, _node: NodeId, id: RequestId, request: &RaftRequest) {
         match request {
             RaftRequest::Propose { commands, .. } => {
                 if let Some(put) = commands.iter().find_map(PutKey::from_bytes) {
@@ -122,7 +116,6 @@ impl WorldWatch<Raft, KeyWrites> for StandardJudge {
             }
             _ => {}
         }
-        Ok(())
     }
 
     fn handled(
@@ -159,8 +152,7 @@ impl WorldWatch<Raft, KeyWrites> for StandardJudge {
         self.raft.target(whom)
     }
 
-    fn crashed(&mut self, _at: Instant, node: NodeId) -> Result<(), Violation> {
+    fn crashed(&mut self, _at: Instant, node: NodeId) {
         self.raft.crashed(node);
-        Ok(())
     }
 }

@@ -239,7 +239,7 @@ pub fn replicated_scenario(seed: u64) -> ReplicatedScenario {
     let mut random = Random::new(mix(seed ^ 0x7265_706c_6963_6173));
     // Puts are always enabled, because only commands count as progress.
     let mut operations = vec![ClientOperation::Put];
-    for kind in ClientOperation::ALL.into_iter().skip(1) {
+    for (kind, _) in ClientOperation::ALL.into_iter().skip(1) {
         // Most guarantees can only be checked with sessions.
         let odds = if kind == ClientOperation::Session { 7 } else { 5 };
         if random.below(8) < odds {

@@ -22,8 +22,10 @@ use coterie_core::store::{
     self, CommandOutcome, LeaseId, OperationOutcome, QueuePurpose, RangeQuery, ReadAt, Revision, Store,
     StoreAnswer, StoreCommand, StoreQuery, StoreRefusal, place_key,
 };
-use coterie_core::verification::check::{Asked, ProgressChecker, Violation};
-use coterie_core::verification::sim::standard::replicated::{ReplicatedChecker, Replicates, heals};
+use coterie_core::verification::check::{ProgressChecker, Violation};
+use coterie_core::verification::sim::standard::replicated::{
+    AskedRequest, ReplicatedChecker, Replicates, heals,
+};
 use coterie_core::verification::sim::{Fault, FaultKind, ProcessView, SimulatedHost, WorldWatch};
 
 use super::clients::NAMED;
@@ -464,8 +466,10 @@ impl Judge {
         answer: &Result<replica::MemberAnswer, ReplicaError>,
     ) -> Result<(), Violation> {
         let late = self.late.remove(&id);
-        let Some(Asked { at: asked, what, .. }) = self.log.answered(at, id, answer)? else { return Ok(()) };
-        match (&what.request, answer) {
+        let Some(AskedRequest { at: asked, request, .. }) = self.log.answered(at, id, answer)? else {
+            return Ok(());
+        };
+        match (&request, answer) {
             (ReplicaRequest::Command { session: Some(stamp), .. }, Ok(answer)) if late => {
                 Err(closed_session_violation(stamp.session, answer))
             }
@@ -740,15 +744,8 @@ impl<P: Replicates, H: SimulatedHost<P> + AsRef<Machine<Store>>> WorldWatch<P, H
         WorldWatch::<P, H>::recovered(&mut self.log, at, node, records)
     }
 
-    fn asked(
-        &mut self,
-        at: Instant,
-        node: NodeId,
-        id: RequestId,
-        request: &ReplicaRequest,
-    ) -> Result<(), Violation> {
+    fn asked(&mut self, at: Instant, node: NodeId, id: RequestId, request: &ReplicaRequest) {
         self.asked(at, node, id, request);
-        Ok(())
     }
 
     fn handled(
@@ -788,9 +785,9 @@ impl<P: Replicates, H: SimulatedHost<P> + AsRef<Machine<Store>>> WorldWatch<P, H
         self.log.raft.target(whom)
     }
 
-    fn crashed(&mut self, at: Instant, node: NodeId) -> Result<(), Violation> {
+    fn crashed(&mut self, at: Instant, node: NodeId) {
         self.crashed.insert(node);
-        WorldWatch::<P, H>::crashed(&mut self.log, at, node)
+        WorldWatch::<P, H>::crashed(&mut self.log, at, node);
     }
 }
 

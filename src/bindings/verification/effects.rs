@@ -3,7 +3,7 @@
 use coterie_core::base::protocol::{Effect, PeerLink};
 use pyo3::prelude::*;
 
-use super::process::{WorldMember, show, show_answer};
+use super::process::{WorldMember, show_answer};
 use crate::values::Classes;
 use crate::words::{class, named, seconds_of};
 
@@ -16,13 +16,11 @@ pub(super) fn show_effect<'py>(
     effect: &Effect<WorldMember>,
 ) -> PyResult<Bound<'py, PyAny>> {
     match effect {
-        Effect::Send(to, message) => class!(py, PROTOCOL, "Send")?.call1((to.0, show(py, classes, message)?)),
-        Effect::Persist(record) => class!(py, PROTOCOL, "Persist")?.call1((show(py, classes, record)?,)),
-        Effect::Checkpoint(record) => {
-            class!(py, PROTOCOL, "Checkpoint")?.call1((show(py, classes, record)?,))
-        }
+        Effect::Send(to, message) => class!(py, PROTOCOL, "Send")?.call1((to.0, message.show(py, classes)?)),
+        Effect::Persist(record) => class!(py, PROTOCOL, "Persist")?.call1((record.show(py, classes)?,)),
+        Effect::Checkpoint(record) => class!(py, PROTOCOL, "Checkpoint")?.call1((record.show(py, classes)?,)),
         Effect::SendAfterSync(to, message) => {
-            class!(py, PROTOCOL, "Promise")?.call1((to.0, show(py, classes, message)?))
+            class!(py, PROTOCOL, "Promise")?.call1((to.0, message.show(py, classes)?))
         }
         Effect::Set(timer, at) => class!(py, PROTOCOL, "Set")?.call1((format!("{timer:?}"), seconds_of(*at))),
         Effect::Cancel(timer) => class!(py, PROTOCOL, "Cancel")?.call1((format!("{timer:?}"),)),
@@ -30,7 +28,7 @@ pub(super) fn show_effect<'py>(
             let (value, error) = show_answer(py, classes, answer)?;
             class!(py, PROTOCOL, "Answer")?.call1((id.0, value, error))
         }
-        Effect::Notify(event) => class!(py, PROTOCOL, "Notify")?.call1((show(py, classes, event)?,)),
+        Effect::Notify(event) => class!(py, PROTOCOL, "Notify")?.call1((event.show(py, classes)?,)),
     }
 }
 

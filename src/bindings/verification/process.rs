@@ -51,6 +51,29 @@ impl<N> WorldMessage<N> {
     }
 }
 
+impl<N: PythonValue> WorldMessage<N> {
+    /// Converts the value for a process in Python.
+    pub(super) fn show<'py>(&self, py: Python<'py>, classes: &Classes) -> PyResult<Bound<'py, PyAny>> {
+        match self {
+            Self::Native(word) => word.show(py),
+            Self::Value(value) => classes.decode(py, value),
+        }
+    }
+
+    /// Converts a value from Python. An instance of the class `base` becomes `Native`. Any other object is encoded.
+    pub(super) fn read(
+        classes: &Classes,
+        base: &Bound<'_, PyAny>,
+        value: &Bound<'_, PyAny>,
+    ) -> PyResult<Self> {
+        if value.is_instance(base)? {
+            N::read(value).map(Self::Native)
+        } else {
+            classes.encode(value).map(Self::Value)
+        }
+    }
+}
+
 impl<N: Display> Debug for WorldMessage<N> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -75,9 +98,7 @@ impl Debug for AlarmName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Native(timer) => Debug::fmt(timer, f),
-            Self::Named(bytes, length) => {
-                f.write_str(&String::from_utf8_lossy(&bytes[..usize::from(*length)]))
-            }
+            Self::Named(bytes, len) => f.write_str(&String::from_utf8_lossy(&bytes[..usize::from(*len)])),
         }
     }
 }
@@ -206,7 +227,7 @@ impl PyProcess {
         });
     }
 
-    // Separate from `call`, so that this is compiled once and not for each verb.
+    // This is separate from the generic `call`, so that it is compiled once, not once for each method of a process.
     fn effects_of<'py>(
         &self,
         py: Python<'py>,
@@ -239,32 +260,6 @@ impl PyProcess {
         }
         // From here on, a push to this outbox raises an error, in case the process has kept a reference to it.
         Ok(guard::attached(py, &outbox.get().effects, Option::take)?.unwrap_or_default())
-    }
-}
-
-/// Converts a value for a process in Python.
-pub(super) fn show<'py, N: PythonValue>(
-    py: Python<'py>,
-    classes: &Classes,
-    message: &WorldMessage<N>,
-) -> PyResult<Bound<'py, PyAny>> {
-    match message {
-        WorldMessage::Native(word) => word.show(py),
-        WorldMessage::Value(value) => classes.decode(py, value),
-    }
-}
-
-/// Converts a value from a Python process. An instance of `base` becomes `WorldMessage::Native`. Any other
-/// object is encoded as `WorldMessage::Value`.
-fn read<N: PythonValue>(
-    classes: &Classes,
-    base: &Bound<'_, PyAny>,
-    value: &Bound<'_, PyAny>,
-) -> PyResult<WorldMessage<N>> {
-    if value.is_instance(base)? {
-        N::read(value).map(WorldMessage::Native)
-    } else {
-        classes.encode(value).map(WorldMessage::Value)
     }
 }
 
@@ -305,7 +300,7 @@ impl Protocol for WorldMember {
             }
             Self::Python(process) => process.call("start", now, out, |py, classes| {
                 let records =
-                    records.iter().map(|record| show(py, classes, record)).collect::<PyResult<Vec<_>>>()?;
+                    records.iter().map(|record| record.show(py, classes)).collect::<PyResult<Vec<_>>>()?;
                 let random = Bound::new(py, SimRandom(Mutex::new(random)))?;
                 Ok(vec![random.into_any(), PyList::new(py, records)?.into_any()])
             }),
@@ -319,7 +314,7 @@ impl Protocol for WorldMember {
                 native(out, |out| machine.receive(now, from, message, out));
             }
             (Self::Python(process), message) => process.call("receive", now, out, |py, classes| {
-                Ok(vec![from.show(py)?, show(py, classes, &message)?])
+                Ok(vec![from.show(py)?, message.show(py, classes)?])
             }),
             // A native member ignores messages that are not Raft's.
             _ => {}
@@ -349,7 +344,7 @@ impl Protocol for WorldMember {
                 native(out, |out| machine.request(now, id, request, out));
             }
             Self::Python(process) => process.call("request", now, out, |py, classes| {
-                Ok(vec![id.0.show(py)?, show(py, classes, &request)?])
+                Ok(vec![id.0.show(py)?, request.show(py, classes)?])
             }),
             Self::Absent => {}
         }
@@ -368,9 +363,7 @@ impl Protocol for WorldMember {
     fn flush(&mut self, now: Instant, out: &mut Outbox<Self>) {
         match self {
             Self::Native(machine) => native(out, |out| machine.flush(now, out)),
-            Self::Python(process) if process.flushes => {
-                process.call("flush", now, out, |_, _| Ok(Vec::new()));
-            }
+            Self::Python(process) if process.flushes => process.call("flush", now, out, |_, _| Ok(vec![])),
             _ => {}
         }
     }
@@ -479,19 +472,16 @@ impl SimOutbox {
 
     fn push(&self, py: Python<'_>, effect: Effect<WorldMember>) -> PyResult<()> {
         let pushed = guard::attached(py, &self.effects, |open| open.as_mut().map(|all| all.push(effect)))?;
-        pushed.ok_or_else(|| {
-            errors::StoppedError::new_err(
-                "this outbox was for an earlier input; use the one that came with this input",
-            )
-        })
+        let stale = "this outbox was for an earlier input; use the one that came with this input";
+        pushed.ok_or_else(|| errors::StoppedError::new_err(stale))
     }
 
     fn message(&self, value: &Bound<'_, PyAny>) -> PyResult<WorldMessage<raft::RaftMessage>> {
-        read(&self.classes, class!(value.py(), "coterie.raft.messages", "Message")?, value)
+        WorldMessage::read(&self.classes, class!(value.py(), "coterie.raft.messages", "Message")?, value)
     }
 
     fn record(&self, value: &Bound<'_, PyAny>) -> PyResult<WorldMessage<raft::RaftRecord>> {
-        read(&self.classes, class!(value.py(), "coterie.raft.records", "Record")?, value)
+        WorldMessage::read(&self.classes, class!(value.py(), "coterie.raft.records", "Record")?, value)
     }
 }
 
@@ -608,7 +598,7 @@ impl SimOutbox {
             // Python.
             (_, Some(error)) => Err(WorldMessage::Value(self.classes.encode(error)?)),
             (Some(value), None) => {
-                Ok(read(&self.classes, class!(py, "coterie.raft.answers", "Answer")?, value)?)
+                Ok(WorldMessage::read(&self.classes, class!(py, "coterie.raft.answers", "Answer")?, value)?)
             }
             (None, None) => Ok(WorldMessage::Value(WireValue::None)),
         };
@@ -624,8 +614,8 @@ impl SimOutbox {
     /// event : object
     ///     The event.
     fn notify(&self, py: Python<'_>, event: &Bound<'_, PyAny>) -> PyResult<()> {
-        let event = read(&self.classes, class!(py, "coterie.raft.events", "Event")?, event)?;
-        self.push(py, Effect::Notify(event))
+        let base = class!(py, "coterie.raft.events", "Event")?;
+        self.push(py, Effect::Notify(WorldMessage::read(&self.classes, base, event)?))
     }
 
     /// The effects so far, as dataclasses of `coterie.protocol`, for a test that drives a process by hand.
@@ -637,25 +627,19 @@ impl SimOutbox {
     }
 }
 
-/// Converts the answer to a request into a Python value and a Python error, one of which is None.
-pub(crate) fn show_answer<'py>(
+/// The answer to a request as a Python value and a Python error, one of which is None.
+pub(super) type PyAnswer<'py> = (Bound<'py, PyAny>, Bound<'py, PyAny>);
+
+pub(super) fn show_answer<'py>(
     py: Python<'py>,
     classes: &Classes,
     answer: &RequestResult,
-) -> PyResult<(Bound<'py, PyAny>, Bound<'py, PyAny>)> {
+) -> PyResult<PyAnswer<'py>> {
     let none = || py.None().into_bound(py);
     match answer {
-        Ok(answer) => Ok((show(py, classes, answer)?, none())),
-        Err(error) => Ok((none(), show(py, classes, error)?)),
+        Ok(answer) => Ok((answer.show(py, classes)?, none())),
+        Err(error) => Ok((none(), error.show(py, classes)?)),
     }
-}
-
-/// Converts a request from Python.
-pub(crate) fn read_request(
-    classes: &Classes,
-    value: &Bound<'_, PyAny>,
-) -> PyResult<WorldMessage<RaftRequest>> {
-    read(classes, class!(value.py(), "coterie.raft.requests", "Request")?, value)
 }
 
 /// A seeded random number generator, with the same draws on every platform and every version of Python.

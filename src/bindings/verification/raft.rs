@@ -140,11 +140,16 @@ pub(crate) fn raft_begin<'py>(
     Membership::read(membership)?.begin(&changes).map_err(errors::config)?.show(membership.py())
 }
 
+/// The effects of one input, as dataclasses of `coterie.protocol`.
+type Effects<'py> = Vec<Bound<'py, PyAny>>;
+
 /// The compiled part of `coterie.raft.Node`: the state machine of Raft, which acts only when it is called.
 #[pyclass(frozen, subclass, module = "coterie._coterie")]
 pub(crate) struct RaftNode {
     machine: Mutex<Raft>,
-    id: NodeId,
+    /// The member's id.
+    #[pyo3(get)]
+    id: u64,
     settings: RaftSettings,
 }
 
@@ -152,7 +157,7 @@ impl RaftNode {
     /// Returns a new machine with the id and the settings of this one.
     pub(crate) fn fresh(&self) -> Raft {
         // A simulation runs a new machine, so the user's node stays unchanged.
-        Raft::new(self.id, self.settings.clone()).expect("settings that were checked when the node was made")
+        Raft::new(NodeId(self.id), self.settings.clone()).expect("settings that the constructor has checked")
     }
 
     /// Passes one input to the machine, and returns the effects in their order.
@@ -160,7 +165,7 @@ impl RaftNode {
         &self,
         py: Python<'py>,
         input: impl FnOnce(&mut Raft, &mut Outbox<Raft>),
-    ) -> PyResult<Vec<Bound<'py, PyAny>>> {
+    ) -> PyResult<Effects<'py>> {
         // Collect the effects as `WorldMember` effects, so that nodes and simulations can share
         // `show_effect`. It runs Python code, so call it after the lock is released.
         let mut out = Outbox::new();
@@ -179,8 +184,7 @@ impl RaftNode {
             in_flight_messages_max in_flight_bytes_max uncommitted_bytes_max log_bytes_max snapshot_log_bytes
             snapshot_log_entries retained_entries chunk_bytes pending_max
         );
-        let id = NodeId(id);
-        let machine = Raft::new(id, settings.clone()).map_err(errors::config)?;
+        let machine = Raft::new(NodeId(id), settings.clone()).map_err(errors::config)?;
         Ok(Self { machine: Mutex::new(machine), id, settings })
     }
 
@@ -214,7 +218,7 @@ impl RaftNode {
         now: f64,
         seed: u64,
         records: Option<&Bound<'py, PyAny>>,
-    ) -> PyResult<Vec<Bound<'py, PyAny>>> {
+    ) -> PyResult<Effects<'py>> {
         let now = instant(now)?;
         let records = records.map(Vec::<RaftRecord>::read).transpose()?.unwrap_or_default();
         self.drive(py, |machine, out| machine.start(now, Random::new(seed), records, out))
@@ -235,15 +239,9 @@ impl RaftNode {
     /// -------
     /// list of coterie.protocol.Effect
     ///     The effects to carry out, in this order.
-    fn receive<'py>(
-        &self,
-        py: Python<'py>,
-        now: f64,
-        sender: u64,
-        message: &Bound<'py, PyAny>,
-    ) -> PyResult<Vec<Bound<'py, PyAny>>> {
-        let (now, message) = (instant(now)?, RaftMessage::read(message)?);
-        self.drive(py, |machine, out| machine.receive(now, NodeId(sender), message, out))
+    fn receive<'py>(&self, now: f64, sender: u64, message: &Bound<'py, PyAny>) -> PyResult<Effects<'py>> {
+        let (now, input) = (instant(now)?, RaftMessage::read(message)?);
+        self.drive(message.py(), |machine, out| machine.receive(now, NodeId(sender), input, out))
     }
 
     /// Handle the expiry of a timer that the machine has set.
@@ -259,12 +257,7 @@ impl RaftNode {
     /// -------
     /// list of coterie.protocol.Effect
     ///     The effects to carry out, in this order.
-    fn expire<'py>(
-        &self,
-        py: Python<'py>,
-        now: f64,
-        timer: &Bound<'py, PyAny>,
-    ) -> PyResult<Vec<Bound<'py, PyAny>>> {
+    fn expire<'py>(&self, py: Python<'py>, now: f64, timer: &Bound<'py, PyAny>) -> PyResult<Effects<'py>> {
         let (now, timer) = (instant(now)?, RaftTimer::read(timer)?);
         self.drive(py, |machine, out| machine.expire(now, timer, out))
     }
@@ -284,15 +277,9 @@ impl RaftNode {
     /// -------
     /// list of coterie.protocol.Effect
     ///     The effects to carry out, in this order.
-    fn request<'py>(
-        &self,
-        py: Python<'py>,
-        now: f64,
-        id: u64,
-        request: &Bound<'py, PyAny>,
-    ) -> PyResult<Vec<Bound<'py, PyAny>>> {
-        let (now, request) = (instant(now)?, RaftRequest::read(request)?);
-        self.drive(py, |machine, out| machine.request(now, RequestId(id), request, out))
+    fn request<'py>(&self, now: f64, id: u64, request: &Bound<'py, PyAny>) -> PyResult<Effects<'py>> {
+        let (now, input) = (instant(now)?, RaftRequest::read(request)?);
+        self.drive(request.py(), |machine, out| machine.request(now, RequestId(id), input, out))
     }
 
     /// Handle a hint about the connection to ``peer``. Hints are often wrong; they serve liveness, never
@@ -311,15 +298,9 @@ impl RaftNode {
     /// -------
     /// list of coterie.protocol.Effect
     ///     The effects to carry out, in this order.
-    fn link<'py>(
-        &self,
-        py: Python<'py>,
-        now: f64,
-        peer: u64,
-        link: &Bound<'py, PyAny>,
-    ) -> PyResult<Vec<Bound<'py, PyAny>>> {
-        let (now, link) = (instant(now)?, PeerLink::read(link)?);
-        self.drive(py, |machine, out| machine.link(now, NodeId(peer), link, out))
+    fn link<'py>(&self, now: f64, peer: u64, link: &Bound<'py, PyAny>) -> PyResult<Effects<'py>> {
+        let (now, input) = (instant(now)?, PeerLink::read(link)?);
+        self.drive(link.py(), |machine, out| machine.link(now, NodeId(peer), input, out))
     }
 
     /// End a batch of inputs, so that the machine sends what it has gathered.
@@ -333,15 +314,9 @@ impl RaftNode {
     /// -------
     /// list of coterie.protocol.Effect
     ///     The effects to carry out, in this order.
-    fn flush<'py>(&self, py: Python<'py>, now: f64) -> PyResult<Vec<Bound<'py, PyAny>>> {
+    fn flush<'py>(&self, py: Python<'py>, now: f64) -> PyResult<Effects<'py>> {
         let now = instant(now)?;
         self.drive(py, |machine, out| machine.flush(now, out))
-    }
-
-    /// The member's id.
-    #[getter]
-    fn id(&self) -> u64 {
-        self.id.0
     }
 
     /// The status of the machine, a `coterie.raft.Status`.

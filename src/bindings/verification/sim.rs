@@ -22,9 +22,7 @@ use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::{IntoPyDict, PyDict};
 
-use super::process::{
-    PyProcess, RaisedError, WorldMember, WorldMessage, WorldShared, read_request, show_answer,
-};
+use super::process::{PyAnswer, PyProcess, RaisedError, WorldMember, WorldMessage, WorldShared, show_answer};
 use super::raft::RaftNode;
 use super::simulation::{Simulation, with_world};
 use crate::words::{PythonValue, class, field, instant, seconds_of, span};
@@ -42,7 +40,11 @@ pub(crate) struct SimWorld {
     /// The `Arc` lets the simulation use the factory without a second Python reference, which the garbage collector
     /// could not visit.
     factory: Arc<Py<PyAny>>,
+    /// The number of members.
+    #[pyo3(get)]
     members: u64,
+    /// The seed of all random draws.
+    #[pyo3(get)]
     seed: u64,
 }
 
@@ -85,10 +87,8 @@ impl SimWorld {
         // All members are created first, because their types decide the kind of simulation.
         let first = (1..=members).map(NodeId).map(|id| Ok((id, make(py, &factory, id, &shared)?)));
         let first: BTreeMap<NodeId, WorldMember> = first.collect::<PyResult<_>>()?;
-        let native: NativeSettings = first
-            .iter()
-            .filter_map(|(id, member)| Some((*id, member.machine()?.settings().clone())))
-            .collect();
+        let machines = first.values().filter_map(WorldMember::machine);
+        let native: NativeSettings = machines.map(|raft| (raft.id(), raft.settings().clone())).collect();
         // In a simulation with clients, the load generator gives the members their initial membership.
         let bootstraps = !native.is_empty() && clients.is_none();
         let mut simulation = match clients {
@@ -144,11 +144,7 @@ impl SimWorld {
     /// Expect progress from ``at`` on, because a quorum is healthy then.
     fn _expect_progress(&self, py: Python<'_>, at: f64) -> PyResult<()> {
         let at = instant(at)?;
-        self.with(py, |simulation| {
-            if let Some(progress) = simulation.progress() {
-                progress.expect_from(at);
-            }
-        })
+        self.with(py, |simulation| simulation.progress().map(|progress| progress.expect_from(at))).map(drop)
     }
 
     /// Apply a verb to a member: "crash", "restart", "pause" or "resume".
@@ -179,18 +175,15 @@ impl SimWorld {
     }
 
     fn _request(&self, py: Python<'_>, node: u64, request: &Bound<'_, PyAny>) -> PyResult<u64> {
-        let message = read_request(&self.shared.classes, request)?;
+        let base = class!(py, "coterie.raft.requests", "Request")?;
+        let message = WorldMessage::read(&self.shared.classes, base, request)?;
         let asked = self.with(py, |simulation| simulation.request(NodeId(node), message))?;
         asked.map(|id| id.0).map_err(PyTypeError::new_err)
     }
 
     /// Return the answer to a request as a value and an error, one of which is None. Return None if there is no answer
     /// yet.
-    fn _answer<'py>(
-        &self,
-        py: Python<'py>,
-        id: u64,
-    ) -> PyResult<Option<(Bound<'py, PyAny>, Bound<'py, PyAny>)>> {
+    fn _answer<'py>(&self, py: Python<'py>, id: u64) -> PyResult<Option<PyAnswer<'py>>> {
         let answer = self.with(py, |simulation| simulation.answer(RequestId(id)))?;
         answer.map(|answer| show_answer(py, &self.shared.classes, &answer)).transpose()
     }
@@ -252,26 +245,12 @@ impl SimWorld {
     #[getter]
     fn statistics<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyDict>> {
         let (counts, steps) = locked!(self, py, |world| (world.statistics().clone(), world.steps()))?;
-        let table = [
-            ("steps", steps),
-            ("batches", counts.batches),
-            ("sent", counts.sent),
-            ("delivered", counts.delivered),
-            ("lost", counts.lost),
-            ("duplicated", counts.duplicated),
-            ("corrupted", counts.corrupted),
-            ("disturbed", counts.disturbed),
-            ("astray", counts.astray),
-            ("records", counts.records),
-            ("syncs", counts.syncs),
-            ("requests", counts.requests),
-            ("answers", counts.answers),
-            ("events", counts.events),
-            ("starts", counts.starts),
-            ("crashes", counts.crashes),
-            ("damaged", counts.damaged),
-        ]
-        .into_py_dict(py)?;
+        let table = [("steps", steps)].into_py_dict(py)?;
+        macro_rules! copy {
+            ($($field:ident)*) => { $(table.set_item(stringify!($field), counts.$field)?;)* };
+        }
+        copy!(batches sent delivered lost duplicated corrupted disturbed astray);
+        copy!(records syncs requests answers events starts crashes damaged);
         let faults = FaultKind::NAMES.into_iter().zip(counts.faults).filter(|(_, count)| *count > 0);
         table.set_item("faults", faults.into_py_dict(py)?)?;
         Ok(table)
@@ -285,18 +264,6 @@ impl SimWorld {
         let (report, failure) =
             locked!(self, py, |world| (TraceRows::of(world.trace()), world.check().err()))?;
         report.show(py, failure.as_ref())
-    }
-
-    /// The number of members.
-    #[getter]
-    fn members(&self) -> u64 {
-        self.members
-    }
-
-    /// The seed of all random draws.
-    #[getter]
-    fn seed(&self) -> u64 {
-        self.seed
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
@@ -369,16 +336,15 @@ fn violated(py: Python<'_>, failure: &WorldFailure, trace: &Trace) -> PyResult<P
     Ok(PyErr::from_value(py.get_type::<errors::InvariantViolated>().call((message,), Some(&fields))?))
 }
 
-/// Asks the factory for a member.
+/// Calls the user's factory to create the member `id`.
 fn make(py: Python<'_>, factory: &Py<PyAny>, id: NodeId, shared: &Arc<WorldShared>) -> PyResult<WorldMember> {
     let made = factory.bind(py).call1((id.0,))?;
     if let Ok(node) = made.cast::<RaftNode>() {
         let machine = node.get().fresh();
-        if machine.id() != id {
-            return Err(errors::ConfigError::new_err(format!(
-                "the factory was asked for member {id}, but made one with id {}",
-                machine.id()
-            )));
+        let other = machine.id();
+        if other != id {
+            let message = format!("the factory was asked for member {id}, but made one with id {other}");
+            return Err(errors::config(message));
         }
         return Ok(WorldMember::Native(Box::new(machine)));
     }
@@ -391,6 +357,7 @@ fn make(py: Python<'_>, factory: &Py<PyAny>, id: NodeId, shared: &Arc<WorldShare
     )))
 }
 
+/// Creates a simulation of Raft machines without clients.
 fn bare(world: WorldSettings, native: NativeSettings, through_bytes: bool) -> Simulation {
     let factory = move |id| Raft::new(id, native[&id].clone()).expect("the settings of a machine");
     let watch = RaftWatcher::default();
@@ -400,6 +367,7 @@ fn bare(world: WorldSettings, native: NativeSettings, through_bytes: bool) -> Si
     Simulation::Raft(Box::new(World::with(world, factory, watch, ())))
 }
 
+/// Creates a simulation of a replicated store with clients.
 fn standard(
     world: WorldSettings,
     native: &NativeSettings,
@@ -429,6 +397,7 @@ fn standard(
     Ok(Simulation::Replicas(Box::new(scenario.build())))
 }
 
+/// Creates a simulation that has Python processes.
 fn mixed(
     world: WorldSettings,
     mut first: BTreeMap<NodeId, WorldMember>,
@@ -462,7 +431,7 @@ fn world_settings(seed: u64, members: u64, given: &Bound<'_, PyDict>) -> PyResul
         match name.extract::<String>()?.as_str() {
             "latency" => settings.network.latency = latency()?,
             "sync" => settings.disk.sync = latency()?,
-            "skew" => settings.clock.skew_max = span(value.extract()?)?,
+            "skew" => settings.skew_max = span(value.extract()?)?,
             other => return Err(errors::config(format!("no setting of a world is called {other}"))),
         }
     }

@@ -50,16 +50,9 @@ struct Judge {
 }
 
 impl WorldWatch<LedgerMember, NoApplication> for Judge {
-    fn asked(
-        &mut self,
-        _at: Instant,
-        _node: NodeId,
-        _id: RequestId,
-        request: &LedgerRequest,
-    ) -> Result<(), Violation> {
+    fn asked(&mut self, _at: Instant, _node: NodeId, _id: RequestId, request: &LedgerRequest) {
         let LedgerRequest::Append(entry) = request;
         self.requested.insert(entry.clone());
-        Ok(())
     }
 
     fn effect(

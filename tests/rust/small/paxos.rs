@@ -21,16 +21,9 @@ struct Judge {
 }
 
 impl WorldWatch<Paxos, NoApplication> for Judge {
-    fn asked(
-        &mut self,
-        _at: Instant,
-        _node: NodeId,
-        _id: RequestId,
-        request: &PaxosRequest,
-    ) -> Result<(), Violation> {
+    fn asked(&mut self, _at: Instant, _node: NodeId, _id: RequestId, request: &PaxosRequest) {
         let PaxosRequest::Propose(value) = request;
         self.proposed.insert(value.clone());
-        Ok(())
     }
 
     fn effect(

@@ -32,15 +32,8 @@ struct Judge {
 }
 
 impl WorldWatch<Replication, NoApplication> for Judge {
-    fn asked(
-        &mut self,
-        _at: Instant,
-        _node: NodeId,
-        id: RequestId,
-        request: &ReplicationRequest,
-    ) -> Result<(), Violation> {
+    fn asked(&mut self, _at: Instant, _node: NodeId, id: RequestId, request: &ReplicationRequest) {
         self.asked.insert(id, (request.clone(), self.known));
-        Ok(())
     }
 
     fn effect(

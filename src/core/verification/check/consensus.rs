@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 
-use super::Violation;
+use super::{Checked, Violation, ensure};
 use crate::base::id::NodeId;
 
 /// An entry of a log.
@@ -27,11 +27,14 @@ pub struct ConsensusChecker {
     /// By term: the member that was elected, and its incarnation at the time.
     elected: BTreeMap<u64, (NodeId, u32)>,
     members: BTreeMap<NodeId, MemberLog>,
-    /// By index: the term and the chain of every entry that any log has ever held at that index.
-    known: Vec<SmallVec<[(u64, u64); 1]>>,
+    /// By index: the entries seen there.
+    known: Vec<Versions>,
     /// By index: the committed entry.
     committed: Vec<CommittedEntry>,
 }
+
+/// The term and the chain of every entry that any log has ever held at one index.
+type Versions = SmallVec<[(u64, u64); 1]>;
 
 #[derive(Clone, Copy, Debug)]
 struct CommittedEntry {
@@ -80,9 +83,14 @@ impl MemberLog {
         self.log.get(index.checked_sub(self.base + 1)? as usize).copied()
     }
 
+    /// Returns whether the log has an entry with this chain at `index`.
+    fn has(&self, index: u64, chain: u64) -> bool {
+        self.at(index).is_some_and(|(_, found)| found == chain)
+    }
+
     /// Makes the log begin after index `last`. The later entries are kept only if the log's chain at `last` is `chain`.
     fn rebase(&mut self, last: u64, term: u64, chain: u64) {
-        if self.at(last).is_some_and(|(_, at)| at == chain) {
+        if self.has(last, chain) {
             self.log.drain(..(last - self.base) as usize);
         } else {
             self.log.clear();
@@ -96,7 +104,7 @@ impl MemberLog {
 impl ConsensusChecker {
     /// Records that `leader` was elected in `term`. Checks that the term has no other leader, and that the newest
     /// leader has all committed entries.
-    pub fn elected(&mut self, leader: NodeId, term: u64) -> Result<(), Violation> {
+    pub fn elected(&mut self, leader: NodeId, term: u64) -> Checked {
         let member = self.members.entry(leader).or_default();
         // The incarnations are compared too: a member that wins the same term again after a crash may have
         // forgotten entries that it had sent in that term.
@@ -145,34 +153,29 @@ impl ConsensusChecker {
     /// Records that `leader` treats the log up to `index` as committed because a quorum stores it. Only an
     /// entry of the leader's own term may be committed in this way (thesis §3.6.2), because an earlier entry
     /// could still be overwritten.
-    pub fn counted(&self, leader: NodeId, index: u64) -> Result<(), Violation> {
+    pub fn counted(&self, leader: NodeId, index: u64) -> Checked {
         let Some(state) = self.members.get(&leader) else { return Ok(()) };
-        match (state.leads, state.at(index)) {
-            (Some(leads), Some((term, _))) if leads != term => {
-                let detail = format!(
-                    "{leader:?}, the leader of term {leads}, takes {term}/{index} for committed because a majority has it"
-                );
-                Err(Violation::new("leaders commit by an entry of their own term", detail))
-            }
-            _ => Ok(()),
-        }
+        let (Some(leads), Some((term, _))) = (state.leads, state.at(index)) else { return Ok(()) };
+        ensure(leads == term, "leaders commit by an entry of their own term", || {
+            format!(
+                "{leader:?}, the leader of term {leads}, takes {term}/{index} for committed because a majority has it"
+            )
+        })
     }
 
     /// Records that `leader` appends a membership. The previous membership is at index `before`, and the
     /// leader knows that the log is committed up to `commit`. Only one change at a time is allowed (§4.1),
     /// and only after an entry of the leader's own term is committed.
-    pub fn changes(&self, leader: NodeId, before: u64, commit: u64) -> Result<(), Violation> {
+    pub fn changes(&self, leader: NodeId, before: u64, commit: u64) -> Checked {
         let Some(state) = self.members.get(&leader) else { return Ok(()) };
         let Some(leads) = state.leads else { return Ok(()) };
         // An entry that a snapshot covers has no known term here, so it passes the check.
         let settled = state.at(commit).is_none_or(|(term, _)| term == leads);
-        if before <= commit && settled {
-            return Ok(());
-        }
-        let detail = format!(
-            "{leader:?}, the leader of term {leads}, replaces the membership at index {before}, and has committed up to {commit}"
-        );
-        Err(Violation::new("one membership change at a time", detail))
+        ensure(before <= commit && settled, "one membership change at a time", || {
+            format!(
+                "{leader:?}, the leader of term {leads}, replaces the membership at index {before}, and has committed up to {commit}"
+            )
+        })
     }
 
     /// Records that `member` starts with a log that begins after `base`, an entry of `base_term`.
@@ -182,25 +185,22 @@ impl ConsensusChecker {
         base: u64,
         base_term: u64,
         entries: impl IntoIterator<Item = LogEntryDigest>,
-    ) -> Result<(), Violation> {
+    ) -> Checked {
         let base_entry = (base_term, self.snapshot_chain(member, base, base_term)?);
         let state = self.members.entry(member).or_default();
         let owed = state.owed.take();
         *state = MemberLog { base, base_entry, log: Vec::new(), applied: base, leads: None, ..*state };
         // Treat the recovered entries as an append, so that they are checked for log matching too.
         self.appended(member, base + 1, entries)?;
-        let state = self.members.entry(member).or_default();
-        match owed {
-            // An acknowledged entry before `base` is not checked, because a snapshot has replaced it.
-            Some((index, chain)) if index >= base && state.at(index).is_none_or(|(_, now)| now != chain) => {
-                let detail = format!(
-                    "{member:?} had acknowledged its log up to index {index}, but restarts with another log, up to {}",
-                    state.last()
-                );
-                Err(Violation::new("a restart forgets no promise", detail))
-            }
-            _ => Ok(()),
-        }
+        // An acknowledged entry before `base` is not checked, because a snapshot has replaced it.
+        let Some((index, chain)) = owed.filter(|&(index, _)| index >= base) else { return Ok(()) };
+        let state = &self.members[&member];
+        ensure(state.has(index, chain), "a restart forgets no promise", || {
+            format!(
+                "{member:?} had acknowledged its log up to index {index}, but restarts with another log, up to {}",
+                state.last()
+            )
+        })
     }
 
     /// Records that `member` truncated its log before index `first`, and then appended `entries`.
@@ -209,22 +209,16 @@ impl ConsensusChecker {
         member: NodeId,
         first: u64,
         entries: impl IntoIterator<Item = LogEntryDigest>,
-    ) -> Result<(), Violation> {
+    ) -> Checked {
         let state = self.members.entry(member).or_default();
-        let kept = first.wrapping_sub(state.base + 1);
-        if first <= state.base || kept > state.log.len() as u64 {
-            let detail = format!(
-                "{member:?} has the entries {} to {}, and writes from {first} on",
-                state.base + 1,
-                state.last()
-            );
-            return Err(Violation::new("a log without gaps", detail));
-        }
-        let replaced = state.log.split_off(kept as usize);
+        let (oldest, last) = (state.base + 1, state.last());
+        let detail = || format!("{member:?} has the entries {oldest} to {last}, and writes from {first} on");
+        ensure((oldest..=last + 1).contains(&first), "a log without gaps", detail)?;
+        let replaced = state.log.split_off((first - oldest) as usize);
         let (_, mut chain) = state.last_entry();
         for (index, entry) in (first..).zip(entries) {
             chain = link(chain, entry);
-            recognise(&mut self.known, member, index, entry, chain)?;
+            recognise(&mut self.known, member, index, entry.term, chain)?;
             state.log.push((entry.term, chain));
         }
         // A later leader may replace entries that were acknowledged but not committed. The member need not
@@ -238,14 +232,14 @@ impl ConsensusChecker {
 
     /// Records that `member` replaced its state by a snapshot that covers all entries through `last`, an
     /// entry of `term`. The later entries are kept if the log matches the snapshot at `last`.
-    pub fn installed(&mut self, member: NodeId, last: u64, term: u64) -> Result<(), Violation> {
+    pub fn installed(&mut self, member: NodeId, last: u64, term: u64) -> Checked {
         self.compacted(member, last, term)?;
         self.restored(member, last, term)
     }
 
     /// Records that `member` starts with the state of a snapshot that covers all entries through `last`, an
     /// entry of `term`. The member's log may begin earlier.
-    pub fn restored(&mut self, member: NodeId, last: u64, term: u64) -> Result<(), Violation> {
+    pub fn restored(&mut self, member: NodeId, last: u64, term: u64) -> Checked {
         // This call only validates the snapshot. The log stays as it was recovered.
         self.snapshot_chain(member, last, term)?;
         let state = self.members.entry(member).or_default();
@@ -254,7 +248,7 @@ impl ConsensusChecker {
     }
 
     /// Records that `member` dropped its log through `last`, an entry of `term`, because a snapshot covers it.
-    pub fn compacted(&mut self, member: NodeId, last: u64, term: u64) -> Result<(), Violation> {
+    pub fn compacted(&mut self, member: NodeId, last: u64, term: u64) -> Checked {
         let chain = self.snapshot_chain(member, last, term)?;
         self.members.entry(member).or_default().rebase(last, term, chain);
         Ok(())
@@ -266,36 +260,26 @@ impl ConsensusChecker {
         member: NodeId,
         first: u64,
         entries: impl IntoIterator<Item = LogEntryDigest>,
-    ) -> Result<(), Violation> {
+    ) -> Checked {
         let state = self.members.entry(member).or_default();
-        if first != state.applied + 1 {
-            let detail = format!("{member:?} has applied index {}, and then applies {first}", state.applied);
-            return Err(Violation::new("applied in order", detail));
-        }
+        let detail = || format!("{member:?} has applied index {}, and then applies {first}", state.applied);
+        ensure(first == state.applied + 1, "applied in order", detail)?;
         let committed_before = self.committed.len();
         for (index, entry) in (first..).zip(entries) {
-            match self.committed.get(index as usize - 1) {
-                Some(known) if known.entry == entry => {}
-                Some(known) => {
-                    let detail = format!(
-                        "at index {index}, {:?} has applied {:?}, but {member:?} applies {entry:?}",
-                        known.by, known.entry
-                    );
-                    return Err(Violation::new("state-machine safety", detail));
-                }
+            if let Some(&CommittedEntry { entry: known, by, .. }) = self.committed.get(index as usize - 1) {
+                ensure(known == entry, "state-machine safety", || {
+                    format!(
+                        "at index {index}, {by:?} has applied {known:?}, but {member:?} applies {entry:?}"
+                    )
+                })?;
+            } else {
+                let next = self.committed.len() as u64 + 1;
+                let detail = || format!("{member:?} applies index {index}, but no member has applied {next}");
+                ensure(index == next, "applied in order", detail)?;
                 // The first member to apply an entry determines its content. All others must agree.
-                None if index as usize == self.committed.len() + 1 => {
-                    let chain = link(self.committed.last().map_or(0, |last| last.chain), entry);
-                    recognise(&mut self.known, member, index, entry, chain)?;
-                    self.committed.push(CommittedEntry { entry, chain, by: member, led: state.leads });
-                }
-                None => {
-                    let detail = format!(
-                        "{member:?} applies index {index}, but no member has applied {}",
-                        self.committed.len() + 1
-                    );
-                    return Err(Violation::new("applied in order", detail));
-                }
+                let chain = link(self.committed.last().map_or(0, |last| last.chain), entry);
+                recognise(&mut self.known, member, index, entry.term, chain)?;
+                self.committed.push(CommittedEntry { entry, chain, by: member, led: state.leads });
             }
             state.applied = index;
         }
@@ -316,30 +300,27 @@ impl ConsensusChecker {
     }
 
     /// Checks that the log of `leader` has all committed entries.
-    fn is_complete(&self, leader: NodeId, term: u64) -> Result<(), Violation> {
+    fn is_complete(&self, leader: NodeId, term: u64) -> Checked {
         let (Some(last), Some(state)) = (self.committed.last(), self.members.get(&leader)) else {
             return Ok(());
         };
         let index = self.committed.len() as u64;
         // Equal chains at the last committed index mean that all committed entries are there.
-        if index < state.base || state.at(index).is_some_and(|(_, chain)| chain == last.chain) {
-            return Ok(());
-        }
-        let detail = format!(
-            "{leader:?}, the leader of term {term}, has a log up to index {}, which lacks entries that {:?} has committed up to {index}",
-            state.last(),
-            last.by
-        );
-        Err(Violation::new("leader completeness", detail))
+        ensure(index < state.base || state.has(index, last.chain), "leader completeness", || {
+            let (end, by) = (state.last(), last.by);
+            format!(
+                "{leader:?}, the leader of term {term}, has a log up to index {end}, which lacks entries that {by:?} has committed up to {index}"
+            )
+        })
     }
 
     /// Checks the overwritten entries of a member. A leader must not overwrite any entry, and no member may
     /// overwrite a committed one.
-    fn replaced(&self, member: NodeId, first: u64, replaced: &[(u64, u64)]) -> Result<(), Violation> {
+    fn replaced(&self, member: NodeId, first: u64, replaced: &[(u64, u64)]) -> Checked {
         let Some(state) = self.members.get(&member) else { return Ok(()) };
         for (index, &(term, chain)) in (first..).zip(replaced) {
             // The same entry was written again.
-            if state.at(index).is_some_and(|(_, now)| now == chain) {
+            if state.has(index, chain) {
                 continue;
             }
             if let Some(leads) = state.leads {
@@ -354,16 +335,15 @@ impl ConsensusChecker {
             let gives_up = |committed: &CommittedEntry| {
                 committed.chain == chain && committed.led.is_none_or(|led| newest >= led || newest <= term)
             };
-            if self.committed.get(index as usize - 1).is_some_and(gives_up) {
-                let detail = format!("{member:?} removes the entry {term}/{index}, which is committed");
-                return Err(Violation::new("committed entries stay", detail));
-            }
+            let stays = !self.committed.get(index as usize - 1).is_some_and(gives_up);
+            let detail = || format!("{member:?} removes the entry {term}/{index}, which is committed");
+            ensure(stays, "committed entries stay", detail)?;
         }
         Ok(())
     }
 
     /// Returns the chain at the last entry of a snapshot. Checks that this entry is committed.
-    fn snapshot_chain(&self, member: NodeId, last: u64, term: u64) -> Result<u64, Violation> {
+    fn snapshot_chain(&self, member: NodeId, last: u64, term: u64) -> Checked<u64> {
         if last == 0 {
             return Ok(0);
         }
@@ -379,31 +359,18 @@ impl ConsensusChecker {
 
 /// Checks log matching (thesis §3.5): entries with the same index and term have the same content and the same
 /// log before them.
-fn recognise(
-    known: &mut Vec<SmallVec<[(u64, u64); 1]>>,
-    member: NodeId,
-    index: u64,
-    entry: LogEntryDigest,
-    chain: u64,
-) -> Result<(), Violation> {
+fn recognise(known: &mut Vec<Versions>, member: NodeId, index: u64, term: u64, chain: u64) -> Checked {
     let offset = index as usize - 1;
     if known.len() <= offset {
         known.resize_with(offset + 1, SmallVec::new);
     }
-    match known[offset].iter().find(|(term, _)| *term == entry.term) {
-        Some(&(_, same)) if same == chain => Ok(()),
-        Some(_) => {
-            let detail = format!(
-                "entry {}/{index} of {member:?}, or an entry before it, differs from another member's",
-                entry.term
-            );
-            Err(Violation::new("log matching", detail))
-        }
-        None => {
-            known[offset].push((entry.term, chain));
-            Ok(())
-        }
-    }
+    let Some(&(_, expected)) = known[offset].iter().find(|(other, _)| *other == term) else {
+        known[offset].push((term, chain));
+        return Ok(());
+    };
+    ensure(chain == expected, "log matching", || {
+        format!("entry {term}/{index} of {member:?}, or an entry before it, differs from another member's")
+    })
 }
 
 /// Returns the chain of `entry`, given the `chain` of the entry before it.

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-use super::Violation;
+use super::{Checked, Violation, ensure};
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
 
@@ -62,19 +62,15 @@ impl LeaseChecker {
     }
 
     /// Checks that no lease forbids `member` to vote now.
-    pub fn voted(&self, member: NodeId, at: Instant) -> Result<(), Violation> {
-        match self.granted.get(&member) {
-            // The member may vote if the leader has given up the lease.
-            Some(granted) if at < granted.binds_until && granted.given > self.ended => {
-                let detail = format!(
-                    "{member:?} votes, {:?} before the end of the lease that it granted in round {:?}",
-                    granted.binds_until - at,
-                    granted.given
-                );
-                Err(Violation::new("no votes while a granted lease lasts", detail))
-            }
-            _ => Ok(()),
-        }
+    pub fn voted(&self, member: NodeId, at: Instant) -> Checked {
+        let Some(&GrantedLease { given, binds_until, .. }) = self.granted.get(&member) else { return Ok(()) };
+        // The member may also vote if the leader has given up the lease.
+        ensure(at >= binds_until || given <= self.ended, "no votes while a granted lease lasts", || {
+            let left = binds_until - at;
+            format!(
+                "{member:?} votes, {left:?} before the end of the lease that it granted in round {given:?}"
+            )
+        })
     }
 
     /// Returns the latest time until which `member` may have promised to vote for nobody.
@@ -91,18 +87,14 @@ impl LeaseChecker {
         at: Instant,
         left: Duration,
         promised: Instant,
-    ) -> Result<(), Violation> {
+    ) -> Checked {
         // The leader's clock may run fast, and then its lease ends sooner in simulated time.
         let until = at + left.saturating_sub(left / DRIFT);
         self.counted.insert(leader, (term, until));
-        if until > promised {
-            let detail = format!(
-                "{leader:?} relies on its lease for {:?} longer than a quorum has promised",
-                until - promised
-            );
-            return Err(Violation::new("leases last as long as a quorum has promised", detail));
-        }
-        Ok(())
+        ensure(until <= promised, "leases last as long as a quorum has promised", || {
+            let excess = until - promised;
+            format!("{leader:?} relies on its lease for {excess:?} longer than a quorum has promised")
+        })
     }
 
     /// Records that `leader` does not rely on a lease.
@@ -111,7 +103,7 @@ impl LeaseChecker {
     }
 
     /// Checks that no leader of an earlier term still relies on a lease when `leader` is elected in `term`.
-    pub fn elected(&self, leader: NodeId, term: u64, at: Instant) -> Result<(), Violation> {
+    pub fn elected(&self, leader: NodeId, term: u64, at: Instant) -> Checked {
         let holder = self.counted.iter().find(|(_, (earlier, until))| *earlier < term && at < *until);
         let Some((holder, (earlier, until))) = holder else { return Ok(()) };
         let detail = format!(

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::Violation;
+use super::{Checked, ensure};
 use crate::base::time::Instant;
 
 /// Checks that there is progress.
@@ -25,26 +25,23 @@ impl ProgressChecker {
         self.since = Some(at);
     }
 
-    /// Restarts the wait. Call this when a member starts, since a member that was down could make no progress.
+    /// Restarts the wait. Call this when a member starts, because it could not make progress while it was down.
     pub fn begun(&mut self, at: Instant) {
         // Keep the maximum, because `expect_from` may have set `since` to a time in the future.
         self.since = self.since.map(|since| since.max(at));
     }
 
     /// Records progress. Progress that comes too late is a violation.
-    pub fn made(&mut self, at: Instant) -> Result<(), Violation> {
+    pub fn made(&mut self, at: Instant) -> Checked {
         self.check(at)?;
         self.begun(at);
         Ok(())
     }
 
     /// Checks that the current wait has not exceeded the bound.
-    pub fn check(&self, now: Instant) -> Result<(), Violation> {
+    pub fn check(&self, now: Instant) -> Checked {
         let waited = self.since.map_or(Duration::ZERO, |since| now - since);
-        if waited > self.bound {
-            let detail = format!("no progress for {waited:?}, though some is due within {:?}", self.bound);
-            return Err(Violation::new("liveness", detail));
-        }
-        Ok(())
+        let detail = || format!("no progress for {waited:?}, though some is due within {:?}", self.bound);
+        ensure(waited <= self.bound, "liveness", detail)
     }
 }

@@ -4,7 +4,6 @@
 //! checker returns a [`Violation`] as soon as an event contradicts an invariant. Nothing in here depends on a
 //! protocol.
 
-mod answers;
 mod consensus;
 mod leases;
 pub mod linearizability;
@@ -12,12 +11,14 @@ mod liveness;
 mod requests;
 mod votes;
 
-pub use answers::{AnswerChecker, Asked};
 pub use consensus::{ConsensusChecker, LogEntryDigest};
 pub use leases::LeaseChecker;
 pub use liveness::ProgressChecker;
 pub use requests::RequestChecker;
 pub use votes::VoteChecker;
+
+/// The result of a check.
+pub type Checked<T = ()> = Result<T, Violation>;
 
 /// A violated invariant.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -40,6 +41,12 @@ impl Violation {
     pub fn kind(&self) -> String {
         format!("{}: {}", self.invariant, pattern(&self.detail))
     }
+}
+
+/// Returns a violation of `invariant` unless the condition `holds`. `detail` is called only for a violation.
+#[inline]
+pub(crate) fn ensure(holds: bool, invariant: &'static str, detail: impl FnOnce() -> String) -> Checked {
+    if holds { Ok(()) } else { Err(Violation::new(invariant, detail())) }
 }
 
 /// Replaces each word that contains a digit by `#`.

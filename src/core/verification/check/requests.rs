@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use smallvec::SmallVec;
 
-use super::Violation;
+use super::{Checked, Violation, ensure};
 
 /// Checks commands and reads while they happen. The caller numbers the commands: the requests for one command
 /// have the same number.
@@ -42,14 +42,14 @@ impl RequestChecker {
     }
 
     /// Records that `command` takes effect at `index`, when the first member applies that entry.
-    pub fn applied(&mut self, command: u64, index: u64) -> Result<(), Violation> {
+    pub fn applied(&mut self, command: u64, index: u64) -> Checked {
         let state = self.commands.entry(command).or_default();
         state.applied.push(index);
         state.check()
     }
 
     /// Records that a request for `command` was refused: it has not taken effect and never will.
-    pub fn refused(&mut self, command: u64) -> Result<(), Violation> {
+    pub fn refused(&mut self, command: u64) -> Checked {
         let state = self.commands.entry(command).or_default();
         // Check again, because the refused command may already have been applied, which is a violation.
         state.open = state.open.saturating_sub(1);
@@ -57,25 +57,19 @@ impl RequestChecker {
     }
 
     /// Records that a client was told that `command` took effect at `index`.
-    pub fn acknowledged(&mut self, command: u64, index: u64) -> Result<(), Violation> {
+    pub fn acknowledged(&mut self, command: u64, index: u64) -> Checked {
         self.writes += 1;
         let applied = self.commands.get(&command).map_or(&[][..], |state| &state.applied);
-        if applied.contains(&index) {
-            return Ok(());
-        }
-        let detail = format!("a command was acknowledged at index {index}, but applied at {applied:?}");
-        Err(Violation::new("no acknowledged write lost", detail))
+        let detail = || format!("a command was acknowledged at index {index}, but applied at {applied:?}");
+        ensure(applied.contains(&index), "no acknowledged write lost", detail)
     }
 
     /// Records that a read was answered from the state `at`. `since` is the latest state that clients had seen when the
     /// read began.
-    pub fn read(&mut self, since: u64, at: u64) -> Result<(), Violation> {
+    pub fn read(&mut self, since: u64, at: u64) -> Checked {
         self.reads += 1;
-        if since <= at {
-            return Ok(());
-        }
-        let detail = format!("a read saw state {at}, but began after a client had seen state {since}");
-        Err(Violation::new("linearizable reads", detail))
+        let detail = || format!("a read saw state {at}, but began after a client had seen state {since}");
+        ensure(since <= at, "linearizable reads", detail)
     }
 
     /// Records that a client has seen the state `at`: reads that begin from now on must see it, too.
@@ -95,7 +89,7 @@ impl RequestChecker {
 }
 
 impl JudgedCommand {
-    fn check(&self) -> Result<(), Violation> {
+    fn check(&self) -> Checked {
         let invariant = match self.applied.len() {
             count if count <= self.asked.min(self.open) => return Ok(()),
             _ if self.asked == 0 => "only requested commands are applied",

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::Violation;
+use super::{Checked, Violation, ensure};
 use crate::base::id::NodeId;
 
 /// Checks the votes of the members.
@@ -16,7 +16,7 @@ pub struct VoteChecker {
 impl VoteChecker {
     /// Records that `member` told others that it votes for `candidate` in `term`. A candidate votes for
     /// itself by requesting votes.
-    pub fn voted(&mut self, member: NodeId, term: u64, candidate: NodeId) -> Result<(), Violation> {
+    pub fn voted(&mut self, member: NodeId, term: u64, candidate: NodeId) -> Checked {
         self.latest = Some(member);
         let detail = match self.given.get(&member) {
             Some(&(before, _)) if before > term => {
@@ -34,16 +34,14 @@ impl VoteChecker {
     }
 
     /// Checks that `member`, which starts in `term` with `vote`, has forgotten no vote.
-    pub fn recovered(&self, member: NodeId, term: u64, vote: Option<NodeId>) -> Result<(), Violation> {
-        match self.given.get(&member) {
-            Some(&(given, candidate)) if given > term || given == term && vote != Some(candidate) => {
-                let detail = format!(
-                    "{member:?} voted for {candidate:?} in term {given}, but restarts in term {term} with the vote {vote:?}"
-                );
-                Err(Violation::new("a restart forgets no promise", detail))
-            }
-            _ => Ok(()),
-        }
+    pub fn recovered(&self, member: NodeId, term: u64, vote: Option<NodeId>) -> Checked {
+        let Some(&(given, candidate)) = self.given.get(&member) else { return Ok(()) };
+        let remembers = given < term || given == term && vote == Some(candidate);
+        ensure(remembers, "a restart forgets no promise", || {
+            format!(
+                "{member:?} voted for {candidate:?} in term {given}, but restarts in term {term} with the vote {vote:?}"
+            )
+        })
     }
 
     /// Returns the member that voted last.

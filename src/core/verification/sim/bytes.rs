@@ -33,12 +33,7 @@ const PAYLOAD_MAX: usize = 64 << 20;
 /// frames below 256 MiB (Koopman, "32-bit cyclic redundancy codes for Internet applications", DSN 2002).
 const FLIPS_MAX: u64 = 3;
 
-impl<P> Medium<P> for ByteMedium
-where
-    P: Protocol,
-    P::Message: Encode + Decode,
-    P::Record: Encode + Decode,
-{
+impl<P: Protocol<Message: Encode + Decode, Record: Encode + Decode>> Medium<P> for ByteMedium {
     type Parcel = SentFrame;
     type Journal = ByteJournal<P::Record>;
 

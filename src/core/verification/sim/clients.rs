@@ -47,35 +47,21 @@ pub enum ClientOperation {
 }
 
 impl ClientOperation {
-    /// All kinds of operations.
-    pub const ALL: [Self; 8] = [
-        Self::Put,
-        Self::Get,
-        Self::LeaseGet,
-        Self::StaleGet,
-        Self::CompareAndSwap,
-        Self::Append,
-        Self::Delete,
-        Self::Session,
+    /// All kinds of operations, with their names.
+    pub const ALL: [(Self, &str); 8] = [
+        (Self::Put, "put"),
+        (Self::Get, "get"),
+        (Self::LeaseGet, "lease_get"),
+        (Self::StaleGet, "stale_get"),
+        (Self::CompareAndSwap, "compare_and_swap"),
+        (Self::Append, "append"),
+        (Self::Delete, "delete"),
+        (Self::Session, "session"),
     ];
-
-    /// Returns the name of this kind.
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::Put => "put",
-            Self::Get => "get",
-            Self::LeaseGet => "lease_get",
-            Self::StaleGet => "stale_get",
-            Self::CompareAndSwap => "compare_and_swap",
-            Self::Append => "append",
-            Self::Delete => "delete",
-            Self::Session => "session",
-        }
-    }
 
     /// Returns the kind with this name.
     pub fn from_name(name: &str) -> Option<Self> {
-        Self::ALL.into_iter().find(|kind| kind.name() == name)
+        Self::ALL.into_iter().find_map(|(kind, known)| (known == name).then_some(kind))
     }
 }
 
@@ -84,7 +70,7 @@ impl Default for ClientWorkload {
         Self {
             count: 3,
             rate: 100.0,
-            operations: ClientOperation::ALL.to_vec(),
+            operations: ClientOperation::ALL.map(|(kind, _)| kind).to_vec(),
             keys: 10,
             timeout: Duration::from_millis(500),
             insistence: 0,

@@ -9,8 +9,8 @@ pub(super) struct Clock {
     /// simulated time (`world`) and in this clock's time (`local`).
     world: u64,
     local: u64,
-    /// The drift in parts per million; negative if the clock runs too slow.
-    drift: i64,
+    /// The drift in parts per million; negative if the clock runs too slow. Change it only with `set_drift`.
+    pub(super) drift: i64,
     /// The latest time that was read from the clock.
     latest: u64,
 }
@@ -67,11 +67,6 @@ impl Clock {
         // Clamp the drift, because overlapping drifts add up. The clock must still advance, and `when` divides by its
         // rate.
         self.drift = drift.clamp(-900_000, 1_000_000);
-    }
-
-    /// Returns the drift in parts per million.
-    pub(super) const fn drift(&self) -> i64 {
-        self.drift
     }
 
     /// Moves the clock ahead by `by` nanoseconds at the simulated time `world`.

@@ -173,53 +173,42 @@ pub const LEADER: NodeId = NodeId(u64::MAX);
 /// A placeholder for the process that has voted most recently when the fault begins.
 pub const VOTER: NodeId = NodeId(u64::MAX - 1);
 
-impl FaultKind {
-    /// The names of all kinds, by [`FaultKind::number`].
-    pub const NAMES: [&'static str; 19] = [
-        "partition",
-        "one-way partition",
-        "bridge",
-        "drop",
-        "duplicate",
-        "reorder",
-        "corrupt",
-        "slow link",
-        "false evidence",
-        "crash",
-        "pause",
-        "jump",
-        "drift",
-        "slow disk",
-        "failed sync",
-        "full disk",
-        "stalled disk",
-        "heal",
-        "rot",
-    ];
+/// Defines [`FaultKind::NAMES`] and [`FaultKind::number`] from one table.
+macro_rules! kinds {
+    ($($kind:ident => $name:literal,)*) => {
+        /// The names of all kinds, by [`FaultKind::number`].
+        pub const NAMES: [&'static str; [$($name),*].len()] = [$($name),*];
 
-    /// Returns the number of this kind, its index in [`FaultKind::NAMES`].
-    pub const fn number(&self) -> usize {
-        match self {
-            Self::Partition { .. } => 0,
-            Self::OneWay { .. } => 1,
-            Self::Bridge { .. } => 2,
-            Self::Drop { .. } => 3,
-            Self::Duplicate { .. } => 4,
-            Self::Reorder { .. } => 5,
-            Self::Corrupt { .. } => 6,
-            Self::SlowLink { .. } => 7,
-            Self::FalseEvidence { .. } => 8,
-            Self::Crash { .. } => 9,
-            Self::Pause { .. } => 10,
-            Self::Jump { .. } => 11,
-            Self::Drift { .. } => 12,
-            Self::SlowDisk { .. } => 13,
-            Self::FailSync { .. } => 14,
-            Self::FullDisk { .. } => 15,
-            Self::StalledDisk { .. } => 16,
-            Self::Heal { .. } => 17,
-            Self::Rot { .. } => 18,
+        /// Returns the number of this kind, its index in [`FaultKind::NAMES`].
+        pub const fn number(&self) -> usize {
+            enum Number { $($kind),* }
+            match self { $(Self::$kind { .. } => Number::$kind as usize),* }
         }
+    };
+}
+
+impl FaultKind {
+    // The numbers are part of simulation digests, so add new kinds only at the end.
+    kinds! {
+        Partition => "partition",
+        OneWay => "one-way partition",
+        Bridge => "bridge",
+        Drop => "drop",
+        Duplicate => "duplicate",
+        Reorder => "reorder",
+        Corrupt => "corrupt",
+        SlowLink => "slow link",
+        FalseEvidence => "false evidence",
+        Crash => "crash",
+        Pause => "pause",
+        Jump => "jump",
+        Drift => "drift",
+        SlowDisk => "slow disk",
+        FailSync => "failed sync",
+        FullDisk => "full disk",
+        StalledDisk => "stalled disk",
+        Heal => "heal",
+        Rot => "rot",
     }
 
     /// Returns the affected process, or `None` if the fault affects links or several processes.
@@ -239,7 +228,7 @@ impl FaultKind {
         }
     }
 
-    /// Returns the process that this fault isolates, so that its connections can be reported as ended.
+    /// Returns a process that this fault isolates. A swarm may tell the others that their connections to it have ended.
     fn cut_off(&self) -> Option<NodeId> {
         match self {
             Self::Partition { side } | Self::OneWay { from: side, .. } => side.first().copied(),
@@ -436,6 +425,7 @@ impl Swarm {
         plan
     }
 
+    /// Adds faults of the kind with this [number](FaultKind::number), at random times before the horizon.
     fn strike(&self, kind: u64, random: &mut Random, plan: &mut FaultPlan) {
         // The mean interval and length also differ from plan to plan, by a factor of up to four.
         let interval = share(self.interval, 500, 2_000, random);
@@ -483,6 +473,7 @@ impl Swarm {
         }
     }
 
+    /// Draws a fault of the kind with this [number](FaultKind::number), unless the settings rule that kind out.
     fn kind(&self, number: u64, random: &mut Random) -> Option<FaultKind> {
         // The product of two uniform numbers gives mostly low rates, and occasionally rates of about 0.5.
         let rate = 0.02 + 0.5 * random.unit() * random.unit();

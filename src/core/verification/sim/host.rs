@@ -4,7 +4,7 @@ use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Application, Effect, Protocol};
 use crate::base::random::Random;
 use crate::base::time::Instant;
-use crate::verification::check::Violation;
+use crate::verification::check::Checked;
 
 /// An application in a simulated process. It starts and crashes with its machine, but its disk outlives both.
 pub trait SimulatedHost<P: Protocol>: Application<P> + Sized {
@@ -54,58 +54,36 @@ pub struct ProcessView<'a, P, H> {
 /// Checks invariants while a simulation runs. `()` checks nothing and costs nothing.
 pub trait WorldWatch<P: Protocol, H> {
     /// Called before a process starts from these records.
-    fn recovered(&mut self, at: Instant, node: NodeId, records: &[P::Record]) -> Result<(), Violation> {
-        let _ = (at, node, records);
+    fn recovered(&mut self, _at: Instant, _node: NodeId, _records: &[P::Record]) -> Checked {
         Ok(())
     }
 
-    /// Called when a request from outside is made at `node`.
-    fn asked(
-        &mut self,
-        at: Instant,
-        node: NodeId,
-        id: RequestId,
-        request: &P::Request,
-    ) -> Result<(), Violation> {
-        let _ = (at, node, id, request);
-        Ok(())
-    }
+    /// Called when a client, not the process's own application, makes a request at `node`.
+    fn asked(&mut self, _at: Instant, _node: NodeId, _id: RequestId, _request: &P::Request) {}
 
     /// Called after a batch of inputs, with its effects, none of which has happened yet.
-    fn handled(&mut self, seen: &ProcessView<'_, P, H>, effects: &[Effect<P>]) -> Result<(), Violation> {
-        let _ = (seen, effects);
+    fn handled(&mut self, _seen: &ProcessView<'_, P, H>, _effects: &[Effect<P>]) -> Checked {
         Ok(())
     }
 
     /// Called for each effect when it happens, in order. Effects that a crash prevents are left out.
-    fn effect(&mut self, seen: &ProcessView<'_, P, H>, effect: &Effect<P>) -> Result<(), Violation> {
-        let _ = (seen, effect);
+    fn effect(&mut self, _seen: &ProcessView<'_, P, H>, _effect: &Effect<P>) -> Checked {
         Ok(())
     }
 
     /// Called when a message that waited for a sync is sent, because the records before it are now durable.
-    fn promised(
-        &mut self,
-        seen: &ProcessView<'_, P, H>,
-        to: NodeId,
-        message: &P::Message,
-    ) -> Result<(), Violation> {
-        let _ = (seen, to, message);
+    fn promised(&mut self, _seen: &ProcessView<'_, P, H>, _to: NodeId, _message: &P::Message) -> Checked {
         Ok(())
     }
 
     /// Returns the process that [`LEADER`](super::LEADER) or [`VOTER`](super::VOTER) currently stands for, if there is
     /// one.
-    fn target(&self, whom: NodeId) -> Option<NodeId> {
-        let _ = whom;
+    fn target(&self, _whom: NodeId) -> Option<NodeId> {
         None
     }
 
     /// Called after a process has crashed.
-    fn crashed(&mut self, at: Instant, node: NodeId) -> Result<(), Violation> {
-        let _ = (at, node);
-        Ok(())
-    }
+    fn crashed(&mut self, _at: Instant, _node: NodeId) {}
 }
 
 impl<P: Protocol, H> WorldWatch<P, H> for () {}
@@ -113,24 +91,19 @@ impl<P: Protocol, H> WorldWatch<P, H> for () {}
 /// Makes requests to the processes. `()` makes none.
 pub trait WorldLoad<P: Protocol> {
     /// Called when the simulation begins.
-    fn begin(&mut self, asks: &mut LoadRequests<'_, P>) {
-        let _ = asks;
-    }
+    fn begin(&mut self, _asks: &mut LoadRequests<'_, P>) {}
 
     /// Called at a wake-up that was requested with [`LoadRequests::wake_at`].
-    fn wake(&mut self, token: u64, asks: &mut LoadRequests<'_, P>) {
-        let _ = (token, asks);
-    }
+    fn wake(&mut self, _token: u64, _asks: &mut LoadRequests<'_, P>) {}
 
     /// Called with the answer to a request, at most once per request: a process that crashes does not answer.
     fn answered(
         &mut self,
-        node: NodeId,
-        id: RequestId,
-        answer: Result<P::Answer, P::Error>,
-        asks: &mut LoadRequests<'_, P>,
+        _node: NodeId,
+        _id: RequestId,
+        _answer: Result<P::Answer, P::Error>,
+        _asks: &mut LoadRequests<'_, P>,
     ) {
-        let _ = (node, id, answer, asks);
     }
 }
 

@@ -23,8 +23,7 @@ pub trait Medium<P: Protocol> {
     fn open(parcel: Self::Parcel) -> Result<P::Message, Damage>;
 
     /// Returns the size of a message in flight, in bytes; 0 if messages have no size.
-    fn size(parcel: &Self::Parcel) -> usize {
-        let _ = parcel;
+    fn size(_parcel: &Self::Parcel) -> usize {
         0
     }
 
@@ -55,8 +54,7 @@ pub trait SimulatedJournal<P: Protocol> {
     fn crash(&mut self, random: &mut Random);
 
     /// Flips a bit of the data on the disk, and returns whether there was one to flip.
-    fn rot(&mut self, random: &mut Random) -> bool {
-        let _ = random;
+    fn rot(&mut self, _random: &mut Random) -> bool {
         false
     }
 

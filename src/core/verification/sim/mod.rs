@@ -39,7 +39,7 @@ pub use latency::Latency;
 pub use medium::{Damage, DiskFailed, Medium, SimulatedJournal, ValueJournal, ValueMedium};
 pub use network::NetworkSettings;
 pub use replay::{Divergence, replay};
-pub use settings::{ClockSettings, DiskSettings, WorldSettings};
+pub use settings::{DiskSettings, WorldSettings};
 pub use shrink::{ShrinkTrial, Shrunk, shrink};
 pub use statistics::WorldStatistics;
 pub use trace::{Fingerprint, ProcessRole, Row, Trace, TraceDigest, TraceVerb, of_debug, of_hash};

@@ -84,7 +84,7 @@ pub(super) struct LinkTable {
     links: Vec<LinkState>,
     /// The faults on links that have begun, by index in the plan.
     active_faults: Vec<Option<ActiveLinkFault>>,
-    quantiles: Quantiles,
+    pub(super) quantiles: Quantiles,
     latency: Draw,
     drop: u64,
     fifo: bool,
@@ -122,7 +122,8 @@ impl LinkTable {
         let word = link.random.word();
         let after = self.quantiles.draw(self.latency, word);
         let mut route = Route { after, again: None, damage: None, disturbed: false };
-        // The network's background loss is derived from the same word, so it needs no extra draw. A heal ends it.
+        // The network's background loss is derived from the same word, so it needs no extra draw.
+        // A link that has been healed has no background loss.
         if self.drop > 0 && mix(word ^ 3) < self.drop && link.healed == HealedFaults::default() {
             return None;
         }
@@ -172,18 +173,14 @@ impl LinkTable {
         *arrived - now
     }
 
-    /// Returns whether no partition cuts this link.
-    pub(super) fn is_open(&self, from: usize, to: usize) -> bool {
-        self.links[from * self.members + to].cuts == 0
+    /// Returns whether no partition cuts either direction between two processes.
+    pub(super) fn connects(&self, one: usize, two: usize) -> bool {
+        self.links[one * self.members + two].cuts == 0 && self.links[two * self.members + one].cuts == 0
     }
 
     /// Returns a latency of the undisturbed network, drawn by `word`.
     pub(super) fn latency(&self, word: u64) -> u64 {
         self.quantiles.draw(self.latency, word)
-    }
-
-    pub(super) const fn quantiles(&self) -> &Quantiles {
-        &self.quantiles
     }
 
     /// Begins the fault at index `fault_index` of the plan.

@@ -48,6 +48,14 @@ pub(super) struct SimulatedProcess<P: Protocol, H: SimulatedHost<P>, M: Medium<P
     pub(super) part: Option<ProcessRole>,
 }
 
+impl<P: Protocol, H: SimulatedHost<P>, M: Medium<P>, Input> SimulatedProcess<P, H, M, Input> {
+    /// Returns the key of this incarnation's random streams. Each incarnation has its own streams, so that its draws
+    /// do not depend on how many draws earlier incarnations made.
+    pub(super) fn stream_key(&self) -> u64 {
+        self.id.0 << 32 | u64::from(self.incarnation)
+    }
+}
+
 /// The state of a disk. Records are counted from the start of the current incarnation.
 #[derive(Default)]
 pub(super) struct DiskState {
@@ -63,13 +71,6 @@ pub(super) struct DiskState {
     pub(super) held: Option<u64>,
     /// Whether the next sync fails.
     pub(super) failing: bool,
-}
-
-impl DiskState {
-    /// Resets the disk after a crash, which also ends a sync that is in progress.
-    pub(super) const fn reset(&mut self) {
-        (self.appended, self.durable, self.syncing, self.held) = (0, 0, false, None);
-    }
 }
 
 /// The timers of one incarnation, sorted by name.
@@ -104,6 +105,11 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
         Self { alarms: Vec::new(), generation: 0 }
     }
 
+    #[inline]
+    fn find(&self, timer: T) -> Result<usize, usize> {
+        self.alarms.binary_search_by(|alarm| alarm.timer.cmp(&timer))
+    }
+
     pub(super) fn clear(&mut self) {
         self.alarms.clear();
     }
@@ -112,11 +118,10 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
     /// must push for `due`. Returns `None` if an earlier event already checks the timer.
     #[inline]
     pub(super) fn set(&mut self, timer: T, at: Instant, due: u64) -> Option<u32> {
-        let position =
-            self.alarms.binary_search_by(|alarm| alarm.timer.cmp(&timer)).unwrap_or_else(|position| {
-                self.alarms.insert(position, ProcessAlarm { timer, at: None, event: None });
-                position
-            });
+        let position = self.find(timer).unwrap_or_else(|position| {
+            self.alarms.insert(position, ProcessAlarm { timer, at: None, event: None });
+            position
+        });
         let alarm = &mut self.alarms[position];
         alarm.at = Some(at);
         if alarm.event.is_some_and(|(_, comes)| comes <= due) {
@@ -131,7 +136,7 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
 
     #[inline]
     pub(super) fn cancel(&mut self, timer: T) {
-        if let Ok(position) = self.alarms.binary_search_by(|alarm| alarm.timer.cmp(&timer)) {
+        if let Ok(position) = self.find(timer) {
             // The entry stays until its event is handled, so that a timer which is set again can use that
             // event.
             self.alarms[position].at = None;
@@ -141,7 +146,7 @@ impl<T: Copy + Ord> ProcessAlarms<T> {
     /// Handles the timer event with the number `generation`, at the time `now` on the process's clock.
     #[inline]
     pub(super) fn ring(&mut self, timer: T, generation: u32, now: Instant) -> TimerState {
-        let Ok(position) = self.alarms.binary_search_by(|alarm| alarm.timer.cmp(&timer)) else {
+        let Ok(position) = self.find(timer) else {
             return TimerState::Never;
         };
         let alarm = &mut self.alarms[position];

@@ -38,9 +38,8 @@ where
     M: Medium<P>,
 {
     let (mut one, mut two) = (build(), build());
-    // The first difference is usually an effect, and a trace keeps no effects unless it is told to.
-    one.keep_effects();
-    two.keep_effects();
+    // The first difference is usually an effect, so make the traces keep effects, which they omit by default.
+    (one.trace.effects, two.trace.effects) = (true, true);
     loop {
         let before = one.steps();
         let (more, also) = (one.step_within(length), two.step_within(length));

@@ -17,8 +17,10 @@ pub struct WorldSettings {
     pub network: NetworkSettings,
     /// The disks of the processes.
     pub disk: DiskSettings,
-    /// The clocks of the processes.
-    pub clock: ClockSettings,
+    /// Each clock starts at a random time between zero and this maximum. Default one hour.
+    pub skew_max: Duration,
+    /// The maximum drift of a clock in parts per million, fast or slow; each clock draws its own. Default 0.
+    pub drift_ppm_max: i64,
     /// The time from an event to the requests that the application makes because of it. Default: zero.
     pub apply: Latency,
     /// The interval at which a process polls for inputs, rounded up to a power of two in nanoseconds. Polling lets
@@ -39,24 +41,9 @@ pub struct DiskSettings {
     pub sync: Latency,
 }
 
-/// The properties of clocks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct ClockSettings {
-    /// Each clock starts at a random time between zero and this maximum. Default one hour.
-    pub skew_max: Duration,
-    /// The maximum drift of a clock in parts per million, fast or slow; each clock draws its own. Default 0.
-    pub drift_ppm_max: i64,
-}
-
 impl Default for DiskSettings {
     fn default() -> Self {
         Self { sync: Latency::new(Duration::from_micros(100), Duration::from_micros(100)) }
-    }
-}
-
-impl Default for ClockSettings {
-    fn default() -> Self {
-        Self { skew_max: Duration::from_secs(3600), drift_ppm_max: 0 }
     }
 }
 
@@ -68,7 +55,8 @@ impl WorldSettings {
             members,
             network: NetworkSettings::default(),
             disk: DiskSettings::default(),
-            clock: ClockSettings::default(),
+            skew_max: Duration::from_secs(3600),
+            drift_ppm_max: 0,
             apply: Latency::fixed(Duration::ZERO),
             poll: Duration::from_micros(16),
             faults: FaultPlan::none(),

@@ -80,7 +80,7 @@ struct Shrinker<T> {
     trial: T,
     trials: u64,
     stopped: bool,
-    /// Digests of the plans and times that did not give the same failure.
+    /// A digest of each plan, with its time limit, that did not give the same failure.
     tried: BTreeSet<u64>,
     random: Random,
 }
@@ -216,7 +216,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
             if self.stopped || self.plan.faults.len() <= FEW {
                 return;
             }
-            // Alternately keeps about a half and three quarters of the faults.
+            // Alternately keep about a half and three quarters of the faults.
             let kept = if attempt % 2 == 0 { 2 } else { 3 };
             let faults = self.plan.faults.iter().filter(|_| self.random.below(4) < kept).cloned().collect();
             self.tries(|all| *all = faults);
@@ -283,7 +283,7 @@ impl<T: FnMut(&FaultPlan, Duration) -> ShrinkTrial> Shrinker<T> {
     fn round(&mut self) {
         const STEPS: [u64; 4] = [1_000_000_000, 100_000_000, 10_000_000, 1_000_000];
         for index in 0..self.plan.faults.len() {
-            // Tries the roundest number first.
+            // Try the roundest number first.
             for step in STEPS {
                 let start = self.plan.faults[index].start.as_nanos();
                 let (below, above) = (start / step * step, start.div_ceil(step) * step);

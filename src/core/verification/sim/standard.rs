@@ -39,14 +39,8 @@ impl Fingerprint for crate::textbook::replication::Replication {}
 
 /// A map from process ids to values, stored as a vector indexed by id. Watchers look up a value after each batch of
 /// inputs, and a simulation's ids are small enough to serve as indexes.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct ByProcess<T>(Vec<Option<T>>);
-
-impl<T> Default for ByProcess<T> {
-    fn default() -> Self {
-        Self(Vec::new())
-    }
-}
 
 impl<T> ByProcess<T> {
     fn get(&self, node: NodeId) -> Option<&T> {

@@ -50,8 +50,7 @@ pub trait Fingerprint: Protocol {
 
     /// Returns the process's new role, if the event announces one. Roles are used only for diagrams and are not part of
     /// the digest.
-    fn part(event: &Self::Event) -> Option<ProcessRole> {
-        let _ = event;
+    fn part(_event: &Self::Event) -> Option<ProcessRole> {
         None
     }
 }
@@ -149,7 +148,7 @@ impl Hasher for TraceDigest {
 
 impl Write for TraceDigest {
     fn write_str(&mut self, text: &str) -> fmt::Result {
-        // Hashes byte by byte, because the digest must not depend on how the formatter splits the text.
+        // Hash byte by byte, because the digest must not depend on how the formatter splits the text.
         for byte in text.bytes() {
             self.fold(u64::from(byte));
         }
@@ -216,13 +215,8 @@ impl TraceVerb {
 
     /// Returns an event of this kind about a fault.
     pub(super) const fn of_fault(self, kind: &FaultKind) -> TraceEvent {
-        TraceEvent {
-            verb: self,
-            node: None,
-            peer: kind.node(),
-            fingerprint: kind.number() as u64,
-            sent: None,
-        }
+        let (peer, fingerprint) = (kind.node(), kind.number() as u64);
+        TraceEvent { verb: self, node: None, peer, fingerprint, sent: None }
     }
 
     /// Returns whether the event is an input to a process, as opposed to an effect that the process produces.
@@ -294,9 +288,10 @@ pub struct Trace {
     rows: Vec<Row>,
     oldest: usize,
     kept: usize,
-    recording: bool,
+    /// Whether all rows are kept, with their texts.
+    pub(super) recording: bool,
     /// Whether the effects of processes get rows too, and not only their inputs.
-    effects: bool,
+    pub(super) effects: bool,
     /// Rows that were dropped from `rows` but still describe the state of a process or a fault.
     before: Vec<Row>,
 }
@@ -308,24 +303,9 @@ impl Trace {
         Self { rows, kept, recording, effects: recording, ..Self::default() }
     }
 
-    pub(super) const fn is_recording(&self) -> bool {
-        self.recording
-    }
-
-    /// Keeps effects from now on, without their texts.
-    pub(super) const fn keep_effects(&mut self) {
-        self.effects = true;
-    }
-
     #[inline]
     pub(super) const fn keeps(&self, verb: TraceVerb) -> bool {
         self.effects || verb.is_input() || matches!(verb, Lost | Begin | End | Become)
-    }
-
-    /// Returns whether rows of this kind get a text.
-    #[inline]
-    pub(super) const fn words(&self, verb: TraceVerb) -> bool {
-        self.recording || matches!(verb, Begin | End)
     }
 
     #[inline]

@@ -23,7 +23,7 @@ use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Outbox, PeerLink, Protocol};
 use crate::base::random::{GOLDEN, Random, mix};
 use crate::base::time::Instant;
-use crate::verification::check::Violation;
+use crate::verification::check::{Checked, Violation};
 
 /// Simulated processes that run the protocol `P` with the application `H`, over the medium `M`. The watcher
 /// `W` checks them, and the load generator `L` sends them requests.
@@ -63,9 +63,10 @@ pub struct World<
     answers: BTreeMap<RequestId, Result<P::Answer, P::Error>>,
     outbox: Outbox<P>,
     digest: TraceDigest,
-    trace: Trace,
+    pub(super) trace: Trace,
     statistics: WorldStatistics,
     failure: Option<WorldFailure>,
+    /// Whether [`WorldLoad::begin`] has been called.
     begun: bool,
 }
 
@@ -173,8 +174,8 @@ fn process<P: Protocol, H: SimulatedHost<P>, M: Medium<P>, I>(
 
 fn clock(settings: &WorldSettings, index: u64) -> Clock {
     let mut random = stream(settings.seed, RandomStream::Clock, index);
-    let mut clock = Clock::new(random.below(nanos(settings.clock.skew_max).saturating_add(1)));
-    let bound = settings.clock.drift_ppm_max.clamp(0, 900_000);
+    let mut clock = Clock::new(random.below(nanos(settings.skew_max).saturating_add(1)));
+    let bound = settings.drift_ppm_max.clamp(0, 900_000);
     clock.set_drift(0, random.below(2 * bound as u64 + 1) as i64 - bound);
     clock
 }
@@ -235,7 +236,7 @@ where
             failure: None,
             begun: false,
         };
-        // A process starts at its first poll, so a fault at time 0 usually begins before that.
+        // A process starts at its first poll, so a fault at time 0 usually begins before the process starts.
         for node in 0..members as usize {
             world.push(0, node, WorldEvent::Start);
         }
@@ -247,12 +248,7 @@ where
 
     /// Runs for `length` of simulated time, or until an invariant is violated.
     pub fn run(&mut self, length: Duration) -> Result<(), WorldFailure> {
-        let end = self.now.saturating_add(nanos(length));
-        while self.failure.is_none() && self.advance(end) {}
-        if self.failure.is_none() {
-            self.now = end;
-        }
-        self.check()
+        self.run_until(length, |_| false).map(drop)
     }
 
     /// Runs until `done` returns true, for at most `limit` of simulated time, and returns whether it did.
@@ -291,10 +287,7 @@ where
     }
 
     /// Runs the final check `last` on the watcher, and returns the first violation if there is one.
-    pub fn finish(
-        &mut self,
-        last: impl FnOnce(&W, Instant) -> Result<(), Violation>,
-    ) -> Result<(), WorldFailure> {
+    pub fn finish(&mut self, last: impl FnOnce(&W, Instant) -> Checked) -> Result<(), WorldFailure> {
         let verdict = last(&self.watch, self.now());
         // A final check belongs to no process, so the failure names the first process.
         self.judge(0, verdict);
@@ -362,8 +355,8 @@ where
             if self.processes[index].pauses > 0 {
                 self.record_row(TraceVerb::End.of_fault(&kind), &kind);
             }
-            // The waiting inputs are normally shuffled with the fault's key as the seed. A manual pause has
-            // no key, so use the step number.
+            // When a pause ends, the waiting inputs are shuffled with the fault's key as the seed. This pause is
+            // not in the plan and has no key, so use the step number.
             self.end_process_fault(index, &kind, self.step);
         }
     }
@@ -462,10 +455,6 @@ where
     /// Returns the last events, or all events if the settings ask for a recording.
     pub const fn trace(&self) -> &Trace {
         &self.trace
-    }
-
-    pub(super) const fn keep_effects(&mut self) {
-        self.trace.keep_effects();
     }
 
     /// The counts since the simulation began.

@@ -12,9 +12,9 @@ use crate::base::wal::{
     WalSettings,
 };
 use crate::base::wire::{Decode, Encode};
-use crate::verification::check::Violation;
+use crate::verification::check::{Checked, Violation, ensure};
 
-/// The write-ahead log of [`wal`](crate::base::wal) on files in memory.
+/// The real [write-ahead log](crate::base::wal), on files in memory.
 ///
 /// The file operations of a sync are performed when the sync ends. If a crash comes first, only a random
 /// number of them are performed. The recovered records are compared with those that were written: they must
@@ -36,7 +36,7 @@ pub struct ByteJournal<R> {
     records: PhantomData<R>,
 }
 
-/// Whether a disk loses the end of its log.
+/// Whether and when a disk loses the end of its log. A `Rot` fault turns `AfterRot` into `AtNextCrash`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum EndFault {
     Never,
@@ -130,10 +130,7 @@ impl<R: Encode> ByteJournal<R> {
     }
 }
 
-impl<P: Protocol> SimulatedJournal<P> for ByteJournal<P::Record>
-where
-    P::Record: Encode + Decode,
-{
+impl<P: Protocol<Record: Encode + Decode>> SimulatedJournal<P> for ByteJournal<P::Record> {
     fn append(&mut self, record: P::Record) {
         self.write(&record, false);
     }
@@ -230,18 +227,16 @@ fn fail(mut sync: SyncPlan, files: &mut MemoryFiles, word: u64) -> Result<(), Fi
 
 /// Checks that the recovered records are the durable records, followed by a prefix of the other written records. After
 /// the restart, all recovered records count as durable.
-fn check_recovered(written: &mut ValueJournal<u64>, recovered: &[u64]) -> Result<(), Violation> {
-    let durable = written.durable.len();
+fn check_recovered(written: &mut ValueJournal<u64>, recovered: &[u64]) -> Checked {
+    let (count, durable) = (recovered.len(), written.durable.len());
     // Make the queued records durable one at a time, and compare after each. A prefix check would not work, because a
     // checkpoint replaces the records before it, so `recovered` need not begin with the durable records.
     while written.durable != recovered {
-        if written.queued.is_empty() {
-            let detail = format!(
-                "the {} recovered records are not those that were written, of which {durable} were durable",
-                recovered.len()
-            );
-            return Err(Violation::new("recovery returns what was written", detail));
-        }
+        ensure(!written.queued.is_empty(), "recovery returns what was written", || {
+            format!(
+                "the {count} recovered records are not those that were written, of which {durable} were durable"
+            )
+        })?;
         written.keep(1);
     }
     written.reset();

@@ -73,23 +73,6 @@ impl KeyWrites {
         self.snapshots.insert(SnapshotId { last: self.applied, by: self.id }, bytes);
         RaftRequest::Snapshotted { last: self.applied.index, length }
     }
-
-    fn write(&mut self, snapshot: SnapshotId, offset: u64, data: &[u8]) -> RaftRequest {
-        let there = self.snapshots.entry(snapshot).or_default();
-        // A chunk that is repeated or leaves a gap is ignored. The answer names the offset from which to
-        // continue.
-        if offset == there.len() as u64 {
-            there.extend_from_slice(data);
-        }
-        RaftRequest::Written { snapshot, offset: there.len() as u64 }
-    }
-
-    fn read(&self, snapshot: SnapshotId, offset: u64, length: u64, to: NodeId) -> RaftRequest {
-        let range = offset as usize..offset.saturating_add(length) as usize;
-        let data =
-            self.snapshots.get(&snapshot).and_then(|bytes| bytes.get(range)).map(Bytes::copy_from_slice);
-        RaftRequest::Chunk { snapshot, offset, to, data }
-    }
 }
 
 impl Application<Raft> for KeyWrites {
@@ -99,14 +82,25 @@ impl Application<Raft> for KeyWrites {
             RaftEvent::Restore(snapshot) | RaftEvent::Install(snapshot) => self.restore(&snapshot),
             RaftEvent::MakeSnapshot => return vec![self.make_snapshot()],
             RaftEvent::Write { snapshot, offset, data } => {
-                return vec![self.write(snapshot.id, offset, &data)];
+                let stored = self.snapshots.entry(snapshot.id).or_default();
+                // A chunk that is repeated or leaves a gap is ignored. The answer names the offset from which to
+                // continue.
+                if offset == stored.len() as u64 {
+                    stored.extend_from_slice(&data);
+                }
+                return vec![RaftRequest::Written { snapshot: snapshot.id, offset: stored.len() as u64 }];
             }
             RaftEvent::Read { snapshot, offset, length, to } => {
-                return vec![self.read(snapshot, offset, length, to)];
+                let range = offset as usize..offset.saturating_add(length) as usize;
+                let chunk = self.snapshots.get(&snapshot).and_then(|bytes| bytes.get(range));
+                return vec![RaftRequest::Chunk {
+                    snapshot,
+                    offset,
+                    to,
+                    data: chunk.map(Bytes::copy_from_slice),
+                }];
             }
-            RaftEvent::Discard(snapshot) => {
-                self.snapshots.remove(&snapshot);
-            }
+            RaftEvent::Discard(snapshot) => _ = self.snapshots.remove(&snapshot),
             _ => {}
         }
         Vec::new()

@@ -30,11 +30,12 @@ pub struct Operator {
     orders: Orders,
     /// The current leader, as far as the operator knows.
     leader: Option<NodeId>,
-    latest: Option<SentOrder>,
+    /// The id of the latest request, and its order if that may still be redirected to the leader.
+    latest: Option<(RequestId, Option<OperatorOrder>)>,
 }
 
 /// An order of the operator.
-#[derive(Clone, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug)]
 enum OperatorOrder {
     /// The leader is to transfer its leadership to this member.
     Transfer(NodeId),
@@ -44,16 +45,23 @@ enum OperatorOrder {
     Campaign(NodeId),
 }
 
-#[derive(Clone, Debug)]
-struct SentOrder {
-    id: RequestId,
-    order: OperatorOrder,
-    /// Whether the order was sent again, to the leader that another member had named.
-    was_redirected: bool,
-}
-
 /// The deadline of a membership change.
 const ORDER_TIMEOUT: Duration = Duration::from_secs(2);
+
+impl OperatorOrder {
+    /// Sends the order to the presumed leader `node`. A campaign goes to its candidate instead.
+    fn send<P: RaftInside>(self, node: NodeId, asks: &mut LoadRequests<'_, P>) -> RequestId {
+        let (node, request) = match self {
+            Self::Transfer(to) => (node, RaftRequest::Transfer { to }),
+            Self::Change(change) => {
+                let deadline = asks.clock(node) + ORDER_TIMEOUT;
+                (node, RaftRequest::Change { changes: vec![change], deadline })
+            }
+            Self::Campaign(candidate) => (candidate, RaftRequest::Campaign),
+        };
+        asks.request(node, P::raft_request(request))
+    }
+}
 
 impl Operator {
     /// Creates an operator that gives `orders` to a cluster of `members` members.
@@ -74,7 +82,7 @@ impl Operator {
         asks.wake_at(asks.now() + Duration::from_nanos(self.random.below(wait.max(1))), token);
         let drawn = NodeId(1 + self.random.below(self.members));
         for order in self.draw(drawn) {
-            self.send(self.leader.unwrap_or(drawn), order, false, asks);
+            self.latest = Some((order.send(self.leader.unwrap_or(drawn), asks), Some(order)));
         }
     }
 
@@ -86,32 +94,13 @@ impl Operator {
         answer: &Result<P::Answer, P::Error>,
         asks: &mut LoadRequests<'_, P>,
     ) {
-        let Some(sent) = self.latest.take_if(|sent| sent.id == id) else { return };
+        let Some((_, order)) = self.latest.take_if(|(sent, _)| *sent == id) else { return };
         // After an error that names no leader, the next order goes to a random member.
         self.leader = P::named_leader(answer).or(self.leader.filter(|_| answer.is_ok()));
         // An order is redirected only once, because members with stale views may name each other as the leader.
-        if let Some(leader) = self.leader.filter(|_| answer.is_err() && !sent.was_redirected) {
-            self.send(leader, sent.order, true, asks);
+        if let (Err(_), Some(leader), Some(order)) = (answer, self.leader, order) {
+            self.latest = Some((order.send(leader, asks), None));
         }
-    }
-
-    fn send<P: RaftInside>(
-        &mut self,
-        node: NodeId,
-        order: OperatorOrder,
-        was_redirected: bool,
-        asks: &mut LoadRequests<'_, P>,
-    ) {
-        let (node, request) = match &order {
-            OperatorOrder::Transfer(to) => (node, RaftRequest::Transfer { to: *to }),
-            OperatorOrder::Change(change) => {
-                let deadline = asks.clock(node) + ORDER_TIMEOUT;
-                (node, RaftRequest::Change { changes: vec![*change], deadline })
-            }
-            OperatorOrder::Campaign(candidate) => (*candidate, RaftRequest::Campaign),
-        };
-        let id = asks.request(node, P::raft_request(request));
-        self.latest = Some(SentOrder { id, order, was_redirected });
     }
 
     fn draw(&mut self, drawn: NodeId) -> Vec<OperatorOrder> {

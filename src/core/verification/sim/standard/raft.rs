@@ -16,7 +16,9 @@ use crate::raft::{
     Entries, HardState, Index, Position, Raft, RaftAnswer, RaftError, RaftEvent, RaftMessage, RaftRecord,
     RaftRequest, RaftRole, Run, RunPayload, Term,
 };
-use crate::verification::check::{ConsensusChecker, LeaseChecker, LogEntryDigest, Violation, VoteChecker};
+use crate::verification::check::{
+    Checked, ConsensusChecker, LeaseChecker, LogEntryDigest, Violation, VoteChecker,
+};
 
 /// Reports the actions of each member's Raft to the checkers in `check`, as plain values.
 #[derive(Clone, Debug, Default)]
@@ -30,7 +32,7 @@ pub struct RaftChecker {
 }
 
 /// The state of a member when it was last seen.
-#[derive(Clone, Copy, Debug, PartialEq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct LastSeen {
     role: RaftRole,
     term: Term,
@@ -101,7 +103,7 @@ impl RaftInside for Raft {
 
 impl RaftChecker {
     /// Called before a process starts from these records.
-    pub fn recovered(&mut self, node: NodeId, records: &[RaftRecord]) -> Result<(), Violation> {
+    pub fn recovered(&mut self, node: NodeId, records: &[RaftRecord]) -> Checked {
         let (base, entries) = recall(records);
         let hard = hard_state(records);
         self.votes.recovered(node, hard.term, hard.vote)?;
@@ -109,11 +111,7 @@ impl RaftChecker {
     }
 
     /// Called for each effect when it happens.
-    pub fn effect<P: RaftInside, H>(
-        &mut self,
-        seen: &ProcessView<'_, P, H>,
-        effect: &Effect<P>,
-    ) -> Result<(), Violation> {
+    pub fn effect<P: RaftInside, H>(&mut self, seen: &ProcessView<'_, P, H>, effect: &Effect<P>) -> Checked {
         let (at, node, raft) = (seen.at, seen.node, seen.machine.raft());
         match effect {
             Effect::Persist(record) | Effect::Checkpoint(record) => {
@@ -135,21 +133,20 @@ impl RaftChecker {
                     Ok(())
                 }
                 (Some(event), _) => check_event(&mut self.consensus, node, event),
-                (None, entries) => {
-                    entries.map_or(Ok(()), |entries| applied(&mut self.consensus, node, entries))
-                }
+                (None, Some(entries)) => applied(&mut self.consensus, node, entries),
+                (None, None) => Ok(()),
             },
             _ => Ok(()),
         }
     }
 
-    /// Called when any message is sent. Records what the message promises, because no restart may forget it.
+    /// Called when any message is sent. Records the vote, acknowledgement or lease that the message carries.
     pub fn promised<P: RaftInside, H>(
         &mut self,
         seen: &ProcessView<'_, P, H>,
         to: NodeId,
         message: &P::Message,
-    ) -> Result<(), Violation> {
+    ) -> Checked {
         let (at, node, machine) = (seen.at, seen.node, seen.machine.raft());
         let Some(message) = P::inner_message(message) else { return Ok(()) };
         match *message {
@@ -175,7 +172,7 @@ impl RaftChecker {
         Ok(())
     }
 
-    /// Returns the last voter for `VOTER`, and otherwise the leader of the latest term that has a leader.
+    /// If `whom` is `VOTER`, returns the member that voted last. Otherwise returns the leader with the highest term.
     pub fn target(&self, whom: NodeId) -> Option<NodeId> {
         if whom == VOTER {
             return self.votes.latest();
@@ -191,7 +188,7 @@ impl RaftChecker {
     }
 
     /// Called after a batch of inputs.
-    pub fn handled<P: RaftInside, H>(&mut self, seen: &ProcessView<'_, P, H>) -> Result<(), Violation> {
+    pub fn handled<P: RaftInside, H>(&mut self, seen: &ProcessView<'_, P, H>) -> Checked {
         let (at, node, machine) = (seen.at, seen.node, seen.machine.raft());
         let (role, term, commit) = (machine.role(), machine.term(), machine.commit());
         let (before, now) = (self.roles.get(node).copied(), LastSeen { role, term, commit });
@@ -213,15 +210,15 @@ impl RaftChecker {
             self.consensus.elected(node, term)?;
             self.leases.elected(node, term, at)?;
         } else if before.is_some_and(|before| before.commit < commit) {
-            // The checker has not seen the entries that the leader appended in this batch. That does not
-            // matter, because no quorum can store them yet.
+            // The checker has not yet seen the entries that the leader appended in this batch. `commit` cannot
+            // cover those entries, because no quorum has stored them.
             self.consensus.counted(node, commit)?;
         }
         self.counts(at, node, machine)
     }
 
     /// Checks that a leader relies on its lease no longer than a quorum has promised.
-    fn counts(&mut self, at: Instant, node: NodeId, machine: &Raft) -> Result<(), Violation> {
+    fn counts(&mut self, at: Instant, node: NodeId, machine: &Raft) -> Checked {
         let Some(left) = machine.lease_left() else {
             if machine.settings().lease.is_some() {
                 self.leases.counts_on_none(node);
@@ -235,7 +232,7 @@ impl RaftChecker {
     }
 
     /// Checks a vote against the leases as soon as the vote is decided, even if its message has not been sent yet.
-    fn gives(&self, at: Instant, node: NodeId, message: Option<&RaftMessage>) -> Result<(), Violation> {
+    fn gives(&self, at: Instant, node: NodeId, message: Option<&RaftMessage>) -> Checked {
         match message {
             Some(RaftMessage::Vote { granted: true, .. } | RaftMessage::RequestVote { .. }) => {
                 self.leases.voted(node, at)
@@ -245,7 +242,7 @@ impl RaftChecker {
     }
 
     /// Checks that a leader appends a new membership only if the previous one is committed.
-    fn changes(&self, node: NodeId, machine: &Raft, entries: &Entries) -> Result<(), Violation> {
+    fn changes(&self, node: NodeId, machine: &Raft, entries: &Entries) -> Checked {
         // A membership entry counts as a change by this leader only if it is from the leader's own term.
         let own =
             |run: &Arc<Run>| matches!(run.payload, RunPayload::Membership(_)) && run.term == machine.term();
@@ -258,11 +255,7 @@ impl RaftChecker {
 }
 
 /// Reports a record that a member has written.
-pub(super) fn wrote(
-    consensus: &mut ConsensusChecker,
-    node: NodeId,
-    record: &RaftRecord,
-) -> Result<(), Violation> {
+pub(super) fn wrote(consensus: &mut ConsensusChecker, node: NodeId, record: &RaftRecord) -> Checked {
     match record {
         RaftRecord::Identity { .. } | RaftRecord::HardState(_) => Ok(()),
         RaftRecord::Append(entries) => {
@@ -279,12 +272,8 @@ pub(super) fn wrote(
     }
 }
 
-/// Reports what an event of a member means for the log.
-pub(super) fn check_event(
-    consensus: &mut ConsensusChecker,
-    node: NodeId,
-    event: &RaftEvent,
-) -> Result<(), Violation> {
+/// Reports the entries or the snapshot that a member's event applies. A member that halts is a violation.
+pub(super) fn check_event(consensus: &mut ConsensusChecker, node: NodeId, event: &RaftEvent) -> Checked {
     match event {
         RaftEvent::Committed(entries) => applied(consensus, node, entries),
         RaftEvent::Restore(snapshot) => {
@@ -298,7 +287,7 @@ pub(super) fn check_event(
     }
 }
 
-fn applied(consensus: &mut ConsensusChecker, node: NodeId, entries: &Entries) -> Result<(), Violation> {
+fn applied(consensus: &mut ConsensusChecker, node: NodeId, entries: &Entries) -> Checked {
     entries.first().map_or(Ok(()), |first| consensus.committed(node, first, plain(entries)))
 }
 

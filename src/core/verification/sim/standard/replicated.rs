@@ -28,8 +28,9 @@ use crate::replica::{
 use crate::store::{CALLERS_FROM, Store, StoreLimits};
 use crate::verification::check::ProgressChecker;
 
-/// The simulation of a replicated store.
-pub type Replicated<M = ValueMedium> = World<Replica, Machine<Store>, ReplicatedChecker, StoreClients, M>;
+/// The simulation of a replicated store. Tests that plant bugs replace the protocol `P` or the application `H`.
+pub type Replicated<M = ValueMedium, P = Replica, H = Machine<Store>> =
+    World<P, H, ReplicatedChecker, StoreClients, M>;
 
 /// The clients of a replicated store, and the operator.
 pub type StoreClients = LoadGenerator<StoreClient>;
@@ -76,7 +77,7 @@ impl ReplicatedScenario {
     pub fn build_with<P, H, M>(
         self,
         make: impl Fn(NodeId, replica::ReplicaSettings) -> P + Send + 'static,
-    ) -> World<P, H, ReplicatedChecker, StoreClients, M>
+    ) -> Replicated<M, P, H>
     where
         P: Replicates + Fingerprint,
         H: SimulatedHost<P> + AsRef<Machine<Store>>,
@@ -96,7 +97,8 @@ impl ReplicatedScenario {
         let bound = PROGRESS_BOUND.max(longest_wait);
         let (from, core) = heals(&self.world.faults);
         let mut progress = ProgressChecker::new(bound);
-        // Raft guarantees progress only with both settings. Progress is an acknowledged command, so it needs clients.
+        // Raft guarantees progress only with `pre_vote` and `check_quorum`. Progress means that a command is
+        // acknowledged, so it also needs clients.
         let is_live = self.replica.raft.pre_vote && self.replica.raft.check_quorum;
         if let Some(from) = from.filter(|_| is_live && self.clients.rate > 0.0 && self.clients.count > 0) {
             progress.expect_from(Instant::ZERO + from);
@@ -113,22 +115,12 @@ impl ReplicatedScenario {
 
 /// Runs a standard simulation to its end, then makes the final checks: there was progress, and every request to a
 /// healthy member was answered.
-pub fn finish<P, H, M>(
-    world: &mut World<P, H, ReplicatedChecker, StoreClients, M>,
-) -> Result<(), WorldFailure>
-where
-    P: Replicates + Fingerprint,
-    H: SimulatedHost<P> + AsRef<Machine<Store>>,
-    M: Medium<P>,
-{
+pub fn finish<M: Medium<Replica>>(world: &mut Replicated<M>) -> Result<(), WorldFailure> {
     finish_within(world, HORIZON + EPILOGUE)
 }
 
 /// Runs a simulation for `length` only, and makes the same checks as [`finish`].
-pub fn finish_within<P, H, M>(
-    world: &mut World<P, H, ReplicatedChecker, StoreClients, M>,
-    length: Duration,
-) -> Result<(), WorldFailure>
+pub fn finish_within<P, H, M>(world: &mut Replicated<M, P, H>, length: Duration) -> Result<(), WorldFailure>
 where
     P: Replicates + Fingerprint,
     H: SimulatedHost<P> + AsRef<Machine<Store>>,

@@ -5,7 +5,7 @@ use crate::base::id::NodeId;
 use crate::base::protocol::{Effect, Protocol};
 use crate::base::time::Instant;
 use crate::raft::{Raft, RaftEvent, RaftRecord, RaftRole, Term};
-use crate::verification::check::{ConsensusChecker, Violation};
+use crate::verification::check::{Checked, ConsensusChecker};
 use crate::verification::sim::standard::raft::{check_event, recall, wrote};
 use crate::verification::sim::{LEADER, ProcessView, WorldWatch};
 
@@ -15,7 +15,7 @@ pub trait SpeaksRaft: Protocol {
     fn record(record: &Self::Record) -> Option<&RaftRecord>;
     /// Returns the event as a Raft event, if it is one.
     fn event(event: &Self::Event) -> Option<&RaftEvent>;
-    /// Returns the machine, if it is a native Raft machine.
+    /// Returns the Raft machine, unless the process is written in Python.
     fn machine(&self) -> Option<&Raft>;
 }
 
@@ -41,7 +41,7 @@ pub struct RaftWatcher {
 }
 
 impl RaftWatcher {
-    fn plays(&mut self, node: NodeId, role: RaftRole, term: Term) -> Result<(), Violation> {
+    fn plays(&mut self, node: NodeId, role: RaftRole, term: Term) -> Checked {
         if self.roles.get(node) == Some(&(role, term)) {
             return Ok(());
         }
@@ -55,17 +55,17 @@ impl RaftWatcher {
 }
 
 impl<P: SpeaksRaft, H> WorldWatch<P, H> for RaftWatcher {
-    fn recovered(&mut self, _at: Instant, node: NodeId, records: &[P::Record]) -> Result<(), Violation> {
+    fn recovered(&mut self, _at: Instant, node: NodeId, records: &[P::Record]) -> Checked {
         let (base, entries) = recall(records.iter().filter_map(P::record));
         self.consensus.recovered(node, base.index, base.term, entries)
     }
 
-    fn handled(&mut self, seen: &ProcessView<'_, P, H>, _effects: &[Effect<P>]) -> Result<(), Violation> {
-        // Read a native machine's role directly, because the role changes before the event that announces it.
+    fn handled(&mut self, seen: &ProcessView<'_, P, H>, _effects: &[Effect<P>]) -> Checked {
+        // Ask a Rust machine for its role directly, because the role changes before the event that announces it.
         seen.machine.machine().map_or(Ok(()), |machine| self.plays(seen.node, machine.role(), machine.term()))
     }
 
-    fn effect(&mut self, seen: &ProcessView<'_, P, H>, effect: &Effect<P>) -> Result<(), Violation> {
+    fn effect(&mut self, seen: &ProcessView<'_, P, H>, effect: &Effect<P>) -> Checked {
         match effect {
             Effect::Persist(record) | Effect::Checkpoint(record) => {
                 P::record(record).map_or(Ok(()), |record| wrote(&mut self.consensus, seen.node, record))
@@ -89,9 +89,8 @@ impl<P: SpeaksRaft, H> WorldWatch<P, H> for RaftWatcher {
         leaders.max_by_key(|(_, (_, term))| *term).map(|(node, _)| node)
     }
 
-    fn crashed(&mut self, _at: Instant, node: NodeId) -> Result<(), Violation> {
+    fn crashed(&mut self, _at: Instant, node: NodeId) {
         self.roles.remove(node);
         self.consensus.crashed(node);
-        Ok(())
     }
 }

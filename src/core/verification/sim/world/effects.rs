@@ -4,7 +4,7 @@ use super::{ANSWERED, DIRECT, HOST, World, WorldEvent, WorldFailure};
 use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::{Effect, Outbox};
 use crate::base::random::{mix, scale};
-use crate::verification::check::Violation;
+use crate::verification::check::{Checked, Violation};
 use crate::verification::sim::host::{
     LoadAction, LoadRequests, ProcessView, SimulatedHost, WorldLoad, WorldWatch,
 };
@@ -23,7 +23,7 @@ where
     /// effects are dropped.
     #[inline]
     pub(super) fn perform(&mut self, node: usize, out: &mut Outbox<P>) {
-        // The watcher is called even without effects, because the state of the machine may have changed.
+        // Call the watcher even if there are no effects, because the state of the machine may have changed.
         self.watched(node, |watch, seen| watch.handled(seen, out.as_slice()));
         if out.is_empty() {
             return;
@@ -74,7 +74,7 @@ where
             Effect::SendAfterSync(to, message) => {
                 self.note(TraceVerb::Promise.at(node, Some(to), 0), &message);
                 let process = &mut self.processes[node];
-                // The promise is sent once every record that was appended before it is durable.
+                // The message waits until every record that was appended before it is durable.
                 let after = process.disk.appended;
                 if process.disk.durable == after && process.promises.is_empty() {
                     self.release(node, to, message);
@@ -127,7 +127,7 @@ where
         self.statistics.disturbed += u64::from(route.disturbed);
         let (from, sent) = (node as u32, self.now);
         // Format the text now, because the message may be unreadable once it is damaged.
-        let text = if route.damage.is_some() && self.trace.is_recording() {
+        let text = if route.damage.is_some() && self.trace.recording {
             format!("damaged: {message:?}")
         } else {
             String::new()
@@ -160,7 +160,7 @@ where
         self.send(node, to, message);
     }
 
-    /// Ends a sync: the records that it covers are durable, and the promises that waited for them are sent.
+    /// Ends a sync: the records that it covers are durable, and the messages that waited for them are sent.
     pub(super) fn synced(&mut self, node: usize, incarnation: u32, count: u64) {
         let process = &mut self.processes[node];
         // Ignore the sync if the process has crashed in the meantime. The crash has already decided what is durable.
@@ -186,12 +186,12 @@ where
             return;
         };
         process.disk.durable = durable;
-        // Promises wait in the order of their counts, so those that are due are at the front.
+        // The waiting messages are sorted by how many records they need, so those that are due are at the front.
         while self.processes[node].promises.front().is_some_and(|(after, _, _)| *after <= durable) {
             let Some((_, to, message)) = self.processes[node].promises.pop_front() else { break };
             self.release(node, to, message);
         }
-        // Syncs the records that were appended while this sync was in progress.
+        // Sync the records that were appended while this sync was in progress.
         self.begin_sync(node);
     }
 
@@ -207,7 +207,7 @@ where
         disk.syncing = true;
         process.journal.begin_sync();
         let (incarnation, count) = (process.incarnation, disk.appended);
-        let takes = self.links.quantiles().draw(self.sync, process.syncs.word()).saturating_add(disk.slow);
+        let takes = self.links.quantiles.draw(self.sync, process.syncs.word()).saturating_add(disk.slow);
         // The end of a sync is not an input of the machine, so it does not wait for a poll.
         self.push_at(self.now.saturating_add(takes), node, WorldEvent::Synced { incarnation, count });
     }
@@ -227,7 +227,7 @@ where
         for request in host.hear(event) {
             let id = RequestId(HOST | self.host_requests);
             self.host_requests += 1;
-            let takes = self.links.quantiles().draw(self.apply, mix(id.0 ^ self.seed));
+            let takes = self.links.quantiles.draw(self.apply, mix(id.0 ^ self.seed));
             let process = &mut self.processes[node];
             // An application handles events in order, so this request must not arrive before its earlier requests.
             process.applied = process.applied.max(self.now.saturating_add(takes));
@@ -261,7 +261,7 @@ where
 
     /// Calls the load generator, then carries out the requests and wake-ups that it asked for.
     pub(super) fn ask(&mut self, speak: impl FnOnce(&mut L, &mut LoadRequests<'_, P>)) {
-        // The list is taken out and put back, so that every call reuses its memory.
+        // Borrow the simulation's list of actions and put it back below, so that a call allocates no new list.
         let mut actions = std::mem::take(&mut self.load_actions);
         let mut asks = LoadRequests {
             now: self.now,
@@ -279,11 +279,10 @@ where
         self.load_actions = actions;
     }
 
-    /// Shows a request from outside to the watcher, and schedules it as an input of `to`, if that process exists.
+    /// Shows a client's request to the watcher, and schedules it as an input of `to`, if that process exists.
     pub(super) fn asked(&mut self, to: NodeId, id: RequestId, request: P::Request) {
         let Some(node) = self.index(to) else { return };
-        let verdict = self.watch.asked(self.now(), to, id, &request);
-        self.judge(node, verdict);
+        self.watch.asked(self.now(), to, id, &request);
         self.push(self.now, node, WorldEvent::Request { id, request });
     }
 
@@ -292,7 +291,7 @@ where
     pub(super) fn watched(
         &mut self,
         node: usize,
-        look: impl FnOnce(&mut W, &ProcessView<'_, P, H>) -> Result<(), Violation>,
+        look: impl FnOnce(&mut W, &ProcessView<'_, P, H>) -> Checked,
     ) {
         let process = &self.processes[node];
         let Some((machine, host)) = &process.alive else { return };
@@ -303,7 +302,7 @@ where
 
     /// Keeps the first violation. The simulation stops there.
     #[inline]
-    pub(super) fn judge(&mut self, node: usize, verdict: Result<(), Violation>) {
+    pub(super) fn judge(&mut self, node: usize, verdict: Checked) {
         if let Err(violation) = verdict {
             let (seed, step, at, node) = (self.seed, self.step, self.now(), self.processes[node].id);
             self.failure.get_or_insert(WorldFailure { seed, step, at, node, violation });

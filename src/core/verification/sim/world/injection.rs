@@ -37,8 +37,8 @@ where
         }
     }
 
-    /// Returns whether the fault at this index of the plan concerns a process that does not exist, or a process at
-    /// which a heal has already ended the fault.
+    /// Returns whether the fault at this index of the plan must be ignored: its process does not exist, or a heal
+    /// of that process has already ended the fault.
     fn is_void(&self, index: usize, kind: &FaultKind) -> bool {
         let is_healed = |node: usize| self.processes[node].healed.has(index, self.plan.faults[index].start);
         kind.node().is_some_and(|node| self.index(node).is_none_or(is_healed))
@@ -59,7 +59,8 @@ where
     /// Ends the fault at this index of the plan.
     pub(super) fn end_fault(&mut self, index: usize) {
         let Some(kind) = self.active.remove(&index) else { return };
-        // A heal resets the fault counts. Decrementing them again here would wrongly end a later fault.
+        // A heal has already reset the process's counts of active faults. Decrementing a count here would wrongly
+        // end a fault that began after the heal.
         if self.is_void(index, &kind) {
             return;
         }
@@ -73,20 +74,18 @@ where
 
     fn begin_process_fault(&mut self, node: usize, kind: &FaultKind, mut random: Random) {
         let process = &mut self.processes[node];
-        match kind {
+        match *kind {
             FaultKind::FalseEvidence { refused: true, .. } => self.hint_peers(node, PeerLink::Refused),
             FaultKind::FalseEvidence { refused: false, .. } => self.hint_peers(node, PeerLink::Down),
             FaultKind::Crash { .. } => self.schedule_crash(node, random.word()),
             FaultKind::Jump { by, .. } => {
-                self.clocks[node].jump(self.now, nanos(*by));
+                self.clocks[node].jump(self.now, nanos(by));
                 self.reset_alarms(node);
             }
-            FaultKind::Drift { ppm, .. } => self.drift(node, *ppm),
+            FaultKind::Drift { ppm, .. } => self.drift(node, ppm),
             FaultKind::Rot { .. } => self.statistics.rotted += u64::from(process.journal.rot(&mut random)),
             FaultKind::Pause { .. } => process.pauses += 1,
-            FaultKind::SlowDisk { by, .. } => {
-                process.disk.slow = process.disk.slow.saturating_add(nanos(*by));
-            }
+            FaultKind::SlowDisk { by, .. } => process.disk.slow = process.disk.slow.saturating_add(nanos(by)),
             FaultKind::FailSync { .. } => {
                 process.disk.failing = true;
                 // If the sync fails, the process stays down until the fault ends.
@@ -100,7 +99,7 @@ where
 
     pub(super) fn end_process_fault(&mut self, node: usize, kind: &FaultKind, key: u64) {
         let process = &mut self.processes[node];
-        match kind {
+        match *kind {
             FaultKind::FalseEvidence { .. } => self.hint_peers(node, PeerLink::Up),
             // Subtract the drift instead of resetting it: the clock has its own drift, and other faults may add more.
             FaultKind::Drift { ppm, .. } => self.drift(node, -ppm),
@@ -118,9 +117,7 @@ where
                 process.pauses = process.pauses.saturating_sub(1);
                 self.resume(node, key);
             }
-            FaultKind::SlowDisk { by, .. } => {
-                process.disk.slow = process.disk.slow.saturating_sub(nanos(*by));
-            }
+            FaultKind::SlowDisk { by, .. } => process.disk.slow = process.disk.slow.saturating_sub(nanos(by)),
             FaultKind::FailSync { .. } => {
                 process.disk.failing = false;
                 process.outages = process.outages.saturating_sub(1);
@@ -181,8 +178,8 @@ where
     }
 
     fn drift(&mut self, node: usize, ppm: i64) {
-        let drift = self.clocks[node].drift();
-        self.clocks[node].set_drift(self.now, drift + ppm);
+        let clock = &mut self.clocks[node];
+        clock.set_drift(self.now, clock.drift + ppm);
         self.reset_alarms(node);
     }
 
@@ -219,8 +216,7 @@ where
             (process.disk.slow, process.disk.full, process.disk.stalled) = (0, 0, 0);
             process.disk.failing = false;
             // This also removes the drift that the clock had from the beginning.
-            let drift = -self.clocks[node].drift();
-            self.drift(node, drift);
+            self.drift(node, -self.clocks[node].drift);
             // `end_fault` ignores healed faults, so resume the process and its disk here.
             self.resume(node, key);
             self.end_stall(node);

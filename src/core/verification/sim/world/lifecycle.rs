@@ -21,21 +21,16 @@ where
         if process.alive.is_some() || process.outages > 0 || process.damaged {
             return;
         }
-        // The stream is keyed by process and incarnation, so that an incarnation's draws do not depend on how many
-        // draws earlier incarnations made.
-        let mut random =
-            stream(self.seed, RandomStream::Recovery, (process.id.0 << 32) | u64::from(process.incarnation));
+        let mut random = stream(self.seed, RandomStream::Recovery, process.stream_key());
         let records = match process.journal.recover(&mut random) {
             Ok(records) => records,
             Err(damage) => return self.keep_down(node, damage),
         };
         process.incarnation += 1;
         let (id, incarnation, count) = (process.id, u64::from(process.incarnation), records.len());
-        let random = stream(self.seed, RandomStream::Machine, (id.0 << 32) | incarnation);
-        self.take(
-            TraceVerb::Start.at(node, None, incarnation),
-            &format_args!("life {incarnation}, {count} records"),
-        );
+        let random = stream(self.seed, RandomStream::Machine, process.stream_key());
+        let start = TraceVerb::Start.at(node, None, incarnation);
+        self.take(start, &format_args!("life {incarnation}, {count} records"));
         self.statistics.starts += 1;
         // Call the watcher before the machine starts, so that it knows the log to which the machine's first effects
         // refer.
@@ -61,7 +56,7 @@ where
     }
 
     /// Keeps a process down permanently because its write-ahead log is unreadable. Without its log, the process could
-    /// break the promises that it has sent.
+    /// contradict the votes and acknowledgements that it has sent.
     fn keep_down(&mut self, node: usize, damage: Damage) {
         let process = &mut self.processes[node];
         process.damaged = true;
@@ -70,20 +65,22 @@ where
         self.note_damage(node, start, damage);
     }
 
-    /// Crashes a process. Promises that wait for a sync are dropped, and records that are not durable may be lost.
+    /// Crashes a process. Messages that wait for a sync are dropped, and records that are not durable may be lost.
     pub(super) fn crash_process(&mut self, node: usize) {
         let process = &mut self.processes[node];
         let Some((_, host)) = process.alive.take() else { return };
         let (id, incarnation) = (process.id, u64::from(process.incarnation));
-        let mut random = stream(self.seed, RandomStream::Crash, (id.0 << 32) | incarnation);
+        let mut random = stream(self.seed, RandomStream::Crash, process.stream_key());
         process.journal.crash(&mut random);
         process.host_disk = host.crash(&mut random);
         process.alarms.clear();
-        // These promises were waiting for a sync that will never end, so they are never sent.
+        // These messages were waiting for a sync that will never end, so they are never sent.
         process.promises.clear();
         process.part = None;
         let inbox = std::mem::take(&mut process.inbox);
-        process.disk.reset();
+        // The crash also ends a sync that is in progress.
+        let disk = &mut process.disk;
+        (disk.appended, disk.durable, disk.syncing, disk.held) = (0, 0, false, None);
         process.doomed = None;
         self.statistics.crashes += 1;
         self.note(TraceVerb::Crash.at(node, None, incarnation), &format_args!(""));
@@ -93,8 +90,7 @@ where
                 self.record_lost(node, from, sent, parcel);
             }
         }
-        let verdict = self.watch.crashed(self.now(), id);
-        self.judge(node, verdict);
+        self.watch.crashed(self.now(), id);
         // The operating system closes the connections of a process that has died. About 1 ms later, the peers find
         // that reconnecting is refused.
         for peer in self.peers(node) {
@@ -105,13 +101,10 @@ where
 
     /// Returns the running processes that can exchange messages with `node`. Empty if hints are switched off.
     fn peers(&self, node: usize) -> Vec<usize> {
-        let reaches = |peer: usize| {
-            peer != node
-                && self.processes[peer].alive.is_some()
-                && self.links.is_open(node, peer)
-                && self.links.is_open(peer, node)
-        };
-        (0..if self.hints { self.processes.len() } else { 0 }).filter(|&peer| reaches(peer)).collect()
+        let others = (0..self.processes.len()).filter(|&peer| self.hints && peer != node);
+        others
+            .filter(|&peer| self.processes[peer].alive.is_some() && self.links.connects(node, peer))
+            .collect()
     }
 
     /// Sends `node` a hint about its connection to `peer`, after a drawn network latency plus `later` nanoseconds.

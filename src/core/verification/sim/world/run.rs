@@ -59,7 +59,7 @@ where
                 self.record_lost(node, from, sent, parcel);
             }
             _ if process.alive.is_none() => self.statistics.astray += 1,
-            // The end of a sync waits too, because it would make the paused process send its promises.
+            // A pause also delays the end of a sync, which would otherwise make the process send messages.
             _ if process.pauses > 0 => {
                 self.statistics.disturbed += u64::from(matches!(cell.pending, WorldEvent::Message { .. }));
                 process.inbox.push(cell);
@@ -101,15 +101,12 @@ where
     /// Returns whether the next event is an input of `node` that is due now.
     #[inline]
     fn is_next(&self, node: usize) -> bool {
+        use WorldEvent::{Crash, Start, Synced};
         // Look only at the head of the queue. A batch never moves an input ahead of another process's event, so all
         // events are handled in queue order.
         self.queue.next_at() == Some(self.now)
             && self.queue.peek().is_some_and(|(_, cell)| {
-                cell.node as usize == node
-                    && !matches!(
-                        cell.pending,
-                        WorldEvent::Synced { .. } | WorldEvent::Start | WorldEvent::Crash { .. }
-                    )
+                cell.node as usize == node && !matches!(cell.pending, Synced { .. } | Start | Crash { .. })
             })
     }
 
@@ -190,7 +187,7 @@ where
         let event = TraceVerb::Lost.at(node, Some(NodeId(u64::from(from) + 1)), 0);
         let sent = Some(Instant::from_nanos(sent));
         // Decode the parcel only when recording, because it is needed only for the row's text.
-        let text = match self.trace.is_recording().then(|| M::open(parcel)) {
+        let text = match self.trace.recording.then(|| M::open(parcel)) {
             Some(Ok(message)) => format!("receiver down: {message:?}"),
             Some(Err(damage)) => damage.to_string(),
             None => String::new(),
@@ -228,7 +225,8 @@ where
     #[inline]
     pub(super) fn record_row(&mut self, event: TraceEvent, subject: &dyn Debug) {
         if self.trace.keeps(event.verb) {
-            let text = if self.trace.words(event.verb) { format!("{subject:?}") } else { String::new() };
+            let has_text = self.trace.recording || matches!(event.verb, TraceVerb::Begin | TraceVerb::End);
+            let text = if has_text { format!("{subject:?}") } else { String::new() };
             self.trace.push(Row { text, ..self.row(event) });
         }
     }

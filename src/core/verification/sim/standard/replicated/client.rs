@@ -138,7 +138,7 @@ type Drawn = (ReplicaRequest, StoreIntent);
 impl StoreClient {
     /// Draws the next request.
     fn draw(&mut self, clients: &ClientWorkload, tags: &mut u64, deadline: Instant) -> Drawn {
-        // The retry has the same stamp, so that the command takes effect at most once.
+        // The retry has the same session and sequence number, so that the command takes effect at most once.
         if let Some((stamp, command)) = self.again.take() {
             return command_request(Some(stamp), command, deadline);
         }
@@ -162,7 +162,7 @@ impl StoreClient {
             return (ReplicaRequest::Query { query, consistency, deadline }, StoreIntent::Value(key));
         }
         let command = self.write(kind, key, tags);
-        // Omit some stamps even within a session, so that one log mixes stamped and unstamped commands.
+        // Send some commands outside the open session, so that one log has commands with and without sessions.
         let stamped = self.random.below(8) > 0;
         let stamp = self.session.filter(|_| stamped).map(|session| self.stamp(session));
         command_request(stamp, command, deadline)
@@ -231,7 +231,7 @@ impl StoreClient {
     fn stamp(&mut self, session: SessionId) -> SessionStamp {
         let sequence = self.sequence;
         self.sequence += 1;
-        // The stamp acknowledges earlier answers. Leave up to three of the latest ones unacknowledged.
+        // `answered_below` tells the members which results the client has received. Let it lag by up to three.
         let answered_below = sequence.saturating_sub(self.random.below(4));
         SessionStamp { session, sequence, answered_below }
     }

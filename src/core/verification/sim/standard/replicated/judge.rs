@@ -23,7 +23,7 @@ use crate::replica::{
 use crate::store::{
     CommandOutcome, ReadAt, Revision, Store, StoreAnswer, StoreLimits, StoreQuery, StoreRefusal,
 };
-use crate::verification::check::{AnswerChecker, Asked, ProgressChecker, RequestChecker, Violation};
+use crate::verification::check::{Checked, ProgressChecker, RequestChecker, Violation, ensure};
 
 /// Applies the log to its own reference store, and compares each answer and each member's state with that store.
 #[derive(Clone, Debug)]
@@ -39,7 +39,10 @@ pub struct ReplicatedChecker {
     digests: Vec<u64>,
     /// By index: the result of the command there, once it is known.
     results: BTreeMap<Index, Bytes>,
-    answers: AnswerChecker<AskedRequest>,
+    pending: BTreeMap<RequestId, AskedRequest>,
+    /// The members that are eventually healthy, or empty if all are. They must answer within `answer_within`.
+    core: Vec<NodeId>,
+    answer_within: Duration,
     /// By running member: the index that it had applied at the last check, and its revision at that check.
     members: ByProcess<(Index, Revision)>,
     /// By index: the digest of the sessions in a snapshot at that index.
@@ -52,6 +55,10 @@ pub struct ReplicatedChecker {
 /// A request that has no answer yet.
 #[derive(Clone, Debug)]
 pub struct AskedRequest {
+    /// The member that was asked.
+    pub node: NodeId,
+    /// When the request was made.
+    pub at: Instant,
     /// The request.
     pub request: ReplicaRequest,
     /// For a query: the lowest revision that the answer may show.
@@ -86,7 +93,9 @@ impl ReplicatedChecker {
             digests: vec![reference.state().digest()],
             reference,
             results: BTreeMap::new(),
-            answers: AnswerChecker::new(core, answer),
+            pending: BTreeMap::new(),
+            core,
+            answer_within: answer,
             members: ByProcess::default(),
             sessions: BTreeMap::new(),
             ungiven: BTreeSet::new(),
@@ -115,9 +124,14 @@ impl ReplicatedChecker {
     }
 
     /// Makes the final checks: there was progress, and every request to a healthy member was answered.
-    pub fn finish(&self, now: Instant) -> Result<(), Violation> {
+    pub fn finish(&self, now: Instant) -> Checked {
         self.progress.check(now)?;
-        self.answers.check(now)
+        let is_healthy = |node| self.core.is_empty() || self.core.contains(&node);
+        self.pending.iter().try_for_each(|(id, AskedRequest { node, at, request, .. })| {
+            let is_late = is_healthy(*node) && now - *at > self.answer_within;
+            let detail = || format!("{id:?} has waited at {node:?} since {at:?}: {request:?}");
+            ensure(!is_late, "requests are answered by their deadlines", detail)
+        })
     }
 }
 
@@ -133,13 +147,13 @@ impl ReplicatedChecker {
     }
 
     /// Applies the next entry to the reference store. If the entry holds a command, returns the entry and its outcome.
-    pub fn apply(&mut self, run: Run) -> Result<Option<(Bytes, EntryOutcome)>, Violation> {
+    pub fn apply(&mut self, run: Run) -> Checked<Option<(Bytes, EntryOutcome)>> {
         let index = run.first;
         let entry = match &run.payload {
             RunPayload::Commands(batch) => batch.shared().next(),
             RunPayload::Blank | RunPayload::Membership(_) => None,
         };
-        // Applies one entry at a time, because a member's state may be compared with the digest at any index.
+        // Apply one entry at a time, because a member's state may be compared with the digest at any index.
         let event = ReplicaEvent::Apply { entries: Entries::one(run), wanted: true };
         let mut outcome = EntryOutcome::Nothing;
         for request in Application::<Replica>::hear(&mut self.reference, event) {
@@ -188,34 +202,28 @@ impl ReplicatedChecker {
     }
 
     /// Checks that a member's state equals the state that the log produces at the same index.
-    fn state_agrees(&mut self, node: NodeId, host: &Machine<Store>) -> Result<(), Violation> {
+    fn state_agrees(&mut self, node: NodeId, host: &Machine<Store>) -> Checked {
         let (index, revision) = (host.applied().index, host.state().revision());
         // Skip the comparison if the member has applied nothing since the last batch, which is the usual case.
         let Some(known) = self.members.get(node).filter(|known| known.0 != index) else { return Ok(()) };
         // An installed snapshot may replace a member's whole state, but never with an older one.
-        if known.1 > revision {
-            let detail = format!("{node:?} was at revision {}, and is at {revision}", known.1);
-            return Err(Violation::new("revisions only grow", detail));
-        }
+        let detail = || format!("{node:?} was at revision {}, and is at {revision}", known.1);
+        ensure(known.1 <= revision, "revisions only grow", detail)?;
         self.members.insert(node, (index, revision));
         self.counts.states += 1;
-        if self.digests.get(index as usize) != Some(&host.state().digest()) {
-            let detail = format!("the state of {node:?} at index {index} differs from what the log gives");
-            return Err(Violation::new("state-machine safety", detail));
-        }
+        let agrees = self.digests.get(index as usize) == Some(&host.state().digest());
+        let detail = || format!("the state of {node:?} at index {index} differs from what the log gives");
+        ensure(agrees, "state-machine safety", detail)?;
         // Comparing sessions requires encoding them, so compare them only at indexes where some member made a snapshot.
         if self.sessions.contains_key(&index) { self.sessions_agree(node, host) } else { Ok(()) }
     }
 
     /// Checks that all members have the same sessions at an index at which a member makes a snapshot.
-    fn sessions_agree(&mut self, node: NodeId, host: &Machine<Store>) -> Result<(), Violation> {
+    fn sessions_agree(&mut self, node: NodeId, host: &Machine<Store>) -> Checked {
         let index = host.applied().index;
         let digest = xxh3_64(&host.sessions().to_bytes());
-        if *self.sessions.entry(index).or_insert(digest) == digest {
-            return Ok(());
-        }
-        let detail = format!("the sessions of {node:?} at index {index} differ from another member's");
-        Err(Violation::new("state-machine safety", detail))
+        let detail = || format!("the sessions of {node:?} at index {index} differ from another member's");
+        ensure(*self.sessions.entry(index).or_insert(digest) == digest, "state-machine safety", detail)
     }
 }
 
@@ -240,8 +248,7 @@ impl ReplicatedChecker {
         };
         // A member that is down never gets the request, and owes no answer.
         if there.is_some() {
-            let what = AskedRequest { request: request.clone(), since };
-            self.answers.asked(id, Asked { node, at, what });
+            self.pending.insert(id, AskedRequest { node, at, request: request.clone(), since });
         }
     }
 
@@ -251,9 +258,9 @@ impl ReplicatedChecker {
         at: Instant,
         id: RequestId,
         answer: &Result<MemberAnswer, ReplicaError>,
-    ) -> Result<Option<Asked<AskedRequest>>, Violation> {
-        let Some(asked) = self.answers.answered(id) else { return Ok(None) };
-        match (&asked.what.request, answer) {
+    ) -> Checked<Option<AskedRequest>> {
+        let Some(asked) = self.pending.remove(&id) else { return Ok(None) };
+        match (&asked.request, answer) {
             (
                 ReplicaRequest::Command { session, command, .. },
                 Ok(MemberAnswer::Result { index, result }),
@@ -261,11 +268,9 @@ impl ReplicatedChecker {
                 self.progress.made(at)?;
                 self.requests.acknowledged(name_of(*session, command), *index)?;
                 let expected = self.results.get(index);
-                if expected != Some(result) {
-                    let detail =
-                        format!("{id:?} got {result:?} of index {index}, where the log gives {expected:?}");
-                    return Err(Violation::new("results match the log", detail));
-                }
+                ensure(expected == Some(result), "results match the log", || {
+                    format!("{id:?} got {result:?} of index {index}, where the log gives {expected:?}")
+                })?;
                 self.requests.saw(read_answer(id, result)?.revision);
             }
             (ReplicaRequest::Command { session, command, .. }, Err(error))
@@ -280,8 +285,8 @@ impl ReplicatedChecker {
             }
             (ReplicaRequest::Query { query, consistency, .. }, Ok(MemberAnswer::Queried(result))) => {
                 let answer = read_answer(id, result)?;
-                self.requests.read(asked.what.since, answer.revision)?;
-                // Only a linearizable read constrains later reads.
+                self.requests.read(asked.since, answer.revision)?;
+                // Later reads must see what this read saw, unless this read was allowed to be stale.
                 match consistency {
                     Consistency::Stale => self.counts.stale_reads += 1,
                     _ => self.requests.saw(answer.revision),
@@ -290,11 +295,9 @@ impl ReplicatedChecker {
             }
             (ReplicaRequest::OpenSession { .. }, Ok(MemberAnswer::Session(session))) => {
                 self.counts.sessions += 1;
-                if !self.ungiven.remove(session) {
-                    let detail =
-                        format!("{id:?} got {session}, which belongs to another client or was never opened");
-                    return Err(Violation::new("each session belongs to one client", detail));
-                }
+                ensure(self.ungiven.remove(session), "each session belongs to one client", || {
+                    format!("{id:?} got {session}, which belongs to another client or was never opened")
+                })?;
             }
             (ReplicaRequest::CloseSession { session, .. }, Ok(_)) => {
                 self.progress.made(at)?;
@@ -309,7 +312,7 @@ impl ReplicatedChecker {
     }
 
     /// Checks that a query of keys saw the state at the revision that the answer names.
-    fn read(&self, query: &Bytes, answer: &StoreAnswer) -> Result<(), Violation> {
+    fn read(&self, query: &Bytes, answer: &StoreAnswer) -> Checked {
         let query = StoreQuery::from_bytes(query.clone(), VERSION);
         let (Ok(StoreQuery::Range(mut range)), CommandOutcome::Done(_)) = (query, &answer.reply) else {
             return Ok(());
@@ -319,23 +322,16 @@ impl ReplicatedChecker {
             range.past = ReadAt::At(answer.revision);
         }
         let expected = self.store().query(&StoreQuery::Range(range)).reply;
-        // History that the reference store has compacted since then can no longer be compared.
-        if expected == answer.reply
-            || matches!(expected, CommandOutcome::Refused(StoreRefusal::Compacted { .. }))
-        {
-            return Ok(());
-        }
-        let detail = format!("a read saw {answer:?} instead of {expected:?}");
-        Err(Violation::new("reads return what was written", detail))
+        // If the reference store has compacted that revision in the meantime, the answer cannot be compared.
+        let is_compacted = matches!(expected, CommandOutcome::Refused(StoreRefusal::Compacted { .. }));
+        let detail = || format!("a read saw {answer:?} instead of {expected:?}");
+        ensure(expected == answer.reply || is_compacted, "reads return what was written", detail)
     }
 
     /// Checks that a session which was reported to a client as closed is also closed in the reference store.
-    fn is_closed(&self, session: SessionId) -> Result<(), Violation> {
-        if self.reference.sessions().is_open(session) {
-            let detail = format!("a client was told that {session} is closed, but it is open");
-            return Err(Violation::new("a closed session stays closed", detail));
-        }
-        Ok(())
+    fn is_closed(&self, session: SessionId) -> Checked {
+        let detail = || format!("a client was told that {session} is closed, but it is open");
+        ensure(!self.reference.sessions().is_open(session), "a closed session stays closed", detail)
     }
 }
 
@@ -345,35 +341,28 @@ fn name_of(stamp: Option<SessionStamp>, command: &[u8]) -> u64 {
     xxh3_64_with_seed(command, stamp.map_or(0, |stamp| mix(stamp.session ^ stamp.sequence.rotate_left(32))))
 }
 
-fn read_answer(id: RequestId, result: &Bytes) -> Result<StoreAnswer, Violation> {
+fn read_answer(id: RequestId, result: &Bytes) -> Checked<StoreAnswer> {
     let malformed = |_| Violation::new("answers match their requests", format!("{id:?}: {result:?}"));
     StoreAnswer::from_bytes(result.clone(), VERSION).map_err(malformed)
 }
 
 impl<P: Replicates, H: SimulatedHost<P> + AsRef<Machine<Store>>> WorldWatch<P, H> for ReplicatedChecker {
-    fn recovered(&mut self, at: Instant, node: NodeId, records: &[RaftRecord]) -> Result<(), Violation> {
+    fn recovered(&mut self, at: Instant, node: NodeId, records: &[RaftRecord]) -> Checked {
         self.progress.begun(at);
         self.members.insert(node, (0, 0));
         self.raft.recovered(node, records)
     }
 
-    fn asked(
-        &mut self,
-        at: Instant,
-        node: NodeId,
-        id: RequestId,
-        request: &ReplicaRequest,
-    ) -> Result<(), Violation> {
+    fn asked(&mut self, at: Instant, node: NodeId, id: RequestId, request: &ReplicaRequest) {
         self.asked(at, node, id, request);
-        Ok(())
     }
 
-    fn handled(&mut self, seen: &ProcessView<'_, P, H>, _effects: &[Effect<P>]) -> Result<(), Violation> {
+    fn handled(&mut self, seen: &ProcessView<'_, P, H>, _effects: &[Effect<P>]) -> Checked {
         self.raft.handled(seen)?;
         self.state_agrees(seen.node, seen.host.as_ref())
     }
 
-    fn effect(&mut self, seen: &ProcessView<'_, P, H>, effect: &Effect<P>) -> Result<(), Violation> {
+    fn effect(&mut self, seen: &ProcessView<'_, P, H>, effect: &Effect<P>) -> Checked {
         // Raft's checks come first: they ensure that entries are applied in order and identically on all
         // members, which `fresh` relies on.
         self.raft.effect(seen, effect)?;
@@ -389,12 +378,7 @@ impl<P: Replicates, H: SimulatedHost<P> + AsRef<Machine<Store>>> WorldWatch<P, H
         }
     }
 
-    fn promised(
-        &mut self,
-        seen: &ProcessView<'_, P, H>,
-        to: NodeId,
-        message: &P::Message,
-    ) -> Result<(), Violation> {
+    fn promised(&mut self, seen: &ProcessView<'_, P, H>, to: NodeId, message: &P::Message) -> Checked {
         self.raft.promised(seen, to, message)
     }
 
@@ -402,10 +386,10 @@ impl<P: Replicates, H: SimulatedHost<P> + AsRef<Machine<Store>>> WorldWatch<P, H
         self.raft.target(whom)
     }
 
-    fn crashed(&mut self, _at: Instant, node: NodeId) -> Result<(), Violation> {
+    fn crashed(&mut self, _at: Instant, node: NodeId) {
         self.members.remove(node);
-        self.answers.crashed(node);
+        // The member will never answer the requests that it had.
+        self.pending.retain(|_, asked| asked.node != node);
         self.raft.crashed(node);
-        Ok(())
     }
 }
