@@ -14,7 +14,7 @@ pub(crate) fn expand(declaration: &Declaration) -> Result<TokenStream> {
         return Err(Error::new(name.span(), "#[python(module = \"…\")] is missing"));
     };
     let conversions = declaration.variants.iter().map(|variant| conversion(variant, &module));
-    let (shown, read): (Vec<_>, Vec<_>) = conversions.collect::<Result<Vec<_>>>()?.into_iter().unzip();
+    let (shown, read): (Vec<_>, Vec<_>) = conversions.collect::<Result<_>>()?;
     let classes = declaration.variants.iter().map(class).collect::<Result<Vec<_>>>()?;
     let (docs, wanted) = (documentation(&declaration.attributes), format!("{title} of {module}"));
     let is_family = declaration.is_enumeration;
@@ -62,7 +62,7 @@ fn conversion(variant: &Variant, module: &str) -> Result<(TokenStream, TokenStre
     let bindings = variant.fields.iter().map(|field| &field.binding);
     if option(&variant.attributes, "python", "itself")?.is_some() {
         let shown = quote!(#pattern => { #(crate::words::PythonValue::show(#bindings, py))* });
-        let value = variant.value(&[quote!(inner)]);
+        let value = variant.value(std::iter::once(quote!(inner)));
         let read = quote!(if let Some(inner) = crate::words::PythonValue::read_if(value)? { return Ok(Some(#value)); });
         return Ok((shown, read));
     }
@@ -72,8 +72,7 @@ fn conversion(variant: &Variant, module: &str) -> Result<(TokenStream, TokenStre
         class.call1((#(crate::words::PythonValue::show(#bindings, py)?,)*))
     });
     let names = variant.fields.iter().map(field_name).collect::<Result<Vec<_>>>()?;
-    let value = variant
-        .value(&names.iter().map(|name| quote!(crate::words::field(value, #name)?)).collect::<Vec<_>>());
+    let value = variant.value(names.iter().map(|name| quote!(crate::words::field(value, #name)?)));
     let read = quote! {
         if value.is_exact_instance(crate::words::class!(value.py(), #module, #name)?) {
             return Ok(Some(#value));

@@ -1,7 +1,7 @@
 //! The parsed input of a derive, in one form for structs and enums.
 
 use proc_macro2::TokenStream;
-use quote::{format_ident, quote};
+use quote::{ToTokens, format_ident, quote};
 use syn::spanned::Spanned as _;
 use syn::{Attribute, Data, DeriveInput, Error, Expr, ExprLit, Fields, Ident, Lit, Member, Result, Type};
 
@@ -59,11 +59,9 @@ impl Declaration {
 
 fn fields(fields: Fields) -> Vec<Field> {
     let field = |(position, field): (usize, syn::Field)| {
-        let member = field.ident.clone().map_or_else(|| Member::from(position), Member::Named);
+        let member = field.ident.map_or_else(|| Member::from(position), Member::Named);
         // The prefix keeps the variables from shadowing names that the derived code uses.
-        let binding =
-            field.ident.map_or_else(|| format_ident!("its_{position}"), |name| format_ident!("its_{name}"));
-        Field { member, binding, attributes: field.attrs, of: field.ty }
+        Field { member, binding: format_ident!("its_{position}"), attributes: field.attrs, of: field.ty }
     };
     fields.into_iter().enumerate().map(field).collect()
 }
@@ -77,17 +75,14 @@ impl Field {
 impl Variant {
     /// Returns a pattern that binds all fields.
     pub(crate) fn pattern(&self) -> TokenStream {
-        let (path, members) = (&self.path, self.fields.iter().map(|field| &field.member));
-        let bindings = self.fields.iter().map(|field| &field.binding);
-        // Braces fit every kind of variant: `Self::Tuple { 0: its_0 }` and `Self::Unit {}` are valid
-        // patterns.
-        quote!(#path { #(#members: #bindings),* })
+        self.value(self.fields.iter().map(|field| &field.binding))
     }
 
     /// Returns an expression that builds a value from the values of its fields, which are evaluated in the
     /// order of the fields.
-    pub(crate) fn value(&self, values: &[TokenStream]) -> TokenStream {
+    pub(crate) fn value(&self, values: impl Iterator<Item: ToTokens>) -> TokenStream {
         let (path, members) = (&self.path, self.fields.iter().map(|field| &field.member));
+        // Braces fit every kind of variant: `Self::Tuple { 0: its_0 }` and `Self::Unit {}` are valid.
         quote!(#path { #(#members: #values),* })
     }
 }
@@ -115,9 +110,8 @@ pub(crate) fn documentation(attributes: &[Attribute]) -> String {
     let line = |attribute: &Attribute| {
         let pair = attribute.meta.require_name_value().ok().filter(|pair| pair.path.is_ident("doc"))?;
         let Expr::Lit(ExprLit { lit: Lit::Str(text), .. }) = &pair.value else { return None };
-        Some(text.value())
+        // Only the space after `///` is removed, so that indented examples keep their form.
+        Some(text.value().strip_prefix(' ').map_or_else(|| text.value(), str::to_owned))
     };
-    let lines: Vec<String> = attributes.iter().filter_map(line).collect();
-    // Only the space after `///` is removed, so that indented examples keep their form.
-    lines.iter().map(|line| line.strip_prefix(' ').unwrap_or(line)).collect::<Vec<_>>().join("\n")
+    attributes.iter().filter_map(line).collect::<Vec<_>>().join("\n")
 }

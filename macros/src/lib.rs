@@ -64,12 +64,9 @@ pub fn shielded(_: TokenStream, item: TokenStream) -> TokenStream {
     syn::parse(item).and_then(shielded::expand).unwrap_or_else(syn::Error::into_compile_error).into()
 }
 
-fn expand(
-    input: TokenStream,
-    derive: fn(&Declaration) -> syn::Result<proc_macro2::TokenStream>,
-) -> TokenStream {
-    syn::parse(input)
-        .and_then(|input| derive(&Declaration::read(input)?))
-        .unwrap_or_else(syn::Error::into_compile_error)
-        .into()
+fn expand(input: TokenStream, derive: Derive) -> TokenStream {
+    let declaration = syn::parse(input).and_then(Declaration::read);
+    declaration.and_then(|it| derive(&it)).unwrap_or_else(syn::Error::into_compile_error).into()
 }
+
+type Derive = fn(&Declaration) -> syn::Result<proc_macro2::TokenStream>;

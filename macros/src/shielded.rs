@@ -28,21 +28,18 @@ fn shield(signature: &mut Signature, body: &mut syn::Block) {
     if signature.ident == "__traverse__" || signature.constness.is_some() {
         return;
     }
-    if is_fallible(&signature.output) {
-        *body = parse_quote!({ crate::guard::shielded(|| #body) });
-        return;
-    }
     let output: Type = match &signature.output {
         ReturnType::Default => parse_quote!(()),
         ReturnType::Type(_, output) => (**output).clone(),
     };
+    if let Type::Path(named) = &output
+        && named.path.segments.last().is_some_and(|last| last.ident == "PyResult")
+    {
+        *body = parse_quote!({ crate::guard::shielded(|| #body) });
+        return;
+    }
     // A caught panic must be returned as an error, so an infallible function returns a `PyResult`, too.
     signature.output = parse_quote!(-> pyo3::PyResult<#output>);
     // Wrap the body in an inner closure, so that a `return` or `?` in it does not bypass the `Ok`.
     *body = parse_quote!({ crate::guard::shielded(|| ::core::result::Result::Ok((|| -> #output #body)())) });
-}
-
-fn is_fallible(output: &ReturnType) -> bool {
-    let ReturnType::Type(_, output) = output else { return false };
-    matches!(&**output, Type::Path(path) if path.path.segments.last().is_some_and(|last| last.ident == "PyResult"))
 }

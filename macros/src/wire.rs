@@ -7,11 +7,18 @@ use syn::{Error, LitInt, Result};
 use crate::declaration::{Declaration, Variant};
 
 pub(crate) fn expand(declaration: &Declaration) -> Result<TokenStream> {
-    let name = &declaration.name;
+    let Declaration { name, variants, .. } = declaration;
+    let patterns = variants.iter().map(Variant::pattern);
+    let (written, values) = (variants.iter().map(encode), variants.iter().map(decode));
     let (encode, size, decode) = if declaration.is_enumeration {
-        enumeration(declaration)?
+        let (tags, wanted) = (tags(variants)?, format!("the tag of a {name} before this"));
+        let read = quote!(match input.u8()? { #(#tags => Ok(#values),)* _ => Err(input.malformed(#wanted)) });
+        // `SIZE_MIN` only has to be a lower bound of the size, so it counts just the tag.
+        (quote!(match self { #(#patterns => { out.push(#tags); #written })* }), quote!(1), read)
     } else {
-        structure(&declaration.variants[0])
+        let types = variants[0].fields.iter().map(|field| &field.of);
+        let size = quote!(0 #(+ <#types as coterie_core::base::wire::Decode>::SIZE_MIN)*);
+        (quote!(#(let #patterns = self; #written)*), size, quote!(Ok(#(#values)*)))
     };
     Ok(quote! {
         #[automatically_derived]
@@ -30,16 +37,10 @@ pub(crate) fn expand(declaration: &Declaration) -> Result<TokenStream> {
     })
 }
 
-fn structure(fields: &Variant) -> (TokenStream, TokenStream, TokenStream) {
-    let (pattern, encode, value) = (fields.pattern(), encode(fields), decode(fields));
-    let types = fields.fields.iter().map(|field| &field.of);
-    let size = quote!(0 #(+ <#types as coterie_core::base::wire::Decode>::SIZE_MIN)*);
-    (quote!(let #pattern = self; #encode), size, quote!(Ok(#value)))
-}
-
-fn enumeration(declaration: &Declaration) -> Result<(TokenStream, TokenStream, TokenStream)> {
-    let (mut tags, mut written, mut read) = (Vec::new(), Vec::new(), Vec::new());
-    for variant in &declaration.variants {
+/// Returns the number in each variant's `#[tag(…)]`.
+fn tags(variants: &[Variant]) -> Result<Vec<u8>> {
+    let mut tags = Vec::new();
+    for variant in variants {
         let tag = variant.attributes.iter().find(|attribute| attribute.path().is_ident("tag"));
         let tag: LitInt =
             tag.ok_or_else(|| Error::new(variant.name.span(), "#[tag(…)] is missing"))?.parse_args()?;
@@ -48,14 +49,8 @@ fn enumeration(declaration: &Declaration) -> Result<(TokenStream, TokenStream, T
             return Err(Error::new(tag.span(), "another variant has this tag"));
         }
         tags.push(number);
-        let (pattern, encode, value) = (variant.pattern(), encode(variant), decode(variant));
-        written.push(quote!(#pattern => { out.push(#number); #encode }));
-        read.push(quote!(#number => Ok(#value)));
     }
-    let wanted = format!("the tag of a {} before this", declaration.name);
-    let decode = quote!(match input.u8()? { #(#read,)* _ => Err(input.malformed(#wanted)) });
-    // `SIZE_MIN` only has to be a lower bound of the size, so it counts just the tag.
-    Ok((quote!(match self { #(#written)* }), quote!(1), decode))
+    Ok(tags)
 }
 
 fn encode(variant: &Variant) -> TokenStream {
@@ -64,7 +59,6 @@ fn encode(variant: &Variant) -> TokenStream {
 }
 
 fn decode(variant: &Variant) -> TokenStream {
-    let field = quote!(coterie_core::base::wire::Decode::decode(input)?);
     // Rust evaluates the fields of a struct expression in source order, so they are decoded in wire order.
-    variant.value(&vec![field; variant.fields.len()])
+    variant.value(variant.fields.iter().map(|_| quote!(coterie_core::base::wire::Decode::decode(input)?)))
 }
