@@ -176,11 +176,9 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
     /// Releases the waiting messages whose records have become durable.
     pub fn synced(&mut self) {
         let durable = self.journal.durable();
-        // The waiting messages are ordered by position, so the loop stops at the first message that must keep waiting.
-        while self.promises.front().is_some_and(|(after, _, _)| *after <= durable) {
-            let Some((_, to, message)) = self.promises.pop_front() else { break };
-            self.effects.push_back(Effect::Send(to, message));
-        }
+        // `promises` is ordered by position, so the released messages are a prefix of it.
+        let count = self.promises.partition_point(|(after, ..)| *after <= durable);
+        self.effects.extend(self.promises.drain(..count).map(|(_, to, message)| Effect::Send(to, message)));
     }
 
     /// Ends the batch of inputs, and returns the next task; `None` once there is nothing left to do. After an
@@ -192,7 +190,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
                     return Ok(Some(task));
                 }
             }
-            // The batch is over only when a flush has led to no further input or effect.
+            // The batch is over only when the machine was flushed and has no input or effect left.
             let is_idle = self.later.is_empty() && self.self_messages.is_empty() && self.out.is_empty();
             if is_idle && self.is_flushed {
                 self.is_flushed = false;

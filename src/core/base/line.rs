@@ -37,12 +37,8 @@ impl<'a, 'f> LineWriter<'a, 'f> {
     }
 
     /// Writes a word, unless it is empty.
-    pub(crate) fn word(&mut self, word: &str) -> Result {
-        if !word.is_empty() {
-            self.space()?;
-            self.f.write_str(word)?;
-        }
-        Ok(())
+    pub(crate) fn word(&mut self, word: &'static str) -> Result {
+        if word.is_empty() { Ok(()) } else { self.field("", &word) }
     }
 
     /// Writes a field, unless its value is empty. Without a name, writes the value alone.
@@ -50,15 +46,13 @@ impl<'a, 'f> LineWriter<'a, 'f> {
         if value.is_nothing() {
             return Ok(());
         }
-        self.space()?;
+        if std::mem::replace(&mut self.is_begun, true) {
+            self.f.write_str(" ")?;
+        }
         if !name.is_empty() {
             write!(self.f, "{name}=")?;
         }
         value.line(self.f)
-    }
-
-    fn space(&mut self) -> Result {
-        if std::mem::replace(&mut self.is_begun, true) { self.f.write_str(" ") } else { Ok(()) }
     }
 }
 

@@ -36,13 +36,10 @@ use crate::base::time::Instant;
 macro_rules! planted {
     ($machine:expr, $bug:path) => {{
         #[cfg(feature = "mutants")]
-        {
-            $machine.mutant == Some($bug)
-        }
+        let is_enabled = $machine.mutant == Some($bug);
         #[cfg(not(feature = "mutants"))]
-        {
-            false
-        }
+        let is_enabled = false;
+        is_enabled
     }};
 }
 pub(crate) use planted;
@@ -82,26 +79,19 @@ pub trait Protocol: Sized {
 
     /// Handles a hint about the connection to `peer`. Hints may be wrong: use them for liveness, never
     /// safety.
-    fn link(&mut self, now: Instant, peer: NodeId, link: PeerLink, out: &mut Outbox<Self>) {
-        let _ = (now, peer, link, out);
-    }
+    fn link(&mut self, _now: Instant, _peer: NodeId, _link: PeerLink, _out: &mut Outbox<Self>) {}
 
-    /// Notes that a peer is alive because a large message to or from it is making progress. No other message may
-    /// arrive from the peer until that transfer is complete.
-    fn heard(&mut self, now: Instant, peer: NodeId, out: &mut Outbox<Self>) {
-        let _ = (now, peer, out);
-    }
+    /// Notes that a peer is alive because a large message to or from it is making progress. The peer's other
+    /// messages may be stuck behind that transfer.
+    fn heard(&mut self, _now: Instant, _peer: NodeId, _out: &mut Outbox<Self>) {}
 
     /// Whether this message may overtake larger messages that were sent earlier. All other messages keep their order.
-    fn may_pass(message: &Self::Message) -> bool {
-        let _ = message;
+    fn may_pass(_message: &Self::Message) -> bool {
         false
     }
 
     /// Ends a batch of inputs: the machine emits the effects that it has held back.
-    fn flush(&mut self, now: Instant, out: &mut Outbox<Self>) {
-        let _ = (now, out);
-    }
+    fn flush(&mut self, _now: Instant, _out: &mut Outbox<Self>) {}
 }
 
 /// The state of the connection to a peer.

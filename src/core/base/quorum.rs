@@ -58,9 +58,6 @@ pub fn majority_vote(
     mut answer: impl FnMut(NodeId) -> Option<bool>,
 ) -> VoteStatus {
     let count = voters.len();
-    if count == 0 {
-        return VoteStatus::Won;
-    }
     let (mut yes, mut no) = (0, 0);
     for voter in voters {
         match answer(voter) {
@@ -69,7 +66,7 @@ pub fn majority_vote(
             None => {}
         }
     }
-    if yes >= majority(count) {
+    if count == 0 || yes >= majority(count) {
         VoteStatus::Won
     } else if count - no < majority(count) {
         // Even if all remaining voters said yes, there would be no majority.

@@ -100,29 +100,22 @@ mod tests {
     fn the_sequence_of_seed_1234567_is_the_published_one() {
         // Rosetta Code, "Pseudo-random numbers/Splitmix64".
         let mut random = Random::new(1_234_567);
-        let drawn: Vec<u64> = (0..5).map(|_| random.word()).collect();
-        assert_eq!(
-            drawn,
-            [
-                6_457_827_717_110_365_317,
-                3_203_168_211_198_807_973,
-                9_817_491_932_198_370_423,
-                4_593_380_528_125_082_431,
-                16_408_922_859_458_223_821
-            ]
-        );
+        let published: [u64; 5] = [
+            6_457_827_717_110_365_317,
+            3_203_168_211_198_807_973,
+            9_817_491_932_198_370_423,
+            4_593_380_528_125_082_431,
+            16_408_922_859_458_223_821,
+        ];
+        assert_eq!(published.map(|_| random.word()), published);
     }
 
     #[test]
     fn a_split_stream_does_not_shift_when_its_parent_draws() {
         let mut parent = Random::new(7);
-        let mut child = parent.split();
-        let mut again = Random::new(7);
-        let mut twin = again.split();
-        for _ in 0..10 {
-            parent.word();
-        }
+        let (mut child, mut twin) = (parent.split(), Random::new(7).split());
         for _ in 0..100 {
+            parent.word();
             assert_eq!(child.word(), twin.word());
         }
     }

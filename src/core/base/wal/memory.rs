@@ -103,12 +103,9 @@ impl MemoryFiles {
     /// Flips a random bit on the disk, after making all pending writes durable. Returns the file and the
     /// offset, or `None` if the disk is empty.
     pub fn rot(&mut self, mut below: impl FnMut(u64) -> u64) -> Option<(String, u64)> {
-        for file in self.files.values_mut() {
-            file.write_back();
-        }
-        let lengths =
-            self.durable.iter().map(|(name, id)| (name.clone(), self.files[id].durable.len() as u64));
-        let lengths: Vec<_> = lengths.collect();
+        self.files.values_mut().for_each(MemoryFile::write_back);
+        let length = |id: FileId| self.files[&id].durable.len() as u64;
+        let lengths: Vec<_> = self.durable.iter().map(|(name, id)| (name.clone(), length(*id))).collect();
         let total: u64 = lengths.iter().map(|(_, length)| length).sum();
         let mut at = (total > 0).then(|| below(total))?;
         for (name, length) in lengths {
@@ -124,10 +121,8 @@ impl MemoryFiles {
     /// Destroys the end of the newest file by deleting, truncating or zeroing the file. Truncating and
     /// zeroing start at offset 0 or at a random offset.
     pub fn lose_end(&mut self, mut below: impl FnMut(u64) -> u64) {
-        let Some((name, id)) = self.names.last_key_value().map(|(name, id)| (name.clone(), *id)) else {
-            return;
-        };
-        let file = self.files.entry(id).or_default();
+        let Some((name, id)) = self.names.last_key_value() else { return };
+        let (name, file) = (name.clone(), self.files.entry(*id).or_default());
         let from = if below(4) == 0 { 0 } else { below(file.bytes.len() as u64 + 1) };
         match below(4) {
             0 => {
@@ -156,14 +151,10 @@ impl MemoryFiles {
     /// Flips one bit of a file, durably. Returns whether the file has a byte at this offset.
     pub fn flip(&mut self, file: &str, offset: u64, bit: u8) -> bool {
         let Some(file) = self.durable.get(file).and_then(|id| self.files.get_mut(id)) else { return false };
-        let mut is_flipped = false;
-        for bytes in [&mut file.durable, &mut file.bytes] {
-            if let Some(byte) = bytes.get_mut(offset as usize) {
-                *byte ^= 1 << (bit % 8);
-                is_flipped = true;
-            }
-        }
-        is_flipped
+        let copies = [&mut file.durable, &mut file.bytes].map(|bytes| bytes.get_mut(offset as usize));
+        let has_byte = copies.iter().any(Option::is_some);
+        copies.into_iter().flatten().for_each(|byte| *byte ^= 1 << (bit % 8));
+        has_byte
     }
 
     /// Sets the capacity of the disk in bytes, or removes the limit if `bytes` is `None`. A write that does not fit is
@@ -232,7 +223,7 @@ impl MemoryFiles {
         self.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(self.used()))
     }
 
-    /// Drops the files that have no directory entry, and would have none after a power failure either.
+    /// Frees the files that have no directory entry and cannot get one back in a power failure.
     fn drop_unlinked(&mut self) {
         let renamed = self.name_changes.iter().filter_map(|(_, file)| *file);
         let named: BTreeSet<FileId> =
@@ -294,20 +285,16 @@ impl DirectoryAccess for MemoryFiles {
         let (halted, is_ignored) = (self.is_halted(), self.ignored.contains(&FileAction::Sync));
         let begun = self.begin(FileAction::Sync, file);
         let stored = self.find(FileAction::Sync, file)?;
-        if let Err(error) = begun {
-            // As on Linux, a failed sync marks the dirty pages clean, whether or not they reached the disk. A killed
-            // process never called sync, so its writes stay pending.
-            if !halted {
-                stored.abandoned.append(&mut stored.pending);
-            }
-            return Err(error);
-        }
-        if !is_ignored {
+        // As on Linux, a failed sync marks the dirty pages clean, whether or not they reached the disk. A killed
+        // process never called sync, so its writes stay pending.
+        if begun.is_err() && !halted {
+            stored.abandoned.append(&mut stored.pending);
+        } else if begun.is_ok() && !is_ignored {
             // Writes that were pending when an earlier sync failed are skipped, because their pages count as clean.
             stored.abandoned.clear();
             stored.write_back();
         }
-        Ok(())
+        begun
     }
 
     fn sync_directory(&mut self) -> Result<(), FileError> {
@@ -387,14 +374,11 @@ impl MemoryFile {
 
 impl FileWrite {
     fn apply(&self, to: &mut Vec<u8>) {
-        let end = self.offset + self.bytes.len();
-        if self.bytes.is_empty() {
-            return;
+        if !self.bytes.is_empty() {
+            let end = self.offset + self.bytes.len();
+            to.resize(end.max(to.len()), 0);
+            to[self.offset..end].copy_from_slice(&self.bytes);
         }
-        if to.len() < end {
-            to.resize(end, 0);
-        }
-        to[self.offset..end].copy_from_slice(&self.bytes);
     }
 
     /// Writes a random selection of the sectors that the write covers, each with a chance of one half.

@@ -40,7 +40,7 @@
 //!   **corruption**, and an error ([`WalError::Rotten`]), because cutting the batch off would break promises. A mark
 //!   counts as such a header. The mark is written after the sync is done, and no sync waits for it, so a power failure
 //!   may lose it;
-//! - without such a header, a damaged last batch is a **torn tail** if one of its sectors still has its previous
+//! - if no later header follows, a damaged last batch is a **torn tail** if one of its sectors still has its previous
 //!   contents. Nothing in that batch was promised, so it is overwritten with zeros. If all its sectors were written,
 //!   the damage is corruption;
 //! - a file that ends directly after its last batch, or earlier, was truncated. (Files of version 1 may be
@@ -108,7 +108,7 @@ pub struct Wal {
     poisoned: bool,
 }
 
-/// The extent of the write-ahead log on the disk, as it will be once the running sync is done.
+/// Where the write-ahead log will begin and end on the disk once the running sync is done.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 struct DiskContents {
     /// The oldest segment.
@@ -139,25 +139,6 @@ struct NextBatch {
 }
 
 impl Wal {
-    /// Opens a write-ahead log: reads its records, repairs a torn tail, and makes sure that all returned records are
-    /// durable. To ensure that, it rewrites the last batch, whose sync may never have finished.
-    pub fn open(
-        files: &mut impl DirectoryAccess,
-        settings: WalSettings,
-    ) -> Result<(Self, Recovery), WalError> {
-        let (disk, recovery) = recovery::recover(files, settings.version)?;
-        let queue = NextBatch::new();
-        let wal = Self { settings, disk, queue, appended: 0, durable: 0, syncing: None, poisoned: false };
-        Ok((wal, recovery))
-    }
-
-    /// Discards everything after the first damage, so that [`Wal::open`] can succeed with the records before
-    /// it. This may break promises. Returns where the write-ahead log was cut off, or `None` if nothing is
-    /// damaged. Fails if nothing usable would be left.
-    pub fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<TornEnd>, WalError> {
-        recovery::accept_loss(files)
-    }
-
     /// Queues a record. Returns its position: the record is durable once [`Wal::durable`] has reached this
     /// position. Positions count from 1 each time the write-ahead log is opened.
     pub fn append(&mut self, record: &[u8]) -> Result<u64, WalError> {
@@ -189,22 +170,18 @@ impl Wal {
             return None;
         }
         // The next batch is likely to have about the same size.
-        let next = NextBatch::with_capacity(self.queue.bytes.len());
+        let next = NextBatch::new(self.queue.bytes.len());
         let queue = std::mem::replace(&mut self.queue, next);
-        let mut sync = Vec::new();
-        let length = queue.length();
+        let (length, checkpoint) = (queue.length(), queue.checkpoint);
         // A checkpoint opens a new segment, so that all earlier records can be removed as whole files. A change of
         // version also opens one, because a segment's header gives the version of all its records.
-        let opens = queue.checkpoint
+        let opens = checkpoint
             || self.disk.roll
             || self.disk.newest == 0
             || self.disk.end + length + segment::MARK_BYTES > self.settings.segment_bytes;
         let before = self.disk;
-        if opens {
-            self.open_segment(length, &mut sync);
-        }
+        let mut sync = if opens { self.open_segment(length) } else { Vec::new() };
         let name = segment::name(self.disk.newest);
-        let checkpoint = queue.checkpoint;
         let batch = queue.seal(self.disk.newest, self.disk.batch);
         sync.push(FileOperation::Write { file: name.clone(), offset: self.disk.end, bytes: batch });
         sync.push(FileOperation::Sync { file: name });
@@ -214,9 +191,8 @@ impl Wal {
         }
         // The checkpoint and its directory entry must be durable before the old segments are removed.
         if checkpoint && before.newest > 0 {
-            for old in before.oldest..=before.newest {
-                sync.push(FileOperation::Remove { file: segment::name(old) });
-            }
+            let old = (before.oldest..=before.newest).map(segment::name);
+            sync.extend(old.map(|file| FileOperation::Remove { file }));
             self.disk.oldest = self.disk.newest;
         }
         self.disk.end += length;
@@ -236,10 +212,7 @@ impl Wal {
         }
         // Records that were appended while the sync ran are not covered by it.
         let covered = self.syncing.take();
-        if let Err(error) = outcome {
-            self.poisoned = true;
-            return Err(error.into());
-        }
+        outcome.inspect_err(|_| self.poisoned = true)?;
         self.durable = covered.unwrap_or(self.durable);
         Ok(self.durable)
     }
@@ -278,43 +251,36 @@ impl Wal {
     }
 
     fn replace(&mut self, append: impl FnOnce(&mut Self) -> Result<u64, WalError>) -> Result<u64, WalError> {
-        let before = std::mem::replace(&mut self.queue, NextBatch { checkpoint: true, ..NextBatch::new() });
-        let appended = append(self);
-        if appended.is_err() {
-            // A refused checkpoint must not discard the records that it would have replaced.
-            self.queue = before;
-        }
-        appended
+        let before = std::mem::replace(&mut self.queue, NextBatch { checkpoint: true, ..NextBatch::new(0) });
+        // A refused checkpoint must not discard the records that it would have replaced.
+        append(self).inspect_err(|_| self.queue = before)
     }
 
-    fn open_segment(&mut self, length: u64, sync: &mut Vec<FileOperation>) {
+    /// Moves on to the next segment, for a batch of `length` bytes. Returns the operations that create its file.
+    fn open_segment(&mut self, length: u64) -> Vec<FileOperation> {
         let segment = self.disk.newest + 1;
         let file = segment::name(segment);
         // A batch is never split, so a large one gets a larger segment.
         let room = self.settings.segment_bytes.max(SegmentHeader::SIZE + length + segment::MARK_BYTES);
         let header = SegmentHeader { version: self.settings.version, segment, first: self.disk.batch };
-        sync.push(FileOperation::Create { file: file.clone(), room });
-        // Sync the file's length before writing its header. Recovery then knows that a short file with a header
-        // was truncated, and not left incomplete by a crash.
-        sync.push(FileOperation::Sync { file: file.clone() });
-        sync.push(FileOperation::Write { file, offset: 0, bytes: header.to_bytes() });
         // If this is the first segment of a new write-ahead log, it also becomes the oldest.
         self.disk.oldest = self.disk.oldest.max(1);
-        self.disk.newest = segment;
-        self.disk.end = SegmentHeader::SIZE;
-        self.disk.roll = false;
+        self.disk = DiskContents { newest: segment, end: SegmentHeader::SIZE, roll: false, ..self.disk };
+        vec![
+            FileOperation::Create { file: file.clone(), room },
+            // Sync the file's length before writing its header. Recovery then knows that a short file with a header
+            // was truncated, and not left incomplete by a crash.
+            FileOperation::Sync { file: file.clone() },
+            FileOperation::Write { file, offset: 0, bytes: header.to_bytes() },
+        ]
     }
 }
 
 impl NextBatch {
-    fn new() -> Self {
-        Self::with_capacity(BatchHeader::SIZE)
-    }
-
-    fn with_capacity(bytes: usize) -> Self {
+    fn new(capacity: usize) -> Self {
         // The maximum initial capacity, so that the batch after a very large one does not allocate as much.
         const KEPT_MAX: usize = 1 << 20;
-        let mut queue = Vec::with_capacity(bytes.min(KEPT_MAX));
+        let mut queue = Vec::with_capacity(capacity.min(KEPT_MAX));
         queue.resize(BatchHeader::SIZE, 0);
         Self { bytes: queue, count: 0, checkpoint: false }
     }
@@ -331,14 +297,7 @@ impl NextBatch {
         self.bytes.resize(end + segment::MARK_BYTES as usize, 0);
         let (head, rest) = self.bytes.split_at_mut(BatchHeader::SIZE);
         let body = &rest[..end - BatchHeader::SIZE];
-        let header = BatchHeader {
-            number,
-            length: body.len() as u32,
-            count: self.count,
-            checkpoint: self.checkpoint,
-            checksum: crc32c::crc32c(body),
-        };
-        head.copy_from_slice(&header.to_array(segment));
+        head.copy_from_slice(&BatchHeader::encode(segment, number, self.count, self.checkpoint, body));
         self.bytes.into()
     }
 }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 
 use super::segment::{MARK_BYTES, SegmentHeader, StoredSegment, mark, name, number};
-use super::{DirectoryAccess, DiskContents, FileError, HighWater, WalError};
+use super::{DirectoryAccess, DiskContents, FileError, HighWater, NextBatch, Wal, WalError, WalSettings};
 use crate::base::wire::{Decode, VERSION};
 
 /// The records that were read when a write-ahead log was opened.
@@ -44,52 +44,94 @@ pub struct TornEnd {
 impl Recovery {
     /// Decodes all records.
     pub fn decode<R: Decode>(&self) -> Result<Vec<R>, WalError> {
-        let decode = |StoredRecord { version, segment, offset, bytes }: &StoredRecord| {
-            R::from_bytes(bytes.clone(), *version).map_err(|malformed| WalError::Malformed {
-                segment: segment.to_string(),
-                offset: *offset,
-                malformed,
-            })
+        let decode = |&StoredRecord { version, ref segment, offset, ref bytes }| {
+            let located = |malformed| WalError::Malformed { segment: segment.to_string(), offset, malformed };
+            R::from_bytes(bytes.clone(), version).map_err(located)
         };
         self.records.iter().map(decode).collect()
     }
 }
 
-/// Reads the write-ahead log, repairs a torn end, and makes the records durable.
-pub(super) fn recover(
-    files: &mut impl DirectoryAccess,
-    version: u16,
-) -> Result<(DiskContents, Recovery), WalError> {
-    let present: BTreeSet<u64> = files.list()?.iter().filter_map(|file| number(file)).collect();
-    let chain = chain(files, &present)?;
-    let walk = ChainWalk::new(&chain)?;
-    let oldest = chain.first().map_or(0, |first| first.number);
-    let disk = walk.disk_contents(oldest, version);
-    if let Some(TornEnd { segment, offset }) = lost_end(files, &disk)? {
-        return Err(WalError::LostEnd { segment, offset });
+impl Wal {
+    /// Opens a write-ahead log: reads its records, repairs a torn tail, and makes sure that all returned records are
+    /// durable. To ensure that, it rewrites the last batch, whose sync may never have finished.
+    pub fn open(
+        files: &mut impl DirectoryAccess,
+        settings: WalSettings,
+    ) -> Result<(Self, Recovery), WalError> {
+        let present: BTreeSet<u64> = files.list()?.iter().filter_map(|file| number(file)).collect();
+        let chain = chain(files, &present)?;
+        let walk = ChainWalk::new(&chain)?;
+        let oldest = chain.first().map_or(0, |first| first.number);
+        let disk = walk.disk_contents(oldest, settings.version);
+        if let Some(TornEnd { segment, offset }) = lost_end(files, &disk)? {
+            return Err(WalError::LostEnd { segment, offset });
+        }
+        // Nothing is modified until the whole chain has been validated. The zeros that overwrite a torn end
+        // become durable with the sync in `write_again`.
+        walk.torn.iter().try_for_each(|torn| zero_torn_end(files, torn))?;
+        walk.tail.iter().try_for_each(|tail| write_again(files, tail, walk.batch))?;
+        // A killed process may have created the newest segment without syncing the directory.
+        if !present.is_empty() {
+            files.sync_directory()?;
+            files.set_high_water(disk.high_water(), true)?;
+        }
+        // The checkpoint is now certainly durable, so the segments that it replaces can be removed.
+        present.range(..oldest).try_for_each(|old| files.remove(&name(*old)))?;
+        let queue = NextBatch::new(0);
+        let wal = Self { settings, disk, queue, appended: 0, durable: 0, syncing: None, poisoned: false };
+        Ok((wal, Recovery { records: walk.records, repaired: walk.torn }))
     }
-    // Nothing is modified until the whole chain has been validated. The zeros that overwrite a torn end
-    // become durable with the sync in `write_again`.
-    if let Some(torn) = &walk.torn {
-        zero_torn_end(files, torn)?;
+
+    /// Discards everything after the first damage, so that [`Wal::open`] can succeed with the records before
+    /// it. This may break promises. Returns where the write-ahead log was cut off, or `None` if nothing is
+    /// damaged. Fails if nothing usable would be left.
+    pub fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<TornEnd>, WalError> {
+        let present: BTreeSet<u64> = files.list()?.iter().filter_map(|file| number(file)).collect();
+        let mut chain = chain(files, &present)?;
+        let mut lost = None;
+        loop {
+            let (segment, offset) = match ChainWalk::new(&chain) {
+                Ok(walk) => {
+                    let end = lost_end(files, &walk.disk_contents(0, VERSION))?;
+                    if end.is_some() {
+                        files.set_high_water(HighWater::default(), true)?;
+                    }
+                    return Ok(lost.or(end));
+                }
+                Err(WalError::Rotten { segment, offset, .. }) => (segment, offset),
+                Err(other) => return Err(other),
+            };
+            let position = chain.iter().position(|candidate| name(candidate.number) == segment).unwrap_or(0);
+            let is_first_batch = offset <= SegmentHeader::SIZE;
+            // Cutting off the first batch would leave nothing, not even the identity of this member.
+            if position == 0 && is_first_batch {
+                return Err(chain[0].rotten(offset as usize, "the beginning of all that is there"));
+            }
+            let torn = TornEnd { segment, offset: if is_first_batch { 0 } else { offset } };
+            // The later segments depend on the lost records, so remove them too. Recovery refuses a gap between
+            // segments. To leave no gap after a crash, remove the newest first and sync each removal.
+            for later in chain.drain(position + 1..).rev() {
+                files.remove(&name(later.number))?;
+                files.sync_directory()?;
+            }
+            zero_torn_end(files, &torn)?;
+            if torn.offset > 0 {
+                files.sync(&torn.segment)?;
+            }
+            files.sync_directory()?;
+            // The repaired segment is read again, and the next iteration checks the result.
+            let damaged = chain.remove(position);
+            if torn.offset > 0 {
+                chain.push(StoredSegment::read(files, damaged.number)?);
+            }
+            lost = Some(torn);
+        }
     }
-    if let Some(tail) = &walk.tail {
-        write_again(files, tail, walk.batch)?;
-    }
-    // A killed process may have created the newest segment without syncing the directory.
-    if !present.is_empty() {
-        files.sync_directory()?;
-        files.set_high_water(disk.high_water(), true)?;
-    }
-    // The checkpoint is now certainly durable, so the segments that it replaces can be removed.
-    for old in present.range(..oldest) {
-        files.remove(&name(*old))?;
-    }
-    Ok((disk, Recovery { records: walk.records, repaired: walk.torn }))
 }
 
 /// Returns the position from which records are missing, if the valid batches end before the high-water mark.
-/// In that case, fails if no valid batch is left at all.
+/// Fails if there is a high-water mark but no valid batch at all.
 fn lost_end(files: &mut impl DirectoryAccess, disk: &DiskContents) -> Result<Option<TornEnd>, WalError> {
     let mark = files.high_water()?;
     match disk.newest {
@@ -100,8 +142,8 @@ fn lost_end(files: &mut impl DirectoryAccess, disk: &DiskContents) -> Result<Opt
     }
 }
 
-/// Overwrites a torn end with zeros, or removes the file if the offset is 0. The file is not truncated, and gets
-/// room for a mark, because recovery treats a short file as damage.
+/// Overwrites a torn end with zeros, or removes the file if the offset is 0. Recovery treats a short file as damage,
+/// so this never truncates the file, and writes at least enough zeros to hold a mark.
 fn zero_torn_end(files: &mut impl DirectoryAccess, torn: &TornEnd) -> Result<(), FileError> {
     if torn.offset == 0 {
         return files.remove(&torn.segment);
@@ -109,50 +151,6 @@ fn zero_torn_end(files: &mut impl DirectoryAccess, torn: &TornEnd) -> Result<(),
     let written = files.read(&torn.segment)?.len() as u64;
     let zeros = vec![0; written.saturating_sub(torn.offset).max(MARK_BYTES) as usize];
     files.write(&torn.segment, torn.offset, &zeros)
-}
-
-/// See [`Wal::accept_loss`](super::Wal::accept_loss).
-pub(super) fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<TornEnd>, WalError> {
-    let present: BTreeSet<u64> = files.list()?.iter().filter_map(|file| number(file)).collect();
-    let mut chain = chain(files, &present)?;
-    let mut lost = None;
-    loop {
-        let (segment, offset) = match ChainWalk::new(&chain) {
-            Ok(walk) => {
-                let end = lost_end(files, &walk.disk_contents(0, VERSION))?;
-                if end.is_some() {
-                    files.set_high_water(HighWater::default(), true)?;
-                }
-                return Ok(lost.or(end));
-            }
-            Err(WalError::Rotten { segment, offset, .. }) => (segment, offset),
-            Err(other) => return Err(other),
-        };
-        let position = chain.iter().position(|candidate| name(candidate.number) == segment).unwrap_or(0);
-        let is_first_batch = offset <= SegmentHeader::SIZE;
-        // Cutting off the first batch would leave nothing, not even the identity of this member.
-        if position == 0 && is_first_batch {
-            return Err(chain[0].rotten(offset as usize, "the beginning of all that is there"));
-        }
-        let torn = TornEnd { segment, offset: if is_first_batch { 0 } else { offset } };
-        // The later segments depend on the lost records, so remove them too. Recovery refuses a gap between
-        // segments. To leave no gap after a crash, remove the newest first and sync each removal.
-        for later in chain.drain(position + 1..).rev() {
-            files.remove(&name(later.number))?;
-            files.sync_directory()?;
-        }
-        zero_torn_end(files, &torn)?;
-        if torn.offset > 0 {
-            files.sync(&torn.segment)?;
-        }
-        files.sync_directory()?;
-        // The repaired segment is read again, and the next iteration checks the result.
-        let damaged = chain.remove(position);
-        if torn.offset > 0 {
-            chain.push(StoredSegment::read(files, damaged.number)?);
-        }
-        lost = Some(torn);
-    }
 }
 
 /// Makes the last batch durable by writing it again.
@@ -175,9 +173,7 @@ fn chain(files: &mut impl DirectoryAccess, present: &BTreeSet<u64>) -> Result<Ve
     // The search goes backwards, so that segments before the newest checkpoint are never read. They may be
     // damaged or partly removed.
     for &segment in present.iter().rev() {
-        if let Some(later) = chain.last()
-            && segment + 1 != later.number
-        {
+        if let Some(later) = chain.last().filter(|later| segment + 1 != later.number) {
             return Err(WalError::Missing { segment: name(later.number - 1) });
         }
         chain.push(StoredSegment::read(files, segment)?);
@@ -226,11 +222,11 @@ impl<'a> ChainWalk<'a> {
             let is_last = position + 1 == chain.len();
             match segment.header.filter(|header| header.first == walk.batch) {
                 Some(header) => {
-                    let Range { start, end } = walk.read(segment, header);
+                    let Range { start, end } = walk.read(segment, header.version);
                     if is_last {
                         walk.check_end(segment, end)?;
-                    } else {
-                        walk.check_complete(segment, end, &chain[position + 1..])?;
+                    } else if !walk.is_complete(segment, end, &chain[position + 1..]) {
+                        return Err(segment.rotten(end, "a batch, because a later segment is there"));
                     }
                     if is_last && end == SegmentHeader::SIZE as usize {
                         // The segment has no valid batch. It is removed, because its length was chosen for its first
@@ -240,7 +236,7 @@ impl<'a> ChainWalk<'a> {
                         walk.tail = Some(ValidTail { segment, start, end });
                     }
                 }
-                // The crash happened between the creation of the file and its first sync with data.
+                // A crash came after the file was created, but before its header and first batch were synced.
                 None if is_last && segment.lacks_header() && !segment.has_later(0, walk.batch) => {
                     walk.torn = Some(TornEnd { segment: name(segment.number), offset: 0 });
                 }
@@ -251,7 +247,7 @@ impl<'a> ChainWalk<'a> {
     }
 
     /// Adds the records of the valid batches of a segment. Returns the range of the last valid batch.
-    fn read(&mut self, segment: &StoredSegment, header: SegmentHeader) -> Range<usize> {
+    fn read(&mut self, segment: &StoredSegment, version: u16) -> Range<usize> {
         let file: Arc<str> = name(segment.number).into();
         let (mut start, mut at) = (0, SegmentHeader::SIZE as usize);
         while let Some(batch) = segment.batch(at, self.batch) {
@@ -260,13 +256,9 @@ impl<'a> ChainWalk<'a> {
                 // release read a mark as an empty batch, and appended further batches after it.
                 break;
             }
-            start = if self.batch == header.first { 0 } else { at };
-            self.records.extend(batch.records.into_iter().map(|(offset, bytes)| StoredRecord {
-                version: header.version,
-                segment: file.clone(),
-                offset,
-                bytes,
-            }));
+            start = if at == SegmentHeader::SIZE as usize { 0 } else { at };
+            let record = |(offset, bytes)| StoredRecord { version, segment: file.clone(), offset, bytes };
+            self.records.extend(batch.records.into_iter().map(record));
             at = batch.end;
             self.batch += 1;
         }
@@ -291,22 +283,16 @@ impl<'a> ChainWalk<'a> {
         Ok(())
     }
 
-    /// Checks that a segment is complete, given the `later` segments, of which there is at least one. The whole
-    /// segment was durable before the next one was created.
-    fn check_complete(
-        &self,
-        segment: &StoredSegment,
-        end: usize,
-        later: &[StoredSegment],
-    ) -> Result<(), WalError> {
-        let whole = match later[0].header {
+    /// Returns whether a segment other than the last has all its batches. It should, because it was durable before
+    /// the first of the `later` segments was created.
+    fn is_complete(&self, segment: &StoredSegment, end: usize, later: &[StoredSegment]) -> bool {
+        match later[0].header {
             // The next segment's header tells how many batches came before that segment.
             Some(header) => header.first <= self.batch,
             // Without that header, only check that no damaged batch follows the valid ones. If the next segment
             // is not the last, its missing header is reported instead.
             None => later.len() > 1 || segment.is_unwritten(end),
-        };
-        if whole { Ok(()) } else { Err(segment.rotten(end, "a batch, because a later segment is there")) }
+        }
     }
 
     fn disk_contents(&self, oldest: u64, version: u16) -> DiskContents {

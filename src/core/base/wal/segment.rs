@@ -18,8 +18,8 @@ const EXTENSION: &str = ".wal";
 /// The bit of a batch's `count` that marks its first record as a checkpoint.
 const CHECKPOINT: u32 = 1 << 31;
 
-/// The maximum number of a segment or a batch. Normal writing never reaches it, so greater numbers are treated as
-/// damage, which also prevents overflow. The log never writes a greater number, because recovery would refuse it.
+/// The highest valid segment or batch number. Normal use never reaches it, so recovery treats a higher number as
+/// damage. This limit also prevents overflow. At the limit, the log refuses to append.
 pub(super) const NUMBER_MAX: u64 = 1 << 62;
 
 /// Returns the file name of a segment. The names sort in the order of the segments.
@@ -71,28 +71,27 @@ impl SegmentHeader {
 /// The header of a batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct BatchHeader {
-    pub(super) number: u64,
     /// The length of the body with its padding, in bytes.
-    pub(super) length: u32,
+    length: u32,
     /// The number of records.
-    pub(super) count: u32,
+    count: u32,
     /// Whether the first record is a checkpoint.
-    pub(super) checkpoint: bool,
+    checkpoint: bool,
     /// The checksum of the body with its padding.
-    pub(super) checksum: u32,
+    checksum: u32,
 }
 
 impl BatchHeader {
     pub(super) const SIZE: usize = 24;
     const SUMMED: usize = 20;
 
-    pub(super) fn to_array(self, segment: u64) -> [u8; Self::SIZE] {
+    /// Returns the encoded header of a batch with this body.
+    pub(super) fn encode(segment: u64, number: u64, count: u32, checkpoint: bool, body: &[u8]) -> [u8; 24] {
         let mut bytes = [0; Self::SIZE];
-        bytes[..8].copy_from_slice(&self.number.to_le_bytes());
-        bytes[8..12].copy_from_slice(&self.length.to_le_bytes());
-        let flag = if self.checkpoint { CHECKPOINT } else { 0 };
-        bytes[12..16].copy_from_slice(&(self.count | flag).to_le_bytes());
-        bytes[16..20].copy_from_slice(&self.checksum.to_le_bytes());
+        bytes[..8].copy_from_slice(&number.to_le_bytes());
+        bytes[8..12].copy_from_slice(&(body.len() as u32).to_le_bytes());
+        bytes[12..16].copy_from_slice(&(count | if checkpoint { CHECKPOINT } else { 0 }).to_le_bytes());
+        bytes[16..20].copy_from_slice(&crc32c::crc32c(body).to_le_bytes());
         let checksum = seeded_checksum(segment, &bytes[..Self::SUMMED]);
         bytes[Self::SUMMED..].copy_from_slice(&checksum.to_le_bytes());
         bytes
@@ -101,8 +100,7 @@ impl BatchHeader {
     /// Decodes the header at the beginning of `bytes`. Returns `None` if the header is not valid, does not belong to
     /// `segment`, or has a batch number outside `numbers`.
     fn read(bytes: &[u8], segment: u64, numbers: Range<u64>) -> Option<Self> {
-        let bytes = bytes.get(..Self::SIZE)?;
-        let (summed, mut checksum) = bytes.split_at(Self::SUMMED);
+        let (summed, mut checksum) = bytes.get(..Self::SIZE)?.split_at(Self::SUMMED);
         let mut rest = summed;
         let number = rest.get_u64_le();
         // Check the number before the checksum, which costs more. After a damaged batch, recovery calls this
@@ -111,8 +109,7 @@ impl BatchHeader {
             return None;
         }
         let (length, count, checksum) = (rest.get_u32_le(), rest.get_u32_le(), rest.get_u32_le());
-        let checkpoint = count & CHECKPOINT != 0;
-        Some(Self { number, length, count: count & !CHECKPOINT, checkpoint, checksum })
+        Some(Self { length, count: count & !CHECKPOINT, checkpoint: count & CHECKPOINT != 0, checksum })
     }
 }
 
@@ -122,8 +119,7 @@ pub(super) const MARK_BYTES: u64 = BatchHeader::SIZE as u64;
 /// Returns the mark that follows the last durable batch: the header of the next batch, with an empty body.
 /// The next batch overwrites it.
 pub(super) fn mark(segment: u64, number: u64) -> [u8; BatchHeader::SIZE] {
-    BatchHeader { number, length: 0, count: 0, checkpoint: false, checksum: crc32c::crc32c(&[]) }
-        .to_array(segment)
+    BatchHeader::encode(segment, number, 0, false, &[])
 }
 
 /// A valid batch.
@@ -198,8 +194,8 @@ impl StoredSegment {
         self.length < at as u64 + batch + MARK_BYTES && self.header.is_some_and(|header| header.version > 1)
     }
 
-    /// Returns whether no batch was written at `at`. A mark may be there, but a batch is longer than a mark, so it
-    /// is enough to check that all later bytes are zero.
+    /// Returns whether no batch was written at `at`. The first [`MARK_BYTES`] bytes are ignored, because they may
+    /// hold a mark. A batch is longer than a mark, so it would show in the bytes after them.
     pub(super) fn is_unwritten(&self, at: usize) -> bool {
         self.bytes.iter().skip(at + MARK_BYTES as usize).all(|byte| *byte == 0)
     }
@@ -207,8 +203,8 @@ impl StoredSegment {
     /// Returns whether the header of a batch later than `number` appears at or after offset `at`. The later batch's
     /// body need not be valid, because its header alone proves that batch `number` was durable.
     pub(super) fn has_later(&self, at: usize, number: u64) -> bool {
-        // Each batch takes at least its header and one aligned record, which bounds the batch numbers that can
-        // occur in this segment.
+        // A batch takes at least a header and one aligned record. That limits how many batches fit into this
+        // segment, and so how high their numbers can be.
         let farthest = number.saturating_add(2 + (self.bytes.len() / (BatchHeader::SIZE + ALIGNMENT)) as u64);
         let later = number.saturating_add(1)..farthest;
         let mut offsets = (at.next_multiple_of(ALIGNMENT)..self.bytes.len()).step_by(ALIGNMENT);

@@ -93,11 +93,8 @@ impl WireReader {
     pub fn versioned(bytes: Bytes) -> Result<Self, Malformed> {
         let mut reader = Self::new(bytes, VERSION);
         reader.version = reader.u16()?;
-        if (VERSION_MIN..=VERSION).contains(&reader.version) {
-            Ok(reader)
-        } else {
-            Err(reader.malformed(Malformed::UNKNOWN_VERSION))
-        }
+        let is_known = (VERSION_MIN..=VERSION).contains(&reader.version);
+        if is_known { Ok(reader) } else { Err(reader.malformed(Malformed::UNKNOWN_VERSION)) }
     }
 
     /// Returns the version in which the bytes were written.
@@ -274,24 +271,15 @@ codec! {
 codec!({T} Arc<T>, T::SIZE_MIN, |value, out| T::encode(value, out), |input| T::decode(input).map(Self::new));
 codec!({T} Box<T>, T::SIZE_MIN, |value, out| T::encode(value, out), |input| T::decode(input).map(Self::new));
 codec!({T} Vec<T>, 4, |values, out| values[..].encode(out), |input| input.sequence(T::SIZE_MIN, T::decode));
-
-impl<T: Encode> Encode for Option<T> {
-    #[inline]
-    fn encode(&self, out: &mut Vec<u8>) {
-        self.is_some().encode(out);
-        if let Some(value) = self {
+codec! {
+    {T} Option<T>, bool::SIZE_MIN,
+    |option, out| {
+        option.is_some().encode(out);
+        if let Some(value) = option {
             value.encode(out);
         }
-    }
-}
-
-impl<T: Decode> Decode for Option<T> {
-    const SIZE_MIN: usize = bool::SIZE_MIN;
-
-    #[inline]
-    fn decode(input: &mut WireReader) -> Result<Self, Malformed> {
-        if input.bool()? { T::decode(input).map(Some) } else { Ok(None) }
-    }
+    },
+    |input| if input.bool()? { T::decode(input).map(Some) } else { Ok(None) }
 }
 
 impl<T: Encode> Encode for [T] {

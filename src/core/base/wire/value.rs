@@ -172,10 +172,8 @@ fn decode_nested(input: &mut WireReader, depth: usize) -> Result<WireValue, Malf
         tag::LIST => input.sequence(1, |input| decode_nested(input, below)).map(WireValue::List),
         tag::TUPLE => input.sequence(1, |input| decode_nested(input, below)).map(WireValue::Tuple),
         tag::DICT => input.sequence(2, pair).map(WireValue::Dict),
-        tag::RECORD => {
-            // A field takes at least five bytes: the length of its name, and the tag of its value.
-            Ok(WireValue::Record { name: String::decode(input)?, fields: input.sequence(5, field)? })
-        }
+        // A field takes at least five bytes: the length of its name, and the tag of its value.
+        tag::RECORD => Ok(WireValue::Record { name: input.text()?, fields: input.sequence(5, field)? }),
         _ => Err(input.malformed("the tag of a value before this")),
     }
 }
@@ -193,13 +191,11 @@ impl Display for Integer {
     /// Writes decimal digits for up to 16 bytes. Larger numbers are written in hexadecimal, which Python also
     /// reads, because the conversion to decimal takes quadratic time.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.negative {
-            f.write_str("-")?;
-        }
+        let sign = if self.negative { "-" } else { "" };
         if let Some(magnitude) = self.small_magnitude() {
-            return Display::fmt(&magnitude, f);
+            return write!(f, "{sign}{magnitude}");
         }
-        f.write_str("0x")?;
+        write!(f, "{sign}0x")?;
         self.magnitude.iter().rev().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
@@ -213,15 +209,12 @@ impl Display for WireValue {
             Self::Float(bits) => write_float(f64::from_bits(*bits), f),
             Self::Str(text) => write_text(text, f),
             Self::Bytes(bytes) => write!(f, "b'{}'", bytes.escape_ascii().to_string().replace("\\\"", "\"")),
-            Self::List(items) => write_items("[", items, "]", f, Display::fmt),
-            Self::Tuple(items) if items.len() == 1 => write_items("(", items, ",)", f, Display::fmt),
-            Self::Tuple(items) => write_items("(", items, ")", f, Display::fmt),
-            Self::Dict(pairs) => {
-                write_items("{", pairs, "}", f, |(key, value), f| write!(f, "{key}: {value}"))
-            }
+            Self::List(items) => write!(f, "[{}]", listed(items, Self::to_string)),
+            Self::Tuple(items) if items.len() == 1 => write!(f, "({},)", items[0]),
+            Self::Tuple(items) => write!(f, "({})", listed(items, Self::to_string)),
+            Self::Dict(pairs) => write!(f, "{{{}}}", listed(pairs, |(key, value)| format!("{key}: {value}"))),
             Self::Record { name, fields } => {
-                f.write_str(name)?;
-                write_items("(", fields, ")", f, |(field, value), f| write!(f, "{field}={value}"))
+                write!(f, "{name}({})", listed(fields, |(field, value)| format!("{field}={value}")))
             }
         }
     }
@@ -233,21 +226,8 @@ impl Debug for WireValue {
     }
 }
 
-fn write_items<T>(
-    open: &str,
-    items: &[T],
-    close: &str,
-    f: &mut fmt::Formatter<'_>,
-    mut write_item: impl FnMut(&T, &mut fmt::Formatter<'_>) -> fmt::Result,
-) -> fmt::Result {
-    f.write_str(open)?;
-    for (position, item) in items.iter().enumerate() {
-        if position > 0 {
-            f.write_str(", ")?;
-        }
-        write_item(item, f)?;
-    }
-    f.write_str(close)
+fn listed<T>(items: &[T], show: impl Fn(&T) -> String) -> String {
+    items.iter().map(show).collect::<Vec<_>>().join(", ")
 }
 
 /// Writes a float as Python does (`nan`, `inf`, `1.0`, `1e+16`), with the fewest digits that read back as the
