@@ -11,7 +11,7 @@ use coterie_core::replica::asks::{
     ASKS, AnswerEnvelope, MemberAnswer, MemberRequest, MemberResult, REPLIES, ReplicaError, RequestEnvelope,
 };
 use coterie_net::rpc::{
-    Agreement, ConnectionParty, FrameReader, HandshakeError, Hello, Secret, Sending, Statistics, connect,
+    Agreement, ConnectionParty, FrameReader, HandshakeError, Hello, Protection, Secret, Sending, Statistics,
     dial_in,
 };
 use coterie_net::rpc::{CLIENT_PAYLOAD_MAX, PEER_PAYLOAD_MAX, PING, Receiving};
@@ -58,7 +58,7 @@ impl Client {
     ) -> Result<Self, HandshakeError> {
         let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
         let (stream, agreement) = runtime.block_on(async {
-            let mut stream = connect(address, None).await?;
+            let mut stream = Protection::Plain(None).connect(address).await?;
             let agreement = dial_in(&mut stream, hello, VERSION, secret).await?;
             Ok::<_, HandshakeError>((stream, agreement))
         })?;

@@ -6,7 +6,7 @@ use std::net::{TcpListener, TcpStream};
 use coterie_core::base::wire::VERSION;
 use coterie_core::replica::Consistency;
 use coterie_net::node::{Certificates, Config, Member, SecretSource, StartError};
-use coterie_net::rpc::{Authority, Pem, Tls, connect, dial_in};
+use coterie_net::rpc::{Authority, HandshakeError, Pem, Protection, Tls, dial_in};
 use tokio::runtime::Builder;
 
 use crate::client::{hello, refused};
@@ -39,7 +39,8 @@ fn dial(address: &str, certificates: &Certificates) -> Result<String, String> {
     let tls: Tls = certificates.load().expect("certificates");
     let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
-        let mut stream = connect(address, Some(&tls)).await.map_err(|error| error.to_string())?;
+        let stream = Protection::Certificates(&tls, None).connect(address).await;
+        let mut stream = stream.map_err(|error| error.to_string())?;
         let hello = dial_in(&mut stream, &hello("coterie"), VERSION, None).await;
         let hello = hello.map_err(|error| error.to_string())?.hello;
         Ok(hello.name)
@@ -96,7 +97,8 @@ fn a_reset_during_the_handshake_is_not_reported_as_a_certificate_error() {
     });
     let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
     for _ in 0..2 {
-        let error = runtime.block_on(connect(&address, Some(&tls))).expect_err("it broke");
+        let outcome = runtime.block_on(Protection::Certificates(&tls, None).connect(&address));
+        let Err(HandshakeError::Network(error)) = outcome else { panic!("no network error: {outcome:?}") };
         assert_eq!(error.kind(), ErrorKind::ConnectionReset, "{error}");
     }
     breaks.join().expect("it ended");

@@ -24,7 +24,8 @@ pub(super) struct AuditFile {
     directory: PathBuf,
     /// A file in `directory` that stores the number of the last line written.
     written: File,
-    /// The number of the last line in the rotated files, if this file began empty. Otherwise 0.
+    /// If this file was empty when it was opened, the number of the last line written to earlier, rotated files.
+    /// Otherwise 0.
     begins_after: u64,
 }
 
@@ -57,8 +58,7 @@ impl AuditFile {
         opened.reader(end)?.read_until(b'\n', &mut rest)?;
         // After a loss of power, the end of a file may be zeros.
         let is_torn = rest.iter().zip(br#"{"line":"#).all(|(byte, wanted)| byte == wanted || *byte == 0);
-        // Only bytes that look like the start of an audit line are truncated, so a wrong path destroys
-        // nothing.
+        // Truncate only bytes that look like the start of an audit line, so that a wrong path destroys nothing.
         let head = if end == 0 { Some(opened.head) } else { AuditHead::after(&line) };
         let foreign = || io::Error::other("it does not end with a line of an audit trail: move it away");
         opened.head = head.filter(|_| is_torn).ok_or_else(foreign)?;

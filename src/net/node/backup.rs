@@ -27,9 +27,10 @@ use coterie_core::store::{
 };
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::config::cluster_id;
+use super::config::{cluster_id, ensure};
 use super::directory::{DataDirectory, MemberIdentity, create_private, sync_parent};
-use super::{ConfigError, MemberFailure, StartError, snapshots};
+use super::snapshots::{self, SnapshotFiles};
+use super::{ConfigError, MemberFailure, StartError};
 use crate::rpc::{KnownMember, random_bytes};
 
 /// A backup that is being written to a file. The file gets its final name only when it is complete.
@@ -159,10 +160,8 @@ impl StoppedMember {
         let (recorded, limits) = (directory.read_initial_quota()?, StoreLimits::default());
         // A snapshot carries the store's limits.
         let knows_quota = recorded.is_some() || raft.snapshot().is_some();
-        if knows_quota && quota.is_some() {
-            let complaint = format!("{} has recorded its quota: leave this setting out", data_dir.display());
-            return Err(ConfigError { setting: "quota", complaint }.into());
-        }
+        let complaint = format!("{} has recorded its quota: leave this setting out", data_dir.display());
+        ensure(!knows_quota || quota.is_none(), "quota", complaint)?;
         let store = Store::new(StoreLimits { quota: recorded.or(quota).unwrap_or(limits.quota), ..limits });
         let mut machine = Machine::open(identity.id, store, SessionLimits::default(), SnapshotStore::new());
         for effect in out.drain() {
@@ -224,9 +223,9 @@ pub(super) const fn backup_of(id: NodeId) -> Option<u64> {
     if id.0 & 1 == 0 { Some(id.0 >> 32) } else { None }
 }
 
-/// Returns a new id for a restored member, with the backup's fingerprint in its upper half (see
-/// [`backup_of`]). The lower half is random, so that two restores with the same arguments get different ids.
-/// They must, because each directory has its own votes and log.
+/// Returns a new id for a restored member, with the backup's fingerprint in its upper half (see [`backup_of`]).
+/// The lower half is random. Each directory has its own votes and log, so even two restores with the same
+/// arguments need different ids.
 fn restored_id(backup: &[u8], member: &RestoreTarget) -> Result<NodeId, MemberFailure> {
     // The fingerprint covers the settings: members with different quotas would refuse different writes, and
     // members with different peers could form two clusters.
@@ -244,19 +243,14 @@ fn restored_id(backup: &[u8], member: &RestoreTarget) -> Result<NodeId, MemberFa
 pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     let unreadable = |what: &dyn Display| ConfigError::new("file", format!("{}: {what}", file.display()));
     let RestoreTarget { data_dir, cluster, name, peers, quota } = member;
-    if !peers.is_empty() && !peers.contains_key(name) {
-        return Err(ConfigError::new("peers", format!("{name:?} is not among them")).into());
-    }
+    ensure(peers.is_empty() || peers.contains_key(name), "peers", format!("{name:?} is not among them"))?;
     // The directory must be empty, because a restored member is a new member, and an old write-ahead log would bring
     // back the old id and log. `lost+found` is allowed, because a fresh ext4 volume has it.
     let is_empty = fs::read_dir(data_dir).map_or(true, |mut entries| {
         entries.all(|entry| entry.is_ok_and(|it| it.file_name() == "lost+found"))
     });
-    if !is_empty {
-        let complaint =
-            format!("{} is not empty: a member is restored into a new directory", data_dir.display());
-        return Err(ConfigError::new("data_dir", complaint).into());
-    }
+    let complaint = format!("{} is not empty: a member is restored into a new directory", data_dir.display());
+    ensure(is_empty, "data_dir", complaint)?;
     let backup = Bytes::from(fs::read(file).map_err(|error| unreadable(&error))?);
     let store = Store::from_backup(&backup, *quota).map_err(|what| unreadable(&what))?;
     let (id, revision) = (restored_id(&backup, member)?, store.revision());
@@ -264,8 +258,8 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     // snapshot will list all members. A member that is added later receives both the snapshot and that entry.
     let alone = (1, Arc::new(Membership::new([(id, WEIGHT)], [])));
     let membership = if peers.len() > 1 { (0, Arc::default()) } else { alone.clone() };
-    // Session ids are log indexes. The new log begins at an index equal to the revision, far beyond the old indexes, so
-    // that the session ids of old clients are not issued again.
+    // Session ids are log indexes, and the ids of old clients must not be issued again. So the new log begins at an
+    // index equal to the restored revision, which is far beyond the old log's indexes.
     let last = Position { term: 1, index: revision };
     let bytes = Machine::open(id, store, SessionLimits::default(), SnapshotStore::new()).to_snapshot();
     let snapshot =
@@ -273,7 +267,7 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
 
     let directory = DataDirectory::open(data_dir, WalSettings::default().segment_bytes)?;
     // The snapshot must be durable before the write-ahead log's checkpoint, which refers to it.
-    snapshots::save(&directory.snapshots(), &snapshot, &bytes)?;
+    SnapshotFiles::new(&directory, None).complete(snapshot.id, &bytes)?;
     let journal = |error| MemberFailure::journal(&directory, &error);
     let mut files = directory.journal_files();
     let (mut wal, _) = Wal::open(&mut files, WalSettings::default()).map_err(journal)?;

@@ -1,16 +1,15 @@
 //! The connections of clients and their requests.
 
 use std::collections::BTreeMap;
-use std::convert::Infallible;
 use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering::Relaxed};
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use bytes::Bytes;
 use coterie_core::base::id::{NodeId, RequestId};
 use coterie_core::base::time::Instant;
 use coterie_core::base::wire::frame::{self, Frame};
-use coterie_core::base::wire::{Decode, Encode, Malformed};
+use coterie_core::base::wire::{Encode, Malformed};
 use coterie_core::replica::asks::{
     ASKS, AnswerEnvelope, MemberAnswer, MemberResult, REPLIES, ReplicaError, RequestEnvelope,
 };
@@ -24,7 +23,7 @@ use super::inbox::{Inbox, MemberInput, RequestSource};
 use super::shared::MemberShared;
 use crate::rpc::{
     Agreement, CLIENT_PAYLOAD_MAX, FrameReader, OutgoingBytes, PEER_PAYLOAD_MAX, PING, PresentedCertificate,
-    Priority, REPLY_PAYLOAD_MAX, Receiving, SILENCE_MAX, Sending, StreamEnd, ping,
+    Priority, REPLY_PAYLOAD_MAX, Receiving, SILENCE_MAX, Sending, StreamEnd, UntilEnd, ping,
 };
 use crate::system::locked;
 
@@ -32,7 +31,7 @@ use crate::system::locked;
 #[derive(Default)]
 pub(super) struct ServedConnection {
     pub(super) caller: Caller,
-    /// The client's certificate, if the client is trusted only because it presents the certificate of a member.
+    /// The client's certificate, if it belongs to another member and is the only reason why the client is trusted.
     pub(super) peer_certificate: Option<PresentedCertificate>,
     out: OutgoingBytes,
     /// The version that was agreed on with the client.
@@ -43,13 +42,14 @@ pub(super) struct ServedConnection {
     replies: Mutex<AnswerBatch>,
     /// See [`Agreement::reads_large_replies`].
     pub(super) reads_large_replies: bool,
-    lease_count: Mutex<LeaseCount>,
+    /// The leases that count towards the client's limit.
+    pub(super) lease_count: Mutex<LeaseCount>,
     /// The number of requests that wait for their reply.
     waiting: AtomicUsize,
     /// Signals that replies were sent, so that there may be room for more requests.
     room: Notify,
-    /// The leases held over this connection, grouped by the client's witness: the member to which its second connection
-    /// goes.
+    /// The leases held over this connection, grouped by witness. A witness is another member to which the client
+    /// keeps a second connection for the same leases.
     pub(super) holds: Mutex<BTreeMap<Option<NodeId>, ConnectionLeases>>,
     /// The client's watches, keyed by the ids that the client gave them. Each value is the replica request that the
     /// watch is waiting for.
@@ -77,8 +77,7 @@ const ROOM_EVERY: Duration = Duration::from_millis(10);
 const FRAME_BYTES_MAX: usize = 8 << 20;
 /// Replies of at least this many bytes are sent after the smaller ones.
 pub(super) const LARGE: usize = 64 << 10;
-/// The number of bytes of queued replies at which the connection is closed, because the client does not read
-/// them.
+/// The connection is closed when this many bytes of replies are queued, because the client is not reading.
 const OUT_BYTES_MAX: usize = 256 << 20;
 /// The longest time that a client is given to connect again.
 const GRACE_MAX: Duration = Duration::from_secs(3);
@@ -132,11 +131,6 @@ impl ServedConnection {
         }
     }
 
-    /// Returns the leases that count towards the client's limit.
-    pub(super) fn lease_count(&self) -> MutexGuard<'_, LeaseCount> {
-        locked(&self.lease_count)
-    }
-
     /// Notes that a request has become a watch. A watch may wait forever, so it does not count towards the
     /// limit of waiting requests.
     pub(super) fn begin_watch(&self) {
@@ -145,14 +139,18 @@ impl ServedConnection {
 
     /// Sends all queued replies, in as few frames as their size allows.
     pub(super) fn send_replies(&self) {
-        let replies = std::mem::take(&mut *locked(&self.replies));
-        self.send(Priority::Urgent, &replies.urgent);
-        self.send(Priority::Bulk, &replies.bulk);
+        let AnswerBatch { urgent, bulk, bytes } = &mut *locked(&self.replies);
+        *bytes = 0;
+        for (priority, replies) in [(Priority::Urgent, urgent), (Priority::Bulk, bulk)] {
+            self.send(priority, replies);
+            // Keep room for the next batch, but free the memory of an unusually large one.
+            replies.clear();
+            replies.shrink_to(512);
+        }
         self.room.notify_one();
     }
 
-    fn send(&self, priority: Priority, replies: &[AnswerEnvelope]) {
-        let mut rest = replies;
+    fn send(&self, priority: Priority, mut rest: &[AnswerEnvelope]) {
         while !rest.is_empty() && !self.is_closed.load(Relaxed) {
             let (now, later) = rest.split_at(fitting(rest));
             let sent = match now {
@@ -176,14 +174,14 @@ impl ServedConnection {
 
     /// Returns the frame bytes that precede a query's answer, when that answer is sent in a frame of its own.
     fn head_of(&self, id: u64, answer: &Bytes) -> Vec<u8> {
-        let envelope = |payload: &mut Vec<u8>| {
-            vec![AnswerEnvelope { id, reply: Ok(MemberAnswer::Queried(Bytes::new())) }].encode(payload);
+        let mut head = Vec::new();
+        frame::write_in(self.version, REPLIES, 0, &mut head, |payload| {
+            [AnswerEnvelope { id, reply: Ok(MemberAnswer::Queried(Bytes::new())) }].encode(payload);
             // The envelope ends with the length of the answer.
             payload.truncate(payload.len() - size_of::<u32>());
             (answer.len() as u32).encode(payload);
-        };
-        let mut head = Vec::new();
-        frame::write_head(self.version, REPLIES, &mut head, envelope, answer);
+        });
+        frame::seal(&mut head, answer);
         head
     }
 
@@ -194,11 +192,10 @@ impl ServedConnection {
         let mut holds = locked(&self.holds);
         if !holds.contains_key(&other) {
             // The client has a new witness, so drop the witnesses whose lease attachments are all outdated.
-            holds
-                .retain(|_, leases| leases.iter().any(|(lease, attachment)| !is_outdated(lease, attachment)));
+            holds.retain(|_, held| held.iter().any(|(lease, attachment)| !is_outdated(lease, attachment)));
         }
         holds.entry(other).or_default().insert(lease, attachment, is_outdated);
-        self.lease_count().add(lease, attachment, replica);
+        locked(&self.lease_count).add(lease, attachment, replica);
     }
 
     /// Returns whether any lease that the client has held over this connection is still attached to it.
@@ -207,7 +204,8 @@ impl ServedConnection {
         locked(&self.holds).values().flat_map(ConnectionLeases::iter).any(is_held)
     }
 
-    /// Takes the time that the client needs to reconnect, leaving zero. Zero means that the usual grace is enough.
+    /// Returns the time that the client needs to reconnect, and resets it to zero. Zero means that the default
+    /// grace period is enough.
     pub(super) fn take_grace(&self) -> Duration {
         Duration::from_nanos(self.grace.swap(0, Relaxed))
     }
@@ -242,7 +240,7 @@ fn fitting(replies: &[AnswerEnvelope]) -> usize {
 impl ServedConnection {
     /// Serves the client until its connection ends, or until `dismissal` completes.
     pub(super) async fn serve(
-        self: Arc<Self>,
+        self: &Arc<Self>,
         (receiving, sending): (&mut Receiving, &mut Sending),
         dismissal: impl Future<Output = ()>,
         shared: &MemberShared,
@@ -263,14 +261,10 @@ impl ServedConnection {
         };
         self.close();
         let is_by_client = end.is_some_and(|end| end.is_by_other_end());
-        shared.inbox.push(MemberInput::Gone { connection: self, is_by_client });
+        shared.inbox.push(MemberInput::Gone { connection: Arc::clone(self), is_by_client });
     }
 
-    async fn receive(
-        self: &Arc<Self>,
-        receiving: &mut Receiving,
-        shared: &MemberShared,
-    ) -> Result<Infallible, StreamEnd> {
+    async fn receive(self: &Arc<Self>, receiving: &mut Receiving, shared: &MemberShared) -> UntilEnd {
         let mut frames = FrameReader::new(receiving, CLIENT_PAYLOAD_MAX, self.version);
         loop {
             // Back-pressure: while nothing is read, TCP makes the client wait.
@@ -284,7 +278,7 @@ impl ServedConnection {
             frames.fill(SILENCE_MAX, &shared.counters).await?;
             // Send a ping, because a client that is uploading a large request hears nothing else in the meantime, and
             // would consider this member dead.
-            if frames.makes_progress(clock::now()) {
+            if frames.makes_progress() {
                 self.out.push(Priority::Urgent, |out| ping(self.version, None, out));
             }
         }
@@ -298,19 +292,17 @@ impl ServedConnection {
                     self.grace.store(grace.as_nanos() as u64, Relaxed);
                     self.out.push(Priority::Urgent, |out| ping(self.version, Some(grace), out));
                 }
-                Ok(())
             }
             ASKS => {
-                let mut input = frame.reader();
-                for _ in 0..input.count(RequestEnvelope::SIZE_MIN)? {
-                    let RequestEnvelope { id, timeout, ask } = RequestEnvelope::decode(&mut input)?;
-                    self.waiting.fetch_add(1, Relaxed);
-                    inbox.push(MemberInput::Ask(RequestSource::Client(Arc::clone(self), id), timeout, ask));
-                }
-                input.finish()
+                let requests: Vec<RequestEnvelope> = frame.decode()?;
+                self.waiting.fetch_add(requests.len(), Relaxed);
+                let _ = inbox.offer(requests.into_iter().map(|RequestEnvelope { id, timeout, ask }| {
+                    MemberInput::Ask(RequestSource::Client(Arc::clone(self), id), timeout, ask)
+                }));
             }
-            _ => Err(frame.reader().malformed("a kind of frame that clients send")),
+            _ => return Err(frame.reader().malformed("a kind of frame that clients send")),
         }
+        Ok(())
     }
 }
 
@@ -337,8 +329,8 @@ impl LeaseCount {
     pub(super) fn is_below(&mut self, limit: usize, replica: &Replica) -> bool {
         if self.leases.count() + self.requested >= limit {
             let began = clock::now();
-            // Always recount a small set, which is cheap. If this thread is paused during a recount, `recount_at`
-            // moves far into the future, and waiting for it would block the client for a long time.
+            // Ignore `recount_at` for a small set, which is cheap to recount. If this thread was paused during the last
+            // recount, `recount_at` is far in the future, and the client would be refused leases until then.
             if self.recount_at <= began || self.leases.count() <= 1024 {
                 self.leases.drop_outdated(|lease, attachment| replica.is_outdated(lease, attachment));
                 self.recount_at = began + clock::now().since(began) * RECOUNT_SHARE;

@@ -21,8 +21,7 @@ impl ThreadAlarm {
 
     /// Waits until there is an input or the time is `next`. May return early.
     pub(super) async fn wait(&mut self, next: Instant, inbox: &Inbox) {
-        // `next` may be `Instant::NEVER`. The wait is cut to about 12 days, because returning early is
-        // allowed.
+        // `next` may be `Instant::NEVER`, so limit the wait to about 12 days. Returning early is allowed.
         let at = Moment::now() + next.since(now()).min(Duration::from_secs(1 << 20));
         let Self(sleep) = self;
         // Keep a timer that fires slightly early, because an early wake-up costs less than resetting the timer every
@@ -41,7 +40,7 @@ impl ThreadAlarm {
             () = sleep.as_mut() => {}
             () = note_wait => {}
         }
-        // A busy member must still poll for network events between two rounds.
+        // If the wait ended at once, the runtime has not polled for network events. Yield, so that it does.
         if !has_waited {
             tokio::task::yield_now().await;
         }

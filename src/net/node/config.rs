@@ -141,13 +141,16 @@ impl ConfigError {
 
 /// A member's credentials.
 pub(super) struct Credentials {
-    /// The secret for plaintext connections and for those that use certificates.
+    /// The secret that must be proved on plaintext connections, and on connections with certificates.
     pub(super) secret: Option<Secret>,
     pub(super) tls: Option<Tls>,
     pub(super) secret_tls: Option<SecretTls>,
 }
 
+type LoadedSecret = Result<Option<Secret>, ConfigError>;
+
 const NAME_BYTES_MAX: usize = 64;
+const SEGMENT_BYTES: std::ops::RangeInclusive<u64> = 1 << 16..=1 << 32;
 
 impl Config {
     /// Returns the default settings for a member with this name and data directory.
@@ -192,35 +195,20 @@ impl Config {
             check_name("peers", name)?;
             check_address("peers", address)?;
         }
-        if !self.peers.is_empty() && !self.peers.contains_key(&self.name) {
-            return complain("peers", format!("must also contain this member, {:?}", self.name));
-        }
-        if let Some(advertise) = &self.advertise {
-            check_address("advertise", advertise)?;
-        }
-        if self.data_dir.as_os_str().is_empty() {
-            return complain("data_dir", "must name a directory");
-        }
-        let limits = [
-            ("clients_max", self.clients_max),
-            ("watches_max", self.watches_max),
-            ("leases_max", self.leases_max),
-        ];
-        if let Some((setting, _)) = limits.into_iter().find(|(_, limit)| *limit == 0) {
-            return complain(setting, "must be positive");
-        }
-        if !(1 << 16..=1 << 32).contains(&self.segment_bytes) {
-            return complain("segment_bytes", "must be from 64 KiB to 4 GiB");
-        }
-        if !(VERSION_MIN..=VERSION).contains(&self.format_version) {
-            let given = self.format_version;
-            let complaint = format!("this release knows the formats {VERSION_MIN} to {VERSION}, not {given}");
-            return complain("format_version", complaint);
-        }
+        let is_listed = self.peers.is_empty() || self.peers.contains_key(&self.name);
+        ensure(is_listed, "peers", format!("must also contain this member, {:?}", self.name))?;
+        self.advertise.iter().try_for_each(|address| check_address("advertise", address))?;
+        ensure(!self.data_dir.as_os_str().is_empty(), "data_dir", "must name a directory")?;
+        ensure(self.clients_max > 0, "clients_max", "must be positive")?;
+        ensure(self.watches_max > 0, "watches_max", "must be positive")?;
+        ensure(self.leases_max > 0, "leases_max", "must be positive")?;
+        let Self { segment_bytes, format_version: format, .. } = *self;
+        ensure(SEGMENT_BYTES.contains(&segment_bytes), "segment_bytes", "must be from 64 KiB to 4 GiB")?;
+        let complaint = format!("this release knows the formats {VERSION_MIN} to {VERSION}, not {format}");
+        ensure((VERSION_MIN..=VERSION).contains(&format), "format_version", complaint)?;
         let credentials = self.credentials()?;
-        if self.audit.is_some() && self.format_version < CALLERS_FROM {
-            return complain("audit", format!("needs format {CALLERS_FROM}, but `format_version` is lower"));
-        }
+        let complaint = format!("needs format {CALLERS_FROM}, but `format_version` is lower");
+        ensure(self.audit.is_none() || format >= CALLERS_FROM, "audit", complaint)?;
         let replica = self.replica();
         replica.check()?;
         Ok((replica, credentials))
@@ -234,7 +222,7 @@ impl Config {
         if let Some(Err(error)) = tls.as_ref().filter(|_| dials).map(Tls::check_dialling) {
             return complain("tls", error);
         }
-        let secret = self.secret.load_own("secret", &self.cluster, loopback && tls.is_none())?;
+        let secret = self.load_secret("secret", &self.secret, loopback && tls.is_none())?;
         let is_required = !loopback && tls.is_none() && !self.insecure;
         // Without a secret, everyone who can reach the port could read and write all data.
         if is_required && secret.is_none() {
@@ -243,10 +231,11 @@ impl Config {
                           change all data";
             return complain("listen", format!("{} is not on loopback: {remedy}", self.listen));
         }
-        // With certificates, the secret is an additional requirement, and must not be sufficient by itself.
+        // Choose the secret that authenticates a connection without a certificate. If the member has certificates,
+        // `secret` does not qualify, because it is required in addition to them.
         let sufficient = match (&self.next_secret, secret.clone().filter(|_| tls.is_none())) {
             (None, sufficient) => sufficient,
-            (Some(next), None) => next.load_own("next_secret", &self.cluster, false)?,
+            (Some(next), None) => self.load_secret("next_secret", next, false)?,
             (Some(_), Some(_)) => {
                 let complaint = "this member accepts its secret alone already; to change that secret, put a \
                                  line `also-accept: SECRET` into its file";
@@ -256,6 +245,15 @@ impl Config {
         let secret_tls = sufficient.map(|secret| SecretTls::new(secret, is_required)).transpose();
         let secret_tls = secret_tls.or_else(|error| complain("secret", format!("gives no TLS: {error}")))?;
         Ok(Credentials { secret, tls, secret_tls })
+    }
+
+    /// Like [`SecretSource::load`], for the member's own secret in the given setting.
+    fn load_secret(&self, setting: &'static str, source: &SecretSource, loopback: bool) -> LoadedSecret {
+        let secret =
+            source.load(&self.cluster, loopback).map_err(|error| ConfigError { setting, ..error })?;
+        // Users' named secrets are derived from the members' secret, which therefore cannot be a named one itself.
+        let Some(user) = secret.as_ref().and_then(Secret::user) else { return Ok(secret) };
+        complain(setting, format!("is the named secret of {user:?}; members need the cluster's own"))
     }
 
     fn replica(&self) -> ReplicaSettings {
@@ -297,7 +295,7 @@ pub(super) fn cluster_id(name: &str) -> u64 {
 
 impl SecretSource {
     /// Returns the secret, if there is one.
-    pub fn load(&self, cluster: &str, loopback: bool) -> Result<Option<Secret>, ConfigError> {
+    pub fn load(&self, cluster: &str, loopback: bool) -> LoadedSecret {
         let bytes = match self {
             Self::None => return Ok(None),
             Self::Automatic if !loopback => return Ok(None),
@@ -307,27 +305,9 @@ impl SecretSource {
                 return Secret::from_file(path).map(Some).or_else(|why| complain("secret", why));
             }
         };
-        if bytes.len() < Secret::BYTES_MIN {
-            return complain("secret", format!("must have at least {} bytes", Secret::BYTES_MIN));
-        }
+        let least = Secret::BYTES_MIN;
+        ensure(bytes.len() >= least, "secret", format!("must have at least {least} bytes"))?;
         Ok(Some(Secret::new(&bytes)))
-    }
-
-    /// Like [`SecretSource::load`], for a member's own secret in the given setting.
-    fn load_own(
-        &self,
-        setting: &'static str,
-        cluster: &str,
-        loopback: bool,
-    ) -> Result<Option<Secret>, ConfigError> {
-        let secret = self.load(cluster, loopback).map_err(|error| ConfigError { setting, ..error })?;
-        // Users' named secrets are derived from the members' secret, so the members' secret cannot itself be a named
-        // secret.
-        if let Some(user) = secret.as_ref().and_then(Secret::user) {
-            let complaint = format!("is the named secret of {user:?}; members need the cluster's own");
-            return complain(setting, complaint);
-        }
-        Ok(secret)
     }
 }
 
@@ -339,18 +319,19 @@ impl Certificates {
 }
 
 fn check_name(setting: &'static str, name: &str) -> Result<(), ConfigError> {
-    if name.is_empty() || name.len() > NAME_BYTES_MAX || name.chars().any(char::is_control) {
-        let complaint = format!("{name:?} must have 1 to {NAME_BYTES_MAX} bytes and no control characters");
-        return complain(setting, complaint);
-    }
-    Ok(())
+    let is_valid = (1..=NAME_BYTES_MAX).contains(&name.len()) && !name.contains(char::is_control);
+    let complaint = format!("{name:?} must have 1 to {NAME_BYTES_MAX} bytes and no control characters");
+    ensure(is_valid, setting, complaint)
 }
 
 fn check_address(setting: &'static str, address: &str) -> Result<(), ConfigError> {
-    match address.rsplit_once(':') {
-        Some((host, port)) if !host.is_empty() && port.parse::<u16>().is_ok() => Ok(()),
-        _ => complain(setting, format!("{address:?} must be host:port")),
-    }
+    let (host, port) = address.rsplit_once(':').unwrap_or_default();
+    ensure(!host.is_empty() && port.parse::<u16>().is_ok(), setting, format!("{address:?} must be host:port"))
+}
+
+/// Returns an error about `setting`, unless the condition holds.
+pub(super) fn ensure(holds: bool, setting: &'static str, why: impl Display) -> Result<(), ConfigError> {
+    if holds { Ok(()) } else { complain(setting, why) }
 }
 
 fn complain<T>(setting: &'static str, complaint: impl Display) -> Result<T, ConfigError> {

@@ -23,10 +23,14 @@ use std::sync::Arc;
 use bytes::Bytes;
 use coterie_core::base::id::NodeId;
 use coterie_core::base::wire::{Decode, Encode, VERSION, VERSION_MIN};
+use coterie_core::raft::RaftRecord::{self, Append, Checkpoint};
+use coterie_core::store::StoreLimits;
 use coterie_macros::Wire;
 use rustix::fs::{FlockOperation, flock};
 use serde_json::json;
 
+use super::config::{cluster_id, ensure};
+use super::failure::StorageResult;
 use super::files::WalFiles;
 use super::reserve::Reserve;
 use super::{Config, ConfigError, MemberFailure, StartError};
@@ -78,8 +82,8 @@ impl DataDirectory {
         for made in new.into_iter().chain([path]) {
             sync_parent(made).map_err(complain)?;
         }
-        // Empty the file only after taking the lock, because until then it may contain the process id of another
-        // holder. The operating system releases the lock when a process ends, so a lock is never stale.
+        // Empty `LOCK` only after locking it, because until then it may name the process that holds the lock.
+        // The operating system releases the lock when a process ends, so a lock is never stale.
         let mut lock = OwnedSocket::new(open_private(&path.join("LOCK")).map_err(complain)?);
         if !try_lock(&lock).map_err(complain)? {
             let holder = fs::read_to_string(path.join("LOCK")).unwrap_or_default();
@@ -97,13 +101,10 @@ impl DataDirectory {
 
     /// Opens an existing directory.
     pub(super) fn find(path: &Path) -> Result<Self, StartError> {
-        if path.join("wal").is_dir() {
-            // Pass the reserve's current size, so that the reserve is not resized.
-            let reserve = fs::metadata(path.join("reserve")).map_or(0, |reserve| reserve.len());
-            return Self::open(path, reserve.max(1));
-        }
         let complaint = format!("{} is not the directory of a member", path.display());
-        Err(ConfigError { setting: "data_dir", complaint }.into())
+        ensure(path.join("wal").is_dir(), "data_dir", complaint)?;
+        // Pass the reserve's current size, so that the reserve is not resized.
+        Self::open(path, fs::metadata(path.join("reserve")).map_or(0, |reserve| reserve.len()).max(1))
     }
 
     pub(super) fn wal(&self) -> PathBuf {
@@ -120,55 +121,57 @@ impl DataDirectory {
     }
 
     /// Reads the identity file. Returns `None` if it was never written.
-    pub(super) fn read_identity(&self) -> Result<Option<MemberIdentity>, MemberFailure> {
+    pub(super) fn read_identity(&self) -> StorageResult<Option<MemberIdentity>> {
         self.read(IDENTITY, decode_identity)
     }
 
     /// Returns the initial members of a restored cluster, without their ids.
-    pub(super) fn read_restored(&self) -> Result<Vec<KnownMember>, MemberFailure> {
+    pub(super) fn read_restored(&self) -> StorageResult<Vec<KnownMember>> {
         let missing =
             || MemberFailure::unusable(self.path.join(RESTORED), "is missing: restore this member again");
         Ok(self.read(RESTORED, decode_identity)?.ok_or_else(missing)?.members)
     }
 
     /// Writes the initial members of a restored cluster durably, for [`DataDirectory::read_restored`].
-    pub(super) fn write_restored(&self, identity: &MemberIdentity) -> Result<(), MemberFailure> {
+    pub(super) fn write_restored(&self, identity: &MemberIdentity) -> StorageResult<()> {
         self.replace(RESTORED, &encode_identity(identity, VERSION))
     }
 
     /// Writes the identity file durably.
-    pub(super) fn write_identity(
-        &self,
-        identity: &MemberIdentity,
-        version: u16,
-    ) -> Result<(), MemberFailure> {
+    pub(super) fn write_identity(&self, identity: &MemberIdentity, version: u16) -> StorageResult<()> {
         self.replace(IDENTITY, &encode_identity(identity, version))?;
         self.replace("member.json", identity.to_json(version).as_bytes())
     }
 
     /// Reads the quota that was in force at the start of the log. Returns `None` if it was never written.
-    pub(super) fn read_initial_quota(&self) -> Result<Option<u64>, MemberFailure> {
-        self.read(QUOTA, |bytes| match bytes.split_first_chunk() {
-            Some((quota, checksum)) if *checksum == crc32c::crc32c(quota).to_le_bytes() => {
-                Ok(u64::from_le_bytes(*quota))
-            }
+    pub(super) fn read_initial_quota(&self) -> StorageResult<Option<u64>> {
+        self.read(QUOTA, |bytes| match bytes.first_chunk() {
+            Some(quota) if bytes == with_checksum(quota) => Ok(u64::from_le_bytes(*quota)),
             _ => Err(DAMAGED.to_owned()),
         })
     }
 
     /// Durably writes the quota that is in force at the start of the log.
-    pub(super) fn write_initial_quota(&self, quota: u64) -> Result<(), MemberFailure> {
-        let quota = quota.to_le_bytes();
-        self.replace(QUOTA, &[&quota[..], &crc32c::crc32c(&quota).to_le_bytes()].concat())
+    pub(super) fn write_initial_quota(&self, quota: u64) -> StorageResult<()> {
+        self.replace(QUOTA, &with_checksum(&quota.to_le_bytes()))
+    }
+
+    /// Returns the initial quota, under which the log must be replayed. If there is no log yet, or an earlier
+    /// release wrote the log without recording its quota, records and returns the quota from the settings.
+    pub(super) fn settle_initial_quota(&self, records: &[RaftRecord], config: &Config) -> StorageResult<u64> {
+        let has_log = records.iter().any(|record| matches!(record, Append(_) | Checkpoint(_)));
+        let given = config.quota.unwrap_or_else(|| StoreLimits::default().quota);
+        let recorded = self.read_initial_quota()?.filter(|_| has_log);
+        recorded.map_or_else(|| self.write_initial_quota(given).map(|()| given), Ok)
     }
 
     /// Durably records why the member must not start again.
-    pub(super) fn write_superseded(&self, complaint: &str) -> Result<(), MemberFailure> {
+    pub(super) fn write_superseded(&self, complaint: &str) -> StorageResult<()> {
         self.replace(SUPERSEDED, complaint.as_bytes())
     }
 
     /// Returns an error if the member must not start again.
-    pub(super) fn check_superseded(&self) -> Result<(), MemberFailure> {
+    pub(super) fn check_superseded(&self) -> StorageResult<()> {
         let file = self.path.join(SUPERSEDED);
         let Some(why) = read_if_exists(&file)? else { return Ok(()) };
         let (why, file) = (String::from_utf8_lossy(&why), file.display());
@@ -177,17 +180,13 @@ impl DataDirectory {
     }
 
     /// Reads and decodes a file. Returns `None` if it was never written.
-    fn read<T>(
-        &self,
-        name: &str,
-        decode: fn(&[u8]) -> Result<T, String>,
-    ) -> Result<Option<T>, MemberFailure> {
+    fn read<T>(&self, name: &str, decode: fn(&[u8]) -> Result<T, String>) -> StorageResult<Option<T>> {
         let path = self.path.join(name);
         let decoded = read_if_exists(&path)?.as_deref().map(decode).transpose();
         decoded.map_err(|complaint| MemberFailure::Storage { path, offset: Some(0), complaint })
     }
 
-    fn replace(&self, name: &str, bytes: &[u8]) -> Result<(), MemberFailure> {
+    fn replace(&self, name: &str, bytes: &[u8]) -> StorageResult<()> {
         let (path, beside) = (self.path.join(name), self.path.join(format!("{name}.new")));
         let written = self.reserve.cover(|| {
             // The rename replaces the file in one step, so a crash leaves the old or the new one.
@@ -201,6 +200,11 @@ impl DataDirectory {
     }
 }
 
+/// Returns the bytes, followed by their checksum.
+pub(super) fn with_checksum(bytes: &[u8]) -> Vec<u8> {
+    [bytes, &crc32c::crc32c(bytes).to_le_bytes()].concat()
+}
+
 fn encode_identity(identity: &MemberIdentity, version: u16) -> Vec<u8> {
     let body = identity.to_bytes();
     [MAGIC.as_slice(), &version.to_le_bytes(), &crc32c::crc32c(&body).to_le_bytes(), &body].concat()
@@ -209,8 +213,7 @@ fn encode_identity(identity: &MemberIdentity, version: u16) -> Vec<u8> {
 /// Decodes the identity file, or returns what is wrong with it.
 fn decode_identity(bytes: &[u8]) -> Result<MemberIdentity, String> {
     let parts = || {
-        let rest = bytes.strip_prefix(MAGIC)?;
-        let (version, rest) = rest.split_first_chunk()?;
+        let (version, rest) = bytes.strip_prefix(MAGIC)?.split_first_chunk()?;
         let (checksum, body) = rest.split_first_chunk()?;
         let sound = crc32c::crc32c(body) == u32::from_le_bytes(*checksum);
         sound.then_some((u16::from_le_bytes(*version), body))
@@ -232,11 +235,10 @@ impl MemberIdentity {
 
     /// Returns an error if the settings name another cluster or member.
     pub(super) fn check(&self, config: &Config) -> Result<(), ConfigError> {
+        let path = config.data_dir.display();
         let check = |setting, owner, stored: &str, given: &str| {
-            let path = config.data_dir.display();
-            let complaint =
-                format!("the directory {path} belongs to the {owner} {stored:?}, not to {given:?}");
-            if stored == given { Ok(()) } else { Err(ConfigError { setting, complaint }) }
+            let why = format!("the directory {path} belongs to the {owner} {stored:?}, not to {given:?}");
+            ensure(stored == given, setting, why)
         };
         check("cluster", "cluster", &self.cluster, &config.cluster)?;
         check("name", "member", &self.name, &config.name)
@@ -248,7 +250,7 @@ impl MemberIdentity {
         let identity = json!({
             "format": version,
             "cluster": self.cluster,
-            "cluster_id": hexadecimal(super::config::cluster_id(&self.cluster)),
+            "cluster_id": hexadecimal(cluster_id(&self.cluster)),
             "member_id": hexadecimal(self.id.0),
             "name": self.name,
             "listen": self.listen,
@@ -258,7 +260,7 @@ impl MemberIdentity {
     }
 }
 
-pub(super) fn read_if_exists(path: &Path) -> Result<Option<Vec<u8>>, MemberFailure> {
+pub(super) fn read_if_exists(path: &Path) -> StorageResult<Option<Vec<u8>>> {
     match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         read => read.map(Some).map_err(|error| MemberFailure::storage(path, "could not be read", &error)),
@@ -283,8 +285,8 @@ pub(super) fn sync_directory(path: &Path) -> io::Result<()> {
 pub(super) fn sync_parent(path: &Path) -> io::Result<()> {
     let Some(parent) = path.parent() else { return Ok(()) };
     match sync_directory(if parent.as_os_str().is_empty() { Path::new(".") } else { parent }) {
-        // Ignore this error: if this process may not read the parent directory, it did not create the entry
-        // there either.
+        // If this process may not read the parent directory, assume that it did not create `path` either, so that
+        // there is nothing to sync.
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
         done => done,
     }
@@ -312,14 +314,9 @@ mod tests {
         assert_eq!(directory.read_identity().expect("readable"), None);
         let known =
             KnownMember { id: NodeId(7), name: "b \"c\"\n".to_owned(), address: "h:1".to_owned(), life: 2 };
-        let identity = MemberIdentity {
-            cluster: "ours".to_owned(),
-            id: NodeId(9),
-            name: "a".to_owned(),
-            listen: "127.0.0.1:9".to_owned(),
-            life: 3,
-            members: vec![known.clone(), known],
-        };
+        let (listen, members) = ("127.0.0.1:9".to_owned(), vec![known.clone(), known]);
+        let new = MemberIdentity::new("ours", "a", NodeId(9));
+        let identity = MemberIdentity { listen, life: 3, members, ..new };
         directory.write_identity(&identity, VERSION).expect("written");
         assert_eq!(directory.read_identity().expect("readable"), Some(identity));
         let json = fs::read_to_string(path.join("member.json")).expect("there");

@@ -44,10 +44,9 @@ use super::failure::REPLACE;
 use super::inbox::{MemberInput, RequestSource};
 use super::log::LogLevel;
 use super::network::MemberNetwork;
-use super::requests::{RequestKind, RequestTable};
+use super::requests::{RequestKind, RequestTable, Subscription};
 use super::shared::{MemberPart, MemberShared};
 use super::snapshots::{self, SnapshotJob};
-use super::subscriptions::Subscription;
 use super::{Config, MemberFailure};
 use crate::rpc::{Hello, Priority};
 use crate::system::locked;
@@ -69,10 +68,12 @@ pub(super) struct Driver {
 #[derive(Default)]
 #[expect(clippy::struct_excessive_bools, reason = "they are independent of each other")]
 pub(super) struct MemberWork {
+    /// When the current round began. A round handles one batch of inputs.
+    now: Instant,
     requests: RequestTable,
     reads: ReadLanes,
-    /// The pending requests of the watches and connections that ended in this batch of inputs. They are abandoned in
-    /// one call, because the replica's search for all of them costs no more than its search for a single one.
+    /// The pending requests of the watches and connections that ended in this batch of inputs. The driver abandons
+    /// them all in one call, because each call makes the replica search all its pending requests.
     abandoned: Vec<RequestId>,
     /// The messages to other members from this batch of inputs.
     messages: Vec<(NodeId, ReplicaMessage)>,
@@ -86,7 +87,7 @@ pub(super) struct MemberWork {
     too_new: BTreeMap<NodeId, SnapshotId>,
     /// The members of other clusters that have connected. Their messages are dropped.
     foreign: BTreeSet<NodeId>,
-    /// The peers that know this member's name under another id. Used only until this member belongs to a cluster.
+    /// The peers that know an earlier member with this member's name. Used only until this member is in a cluster.
     mistaken: BTreeSet<NodeId>,
     /// Whether a peer of this cluster has completed a handshake since the start.
     has_met_peer: bool,
@@ -154,31 +155,29 @@ impl Driver {
             alarm.wait(self.next_alarm(), &self.shared.inbox).await;
             self.shared.inbox.take(&mut batch);
             // Read the clock after taking the inputs, so that `now` is not earlier than any of them.
-            let now = clock::now();
-            for input in batch.drain(..) {
-                self.take(now, input);
-            }
-            self.notice_outage(now);
+            self.work.now = clock::now();
+            batch.drain(..).for_each(|input| self.take(input));
+            self.notice_outage();
             // Handle timers after the inputs. If this thread was paused, the inputs may include the leader's heartbeat,
             // which makes an election unnecessary.
-            self.executor.expire(now);
-            self.probe_roles(now);
-            self.advance_watches(now);
-            self.run_effects(now);
+            self.executor.expire(self.work.now);
+            self.probe_roles();
+            self.advance_watches();
+            self.run_effects();
             // Retry the held requests: the entries just applied may have settled the roles or the semantics version.
-            if self.release(now, HoldReason::Roles) | self.release(now, HoldReason::Semantics) {
-                self.run_effects(now);
+            if self.release(HoldReason::Roles) | self.release(HoldReason::Semantics) {
+                self.run_effects();
             }
-            if self.work.audit_at.is_some_and(|at| at <= now) {
+            if self.work.audit_at.is_some_and(|at| at <= self.work.now) {
                 self.write_audit();
             }
             self.write_snapshot();
-            self.check_disk_space(now);
-            self.go_on_closing(now);
-            self.note_round(now);
-            self.publish(now);
-            // Let the network tasks send what was queued. This must come after `publish`, because the
-            // messages may depend on the new lease state, and before the next inputs are taken.
+            self.check_disk_space();
+            self.go_on_closing();
+            self.note_round();
+            self.publish();
+            // Let the network tasks send the queued messages before the next round. This must come after `publish`,
+            // because a message may be safe to send only once other threads see the new state of the lease.
             clock::yield_to_ready_tasks().await;
             self.start_sync();
         }
@@ -200,19 +199,20 @@ impl Driver {
 
     fn begin(&mut self, random: Random, records: Vec<RaftRecord>) {
         let now = clock::now();
-        self.work.observations.started = now;
+        (self.work.now, self.work.observations.started) = (now, now);
         self.work.own_caller = Caller { name: self.config.name.clone(), is_trusted: true };
         let (address, directory) = (self.network.address(), self.directory.path.display());
         self.log(LogLevel::Info, format!("starts at {address}, with the data in {directory}"));
         self.executor.start(now, random, records);
-        self.begin_quota();
-        self.run_effects(now);
-        self.begin_forming(now);
-        self.publish(now);
+        self.begin_quota(self.with_machine(|machine| machine.state().limits().quota));
+        self.run_effects();
+        self.begin_forming();
+        self.publish();
         self.start_sync();
     }
 
-    fn take(&mut self, now: Instant, input: MemberInput) {
+    fn take(&mut self, input: MemberInput) {
+        let now = self.work.now;
         if let MemberInput::Message(peer, _) | MemberInput::Heard(peer) = input {
             self.work.observations.heard.insert(peer, now);
         }
@@ -244,37 +244,37 @@ impl Driver {
             }
             MemberInput::Heard(peer) => self.executor.heard(now, peer),
             MemberInput::PeerGrace(member, grace) => self.ask([ReplicaRequest::Grace { member, grace }]),
-            MemberInput::Met(agreement) => self.handle_handshake(now, agreement),
+            MemberInput::Met(agreement) => self.handle_handshake(agreement),
             MemberInput::KnownMembers(peer, members) => self.learn(peer, members),
             MemberInput::Refused(refusal) => self.be_refused(refusal),
-            MemberInput::Synced(outcome) => self.synced(now, outcome),
-            MemberInput::Ask(asker, timeout, ask) => self.take_ask(now, asker, timeout, ask),
-            MemberInput::Change(asker, change) => match change.and_then(|it| self.check_majority(now, it)) {
-                Ok(change) => _ = self.request(now, asker, ReplicaRequest::Raft(change)),
+            MemberInput::Synced(outcome) => self.synced(outcome),
+            MemberInput::Ask(asker, timeout, ask) => self.take_ask(asker, now + timeout, ask),
+            MemberInput::Change(asker, change) => match change.and_then(|it| self.check_majority(it)) {
+                Ok(change) => _ = self.request(asker, ReplicaRequest::Raft(change)),
                 Err(why) => self.reply(asker, Err(ReplicaError::Refused(why.into()))),
             },
             MemberInput::Snapshots(Ok(request)) => self.ask([ReplicaRequest::Raft(request)]),
             MemberInput::Snapshots(Err(failure)) => self.fail(failure),
             MemberInput::TooNew(snapshot, to) => self.warn_too_new(snapshot, to),
-            MemberInput::Gone { connection, is_by_client } => self.lose_client(now, connection, is_by_client),
+            MemberInput::Gone { connection, is_by_client } => self.lose_client(connection, is_by_client),
             MemberInput::Partition(peer) => self.network.cut(&peer),
             MemberInput::Heal => self.network.heal(),
-            MemberInput::Close => self.begin_closing(now),
+            MemberInput::Close => self.begin_closing(),
             MemberInput::Kill => self.work.killed = true,
         }
     }
 
     /// Performs all effects that the replica asks for. The write-ahead log is synced at once, unless there
     /// are messages to send first.
-    fn run_effects(&mut self, now: Instant) {
+    fn run_effects(&mut self) {
         if !self.work.abandoned.is_empty() {
             let ended = std::mem::take(&mut self.work.abandoned);
             self.ask([ReplicaRequest::Abandon(ended)]);
         }
-        self.perform_all(now);
-        let until = ReadLanes::end_of_slice(now);
+        self.perform_all();
+        let until = ReadLanes::end_of_slice(self.work.now);
         while self.work.failure.is_none() && self.serve_reads(until) {
-            self.perform_all(now);
+            self.perform_all();
             if until <= clock::now() {
                 break;
             }
@@ -283,9 +283,8 @@ impl Driver {
             // Handle the remaining reads in the next round, even if no input arrives.
             self.shared.inbox.wake();
         }
-        // Each message takes a system call, so the order matters. Clients come first, because they are waiting for
-        // their replies. The other members come next, because they still have to sync what they receive. This member's
-        // write-ahead log comes last.
+        // Each send takes a system call, so the most urgent work goes first: replies to the waiting clients, then
+        // messages to the other members (which still have to sync what they receive), and last this member's own sync.
         for connection in self.work.replied.drain(..) {
             connection.send_replies();
         }
@@ -299,10 +298,20 @@ impl Driver {
         }
     }
 
-    fn perform_all(&mut self, now: Instant) {
+    fn perform_all(&mut self) {
+        // The time for the latency statistics. Consecutive answers share one reading of the clock.
+        let mut answered_at = None;
         while self.work.failure.is_none() {
-            match self.executor.next(now) {
-                Ok(Some(task)) => self.perform(task),
+            match self.executor.next(self.work.now) {
+                Ok(Some(ExecutorTask::Send(to, message))) => self.work.messages.push((to, message)),
+                Ok(Some(ExecutorTask::Answer(RequestId(INTERNAL_REQUEST), _))) => {}
+                Ok(Some(ExecutorTask::Answer(id, answer))) => {
+                    self.answer(id, answer, *answered_at.get_or_insert_with(clock::now));
+                }
+                Ok(Some(ExecutorTask::Notify(event))) => {
+                    self.notify(event);
+                    answered_at = None;
+                }
                 Ok(None) => break,
                 Err(error) => self.fail(MemberFailure::journal(&self.directory, &error)),
             }
@@ -320,24 +329,18 @@ impl Driver {
         }
     }
 
-    fn perform(&mut self, task: ExecutorTask<Replica>) {
-        match task {
-            ExecutorTask::Send(to, message) => self.work.messages.push((to, message)),
-            ExecutorTask::Answer(RequestId(INTERNAL_REQUEST), _) => {}
-            ExecutorTask::Answer(id, answer) => {
-                self.closing_hears(id);
-                if self.work.roles_probe.take_if(|probe| *probe == id).is_some() && answer.is_ok() {
-                    self.note_caught_up();
-                }
-                let Some((asker, kind, began)) = self.work.requests.take(id) else { return };
-                if kind == RequestKind::Grant {
-                    self.count_lease(&asker, &answer);
-                }
-                self.work.observations.note_answer(kind, began);
-                self.reply(asker, answer);
-            }
-            ExecutorTask::Notify(event) => self.notify(event),
+    fn answer(&mut self, id: RequestId, answer: MemberResult, answered_at: Instant) {
+        self.closing_hears(id);
+        if self.work.roles_probe.take_if(|probe| *probe == id).is_some() && answer.is_ok() {
+            self.work.has_caught_up = true;
+            self.network.confirm_roles();
         }
+        let Some((asker, kind, began)) = self.work.requests.take(id) else { return };
+        if kind == RequestKind::Grant {
+            self.count_lease(&asker, &answer);
+        }
+        self.work.observations.note_answer(kind, answered_at.since(began));
+        self.reply(asker, answer);
     }
 
     /// Makes requests on behalf of the member itself. The replica handles them after the current effects.
@@ -346,23 +349,21 @@ impl Driver {
             if let ReplicaRequest::WorksBy(semantics) = request {
                 // Require this semantics version from peers, because a peer of an earlier release would execute the
                 // following commands differently.
-                self.network.require(semantics);
+                self.network.version_min.set(semantics);
                 self.work.semantics = semantics;
             }
             self.executor.request_later(RequestId(INTERNAL_REQUEST), request);
         }
     }
 
-    fn synced(&mut self, now: Instant, outcome: Result<(), wal::FileError>) {
-        match self.executor.journal.end_sync(outcome) {
-            Ok(_) => {
-                self.work.syncs += 1;
-                self.work.observations.note_sync(now);
-                // The messages that have waited for this sync are sent with the effects of this batch.
-                self.executor.synced();
-            }
-            Err(error) => self.fail(MemberFailure::journal(&self.directory, &error)),
+    fn synced(&mut self, outcome: Result<(), wal::FileError>) {
+        if let Err(error) = self.executor.journal.end_sync(outcome) {
+            return self.fail(MemberFailure::journal(&self.directory, &error));
         }
+        self.work.syncs += 1;
+        self.work.observations.note_sync(self.work.now);
+        // The messages that have waited for this sync are sent with the effects of this batch.
+        self.executor.synced();
     }
 
     const fn replica(&self) -> &Replica {
@@ -378,8 +379,7 @@ impl Driver {
             RequestSource::Local(respond) => respond(reply),
             RequestSource::Client(connection, id) => {
                 if connection.reply(id, reply) {
-                    // The connection is listed once, at its first reply. All replies of the batch are sent
-                    // together.
+                    // List the connection only at its first reply, because a batch's replies are sent together.
                     self.work.replied.push(connection);
                 }
             }
@@ -466,14 +466,13 @@ impl Driver {
         let event = match event {
             ReplicaEvent::Raft(event) => event,
             ReplicaEvent::Query { token, query } => return self.take_query(token, query),
-            event => return self.pass_to_store(event),
+            event => return self.change_store(|machine| machine.hear(event)),
         };
         match event {
             RaftEvent::Restore(snapshot) => {
                 // The write-ahead log names one snapshot. All other files are left over from earlier runs.
-                if let Err(failure) = snapshots::tidy(&self.directory.snapshots(), Some(snapshot.id)) {
-                    self.fail(failure);
-                }
+                let tidied = snapshots::tidy(&self.directory.snapshots(), Some(snapshot.id));
+                tidied.unwrap_or_else(|failure| self.fail(failure));
                 self.install(&snapshot);
             }
             RaftEvent::Install(snapshot) => self.install(&snapshot),
@@ -508,14 +507,8 @@ impl Driver {
                 let complaint = format!("cannot be used: {why}; {REPLACE}");
                 self.fail(MemberFailure::unusable(&self.directory.path, complaint));
             }
-            RaftEvent::Committed(_) => self.pass_to_store(ReplicaEvent::Raft(event)),
+            RaftEvent::Committed(_) => self.change_store(|machine| machine.hear(ReplicaEvent::Raft(event))),
         }
-    }
-
-    fn pass_to_store(&mut self, event: ReplicaEvent) {
-        let asked = self.with_machine(|machine| machine.hear(event));
-        self.ask(asked);
-        self.follow_store();
     }
 
     fn log_election(&mut self, role: RaftRole, term: u64, leader: Option<NodeId>) {
@@ -540,15 +533,16 @@ impl Driver {
         }
     }
 
-    /// Reacts to changes of the store: updates the roles and the quota, schedules audit lines, and frees
-    /// memory.
-    fn follow_store(&mut self) {
-        let (bytes, has_roles, has_lines) = self.with_machine(|machine| {
-            let store = machine.state();
-            (store.bytes(), store.has_roles(), store.has_audit_lines())
+    /// Changes the store and reacts to its new state: updates the roles and the quota, schedules audit lines, and
+    /// frees memory.
+    fn change_store(&mut self, change: impl FnOnce(&mut Machine<Store>) -> Vec<ReplicaRequest>) {
+        let (asked, bytes, quota, has_roles, has_lines) = self.with_machine(|machine| {
+            let (asked, store) = (change(machine), machine.state());
+            (asked, store.bytes(), store.limits().quota, store.has_roles(), store.has_audit_lines())
         });
+        self.ask(asked);
         self.network.set_roles(has_roles);
-        self.follow_quota();
+        self.follow_quota(quota);
         if has_lines && self.work.audit_at.is_none() {
             self.work.audit_at = Some(clock::now() + AUDIT_EVERY);
         }
@@ -577,9 +571,7 @@ impl Driver {
         };
         // Pending audit lines are written before the snapshot replaces the store.
         self.write_audit();
-        let asked = self.with_machine(|machine| machine.install(snapshot, bytes));
-        self.ask(asked);
-        self.follow_store();
+        self.change_store(|machine| machine.install(snapshot, bytes));
         // Write the audit file immediately, so that it records the gap for the lines that the snapshot has skipped.
         self.work.audit_at = self.config.audit.as_ref().map(|_| Instant::ZERO);
         self.log(LogLevel::Info, format!("has loaded a snapshot up to entry {}", snapshot.id.last.index));
@@ -649,12 +641,12 @@ impl Driver {
     }
 
     /// Publishes the member's lease and status to other threads.
-    fn publish(&self, now: Instant) {
+    fn publish(&self) {
         let raft = self.replica().raft();
         // The lease allows reads only once an entry of the current term is applied, which implies that all entries
         // acknowledged in earlier terms are applied too.
         let lease = raft.readable_until().map(|until| (raft.term(), until.as_nanos()));
-        debug_assert!(lease.is_none_or(|(_, until)| until > 0) && now > Instant::ZERO);
+        debug_assert!(lease.is_none_or(|(_, until)| until > 0) && self.work.now > Instant::ZERO);
         // The lease is stored in separate atomics, so that lease reads do not take the status lock.
         self.shared.lease.publish(lease, raft.commit());
         self.shared.update(|status| {

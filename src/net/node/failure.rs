@@ -12,6 +12,9 @@ use super::files::is_full;
 /// The remedy for a data directory that cannot be used.
 pub(super) const REPLACE: &str = "start this member with an empty directory and `--peers` or `--join`";
 
+/// The result of an operation on the files of a member.
+pub(super) type StorageResult<T> = Result<T, MemberFailure>;
+
 /// Why a member has stopped by itself, or did not start.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum MemberFailure {
@@ -58,18 +61,12 @@ impl MemberFailure {
     /// Returns the failure for an error of the write-ahead log in `directory`.
     pub(super) fn journal(directory: &DataDirectory, error: &WalError) -> Self {
         let accept_loss = format!("coterie accept-loss {}", directory.path.display());
-        let at = |file: &str, offset, complaint| Self::Storage {
-            path: directory.wal().join(file),
-            offset,
-            complaint,
-        };
-        match error {
+        let (file, offset, complaint) = match error {
             WalError::Disk(error) => {
-                let advice =
-                    if error.reason == FileErrorReason::Full { "free disk space" } else { "check the disk" };
-                let complaint =
-                    format!("failed ({error}): the member has stopped; {advice} and start it again");
-                at(&error.file, None, complaint)
+                let is_full = error.reason == FileErrorReason::Full;
+                let remedy = if is_full { "free disk space" } else { "check the disk" };
+                let stop = format!("the member has stopped; {remedy} and start it again");
+                (&error.file, None, format!("failed ({error}): {stop}"))
             }
             WalError::Rotten { segment, offset, what } => {
                 let complaint = format!(
@@ -77,7 +74,7 @@ impl MemberFailure {
                      works, {REPLACE}. Otherwise restore all members from a backup, best one of an intact member's \
                      directory, or accept the loss of all later writes: {accept_loss}"
                 );
-                at(segment, Some(*offset), complaint)
+                (segment, Some(*offset), complaint)
             }
             WalError::LostEnd { segment, offset } => {
                 let state =
@@ -87,26 +84,23 @@ impl MemberFailure {
                      other members works, {REPLACE}. Otherwise restore all members from a backup, or accept the loss \
                      of those writes: {accept_loss}"
                 );
-                at(segment, Some(*offset), complaint)
+                (segment, Some(*offset), complaint)
             }
             WalError::Missing { segment } => {
                 let remedy = "put this very file back; an older copy would lose acknowledged writes";
-                at(segment, None, format!("is missing or blank: {REPLACE}, or {remedy}"))
+                (segment, None, format!("is missing or blank: {REPLACE}, or {remedy}"))
             }
             WalError::UnknownVersion { segment, version } => {
                 let remedy = "start a build that can";
-                at(
-                    segment,
-                    Some(0),
-                    format!("is of version {version}, which this build cannot read: {remedy}"),
-                )
+                (segment, Some(0), format!("is of version {version}, which this build cannot read: {remedy}"))
             }
             WalError::Malformed { segment, offset, malformed } => {
                 let problem = format!("has a record at byte {offset} that cannot be read ({malformed})");
-                at(segment, Some(*offset), format!("{problem}: {REPLACE}"))
+                (segment, Some(*offset), format!("{problem}: {REPLACE}"))
             }
-            WalError::Exhausted => Self::unusable(directory.wal(), error.to_string()),
-            WalError::TooLarge { .. } | WalError::Poisoned => Self::internal(error),
-        }
+            WalError::Exhausted => return Self::unusable(directory.wal(), error.to_string()),
+            WalError::TooLarge { .. } | WalError::Poisoned => return Self::internal(error),
+        };
+        Self::Storage { path: directory.wal().join(file), offset, complaint }
     }
 }

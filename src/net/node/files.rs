@@ -16,7 +16,7 @@ use rustix::{
     io::Errno,
 };
 
-use super::directory::{open_private, sync_directory, sync_parent};
+use super::directory::{open_private, sync_directory, sync_parent, with_checksum};
 use super::reserve::Reserve;
 use super::snapshots::SnapshotJob;
 use crate::rpc::OwnedSocket;
@@ -27,7 +27,7 @@ pub(super) struct WalFiles {
     path: PathBuf,
     /// The files that are open for writing, usually one or two.
     open: BTreeMap<String, OpenSegment>,
-    /// The thread that removes files, so that the write-ahead log does not wait for it.
+    /// The channel to the snapshot thread, which removes files so that the write-ahead log need not wait for that.
     pub(super) remover: Option<Sender<SnapshotJob>>,
     reserve: Arc<Reserve>,
     /// The file that holds the high-water mark; `None` until the first mark is written.
@@ -78,24 +78,23 @@ impl WalFiles {
 }
 
 impl OpenSegment {
-    /// Writes a batch. If it is small and reaches unwritten space, also writes zeros after it, to speed up later syncs:
-    /// the first sync of a block must record that the block is in use, which costs extra disk writes. With the zeros,
-    /// one sync pays that cost for many batches. The contents do not change, because unwritten space reads as zeros.
+    /// Writes a batch. If it is small and reaches unwritten space, also writes zeros after it, to speed up later syncs.
+    ///
+    /// The first sync of a disk block must record that the block is in use, which costs extra disk writes. Writing
+    /// zeros ahead pays that cost once for many batches. The contents do not change: unwritten space reads as zeros.
     fn write(&mut self, offset: u64, bytes: &[u8], reserve: &Reserve) -> io::Result<()> {
         let end = offset + bytes.len() as u64;
         let is_new_space = end > self.unwritten;
         self.unwritten = self.unwritten.max(end);
         reserve.cover(|| self.file.write_all_at(bytes, offset))?;
-        if is_new_space && bytes.len() <= SMALL_BYTES && !reserve.is_given_up() {
-            // The file's length must not change, because recovery relies on it.
-            let count = self.file.metadata()?.len().saturating_sub(end).min(ZEROS_BYTES);
-            self.unwritten = end + count;
-            return match self.file.write_all_at(&vec![0; count as usize], end) {
-                Err(error) if is_full(&error) => Ok(()),
-                outcome => outcome,
-            };
+        if !is_new_space || bytes.len() > SMALL_BYTES || reserve.is_given_up() {
+            return Ok(());
         }
-        Ok(())
+        // The file's length must not change, because recovery relies on it.
+        let count = self.file.metadata()?.len().saturating_sub(end).min(ZEROS_BYTES);
+        self.unwritten = end + count;
+        let zeroed = self.file.write_all_at(&vec![0; count as usize], end);
+        if zeroed.as_ref().is_err_and(is_full) { Ok(()) } else { zeroed }
     }
 }
 
@@ -193,8 +192,7 @@ impl DirectoryAccess for WalFiles {
 
 /// Encodes a high-water mark as its segment, its offset and a checksum of those two fields.
 fn encode_high_water(mark: HighWater) -> Vec<u8> {
-    let words = [mark.segment.to_le_bytes(), mark.end.to_le_bytes()].concat();
-    [&words[..], &crc32c::crc32c(&words).to_le_bytes()].concat()
+    with_checksum([mark.segment, mark.end].map(u64::to_le_bytes).as_flattened())
 }
 
 fn refused_high_water(action: FileAction, error: &io::Error) -> FileError {
@@ -207,9 +205,8 @@ fn refused_high_water(action: FileAction, error: &io::Error) -> FileError {
 pub(super) fn allocate(file: &File, room: u64) -> io::Result<bool> {
     i64::try_from(room).map_err(|_| ErrorKind::FileTooLarge)?;
     match rustix::io::retry_on_intr(|| fallocate(file, FallocateFlags::empty(), 0, room)) {
-        Ok(()) => Ok(true),
         Err(Errno::OPNOTSUPP | Errno::NOSYS) => Ok(false),
-        Err(error) => Err(error.into()),
+        result => Ok(result.map(|()| true)?),
     }
 }
 
@@ -269,10 +266,9 @@ mod tests {
     #[cfg(target_os = "linux")]
     #[test]
     fn only_one_error_means_that_there_is_no_more_data() {
-        let fails = |code| move |_| Err(code);
-        assert_eq!(end_of_data(100, fails(Errno::NXIO)), 0);
+        assert_eq!(end_of_data(100, |_| Err(Errno::NXIO)), 0);
         for code in [Errno::INVAL, Errno::IO, Errno::NOSYS, Errno::BADF] {
-            assert_eq!(end_of_data(100, fails(code)), 100, "{code}");
+            assert_eq!(end_of_data(100, |_| Err(code)), 100, "{code}");
         }
         let holes = |to| match to {
             SeekFrom::Data(0) => Ok(8),
@@ -280,8 +276,7 @@ mod tests {
             _ => Err(Errno::NXIO),
         };
         assert_eq!(end_of_data(100, holes), 40);
-        let implausible = |_| Ok(0);
-        assert_eq!(end_of_data(100, implausible), 100);
+        assert_eq!(end_of_data(100, |_| Ok(0)), 100, "an implausible answer");
     }
 
     #[test]
@@ -293,9 +288,8 @@ mod tests {
         open().create("file", ROOM as u64).expect("room");
         let (mut files, mut expected) = (open(), vec![0; ROOM]);
         // Recovery can also write at an offset below the end of the data, in a file that it has just opened.
-        for (offset, reopens) in
-            [(9000, false), (0, true), (400_000, false), (300_000, false), (ROOM - 9, true)]
-        {
+        let writes = [(9000, false), (0, true), (400_000, false), (300_000, false), (ROOM - 9, true)];
+        for (offset, reopens) in writes {
             if reopens {
                 files = open();
             }

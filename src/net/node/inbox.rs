@@ -13,7 +13,7 @@ use tokio::sync::Notify;
 
 use super::MemberFailure;
 use super::clients::ServedConnection;
-use super::subscriptions::Subscription;
+use super::requests::Subscription;
 use crate::rpc::{Agreement, HandshakeRefusal, KnownMember};
 use crate::system::locked;
 
@@ -108,17 +108,17 @@ struct InboxQueue {
 impl Inbox {
     pub(super) fn push(&self, input: MemberInput) {
         // Inputs that come after the member has ended can be dropped.
-        let _ = self.offer(input);
+        let _ = self.offer([input]);
     }
 
-    /// Adds an input. Returns it as an error if the member has ended.
-    pub(super) fn offer(&self, input: MemberInput) -> Result<(), MemberInput> {
+    /// Adds inputs. Returns them as an error if the member has ended.
+    pub(super) fn offer<I: IntoIterator<Item = MemberInput>>(&self, inputs: I) -> Result<(), I> {
         let mut queue = locked(&self.queue);
         if queue.closed {
-            return Err(input);
+            return Err(inputs);
         }
-        queue.inputs.push(input);
-        let first = queue.inputs.len() == 1;
+        let first = queue.inputs.is_empty();
+        queue.inputs.extend(inputs);
         drop(queue);
         // Only the first input in an empty queue wakes the member's thread; it takes all later ones as well.
         if first {

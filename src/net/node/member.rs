@@ -10,14 +10,14 @@ use std::time::Duration;
 use coterie_core::base::executor::Executor;
 use coterie_core::base::id::NodeId;
 use coterie_core::base::random::Random;
-use coterie_core::base::wal::{Wal, WalSettings};
+use coterie_core::base::wal::{TornEnd, Wal, WalSettings};
 use coterie_core::raft::RaftRecord;
 use coterie_core::replica::asks::{MemberRequest, MemberResult, MemberStatus, ReplicaError};
 use coterie_core::replica::{Machine, Replica, SessionLimits, SnapshotStore};
 use coterie_core::store::{Store, StoreLimits};
 
 use super::audit_file::AuditFile;
-use super::config::cluster_id;
+use super::config::{cluster_id, ensure};
 use super::directory::{DataDirectory, MemberIdentity};
 use super::driver::{Driver, MemberWork};
 use super::failure::REPLACE;
@@ -76,10 +76,10 @@ impl Member {
             OpenedDirectory::open(&directory, config)?;
         let (listener, address) = listen(config, &identity.listen)?;
         identity.listen = address.to_string();
-        // Make the start counter durable before any peer sees it. Peers use it to tell which of a member's
-        // addresses is newer, so no value may be used twice.
+        // Make the start count (`identity.life`) durable before any peer sees it. Peers use the count to tell which
+        // of a member's addresses is newer, so no two starts may have the same count.
         directory.write_identity(&identity, config.format_version)?;
-        let quota = settle_initial_quota(&directory, &records, config)?;
+        let quota = directory.settle_initial_quota(&records, config)?;
 
         let (id, name, config) = (identity.id, config.name.clone(), config.clone());
         let executor = Executor::new(id, Replica::new(id, replica).map_err(ConfigError::from)?, wal);
@@ -92,8 +92,8 @@ impl Member {
         let own = first_hello(&config, &identity, &address);
         let shared = Arc::new(MemberShared::new(machine, first_status(&own)));
 
-        // Use the standard channel. Crossbeam's receiver spins before it sleeps, which would take the core
-        // just when the member's thread needs it.
+        // Syncs use the standard library's channel. Crossbeam's receiver spins before it sleeps, which would occupy
+        // the CPU just when the member's thread needs it.
         let (syncs, to_sync) = std::sync::mpsc::channel();
         let (jobs, to_do) = crossbeam_channel::unbounded();
         files.remover = Some(jobs.clone());
@@ -140,7 +140,7 @@ impl Member {
             return respond(Err(ReplicaError::Stopped("the member belongs to the parent process".into())));
         }
         let asked = MemberInput::Ask(RequestSource::Local(Box::new(respond)), timeout, ask);
-        if let Err(input) = self.shared.inbox.offer(asked) {
+        if let Err([input]) = self.shared.inbox.offer([asked]) {
             input.refuse(self.failure().as_ref());
         }
     }
@@ -276,15 +276,14 @@ impl OpenedDirectory {
         let mut records: Vec<RaftRecord> = recovery.decode().map_err(journal)?;
         let mut random = Random::new(u64::from_le_bytes(random_bytes().map_err(MemberFailure::internal)?));
         let id = match (identity_in(&records), &identity) {
-            (Some((cluster, _)), _) if cluster != cluster_id(&config.cluster) => {
-                let (path, cluster) = (directory.path.display(), &config.cluster);
-                let complaint =
-                    format!("the directory {path} belongs to another cluster, not to {cluster:?}");
-                return Err(ConfigError { setting: "cluster", complaint }.into());
-            }
             // The id in the write-ahead log is authoritative, because the first start may have crashed before the
             // identity file was written.
-            (Some((_, id)), _) => id,
+            (Some((cluster, id)), _) => {
+                let (path, name) = (directory.path.display(), &config.cluster);
+                let complaint = format!("the directory {path} belongs to another cluster, not to {name:?}");
+                ensure(cluster == cluster_id(name), "cluster", complaint)?;
+                id
+            }
             // The identity file is written only after the first record of the write-ahead log. If the file exists
             // without a log, the log was lost, and with it the votes and entries that this member has promised to keep.
             (None, Some(_)) => {
@@ -305,13 +304,9 @@ impl OpenedDirectory {
                 id
             }
         };
-        if let Some(torn) = &recovery.repaired {
-            tracing::info!(
-                member = config.name,
-                segment = torn.segment,
-                offset = torn.offset,
-                "removed an incomplete write from the end of the write-ahead log"
-            );
+        if let Some(TornEnd { segment, offset }) = recovery.repaired {
+            let text = "removed an incomplete write from the end of the write-ahead log";
+            tracing::info!(member = config.name, segment, offset, "{text}");
         }
         let before = identity.unwrap_or_else(|| MemberIdentity::new(&config.cluster, &config.name, id));
         let identity = MemberIdentity { id, life: before.life + 1, ..before };
@@ -323,22 +318,6 @@ impl OpenedDirectory {
         }
         Ok(Self { files, wal, records, identity, random, audit })
     }
-}
-
-/// Returns the initial quota, under which the log must be replayed. If there is no log yet, or an earlier
-/// release wrote the log without recording its quota, records and returns the quota from the settings.
-fn settle_initial_quota(
-    directory: &DataDirectory,
-    records: &[RaftRecord],
-    config: &Config,
-) -> Result<u64, MemberFailure> {
-    let has_log = records.iter().any(|it| matches!(it, RaftRecord::Append(_) | RaftRecord::Checkpoint(_)));
-    if let Some(quota) = directory.read_initial_quota()?.filter(|_| has_log) {
-        return Ok(quota);
-    }
-    let quota = config.quota.unwrap_or_else(|| StoreLimits::default().quota);
-    directory.write_initial_quota(quota)?;
-    Ok(quota)
 }
 
 /// Listens at the address in the settings. If its port is 0, reuses the port of `former`, the address at which

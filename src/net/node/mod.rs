@@ -47,7 +47,6 @@ mod reserve;
 pub mod secrets;
 mod shared;
 mod snapshots;
-mod subscriptions;
 mod threads;
 
 pub use backup::{BackupWriter, RestoreTarget, SavedBackup, StoppedMember, restore};

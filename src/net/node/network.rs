@@ -7,7 +7,6 @@ mod trust;
 
 use std::cell::{Cell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::os::fd::{AsRawFd, RawFd};
@@ -43,8 +42,8 @@ use crate::rpc::{
     ADDRESS_BOOK, Agreement, ConnectionParty, Counters, FrameReader, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX,
     HandshakeError, HandshakeRefusal, Hello, INITIAL_QUOTA, KnownMember, MESSAGE, MarkedDescriptor,
     NetworkStream, OutgoingBytes, PEER_PAYLOAD_MAX, PING, PING_EVERY, PresentedCertificate, Priority,
-    Protection, Receiving, SILENCE_MAX, Secret, SecretTls, Sending, StreamEnd, Tls, accept, dial_in, ping,
-    prepare,
+    Protection, Receiving, SILENCE_MAX, Secret, SecretTls, Sending, Tls, UntilEnd, accept, dial_in, in_time,
+    ping, prepare,
 };
 use crate::system::reset_on_close;
 
@@ -53,22 +52,17 @@ pub(super) struct MemberNetwork {
     pub(super) log: MemberLog,
     trust: MemberTrust,
     own: RefCell<Hello>,
-    /// The newest protocol version that this member speaks.
-    version: u16,
+    config: Config,
     /// The version that was agreed on with each member in their last handshake, and when it last changed.
     versions: RefCell<BTreeMap<NodeId, (u16, Instant)>>,
     /// The oldest protocol version that a peer may speak. It rises with the log's semantics version.
-    version_min: Cell<u16>,
+    pub(super) version_min: Cell<u16>,
     secret: Option<Secret>,
     tls: Option<Tls>,
     secret_tls: Option<SecretTls>,
-    joins: bool,
     shared: Arc<MemberShared>,
     /// The known members with their names and addresses, by id. This member is always among them.
     address_book: RefCell<BTreeMap<NodeId, KnownMember>>,
-    /// The peers' addresses in the settings, by name. Dialling alternates between these and the address book,
-    /// because the address book is out of date if all members have moved while the cluster was down.
-    given: BTreeMap<String, String>,
     /// The members that the log names.
     members: RefCell<Arc<Membership>>,
     /// The peers that this member dials, by name.
@@ -77,9 +71,7 @@ pub(super) struct MemberNetwork {
     /// For each peer, the signal that ends its latest incoming connection.
     incoming: RefCell<BTreeMap<NodeId, Rc<Notify>>>,
     handshakes: Cell<usize>,
-    clients: RefCell<BTreeMap<u64, Arc<ServedConnection>>>,
-    clients_max: usize,
-    next_client: Cell<u64>,
+    pub(super) clients: RefCell<Vec<Arc<ServedConnection>>>,
     sockets: Rc<RefCell<BTreeSet<RawFd>>>,
     random: RefCell<Random>,
     /// This member's initial quota: the one in force at the start of its log.
@@ -185,24 +177,20 @@ impl MemberNetwork {
             log: MemberLog::new(own.name.clone()),
             trust: MemberTrust::default(),
             own: RefCell::new(own),
-            version: config.format_version,
+            config: config.clone(),
             versions: RefCell::default(),
             version_min: Cell::new(VERSION_MIN),
             secret,
             tls,
             secret_tls,
-            joins: config.joins,
             shared,
             address_book: RefCell::new(address_book),
-            given: config.peers.clone(),
             members: RefCell::default(),
             peers: RefCell::default(),
             by_id: RefCell::default(),
             incoming: RefCell::default(),
             handshakes: Cell::new(0),
             clients: RefCell::default(),
-            clients_max: config.clients_max,
-            next_client: Cell::new(0),
             sockets: Rc::default(),
             random: RefCell::new(random),
             initial_quota: Cell::default(),
@@ -220,10 +208,8 @@ impl MemberNetwork {
         let by_id = self.by_id.borrow();
         let Some(peer) = by_id.get(&to).filter(|peer| peer.up.get() && !peer.cut.get()) else { return };
         // Do not send a message that the peer does not know, because the peer would close the connection.
-        if matches!(message, ReplicaMessage::HalfClosed(_)) && !peer.can_witness.get() {
-            return;
-        }
-        if !peer.send(priority, MESSAGE, message) {
+        let is_known = peer.can_witness.get() || !matches!(message, ReplicaMessage::HalfClosed(_));
+        if is_known && !peer.send(priority, MESSAGE, message) {
             Counters::count(&self.shared.counters.dropped);
         }
     }
@@ -240,7 +226,7 @@ impl MemberNetwork {
         let versions = self.versions.borrow();
         let others = members.into_iter().filter(|id| *id != own);
         let spoken = others.map(|id| versions.get(&id).map_or(VERSION_MIN, |(version, _)| *version));
-        spoken.min().unwrap_or(self.version).min(self.version)
+        spoken.fold(self.config.format_version, u16::min)
     }
 
     /// Records the version that was agreed on with a member.
@@ -248,8 +234,8 @@ impl MemberNetwork {
         let mut versions = self.versions.borrow_mut();
         if versions.get(&hello.id).is_none_or(|(before, _)| before != version) {
             versions.insert(hello.id, (*version, super::clock::now()));
-            if *version < self.version {
-                let (peer, own) = (&hello.name, self.version);
+            let (peer, own) = (&hello.name, self.config.format_version);
+            if *version < own {
                 let text = format!("{peer} uses format {version}, and this member format {own}");
                 self.log.write(LogLevel::Info, text);
             }
@@ -322,8 +308,8 @@ impl MemberNetwork {
             let newer = before.as_ref().is_none_or(|before| before.life < known.life);
             // This member knows its own address better than any peer.
             if newer && !own && !known.address.is_empty() {
-                // A new start count alone is not reported as news, because the driver blocks on a disk sync
-                // for each reported change.
+                // Do not return true if only the start count (`life`) has changed. Each reported change makes the
+                // driver wait for a disk sync.
                 news |= before.is_none_or(|it| it.address != known.address || it.name != known.name);
                 if let Some(peer) = self.by_id.borrow().get(&known.id) {
                     peer.redial.notify_one();
@@ -408,18 +394,18 @@ impl MemberNetwork {
     }
 
     async fn keep_dialling(self: Rc<Self>, peer: Rc<DialledPeer>) {
-        let mut pause = PAUSE_MIN;
-        let mut refused = false;
-        let mut is_given = false;
+        let (mut pause, mut refused, mut is_given) = (PAUSE_MIN, false, false);
         // The address and the hello of the last connection, if it was direct and not through a proxy.
         let mut direct: Option<(String, Hello)> = None;
         loop {
-            // Every second attempt goes to the address in the settings. See the field `given`.
-            let given = self.given.get(&peer.name).filter(|_| is_given).cloned();
+            // Every second attempt goes to the address in the settings. The address book is out of date if all
+            // members have moved while the cluster was down.
+            let given = self.config.peers.get(&peer.name).filter(|_| is_given).cloned();
             let address = given.unwrap_or_else(|| peer.address.borrow().clone());
             is_given = !is_given;
             let outcome = self.introduce(&address).await;
             peer.refuses.set(outcome.as_ref().is_err_and(HandshakeError::is_permanent));
+            let note = |level, why: &str| self.note_trouble(&peer, level, &address, why);
             match outcome {
                 Ok(connection) if connection.agreement.hello.name == peer.name => {
                     (pause, refused, is_given) = (PAUSE_MIN, false, false);
@@ -432,8 +418,7 @@ impl MemberNetwork {
                     }
                 }
                 Ok(AgreedConnection { agreement, .. }) => {
-                    let why = format!("the member {:?} answers there", agreement.hello.name);
-                    self.note_trouble(&peer, LogLevel::Warning, &address, &why);
+                    note(LogLevel::Warning, &format!("the member {:?} answers there", agreement.hello.name));
                 }
                 Err(HandshakeError::Network(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
                     // `PeerLink::Refused` says that the peer's process has ended. Behind a proxy, a refused connection
@@ -446,21 +431,21 @@ impl MemberNetwork {
                         self.report(MemberInput::Link(id, PeerLink::Down));
                     }
                     refused = true;
-                    self.note_trouble(&peer, LogLevel::Info, &address, &"nothing listens there");
+                    note(LogLevel::Info, "nothing listens there");
                 }
-                // Not worth a warning: either the peer comes back, or a later attempt reports that it is
-                // down.
+                // Not worth a warning: either the peer comes back, or a later attempt reports that it is down.
                 Err(HandshakeError::ByPeer(HandshakeRefusal::Stopping)) => {}
                 Err(HandshakeError::ByPeer(refusal)) => {
-                    let why = format!("it refuses: {}", for_operators(&refusal));
-                    self.note_trouble(&peer, LogLevel::Warning, &address, &why);
+                    note(LogLevel::Warning, &format!("it refuses: {}", for_operators(&refusal)));
                     self.report(MemberInput::Refused(refusal));
                 }
-                Err(HandshakeError::Here(refusal)) => {
-                    let why = format!("this end refused the connection: {}", for_operators(&refusal));
-                    self.note_trouble(&peer, LogLevel::Info, &address, &why);
+                Err(HandshakeError::Here(why)) => {
+                    note(
+                        LogLevel::Info,
+                        &format!("this end refused the connection: {}", for_operators(&why)),
+                    );
                 }
-                Err(error) => self.note_trouble(&peer, LogLevel::Info, &address, &error),
+                Err(error) => note(LogLevel::Info, &error.to_string()),
             }
             // Wait for a random 50 to 150 % of `pause`, so that members do not dial in lockstep.
             let drawn = self.random.borrow_mut().below(pause.as_nanos() as u64);
@@ -472,9 +457,8 @@ impl MemberNetwork {
 
     /// Notes why a peer cannot be dialled, and logs it unless the last attempt has failed for the same
     /// reason.
-    fn note_trouble(&self, peer: &DialledPeer, level: LogLevel, address: &str, why: &dyn std::fmt::Display) {
-        let why = why.to_string();
-        if peer.trouble.replace(Some(why.clone())).as_ref() != Some(&why) {
+    fn note_trouble(&self, peer: &DialledPeer, level: LogLevel, address: &str, why: &str) {
+        if peer.trouble.replace(Some(why.to_owned())).as_deref() != Some(why) {
             self.log.once(level, format!("cannot connect to {} ({address}): {why}", peer.name));
         }
     }
@@ -491,12 +475,11 @@ impl MemberNetwork {
             (_, None) => (Protection::Plain(self.secret.as_ref()), fallback),
         };
         let dialling = first.dial_or(fallback, |protection, secret| async move {
-            let connected = timeout(HANDSHAKE_TIMEOUT, protection.connect(address)).await;
-            let mut stream = connected.map_err(|_| HandshakeError::TooSlow)??;
+            let mut stream = in_time(HANDSHAKE_TIMEOUT, protection.connect(address)).await?;
             let socket = self.register(stream.tcp());
             // Clone the hello, because other tasks may change it while this task waits.
             let own = self.own.borrow().clone();
-            let agreement = dial_in(&mut stream, &own, self.version, secret.as_ref()).await?;
+            let agreement = dial_in(&mut stream, &own, self.config.format_version, secret.as_ref()).await?;
             self.note_version(&agreement);
             self.check_version(agreement.version).map_err(HandshakeError::Here)?;
             Ok(AgreedConnection::new(socket, stream, agreement))
@@ -557,9 +540,9 @@ impl MemberNetwork {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             ticks.tick().await;
-            // Report a grace period of zero. This member's clients need no extra time to reconnect, because their
-            // leases do not end with this member. The value cannot be left out, because members of release 0.4.0
-            // extend their own clients' grace only if all peers report one.
+            // Report a grace period of zero: the leases of this member's clients survive this member's death, so the
+            // clients need no extra time to reconnect. Omitting the value would not work, because a member of release
+            // 0.4.0 extends its own clients' grace period only if all its peers report a value.
             out.push(Priority::Urgent, |out| ping(version, Some(Duration::ZERO), out));
         }
     }
@@ -656,12 +639,11 @@ impl MemberNetwork {
         let encrypting = async {
             match (&self.secret_tls, &self.tls) {
                 (Some(secret_tls), tls) => secret_tls.accept(stream, tls.as_ref()).await,
-                (None, Some(tls)) => Ok(NetworkStream::Tls(Box::new(tls.accept(stream).await?))),
+                (None, Some(tls)) => tls.accept(stream).await,
                 (None, None) => Ok(NetworkStream::Plain(stream)),
             }
         };
-        let mut stream =
-            timeout(HANDSHAKE_TIMEOUT, encrypting).await.map_err(|_| HandshakeError::TooSlow)??;
+        let mut stream = in_time(HANDSHAKE_TIMEOUT, encrypting).await?;
         // Rebind `socket` so that it is dropped before the stream. The registration must end before the descriptor is
         // closed and possibly reused for another socket.
         let socket = socket;
@@ -675,19 +657,15 @@ impl MemberNetwork {
             ConnectionParty::Peer if !may_be_member => Some(HandshakeRefusal::NoMember),
             _ => self.refusal_for(hello, version, room),
         };
-        let agreement = accept(HANDSHAKE_TIMEOUT, &mut stream, &own, self.version, secret, check).await?;
+        let accepting = accept(&mut stream, &own, self.config.format_version, secret, check);
+        let agreement = in_time(HANDSHAKE_TIMEOUT, accepting).await?;
         Ok(AgreedConnection::new(socket, stream, agreement))
     }
 
     /// Refuses a peer whose version is so old that it would execute commands differently.
     fn check_version(&self, version: u16) -> Result<(), HandshakeRefusal> {
-        let (min, max) = (self.version_min.get(), self.version);
+        let (min, max) = (self.version_min.get(), self.config.format_version);
         if version < min { Err(HandshakeRefusal::Version { min, max }) } else { Ok(()) }
-    }
-
-    /// From now on, refuses peers that speak a version earlier than `version`.
-    pub(super) fn require(&self, version: u16) {
-        self.version_min.set(version);
     }
 
     /// Returns why a connection that has passed authentication is refused, or `None` if it is accepted.
@@ -696,11 +674,12 @@ impl MemberNetwork {
             return Some(HandshakeRefusal::Stopping);
         }
         if hello.party == ConnectionParty::Client {
-            let is_full = self.clients.borrow().len() >= self.clients_max || room != ConnectionRoom::Anybody;
+            let is_full =
+                self.clients.borrow().len() >= self.config.clients_max || room != ConnectionRoom::Anybody;
             return is_full.then_some(HandshakeRefusal::Full);
         }
         let (members, address_book) = (self.members.borrow(), self.address_book.borrow());
-        if self.joins && members.is_empty() && !self.shared.admits_peers.load(SeqCst) {
+        if self.config.joins && members.is_empty() && !self.shared.admits_peers.load(SeqCst) {
             // A peer that receives `Stopping` dials again without logging a warning.
             return Some(HandshakeRefusal::Stopping);
         }
@@ -726,8 +705,8 @@ impl MemberNetwork {
         }
         self.report(MemberInput::Met(agreement));
         let mut frames = FrameReader::new(&mut connection.receiving, PEER_PAYLOAD_MAX, version);
-        // Wait for data before replacing the peer's earlier connection. A peer that dialled this address in search of
-        // another member sends nothing, and keeps using its earlier connection.
+        // Wait for data before replacing the peer's earlier connection. The peer may have expected another member at
+        // this address. In that case it sends nothing here, and keeps using its earlier connection.
         if let Err(end) = frames.fill(SILENCE_MAX, &self.shared.counters).await {
             return end.count(&self.shared.counters);
         }
@@ -749,11 +728,7 @@ impl MemberNetwork {
         }
     }
 
-    async fn take_frames(
-        &self,
-        from: NodeId,
-        mut frames: FrameReader<&mut Receiving>,
-    ) -> Result<Infallible, StreamEnd> {
+    async fn take_frames(&self, from: NodeId, mut frames: FrameReader<&mut Receiving>) -> UntilEnd {
         loop {
             while let Some(frame) = frames.take()? {
                 if !self.is_cut(from) {
@@ -761,7 +736,7 @@ impl MemberNetwork {
                 }
             }
             frames.fill(SILENCE_MAX, &self.shared.counters).await?;
-            if frames.makes_progress(super::clock::now()) {
+            if frames.makes_progress() {
                 self.acknowledge_progress(from);
             }
         }
@@ -772,8 +747,8 @@ impl MemberNetwork {
     fn acknowledge_progress(&self, from: NodeId) {
         let by_id = self.by_id.borrow();
         let Some(peer) = by_id.get(&from).filter(|peer| !peer.cut.get()) else { return };
-        // The peer's heartbeats may wait behind the large message, or the peer may be waiting for the reply
-        // to it.
+        // No heartbeat may arrive for a while: the peer's heartbeats can be stuck behind the large message, or the
+        // peer can be waiting for this member's reply.
         self.report(MemberInput::Heard(from));
         if peer.up.get() {
             peer.out.push(Priority::Urgent, |out| ping(peer.version.get(), None, out));
@@ -806,24 +781,18 @@ impl MemberNetwork {
         let (certificate, is_trusted) = (connection.certificate.as_ref(), caller.is_trusted);
         let of_peer = certificate.filter(|it| is_trusted && own.as_ref() != Some(&it.owner)).cloned();
         let served = Arc::new(ServedConnection::new(&connection.agreement, caller, of_peer));
-        let number = self.next_client.replace(self.next_client.get() + 1);
-        self.clients.borrow_mut().insert(number, Arc::clone(&served));
+        self.clients.borrow_mut().push(Arc::clone(&served));
         let halves = (&mut connection.receiving, &mut connection.sending);
         // A client that has lost a member's rights is disconnected. It gets its current rights when it reconnects.
         let has_lost_trust = || is_trusted && self.has_roles() && !self.is_of_a_member(certificate);
         served.serve(halves, self.dismissal(certificate, has_lost_trust), &self.shared).await;
-        self.clients.borrow_mut().remove(&number);
+        self.clients.borrow_mut().retain(|client| !Arc::ptr_eq(client, &served));
         self.log.write(LogLevel::Debug, format!("{client} has left"));
-    }
-
-    /// Returns the connections of all clients.
-    pub(super) fn clients(&self) -> Vec<Arc<ServedConnection>> {
-        self.clients.borrow().values().cloned().collect()
     }
 
     /// Closes every connection. Queued data is still sent, if there is time.
     pub(super) fn close(&self) {
-        self.clients.borrow().values().for_each(|connection| connection.close());
+        self.clients.borrow().iter().for_each(|connection| connection.close());
         self.peers.borrow().values().for_each(|peer| peer.out.close());
     }
 

@@ -41,30 +41,25 @@ impl Reserve {
     }
 
     /// Runs `work`, which may need disk space. If the disk is full, frees the reserve and runs `work` a
-    /// second time, so `work` must be repeatable. This does not retry a failed sync, because a full disk is
-    /// reported by the write that precedes the sync.
+    /// second time, so `work` must be repeatable. A failed sync must not be retried, but that is no concern here:
+    /// a full disk makes the write fail, before the sync is reached.
     pub(super) fn cover<T>(&self, mut work: impl FnMut() -> io::Result<T>) -> io::Result<T> {
-        match work() {
-            Err(error) if is_full(&error) => {
-                self.give_up();
-                work()
-            }
-            done => done,
+        let outcome = work();
+        if !outcome.as_ref().is_err_and(is_full) {
+            return outcome;
         }
-    }
-
-    /// Returns whether the disk was full, so that the reserve was freed.
-    pub(super) fn is_given_up(&self) -> bool {
-        self.given_up.is_completed()
-    }
-
-    /// Frees the reserve. When several threads call this, each returns after the space is free.
-    fn give_up(&self) {
+        // If several threads get here at once, all of them wait until the space is free.
         self.given_up.call_once(|| {
             if let Err(error) = fs::remove_file(&self.path) {
                 tracing::warn!(%error, "the reserve could not be given up");
             }
         });
+        work()
+    }
+
+    /// Returns whether the disk was full, so that the reserve was freed.
+    pub(super) fn is_given_up(&self) -> bool {
+        self.given_up.is_completed()
     }
 }
 
@@ -121,20 +116,15 @@ mod tests {
         let other = reserve.cover(|| Err::<(), _>(ErrorKind::PermissionDenied.into()));
         assert_eq!(other.expect_err("not for want of room").kind(), ErrorKind::PermissionDenied);
         assert!(!reserve.is_given_up());
-        let full = || io::Error::from(ErrorKind::StorageFull);
         let mut tries = 0;
-        let result = reserve.cover(|| {
+        let mut write = |fits: bool| {
             tries += 1;
-            if path.join("reserve").exists() { Err(full()) } else { Ok(tries) }
-        });
-        assert_eq!(result.expect("room that was kept back"), 2);
+            if fits { Ok(tries) } else { Err(ErrorKind::StorageFull.into()) }
+        };
+        assert_eq!(reserve.cover(|| write(!path.join("reserve").exists())).expect("the reserve's room"), 2);
         assert!(reserve.is_given_up());
-        let mut tries = 0;
-        let refused = reserve.cover(|| {
-            tries += 1;
-            Err::<(), _>(full())
-        });
-        assert_eq!((refused.expect_err("there is no more").kind(), tries), (ErrorKind::StorageFull, 2));
+        let refused = reserve.cover(|| write(false));
+        assert_eq!((refused.expect_err("there is no more").kind(), tries), (ErrorKind::StorageFull, 4));
         // The next start reserves the space again.
         assert!(!Reserve::take(path, 1 << 20).expect("room").is_given_up());
     }

@@ -37,9 +37,8 @@ fn file_of(cluster: &str) -> Option<PathBuf> {
     let set = |name| env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     // The XDG base directory specification says "All paths set in these environment variables must be
     // absolute", so a relative path is ignored.
-    let state = set("XDG_STATE_HOME")
-        .filter(|path| path.is_absolute())
-        .or_else(|| set("HOME").map(|home| home.join(".local/state")));
+    let state = set("XDG_STATE_HOME").filter(|path| path.is_absolute());
+    let state = state.or_else(|| set("HOME").map(|home| home.join(".local/state")));
     // The cluster's name may have characters that are not allowed in a file name.
     let plain = cluster.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte));
     let plain = plain && !cluster.starts_with('.');

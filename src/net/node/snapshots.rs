@@ -77,29 +77,19 @@ pub(super) fn load(path: &Path, snapshot: &Snapshot) -> Result<Option<Bytes>, Me
     Ok(bytes.filter(|bytes| bytes.len() as u64 == snapshot.length).map(Bytes::from))
 }
 
-/// Writes a whole snapshot, for a member that is not running yet.
-pub(super) fn save(path: &Path, snapshot: &Snapshot, bytes: &[u8]) -> Result<(), MemberFailure> {
-    let file = path.join(name(snapshot.id, FINISHED));
-    let written = fs::write(&file, bytes).and_then(|()| File::open(&file)?.sync_all());
-    let saved = written.and_then(|()| sync_directory(path));
-    saved.map_err(|error| MemberFailure::storage(file, "could not be written", &error))
-}
-
 /// Removes the files of earlier runs: all snapshots but `kept`, and all incomplete ones.
 pub(super) fn tidy(path: &Path, kept: Option<SnapshotId>) -> Result<(), MemberFailure> {
     let kept = kept.map(|id| path.join(name(id, FINISHED)));
-    let tidied = (|| {
-        for entry in fs::read_dir(path)? {
-            let file = entry?.path();
-            // Files with other extensions do not belong to the member, and are left alone.
-            let ours = file.extension().is_some_and(|ending| ending == FINISHED || ending == PART);
-            if ours && kept.as_ref() != Some(&file) {
-                fs::remove_file(file)?;
-            }
+    let failure = |error| MemberFailure::storage(path, "could not be cleaned up", &error);
+    for entry in fs::read_dir(path).map_err(failure)? {
+        let file = entry.map_err(failure)?.path();
+        // Files with other extensions do not belong to the member, and are left alone.
+        let ours = file.extension().is_some_and(|ending| ending == FINISHED || ending == PART);
+        if ours && kept.as_ref() != Some(&file) {
+            fs::remove_file(file).map_err(failure)?;
         }
-        Ok(())
-    })();
-    tidied.map_err(|error: io::Error| MemberFailure::storage(path, "could not be cleaned up", &error))
+    }
+    Ok(())
 }
 
 /// An incomplete snapshot is synced each time it grows by this many bytes. A smaller value would slow
@@ -140,11 +130,7 @@ impl SnapshotFiles {
                 self.append(id, &data).map_err(self.unwritten(id))?;
             }
             SnapshotJob::Append { id, data, last: true } => {
-                // Sync the audit file first. Once the snapshot is complete, its entries are never replayed, so lost
-                // audit lines could not be written again.
-                self.audit.iter().try_for_each(AuditFile::sync)?;
-                let length = self.append(id, &data).map_err(self.unwritten(id))?;
-                self.finish(id).map_err(self.unwritten(id))?;
+                let length = self.complete(id, &data)?;
                 return Ok(Some(RaftRequest::Snapshotted { last: id.last.index, length }));
             }
             SnapshotJob::Read { id, offset, length, to, version } => {
@@ -173,7 +159,15 @@ impl SnapshotFiles {
         Ok(None)
     }
 
-    /// Returns the conversion from an error in writing a snapshot to the member's failure.
+    /// Appends the last part to this member's own snapshot, and makes the snapshot durable. Returns its length.
+    pub(super) fn complete(&mut self, id: SnapshotId, data: &[u8]) -> Result<u64, MemberFailure> {
+        // Sync the audit file first. Once the snapshot is complete, its entries are never replayed, so lost
+        // audit lines could not be written again.
+        self.audit.iter().try_for_each(AuditFile::sync)?;
+        self.append(id, data).and_then(|length| self.finish(id).map(|()| length)).map_err(self.unwritten(id))
+    }
+
+    /// Returns a function that reports an I/O error as a failure to write the snapshot `id`.
     fn unwritten(&self, id: SnapshotId) -> impl FnOnce(io::Error) -> MemberFailure {
         move |error| {
             MemberFailure::storage(self.path.join(name(id, FINISHED)), "could not be written", &error)
@@ -199,9 +193,9 @@ impl SnapshotFiles {
         Ok(there)
     }
 
-    /// Appends to an incomplete snapshot and returns its length. Syncs every [`SYNC_BYTES`], because one sync
-    /// of the whole file would hold up the syncs of the write-ahead log. Durability does not need these
-    /// syncs, because a restart removes incomplete files.
+    /// Appends to an incomplete snapshot and returns its length. Syncs every [`SYNC_BYTES`], only because one large
+    /// sync at the end would hold up the write-ahead log. An incomplete file need not be durable, because a restart
+    /// removes it.
     fn append(&mut self, id: SnapshotId, data: &[u8]) -> io::Result<u64> {
         let reserve = Arc::clone(&self.reserve);
         let (file, length) = self.part(id)?;

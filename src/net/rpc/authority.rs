@@ -84,24 +84,20 @@ impl Authority {
         // RFC 5280 §4.2.1.1 requires this extension, and strict verifiers check it.
         params.use_authority_key_identifier_extension = true;
         let certificate = params.signed_by(&key, &self.issuer)?;
-        self.verify_issued(certificate.der())?;
+        let unrelated = "the authority's certificate and key do not belong together";
+        self.verify_issued(certificate.der())
+            .map_err(|why| CredentialError(format!("{unrelated}: {why}")))?;
         Ok(IssuedCertificate { certificate: certificate.pem(), key: key.serialize_pem() })
     }
 
     /// Checks that an issued certificate can be verified: the caller may have mixed up the files of two
     /// authorities.
-    fn verify_issued(&self, certificate: &CertificateDer<'_>) -> Result<(), CredentialError> {
-        let unrelated = |why: &dyn std::fmt::Display| {
-            CredentialError(format!("the authority's certificate and key do not belong together: {why}"))
-        };
-        let root = CertificateDer::from_pem_slice(self.certificate.as_bytes());
+    fn verify_issued(&self, certificate: &CertificateDer<'_>) -> Result<(), Box<dyn std::error::Error>> {
         let mut roots = RootCertStore::empty();
-        roots.add(root.map_err(|error| unrelated(&error))?).map_err(|error| unrelated(&error))?;
+        roots.add(CertificateDer::from_pem_slice(self.certificate.as_bytes())?)?;
         let provider = Arc::new(rustls::crypto::ring::default_provider());
-        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build();
-        let verifier = verifier.map_err(|error| unrelated(&error))?;
-        let verified = verifier.verify_client_cert(certificate, &[], UnixTime::now());
-        verified.map(drop).map_err(|error| unrelated(&error))
+        let verifier = WebPkiClientVerifier::builder_with_provider(Arc::new(roots), provider).build()?;
+        Ok(verifier.verify_client_cert(certificate, &[], UnixTime::now()).map(drop)?)
     }
 }
 

@@ -7,11 +7,12 @@ use bytes::Bytes;
 use coterie_core::base::id::NodeId;
 use coterie_core::base::wire::{Decode, Encode, Malformed, VERSION_MIN, WireReader};
 use coterie_macros::Wire;
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
 
 use super::secret::USER;
+use super::stream::ByteStream;
 use super::tls::explained;
-use super::{HANDSHAKE_TIMEOUT, Secret, random_bytes};
+use super::{HANDSHAKE_TIMEOUT, NetworkStream, Secret, random_bytes};
 
 /// The kind of an end of a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Wire)]
@@ -210,7 +211,7 @@ struct WireHello {
     reads_parts: LaterField<bool>,
     reads_large_replies: LaterField<bool>,
     can_witness: LaterField<bool>,
-    /// See [`Channel::route`].
+    /// See [`NetworkStream::route`].
     route: LaterField<Option<u32>>,
 }
 
@@ -238,29 +239,9 @@ struct HandshakeVerdict {
     refusal: Option<HandshakeRefusal>,
 }
 
-/// A stream of bytes in both directions.
-pub trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
-
-/// A connection on which a handshake can be made.
-pub trait Channel {
-    /// Returns the stream to read from and write to.
-    fn io(&mut self) -> &mut dyn ByteStream;
-
-    /// Returns the channel binding: a value that identifies the TLS session, and that the proofs must cover.
-    /// Returns `None` if there is no TLS, or if certificates authenticate the session.
-    fn binding(&self) -> io::Result<Option<[u8; 32]>>;
-
-    /// Returns a checksum of the connection's two addresses. Both ends of one TCP connection compute the same value.
-    fn route(&self) -> Option<u32> {
-        None
-    }
-}
-
 /// Performs the handshake of the end that has dialled. `version` is the newest version that this end knows.
-pub async fn dial_in<S: Channel>(
-    stream: &mut S,
+pub async fn dial_in(
+    stream: &mut NetworkStream,
     hello: &Hello,
     version: u16,
     secret: Option<&Secret>,
@@ -295,8 +276,8 @@ pub async fn dial_in<S: Channel>(
         match verdict.refusal {
             None if is_proved => Ok(opening.agree(version, route)),
             None => Err(HandshakeError::Here(HandshakeRefusal::Secret)),
-            // `NameTaken` stops a new member, so this refusal needs a proof. But refusals carry a proof only on
-            // connections with a channel binding, so on other connections it is accepted unverified.
+            // `NameTaken` makes a new member stop, so require a proof with this refusal. That is possible only with a
+            // channel binding, because refusals on other connections carry no proof.
             Some(HandshakeRefusal::NameTaken { .. }) if binding.is_some() && !is_proved => {
                 Err(HandshakeError::Here(HandshakeRefusal::Secret))
             }
@@ -306,57 +287,53 @@ pub async fn dial_in<S: Channel>(
     in_time(HANDSHAKE_TIMEOUT, handshake).await
 }
 
-/// Performs the accepting end's handshake within `timeout`. Once the other end has proved that it knows the secret,
-/// `judge` is called with that end's hello and the newest version that both ends know. `judge` may return a reason to
-/// refuse the connection.
-pub async fn accept<S: Channel>(
-    timeout: Duration,
-    stream: &mut S,
+/// Performs the accepting end's handshake; the caller must limit its duration. Once the other end has proved that it
+/// knows the secret, `judge` is called with that end's hello and the newest version that both ends know. `judge` may
+/// return a reason to refuse the connection.
+pub(crate) async fn accept(
+    stream: &mut NetworkStream,
     hello: &Hello,
     version: u16,
     secret: Option<&Secret>,
     judge: impl FnOnce(&Hello, u16) -> Option<HandshakeRefusal>,
 ) -> Result<Agreement, HandshakeError> {
-    in_time(timeout, async {
-        let theirs = receive(stream.io()).await?;
-        let opening: WireHello = decode(theirs.clone())?;
-        // A client with a named secret proves that it knows that secret. This end derives the named secret from the
-        // cluster's secret.
-        let mut accepted = secret.map(Secret::accepted).unwrap_or_default();
-        if let Some(user) = opening.hello.user() {
-            accepted = accepted.iter().map(|secret| Secret::new(secret.named(user).as_bytes())).collect();
-        }
-        let hello_refusal = opening.refusal(&hello.cluster, version, secret);
-        // An end that is refused because of its hello does not learn the members and their addresses. An end with a
-        // wrong secret does learn them, because its proof arrives only later.
-        let shown = if hello_refusal.is_some() { hello.anonymous() } else { hello.clone() };
-        let route = stream.route();
-        let ours = WireHello::new(shown, version, secret, route)?.to_bytes();
-        send(stream.io(), &ours).await?;
-        let binding = stream.binding()?;
-        let said = &transcript(&theirs, &ours, binding.as_ref());
-        let their_verdict: HandshakeVerdict = decode(receive(stream.io()).await?)?;
-        let proved = accepted.iter().find(|secret| secret.verify(DIALS, said, &their_verdict.proof));
-        let unproved = secret.filter(|_| proved.is_none());
-        // Call `judge` last, so that only an end that knows the secret learns its verdict, such as `NameTaken`.
-        let refusal = hello_refusal
-            .or_else(|| unproved.map(|_| HandshakeRefusal::Secret))
-            .or_else(|| judge(&opening.hello, version.min(opening.version_max)));
-        // Send no proof to an end without the secret, which could use it to test guesses of the secret.
-        // Attach a proof to a refusal only if there is a channel binding, because in plain text a relay could
-        // remove the refusal and keep the proof.
-        let proof = match proved {
-            Some(secret) if refusal.is_none() || binding.is_some() => secret.prove(ACCEPTS, said),
-            _ => Bytes::new(),
-        };
-        send(stream.io(), &HandshakeVerdict { proof, refusal: refusal.clone() }.to_bytes()).await?;
-        match (refusal, their_verdict.refusal) {
-            (Some(refusal), _) => Err(HandshakeError::Here(refusal)),
-            (None, Some(refusal)) => Err(HandshakeError::ByPeer(refusal)),
-            (None, None) => Ok(opening.agree(version, route)),
-        }
-    })
-    .await
+    let theirs = receive(stream.io()).await?;
+    let opening: WireHello = decode(theirs.clone())?;
+    // A client with a named secret proves that it knows that secret. This end derives the named secret from the
+    // cluster's secret.
+    let mut accepted = secret.map(Secret::accepted).unwrap_or_default();
+    if let Some(user) = opening.hello.user() {
+        accepted = accepted.iter().map(|secret| Secret::new(secret.named(user).as_bytes())).collect();
+    }
+    let hello_refusal = opening.refusal(&hello.cluster, version, secret);
+    // An end that is refused because of its hello does not learn the members and their addresses. An end with a
+    // wrong secret does learn them, because its proof arrives only later.
+    let shown = if hello_refusal.is_some() { hello.anonymous() } else { hello.clone() };
+    let route = stream.route();
+    let ours = WireHello::new(shown, version, secret, route)?.to_bytes();
+    send(stream.io(), &ours).await?;
+    let binding = stream.binding()?;
+    let said = &transcript(&theirs, &ours, binding.as_ref());
+    let their_verdict: HandshakeVerdict = decode(receive(stream.io()).await?)?;
+    let proved = accepted.iter().find(|secret| secret.verify(DIALS, said, &their_verdict.proof));
+    let unproved = secret.filter(|_| proved.is_none());
+    // Call `judge` last, so that only an end that knows the secret learns its verdict, such as `NameTaken`.
+    let refusal = hello_refusal
+        .or_else(|| unproved.map(|_| HandshakeRefusal::Secret))
+        .or_else(|| judge(&opening.hello, version.min(opening.version_max)));
+    // Send no proof to an end without the secret, which could use it to test guesses of the secret.
+    // Attach a proof to a refusal only if there is a channel binding, because in plain text a relay could
+    // remove the refusal and keep the proof.
+    let proof = match proved {
+        Some(secret) if refusal.is_none() || binding.is_some() => secret.prove(ACCEPTS, said),
+        _ => Bytes::new(),
+    };
+    send(stream.io(), &HandshakeVerdict { proof, refusal: refusal.clone() }.to_bytes()).await?;
+    match (refusal, their_verdict.refusal) {
+        (Some(refusal), _) => Err(HandshakeError::Here(refusal)),
+        (None, Some(refusal)) => Err(HandshakeError::ByPeer(refusal)),
+        (None, None) => Ok(opening.agree(version, route)),
+    }
 }
 
 /// Returns the bytes that the proofs cover. A proof made without a channel binding is never valid on a
@@ -418,11 +395,12 @@ impl Hello {
     }
 }
 
-async fn in_time<T>(
+/// Runs a step of a handshake, and fails if it takes longer than `timeout`.
+pub(crate) async fn in_time<T, E: Into<HandshakeError>>(
     timeout: Duration,
-    handshake: impl Future<Output = Result<T, HandshakeError>>,
+    step: impl Future<Output = Result<T, E>>,
 ) -> Result<T, HandshakeError> {
-    tokio::time::timeout(timeout, handshake).await.unwrap_or(Err(HandshakeError::TooSlow))
+    tokio::time::timeout(timeout, step).await.map_err(|_| HandshakeError::TooSlow)?.map_err(Into::into)
 }
 
 async fn send(stream: &mut dyn ByteStream, part: &[u8]) -> io::Result<()> {
@@ -433,8 +411,8 @@ async fn send(stream: &mut dyn ByteStream, part: &[u8]) -> io::Result<()> {
 }
 
 async fn receive(stream: &mut dyn ByteStream) -> Result<Bytes, HandshakeError> {
-    // Stops at the first byte that differs, because the answer of another protocol may be shorter than the
-    // magic bytes.
+    // Stop reading at the first byte that differs from `MAGIC`. A reply in another protocol may be shorter than
+    // `MAGIC`, so waiting for all the bytes could hang.
     let mut magic = [0; MAGIC.len()];
     let mut read = 0;
     while read < magic.len() && magic[..read] == MAGIC[..read] {
@@ -445,73 +423,44 @@ async fn receive(stream: &mut dyn ByteStream) -> Result<Bytes, HandshakeError> {
     }
     if magic.starts_with(TLS_ALERT) {
         return Err(HandshakeError::Encrypted);
-    } else if magic != *MAGIC {
-        return Err(HandshakeError::Garbage("its handshake has an unknown beginning"));
     }
+    let ensure = |holds: bool, why| if holds { Ok(()) } else { Err(HandshakeError::Garbage(why)) };
+    ensure(magic == *MAGIC, "its handshake has an unknown beginning")?;
     let (length, checksum) = (stream.read_u32_le().await? as usize, stream.read_u32_le().await?);
     // The other end is not authenticated yet, so limit how much memory it can make this end allocate.
-    if length > PART_MAX {
-        return Err(HandshakeError::Garbage("its handshake is too long"));
-    }
+    ensure(length <= PART_MAX, "its handshake is too long")?;
     // The buffer grows with the bytes that arrive, so that a false length alone allocates nothing.
     let mut part = Vec::new();
-    stream.take(length as u64).read_to_end(&mut part).await?;
-    if part.len() < length {
+    if stream.take(length as u64).read_to_end(&mut part).await? < length {
         return Err(io::Error::from(io::ErrorKind::UnexpectedEof).into());
     }
-    if crc32c::crc32c(&part) != checksum {
-        return Err(HandshakeError::Garbage("its handshake is damaged"));
-    }
+    ensure(crc32c::crc32c(&part) == checksum, "its handshake is damaged")?;
     Ok(part.into())
 }
 
 /// Decodes a part, and ignores fields that a later build has appended.
 fn decode<T: Decode>(part: Bytes) -> Result<T, HandshakeError> {
-    T::decode(&mut WireReader::new(part, ENCODING))
-        .map_err(|malformed| HandshakeError::Garbage(malformed.what))
+    T::decode(&mut WireReader::new(part, ENCODING)).map_err(|error| HandshakeError::Garbage(error.what))
 }
 
 #[cfg(test)]
 mod tests {
     use coterie_core::base::wire::VERSION;
-    use tokio::io::{DuplexStream, duplex};
+    use tokio::net::{TcpListener, TcpStream};
 
     use super::*;
 
-    impl Channel for DuplexStream {
-        fn io(&mut self) -> &mut dyn ByteStream {
-            self
-        }
-
-        fn binding(&self) -> io::Result<Option<[u8; 32]>> {
-            Ok(None)
-        }
+    async fn connection() -> (NetworkStream, NetworkStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let near = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("it listens");
+        (NetworkStream::Plain(near), NetworkStream::Plain(listener.accept().await.expect("a connection").0))
     }
 
     fn hello(name: &str) -> Hello {
-        let known =
-            KnownMember { id: NodeId(1), name: name.to_owned(), address: "here:1".to_owned(), life: 1 };
-        Hello {
-            party: ConnectionParty::Peer,
-            cluster: "ours".to_owned(),
-            id: NodeId(1),
-            name: name.to_owned(),
-            address: "here:1".to_owned(),
-            formed: false,
-            observes: false,
-            members: vec![known],
-        }
-    }
-
-    fn agreement(name: &str) -> Agreement {
-        Agreement {
-            hello: hello(name),
-            version: VERSION,
-            reads_parts: true,
-            reads_large_replies: true,
-            can_witness: true,
-            is_direct: false,
-        }
+        let (id, cluster, name) = (NodeId(1), "ours".to_owned(), name.to_owned());
+        let (party, address) = (ConnectionParty::Peer, "here:1".to_owned());
+        let members = vec![KnownMember { id, name: name.clone(), address: address.clone(), life: 1 }];
+        Hello { party, cluster, id, name, address, formed: false, observes: false, members }
     }
 
     type Outcome = Result<Agreement, HandshakeError>;
@@ -524,10 +473,9 @@ mod tests {
         refusal: Option<HandshakeRefusal>,
     ) -> [Outcome; 2] {
         let [dials, accepts] = secrets.map(|words| Some(Secret::new(words?.as_bytes())));
-        let ((mut left, mut right), acceptor) = (duplex(1 << 16), hello("b"));
+        let ((mut left, mut right), acceptor) = (connection().await, hello("b"));
         let dialling = dial_in(&mut left, dialler, versions[0], dials.as_ref());
-        let accepting =
-            accept(HANDSHAKE_TIMEOUT, &mut right, &acceptor, versions[1], accepts.as_ref(), |_, _| refusal);
+        let accepting = accept(&mut right, &acceptor, versions[1], accepts.as_ref(), |_, _| refusal);
         tokio::join!(dialling, accepting).into()
     }
 
@@ -538,9 +486,12 @@ mod tests {
     #[tokio::test]
     async fn ends_with_the_same_cluster_and_secret_exchange_hellos() {
         for secret in [None, Some("a secret")] {
-            let [dialled, accepted] = meet(&hello("a"), [VERSION; 2], [secret; 2], None).await;
-            assert_eq!(dialled.expect("welcome"), agreement("b"));
-            assert_eq!(accepted.expect("welcome"), agreement("a"));
+            let ends = meet(&hello("a"), [VERSION; 2], [secret; 2], None).await;
+            for (end, other) in ends.into_iter().zip(["b", "a"]) {
+                let agreed = end.expect("welcome");
+                assert!(agreed.reads_parts && agreed.reads_large_replies && agreed.can_witness);
+                assert_eq!((agreed.hello, agreed.version, agreed.is_direct), (hello(other), VERSION, true));
+            }
         }
     }
 
@@ -563,19 +514,15 @@ mod tests {
     async fn both_ends_learn_the_reason_for_a_refusal() {
         let other = Hello { cluster: "theirs".to_owned(), ..hello("a") };
         let reasons = meet(&other, [VERSION; 2], [None; 2], None).await.map(why);
-        assert_eq!(
-            reasons,
-            ["this end refused the connection: the two ends belong to different clusters"; 2]
-        );
+        let expected = "this end refused the connection: the two ends belong to different clusters";
+        assert_eq!(reasons, [expected; 2]);
         let reasons = meet(&hello("a"), [VERSION; 2], [Some("wrong"), Some("right")], None).await.map(why);
         let refused = |end| format!("{end} refused the connection: {}", HandshakeRefusal::Secret);
         assert_eq!(reasons, ["the other end", "this end"].map(refused));
         let taken = HandshakeRefusal::NameTaken { name: "a".to_owned(), id: NodeId(7) };
         let [dialled, _] = meet(&hello("a"), [VERSION; 2], [Some("right"); 2], Some(taken)).await;
-        assert_eq!(
-            why(dialled),
-            "the other end refused the connection: another member, with id 7, has the name a already"
-        );
+        let reason = "another member, with id 7, has the name a already";
+        assert_eq!(why(dialled), format!("the other end refused the connection: {reason}"));
     }
 
     #[tokio::test]
@@ -590,12 +537,13 @@ mod tests {
     async fn garbage_a_lie_about_a_length_and_silence_are_refused() {
         use HandshakeError::{Garbage, Network, TooSlow};
         let outcome = async |said: &[u8], ends: bool| {
-            let (mut left, mut right) = duplex(1 << 16);
-            left.write_all(said).await.expect("room");
+            let (mut left, mut right) = connection().await;
+            left.io().write_all(said).await.expect("room");
             if ends {
-                left.shutdown().await.expect("an end");
+                left.io().shutdown().await.expect("an end");
             }
-            accept(Duration::from_millis(20), &mut right, &hello("b"), VERSION, None, |_, _| None).await
+            let own = hello("b");
+            in_time(Duration::from_millis(100), accept(&mut right, &own, VERSION, None, |_, _| None)).await
         };
         assert!(matches!(outcome(b"GET / HTTP/1.1\r\n\r\n", false).await, Err(Garbage(_))));
         assert!(matches!(outcome(b"coterie\x01\xff\xff\xff\xff\0\0\0\0", false).await, Err(Garbage(_))));

@@ -36,16 +36,17 @@ pub use authority::{Authority, IssuedCertificate};
 use coterie_core::base::wire::{Encode, frame};
 pub use counters::{Counters, Statistics};
 pub use handshake::{
-    Agreement, ByteStream, Channel, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, KnownMember,
-    accept, dial_in,
+    Agreement, ConnectionParty, HandshakeError, HandshakeRefusal, Hello, KnownMember, dial_in,
 };
+pub(crate) use handshake::{accept, in_time};
 pub use names::{CertificateOwner, CertificateSummary, PresentedCertificate};
 pub use outgoing::{OutgoingBytes, Priority};
 pub use protection::Protection;
 pub(crate) use secret::hexadecimal;
 pub use secret::{Secret, random_bytes};
 pub use secret_tls::SecretTls;
-pub use stream::{FrameReader, NetworkStream, Receiving, Sending, StreamEnd, connect, prepare};
+pub(crate) use stream::UntilEnd;
+pub use stream::{FrameReader, NetworkStream, Receiving, Sending, StreamEnd, prepare};
 pub use tls::{Pem, Tls};
 
 pub use crate::descriptors::{MarkedDescriptor, OwnedSocket, forks};
@@ -92,9 +93,5 @@ pub const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// it requests that time. From a member to a client, it grants the time. From a member to the leader, it asks the
 /// leader to wait that long if the member dies. Releases before 0.4.0 neither send nor read `grace`.
 pub fn ping(version: u16, grace: Option<Duration>, out: &mut Vec<u8>) {
-    frame::write_in(version, PING, 0, out, |payload| {
-        if let Some(grace) = grace {
-            grace.encode(payload);
-        }
-    });
+    frame::write_in(version, PING, 0, out, |payload| grace.iter().for_each(|grace| grace.encode(payload)));
 }

@@ -98,7 +98,7 @@ pub(super) fn owner_of(der: &[u8]) -> CertificateOwner {
     // two such certificates never share an owner.
     let Some(certificate) = parse(der) else { return CertificateOwner::Unnamed(der.to_vec()) };
     let subject = certificate.subject();
-    // Earlier releases used the first host as the common name, which is the same for many certificates.
+    // In certificates that earlier releases issued, the common name is just the first host, and identifies no user.
     let is_of_earlier_release = common_name(certificate.issuer()).is_some_and(|name| name == AUTHORITY)
         && certificate.validity().not_after.timestamp() == FAR_FUTURE
         && subject.iter_organization().next().is_none();
@@ -162,13 +162,22 @@ fn common_name(name: &X509Name<'_>) -> Option<String> {
 
 #[cfg(test)]
 mod tests {
-    use rcgen::{CertificateParams, DnType, KeyPair};
+    use rcgen::{CertificateParams, DnType, DnValue, KeyPair};
 
     use super::*;
     use crate::rpc::Authority;
 
     fn name_in(certificate: &[u8]) -> String {
         PresentedCertificate::new(&[certificate.to_vec().into()]).name().to_owned()
+    }
+
+    fn self_signed(name: impl Into<DnValue>, organization: Option<&str>) -> Vec<u8> {
+        let mut params = CertificateParams::new(Vec::new()).expect("parameters");
+        params.distinguished_name.push(DnType::CommonName, name);
+        if let Some(organization) = organization {
+            params.distinguished_name.push(DnType::OrganizationName, organization);
+        }
+        params.self_signed(&KeyPair::generate().expect("a key")).expect("signed").der().to_vec()
     }
 
     #[test]
@@ -182,11 +191,7 @@ mod tests {
 
     #[test]
     fn a_certificate_with_a_malformed_name_is_nobody_else() {
-        let mut params = CertificateParams::new(Vec::new()).expect("parameters");
-        params.distinguished_name.push(DnType::CommonName, "ann");
-        params.distinguished_name.push(DnType::OrganizationName, "last");
-        let mut der =
-            params.self_signed(&KeyPair::generate().expect("a key")).expect("signed").der().to_vec();
+        let mut der = self_signed("ann", Some("last"));
         // Find the tag of the ASN.1 set that encloses the subject's last attribute.
         let set = der.windows(4).rposition(|text| text == b"last").expect("the subject") - 11;
         assert_eq!((name_in(&der).as_str(), der[set]), ("ann", 0x31));
@@ -208,21 +213,13 @@ mod tests {
 
     #[test]
     fn only_certificates_of_earlier_releases_count_as_unnamed() {
-        let self_signed = |name: &str| {
-            let mut params = CertificateParams::new(Vec::new()).expect("parameters");
-            params.distinguished_name.push(DnType::CommonName, name);
-            name_in(params.self_signed(&KeyPair::generate().expect("a key")).expect("signed").der())
-        };
-        assert_eq!(self_signed("app.example.org"), "app.example.org");
-        assert_eq!(self_signed(AUTHORITY), "");
+        assert_eq!(name_in(&self_signed("app.example.org", None)), "app.example.org");
+        assert_eq!(name_in(&self_signed(AUTHORITY, None)), "");
     }
 
     #[test]
     fn a_name_in_utf_16_is_decoded() {
-        let mut params = CertificateParams::new(Vec::new()).expect("parameters");
-        let name = rcgen::DnValue::BmpString("änn".try_into().expect("a name"));
-        params.distinguished_name.push(DnType::CommonName, name);
-        let certificate = params.self_signed(&KeyPair::generate().expect("a key")).expect("signed");
-        assert_eq!(name_in(certificate.der()), "änn");
+        let name = DnValue::BmpString("änn".try_into().expect("a name"));
+        assert_eq!(name_in(&self_signed(name, None)), "änn");
     }
 }

@@ -160,8 +160,8 @@ impl OutgoingBytes {
             && let Some(mut block) = queue.bulk.pop_front()
         {
             queue.bulk_bytes -= block.len();
-            // No message is added to a block that has reached `BLOCK_BYTES`. So a block is this long only if its
-            // last message is larger than `PART_BYTES`.
+            // Split a block only if its last message is larger than `PART_BYTES`. Exceeding `BLOCK_BYTES` by that
+            // much implies it, because no message is added to a block that has reached `BLOCK_BYTES`.
             if parts.is_some() && block.len() >= BLOCK_BYTES + PART_BYTES {
                 *large = LargeBlock { block, sent: 0 };
             } else {

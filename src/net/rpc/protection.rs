@@ -8,8 +8,10 @@
 use std::io::ErrorKind;
 use std::net::IpAddr;
 
+use tokio::net::TcpStream;
+
 use super::names::host_of;
-use super::{HandshakeError, HandshakeRefusal, NetworkStream, Secret, Tls, connect, secret_tls};
+use super::{HandshakeError, HandshakeRefusal, NetworkStream, Secret, Tls, prepare, secret_tls};
 
 /// How a connection is protected.
 #[derive(Clone, Copy, Debug)]
@@ -44,10 +46,12 @@ impl<'a> Protection<'a> {
 
     /// Connects to an address. The handshake of [`dial_in`](super::dial_in) must follow.
     pub async fn connect(self, address: &str) -> Result<NetworkStream, HandshakeError> {
+        let stream = TcpStream::connect(address).await?;
+        prepare(&stream)?;
         match self {
-            Self::Plain(_) => Ok(connect(address, None).await?),
-            Self::Certificates(tls, _) => Ok(connect(address, Some(tls)).await?),
-            Self::Secret(_) => secret_tls::connect(super::stream::connect_tcp(address).await?).await,
+            Self::Plain(_) => Ok(NetworkStream::Plain(stream)),
+            Self::Certificates(tls, _) => Ok(tls.connect(address, stream).await?),
+            Self::Secret(_) => secret_tls::connect(stream).await,
         }
     }
 
@@ -57,19 +61,16 @@ impl<'a> Protection<'a> {
         fallback: Option<Self>,
         dial: impl Fn(Self, Option<Secret>) -> F,
     ) -> Result<T, HandshakeError> {
-        match (self.with_each_secret(&dial).await, fallback) {
-            (Err(first), Some(fallback)) if self.may_be_unsupported(&first) => {
-                match fallback.with_each_secret(&dial).await {
-                    // The member does not offer the fallback either, or the fallback needs the certificate that was
-                    // just refused. Return the first error, which is more informative.
-                    Err(HandshakeError::Encrypted) => Err(first),
-                    Err(HandshakeError::NoCertificate) if matches!(self, Self::Certificates(..)) => {
-                        Err(first)
-                    }
-                    outcome => outcome,
-                }
-            }
-            (outcome, _) => outcome,
+        let (first, fallback) = match (self.with_each_secret(&dial).await, fallback) {
+            (Err(first), Some(fallback)) if self.may_be_unsupported(&first) => (first, fallback),
+            (outcome, _) => return outcome,
+        };
+        match fallback.with_each_secret(&dial).await {
+            // The member does not offer the fallback either, or the fallback needs the certificate that was just
+            // refused. Return the first error, which is more informative.
+            Err(HandshakeError::Encrypted) => Err(first),
+            Err(HandshakeError::NoCertificate) if matches!(self, Self::Certificates(..)) => Err(first),
+            outcome => outcome,
         }
     }
 
@@ -93,16 +94,14 @@ impl<'a> Protection<'a> {
 
     /// Returns whether this error can mean that the other end does not offer this protection.
     fn may_be_unsupported(self, error: &HandshakeError) -> bool {
+        use ErrorKind::{ConnectionReset, InvalidData, PermissionDenied, UnexpectedEof};
         match (self, error) {
             (Self::Plain(_), HandshakeError::Encrypted) => true,
-            (Self::Certificates(..), HandshakeError::Network(error)) => {
-                error.kind() == ErrorKind::PermissionDenied
-            }
+            (Self::Certificates(..), HandshakeError::Network(error)) => error.kind() == PermissionDenied,
             // A member without TLS closes the connection without a reply.
-            (Self::Secret(_), HandshakeError::Network(error)) => matches!(
-                error.kind(),
-                ErrorKind::UnexpectedEof | ErrorKind::ConnectionReset | ErrorKind::InvalidData
-            ),
+            (Self::Secret(_), HandshakeError::Network(error)) => {
+                matches!(error.kind(), UnexpectedEof | ConnectionReset | InvalidData)
+            }
             _ => false,
         }
     }

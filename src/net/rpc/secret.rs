@@ -82,19 +82,18 @@ impl Secret {
 
     fn read(path: &Path) -> Result<Self, CredentialError> {
         let file_error = |why: &dyn fmt::Display| CredentialError(format!("{}: {why}", path.display()));
+        let ensure = |holds: bool, why: &str| if holds { Ok(()) } else { Err(file_error(&why)) };
         let contents = fs::read(path).map_err(|error| file_error(&error))?;
-        if contents.trim_ascii_start().starts_with(&ALSO[1..]) {
-            return Err(file_error(&"the secret to use must come before `also-accept:`"));
-        }
+        let has_first = !contents.trim_ascii_start().starts_with(&ALSO[1..]);
+        ensure(has_first, "the secret to use must come before `also-accept:`")?;
         // Reject a mistyped `also-accept:` line, which would otherwise become part of the secret and lock everybody
         // out.
         let is_mistyped = |line: &[u8]| {
             let letters = line.iter().filter(|byte| byte.is_ascii_alphabetic()).map(u8::to_ascii_lowercase);
             letters.take(6).eq(*b"alsoac") && !line.starts_with(&ALSO[1..])
         };
-        if contents.split(|byte| *byte == b'\n').skip(1).any(is_mistyped) {
-            return Err(file_error(&"a line with a further secret must begin with exactly `also-accept:`"));
-        }
+        let has_typo = contents.split(|byte| *byte == b'\n').skip(1).any(is_mistyped);
+        ensure(!has_typo, "a line with a further secret must begin with exactly `also-accept:`")?;
         let (mut rest, mut secrets) = (Some(&contents[..]), Vec::new());
         while let Some(text) = rest {
             let end = text.windows(ALSO.len()).position(|window| window == ALSO);
@@ -107,11 +106,8 @@ impl Secret {
             rest = end.map(|end| &text[end + ALSO.len()..]);
         }
         let first = secrets.remove(0);
-        if secrets.iter().any(|other| other.user != first.user) {
-            return Err(file_error(
-                &"its secrets must all be the cluster's own, or all be named secrets of one user",
-            ));
-        }
+        let is_uniform = secrets.iter().all(|other| other.user == first.user);
+        ensure(is_uniform, "its secrets must all be the cluster's own, or all be named secrets of one user")?;
         Ok(Self { others: secrets, ..first })
     }
 

@@ -66,12 +66,10 @@ impl SecretTls {
         // A plain-text client gets a TLS alert here, which tells even earlier releases that TLS is required.
         let start = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
         let has_secret = start.client_hello().alpn().is_some_and(|mut names| names.any(|it| it == PROTOCOL));
-        Ok(match tls.filter(|_| !has_secret) {
-            Some(tls) => NetworkStream::Tls(Box::new(start.into_stream(tls.server()).await?.into())),
-            None => {
-                NetworkStream::SecretTls(Box::new(start.into_stream(Arc::clone(&self.server)).await?.into()))
-            }
-        })
+        let certified = tls.filter(|_| !has_secret);
+        let server = certified.map_or_else(|| Arc::clone(&self.server), Tls::server);
+        let stream = Box::new(start.into_stream(server).await?.into());
+        Ok(if certified.is_some() { NetworkStream::Tls(stream) } else { NetworkStream::SecretTls(stream) })
     }
 }
 

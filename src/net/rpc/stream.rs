@@ -11,7 +11,8 @@ use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite};
 use tokio::net::TcpStream;
 
 use super::tls::TlsStream;
-use super::{ByteStream, Channel, Counters, PART, PROGRESS_EVERY, PresentedCertificate, Tls, secret_tls};
+use super::{Counters, PART, PROGRESS_EVERY, PresentedCertificate, secret_tls};
+use crate::system::now;
 
 /// A connection to another process.
 #[derive(Debug)]
@@ -23,6 +24,11 @@ pub enum NetworkStream {
     /// A connection with TLS, authenticated only by the proofs of the secret.
     SecretTls(Box<TlsStream>),
 }
+
+/// A stream of bytes in both directions.
+pub(super) trait ByteStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> ByteStream for T {}
 
 /// The receiving half of a connection.
 pub type Receiving = Box<dyn AsyncRead + Send + Unpin>;
@@ -36,21 +42,6 @@ const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(5);
 /// urgent messages can overtake them.
 #[cfg(target_os = "linux")]
 const UNSENT_MAX: u32 = 64 << 10;
-
-/// Connects to an address, with TLS if `tls` is given.
-pub async fn connect(address: &str, tls: Option<&Tls>) -> io::Result<NetworkStream> {
-    let stream = connect_tcp(address).await?;
-    match tls {
-        None => Ok(NetworkStream::Plain(stream)),
-        Some(tls) => Ok(NetworkStream::Tls(Box::new(tls.connect(address, stream).await?))),
-    }
-}
-
-pub(super) async fn connect_tcp(address: &str) -> io::Result<TcpStream> {
-    let stream = TcpStream::connect(address).await?;
-    prepare(&stream)?;
-    Ok(stream)
-}
 
 /// Sets the options of a new connection: bytes are sent without delay, the kernel queues few of them, and the
 /// loss of the other machine is detected.
@@ -94,24 +85,23 @@ impl NetworkStream {
             Self::Tls(stream) | Self::SecretTls(stream) => stream.get_ref().0,
         }
     }
-}
 
-impl Channel for NetworkStream {
-    fn io(&mut self) -> &mut dyn ByteStream {
+    pub(super) fn io(&mut self) -> &mut dyn ByteStream {
         match self {
             Self::Plain(stream) => stream,
             Self::Tls(stream) | Self::SecretTls(stream) => stream,
         }
     }
 
-    fn binding(&self) -> io::Result<Option<[u8; 32]>> {
-        match self {
-            Self::SecretTls(stream) => secret_tls::exporter_value(stream).map(Some),
-            Self::Plain(_) | Self::Tls(_) => Ok(None),
-        }
+    /// Returns the channel binding: a value that identifies the TLS session, and that the proofs must cover.
+    /// Returns `None` if there is no TLS, or if certificates authenticate the session.
+    pub(super) fn binding(&self) -> io::Result<Option<[u8; 32]>> {
+        let Self::SecretTls(stream) = self else { return Ok(None) };
+        secret_tls::exporter_value(stream).map(Some)
     }
 
-    fn route(&self) -> Option<u32> {
+    /// Returns a checksum of the connection's two addresses. Both ends of one TCP connection compute the same value.
+    pub(super) fn route(&self) -> Option<u32> {
         let ends = [self.tcp().local_addr().ok()?, self.tcp().peer_addr().ok()?];
         let mut ends = ends.map(|end| format!("{} {}", end.ip().to_canonical(), end.port()));
         ends.sort();
@@ -150,6 +140,9 @@ pub enum StreamEnd {
     #[error("nothing was received for too long")]
     Silent,
 }
+
+/// The result of a loop that reads frames, which returns only when the connection ends.
+pub(crate) type UntilEnd = Result<std::convert::Infallible, StreamEnd>;
 
 impl StreamEnd {
     /// Whether the other end has closed the connection. A timeout does not count, because the other end may only be
@@ -202,14 +195,14 @@ impl<R: AsyncRead + Unpin> FrameReader<R> {
         }
     }
 
-    /// Whether to report that a large frame is arriving. Call it after [`FrameReader::fill`]; it returns true
-    /// at most once in [`PROGRESS_EVERY`].
-    pub fn makes_progress(&mut self, time: Instant) -> bool {
+    /// Returns true if a large frame is arriving, but at most once in [`PROGRESS_EVERY`]. Call it after
+    /// [`FrameReader::fill`].
+    pub fn makes_progress(&mut self) -> bool {
         let arrived = self.buffer.len() + self.parts.len();
         // A few pending bytes do not indicate a large frame, so require a minimum.
-        let reports = arrived >= READ_MIN / 4 && self.reported + PROGRESS_EVERY <= time;
+        let reports = arrived >= READ_MIN / 4 && self.reported + PROGRESS_EVERY <= now();
         if reports {
-            self.reported = time;
+            self.reported = now();
         }
         reports
     }

@@ -19,8 +19,8 @@ use rustls::{
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::CredentialError;
 use super::names::{self, CertificateOwner, PresentedCertificate};
+use super::{CredentialError, NetworkStream};
 use crate::system::locked;
 
 /// An encrypted connection.
@@ -178,23 +178,22 @@ impl Tls {
     /// Performs the TLS handshake of the end that has dialled. The other end's certificate must be valid for
     /// the dialled host. A failure of TLS itself gives [`io::ErrorKind::PermissionDenied`], because another
     /// attempt would fail as well; errors of the network are returned as they are.
-    pub(super) async fn connect(&self, address: &str, stream: TcpStream) -> io::Result<TlsStream> {
+    pub(super) async fn connect(&self, address: &str, stream: TcpStream) -> io::Result<NetworkStream> {
         let host = names::host_of(address);
         let refused = |why: String| io::Error::new(io::ErrorKind::PermissionDenied, CredentialError(why));
         let name = ServerName::try_from(host.to_owned()).map_err(|error| refused(error.to_string()))?;
         let loaded = self.current();
         // The other end would refuse a server-only certificate without saying why.
         loaded.dialling.map_err(|error| refused(error.0))?;
-        let connected = loaded.client.connect(name, stream).await;
-        connected.map(Into::into).map_err(|error| match error.kind() {
-            io::ErrorKind::InvalidData => refused(explained(&error)),
-            _ => error,
-        })
+        match loaded.client.connect(name, stream).await {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => Err(refused(explained(&error))),
+            connected => Ok(NetworkStream::Tls(Box::new(connected?.into()))),
+        }
     }
 
     /// Performs the TLS handshake of the end that was dialled.
-    pub async fn accept(&self, stream: TcpStream) -> io::Result<TlsStream> {
-        TlsAcceptor::from(self.server()).accept(stream).await.map(Into::into)
+    pub async fn accept(&self, stream: TcpStream) -> io::Result<NetworkStream> {
+        Ok(NetworkStream::Tls(Box::new(TlsAcceptor::from(self.server()).accept(stream).await?.into())))
     }
 
     pub(super) fn server(&self) -> Arc<ServerConfig> {
@@ -220,28 +219,23 @@ struct PemSource {
 
 impl PemSource {
     fn certificates(&self, bytes: &[u8]) -> Result<Vec<CertificateDer<'static>>, CredentialError> {
-        match CertificateDer::pem_slice_iter(bytes).collect::<Result<Vec<_>, _>>() {
-            Ok(certificates) if certificates.is_empty() => {
-                Err(self.error("the file contains no certificate"))
-            }
-            parsed => parsed.map_err(|error| self.error(error)),
-        }
+        let all: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(bytes).collect();
+        let all = all.map_err(|error| self.error(error))?;
+        if all.is_empty() { Err(self.error("the file contains no certificate")) } else { Ok(all) }
     }
 
-    /// Returns the authorities that are not revoked. rustls never checks a root against the revocation lists.
+    /// Returns the authorities that are not revoked. Revoked ones are filtered out here, because rustls never checks
+    /// a root certificate against the revocation lists.
     fn roots(&self, bytes: &[u8]) -> Result<RootCertStore, CredentialError> {
         let lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(bytes).flatten().collect();
         let lists: Vec<_> = lists.iter().filter_map(|list| names::parse_list(list)).collect();
         let damaged = || self.error("has a damaged certificate");
         let mut roots = RootCertStore::empty();
         for root in self.certificates(bytes)? {
-            if !lists.is_empty() {
-                let parsed = names::parse(&root).ok_or_else(damaged)?;
-                if lists.iter().any(|list| names::revokes(list, &parsed)) {
-                    continue;
-                }
+            let is_revoked = |root| lists.iter().any(|list| names::revokes(list, &root));
+            if lists.is_empty() || !names::parse(&root).map(is_revoked).ok_or_else(damaged)? {
+                roots.add(root).map_err(|_| damaged())?;
             }
-            roots.add(root).map_err(|_| damaged())?;
         }
         Ok(roots)
     }
@@ -284,18 +278,17 @@ impl PemSource {
     /// Rejects encodings that the PEM parser would skip, or report only as "no items found".
     fn check_encoding(&self, bytes: &[u8]) -> Result<(), CredentialError> {
         let contains = |part: &[u8]| bytes.windows(part.len()).any(|window| window == part);
-        let why =
-            if contains(b"\xef\xbb\xbf-----BEGIN") || matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]) {
-                "has a byte-order mark: save it as ASCII, or as UTF-8 without the mark"
-            } else if self.what == KEY
-                && (contains(b"BEGIN ENCRYPTED PRIVATE KEY") || contains(b"Proc-Type: 4,ENCRYPTED"))
-            {
-                "is encrypted with a password: decrypt it with `openssl pkey -in OLD -out NEW`"
-            } else if matches!(bytes, [0x30, ..]) && !contains(b"-----BEGIN") {
-                "is binary (DER or PKCS #12): convert it to PEM with openssl"
-            } else {
-                return Ok(());
-            };
+        let is_utf_16 = matches!(bytes, [0xff, 0xfe, ..] | [0xfe, 0xff, ..]);
+        let is_encrypted = contains(b"BEGIN ENCRYPTED PRIVATE KEY") || contains(b"Proc-Type: 4,ENCRYPTED");
+        let why = if is_utf_16 || contains(b"\xef\xbb\xbf-----BEGIN") {
+            "has a byte-order mark: save it as ASCII, or as UTF-8 without the mark"
+        } else if self.what == KEY && is_encrypted {
+            "is encrypted with a password: decrypt it with `openssl pkey -in OLD -out NEW`"
+        } else if matches!(bytes, [0x30, ..]) && !contains(b"-----BEGIN") {
+            "is binary (DER or PKCS #12): convert it to PEM with openssl"
+        } else {
+            return Ok(());
+        };
         Err(self.error(why))
     }
 

@@ -82,24 +82,14 @@ pub fn write_in(version: u16, kind: u8, flags: u8, out: &mut Vec<u8>, payload: i
     version.encode(out);
     out.extend_from_slice(&[kind, flags]);
     payload(out);
-    let (head, summed) = out[start..].split_at_mut(SUMMED_AT);
-    debug_assert!(u32::try_from(summed.len()).is_ok(), "a frame is shorter than 4 GiB");
-    head[..4].copy_from_slice(&(summed.len() as u32).to_le_bytes());
-    head[4..].copy_from_slice(&crc32c::crc32c(summed).to_le_bytes());
+    seal(&mut out[start..], &[]);
 }
 
-/// As [`write_in`], for a payload that ends with `tail`. The tail is not copied: the caller sends it after
-/// `out`.
-pub fn write_head(
-    version: u16,
-    kind: u8,
-    out: &mut Vec<u8>,
-    payload: impl FnOnce(&mut Vec<u8>),
-    tail: &[u8],
-) {
-    let start = out.len();
-    write_in(version, kind, 0, out, payload);
-    let (head, summed) = out[start..].split_at_mut(SUMMED_AT);
+/// Sets the length and the checksum of a frame whose payload continues with `tail`. The tail is not copied: the
+/// caller sends it after `frame`.
+pub fn seal(frame: &mut [u8], tail: &[u8]) {
+    let (head, summed) = frame.split_at_mut(SUMMED_AT);
+    debug_assert!(u32::try_from(summed.len() + tail.len()).is_ok(), "a frame is shorter than 4 GiB");
     head[..4].copy_from_slice(&((summed.len() + tail.len()) as u32).to_le_bytes());
     head[4..].copy_from_slice(&crc32c::crc32c_append(crc32c::crc32c(summed), tail).to_le_bytes());
 }

@@ -2,7 +2,6 @@
 
 use std::rc::Rc;
 use std::sync::Arc;
-use std::time::Duration;
 
 use coterie_core::base::id::{NodeId, RequestId};
 use coterie_core::base::time::Instant;
@@ -24,8 +23,7 @@ use crate::node::clients::ServedConnection;
 use crate::node::inbox::{MemberInput, RequestSource};
 use crate::node::log::LogLevel;
 use crate::node::network::{AgreedConnection, MemberNetwork};
-use crate::node::requests::RequestKind;
-use crate::node::subscriptions::Subscription;
+use crate::node::requests::{RequestKind, Subscription};
 use crate::rpc::CertificateOwner;
 use crate::system::locked;
 
@@ -34,16 +32,9 @@ use crate::system::locked;
 const SILENT_TIMEOUTS: u32 = 3;
 
 impl Driver {
-    pub(super) fn take_ask(
-        &mut self,
-        now: Instant,
-        asker: RequestSource,
-        timeout: Duration,
-        mut ask: MemberRequest,
-    ) {
-        let deadline = now + timeout;
-        // Clear the lease's `home`, which would end the lease together with that member's process. Clients of
-        // earlier releases set it even though they run in another process.
+    pub(super) fn take_ask(&mut self, asker: RequestSource, deadline: Instant, mut ask: MemberRequest) {
+        // A lease with a `home` member ends when that member's process ends, which is wrong for a remote client.
+        // Remote clients of earlier releases set `home` anyway, so clear it.
         if let (MemberRequest::Command { command, .. }, Some(_)) = (&mut ask, asker.connection()) {
             StoreCommand::clear_home(command);
         }
@@ -53,7 +44,7 @@ impl Driver {
             self.work.abandoned.extend(locked(&connection.watches).remove(&watch));
         }
         if self.must_await_roles(&asker, &ask) {
-            return self.hold(HoldReason::Roles, asker, deadline, ask);
+            return self.hold(HoldReason::Roles, (asker, deadline, ask));
         }
         if let Some(denial) = self.deny(&asker, &ask) {
             return self.reply(asker, Err(denial));
@@ -66,7 +57,7 @@ impl Driver {
             return self.reply(asker, Err(ReplicaError::Stopped("the member is closing".into())));
         }
         if self.must_hold(&ask) {
-            return self.hold(HoldReason::Semantics, asker, deadline, ask);
+            return self.hold(HoldReason::Semantics, (asker, deadline, ask));
         }
         if let MemberRequest::Transfer(to) = ask
             && let Some(outcome) = self.forward_transfer(to)
@@ -84,14 +75,14 @@ impl Driver {
             Ok(mut request) => match self.add_header(&asker, &mut request) {
                 Ok(()) => {
                     if let Some(connection) = asker.connection().filter(|_| kind == RequestKind::Grant) {
-                        connection.lease_count().requested += 1;
+                        locked(&connection.lease_count).requested += 1;
                     }
-                    let id = self.work.requests.add_timed(asker, kind, now);
-                    self.executor.request(now, id, request);
+                    let id = self.work.requests.add_timed(asker, kind, self.work.now);
+                    self.executor.request(self.work.now, id, request);
                 }
                 Err(error) => self.reply(asker, Err(error)),
             },
-            Err(MemberRequest::Change(changes)) => self.find_members(now, asker, deadline, changes),
+            Err(MemberRequest::Change(changes)) => self.find_members(asker, deadline, changes),
             Err(MemberRequest::Watch { watch }) => match (asker, Subscription::read(watch)) {
                 (RequestSource::Client(connection, number), Some(watch)) => {
                     connection.begin_watch();
@@ -103,14 +94,9 @@ impl Driver {
         }
     }
 
-    pub(super) fn request(
-        &mut self,
-        now: Instant,
-        asker: RequestSource,
-        request: ReplicaRequest,
-    ) -> RequestId {
+    pub(super) fn request(&mut self, asker: RequestSource, request: ReplicaRequest) -> RequestId {
         let id = self.work.requests.add(asker);
-        self.executor.request(now, id, request);
+        self.executor.request(self.work.now, id, request);
         id
     }
 
@@ -132,13 +118,11 @@ impl Driver {
 
     /// Returns the name of the per-client limit that a request would exceed, if any.
     fn limit_reached(&self, asker: &RequestSource, kind: RequestKind) -> Option<&'static str> {
-        let connection = asker.connection()?;
+        let ServedConnection { watches, lease_count: leases, .. } = &**asker.connection()?;
         let Config { watches_max, leases_max, .. } = self.config;
         match kind {
-            RequestKind::Watch if locked(&connection.watches).len() >= watches_max => Some(WATCHES_LIMIT),
-            RequestKind::Grant if !connection.lease_count().is_below(leases_max, self.replica()) => {
-                Some(LEASES_LIMIT)
-            }
+            RequestKind::Watch if locked(watches).len() >= watches_max => Some(WATCHES_LIMIT),
+            RequestKind::Grant if !locked(leases).is_below(leases_max, self.replica()) => Some(LEASES_LIMIT),
             _ => None,
         }
     }
@@ -146,7 +130,7 @@ impl Driver {
     /// Notes the reply to a command that asks for a new lease.
     pub(super) fn count_lease(&self, asker: &RequestSource, reply: &MemberResult) {
         let Some(connection) = asker.connection() else { return };
-        let mut count = connection.lease_count();
+        let mut count = locked(&connection.lease_count);
         count.requested -= 1;
         if let Ok(MemberAnswer::Result { result, .. }) = reply
             && let Ok(answer) = StoreAnswer::from_bytes(result.clone(), store::VERSION)
@@ -196,13 +180,7 @@ impl Driver {
     }
 
     /// Connects to new members to learn their ids. The result arrives in the inbox as a [`MemberInput::Change`].
-    fn find_members(
-        &mut self,
-        now: Instant,
-        asker: RequestSource,
-        deadline: Instant,
-        changes: Vec<MemberChange>,
-    ) {
+    fn find_members(&mut self, asker: RequestSource, deadline: Instant, changes: Vec<MemberChange>) {
         let raft = self.replica().raft();
         // Only the leader can change the membership, so only the leader dials the new member.
         if raft.role() != RaftRole::Leader {
@@ -220,9 +198,9 @@ impl Driver {
             self.network.log.once(LogLevel::Info, format!("{caller} asks to {what}"));
         }
         // Use a separate task, because a handshake may take seconds and must not block the driver.
-        let network = Rc::clone(&self.network);
+        let (network, left) = (Rc::clone(&self.network), deadline.since(self.work.now));
         tokio::task::spawn_local(async move {
-            let resolved = timeout(deadline.since(now), find_all(&network, changes)).await;
+            let resolved = timeout(left, find_all(&network, changes)).await;
             let resolved = resolved.unwrap_or_else(|_| Err("the new member does not answer".to_owned()));
             let request = resolved.map(|changes| RaftRequest::Change { changes, deadline });
             network.report(MemberInput::Change(asker, request));
@@ -231,14 +209,14 @@ impl Driver {
 
     /// Refuses to remove or demote a voter unless the leader has recently heard from a majority of the remaining
     /// voters. Without that majority, the cluster could not even undo the change.
-    pub(super) fn check_majority(&self, now: Instant, request: RaftRequest) -> Result<RaftRequest, String> {
+    pub(super) fn check_majority(&self, request: RaftRequest) -> Result<RaftRequest, String> {
         let raft = self.replica().raft();
         let RaftRequest::Change { changes, .. } = &request else { return Ok(request) };
         // An invalid change, or any change on a follower, needs no check here, because Raft refuses it.
         let (Ok(joint), RaftRole::Leader) = (raft.membership().begin(changes), raft.role()) else {
             return Ok(request);
         };
-        let (next, connected) = (joint.leave(), self.network.connected());
+        let (now, next, connected) = (self.work.now, joint.leave(), self.network.connected());
         let is_heard = |id: &NodeId| {
             let heard = self.work.observations.heard.get(id).filter(|_| connected.contains(id));
             *id == raft.id()
@@ -259,12 +237,7 @@ impl Driver {
 
     /// Handles the end of a client's connection and abandons its requests. If the client closed the connection, also
     /// reports its leases as detached, so that they may end.
-    pub(super) fn lose_client(
-        &mut self,
-        now: Instant,
-        connection: Arc<ServedConnection>,
-        is_by_client: bool,
-    ) {
+    pub(super) fn lose_client(&mut self, connection: Arc<ServedConnection>, is_by_client: bool) {
         let theirs =
             |asker: &RequestSource| asker.connection().is_some_and(|whose| Arc::ptr_eq(whose, &connection));
         for held in &mut self.work.held {
@@ -274,9 +247,9 @@ impl Driver {
         if !is_by_client {
             return;
         }
-        // The leader waits for the usual grace period once the leases are reported as detached. If this client was
-        // granted more time, first wait for the difference and then handle `Gone` again. `take_grace` resets the time,
-        // so there is no second wait.
+        // Once the leases are reported as detached, the leader ends them after the default grace period. If this
+        // client was granted a longer period, delay the report: send `Gone` again after the extra time. That happens
+        // only once, because `take_grace` resets the client's period.
         let wait = connection.take_grace().saturating_sub(self.config.grace.unwrap_or_default());
         if !wait.is_zero() {
             let network = Rc::clone(&self.network);
@@ -290,10 +263,10 @@ impl Driver {
         for (other, leases) in holds {
             if let Some(other) = other {
                 let leases = leases.iter().collect();
-                self.request(now, RequestSource::Nobody, ReplicaRequest::HalfClosed { other, leases });
+                self.request(RequestSource::Nobody, ReplicaRequest::HalfClosed { other, leases });
             } else {
                 for (lease, attachment) in leases.iter() {
-                    self.request(now, RequestSource::Nobody, ReplicaRequest::Detached { lease, attachment });
+                    self.request(RequestSource::Nobody, ReplicaRequest::Detached { lease, attachment });
                 }
             }
         }
@@ -335,8 +308,7 @@ async fn find(network: &Rc<MemberNetwork>, name: &str, address: &str) -> Result<
     }
     // Refuse a certificate that was issued to a client. If a member used it, every client with that
     // certificate would count as a member and bypass the roles.
-    if let Some(CertificateOwner::Named(certified)) =
-        certificate.as_ref().map(|certificate| &certificate.owner)
+    if let Some(CertificateOwner::Named(certified)) = certificate.as_ref().map(|it| &it.owner)
         && network.has_roles()
         && certified != name
         && !network.is_of_a_member(certificate.as_ref())

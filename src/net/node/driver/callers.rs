@@ -15,10 +15,13 @@ use crate::node::clock;
 use crate::node::inbox::RequestSource;
 use crate::node::log::LogLevel;
 
-/// Requests that wait until the member knows enough to handle them, each with its deadline.
+/// A request with its source and its deadline.
+type HeldRequest = (RequestSource, Instant, MemberRequest);
+
+/// Requests that wait until the member knows enough to handle them.
 #[derive(Default)]
 pub(super) struct HeldRequests {
-    pub(super) requests: VecDeque<(RequestSource, Instant, MemberRequest)>,
+    pub(super) requests: VecDeque<HeldRequest>,
     bytes: usize,
     /// No request has a deadline before this time.
     pub(super) until: Option<Instant>,
@@ -63,10 +66,8 @@ impl Driver {
 
     /// Authorizes a request that the store does not see. Returns the error if the roles deny it.
     pub(super) fn deny(&self, asker: &RequestSource, ask: &MemberRequest) -> Option<ReplicaError> {
-        // A client with a former member's certificate is about to be disconnected, but may have requests
-        // queued.
-        if let Some(certificate) =
-            asker.connection().and_then(|connection| connection.peer_certificate.as_ref())
+        // A client with a former member's certificate is about to be disconnected, but may have requests queued.
+        if let Some(certificate) = &asker.connection()?.peer_certificate
             && self.network.has_roles()
             && needs_rights(ask)
             && !self.network.is_of_a_member(Some(certificate))
@@ -156,9 +157,9 @@ impl Driver {
         Ok(())
     }
 
-    /// Returns whether a request must wait until the semantics version and the quota are settled. A member does not
-    /// know the version before it has applied its log, and in a new cluster the version is about to change. A command
-    /// proposed too early would lack the header that names its caller, and so the caller's rights.
+    /// Returns whether a request must wait until the quota and the semantics version are settled. The version is
+    /// unknown until the member has applied its log, and in a new cluster it is about to change. A command proposed
+    /// before then would lack the header that names its caller, so the store could not apply the caller's rights.
     #[inline]
     pub(super) fn must_hold(&self, ask: &MemberRequest) -> bool {
         let is_ordered = matches!(
@@ -174,11 +175,15 @@ impl Driver {
         if self.work.semantics >= CALLERS_FROM || self.config.format_version < CALLERS_FROM {
             return true;
         }
-        // Once an entry of the current term is applied, so are all entries of earlier terms. After that, the
-        // semantics version cannot change while any member still speaks an earlier protocol version.
+        // Once the store is current, the semantics version cannot change while any member still speaks an earlier
+        // protocol version.
+        self.is_store_current() && self.network.version_of_all(self.work.membership.each()) < CALLERS_FROM
+    }
+
+    /// Returns whether an entry of the current term is applied, and therefore all entries of earlier terms.
+    pub(super) fn is_store_current(&self) -> bool {
         let term = self.with_machine(|machine| machine.applied().term);
-        let is_current = term > 0 && term == self.replica().raft().term();
-        is_current && self.network.version_of_all(self.work.membership.each()) < CALLERS_FROM
+        term > 0 && term == self.replica().raft().term()
     }
 
     /// Returns whether a request must wait until the member knows the current roles. The member may have started from a
@@ -187,9 +192,7 @@ impl Driver {
     #[inline]
     pub(super) fn must_await_roles(&self, asker: &RequestSource, ask: &MemberRequest) -> bool {
         // The certificate's owner may have been removed from the cluster while this member was out of contact.
-        if !self.work.has_caught_up
-            && asker.connection().is_some_and(|connection| connection.peer_certificate.is_some())
-        {
+        if !self.work.has_caught_up && asker.connection().is_some_and(|it| it.peer_certificate.is_some()) {
             return needs_rights(ask) && !self.work.membership.is_empty();
         }
         if self.network.knows_roles() || self.caller_of(asker).is_trusted {
@@ -198,21 +201,13 @@ impl Driver {
         match ask {
             // A report without log records does not wait: all users may read it, and `coterie doctor` needs it most
             // when there is no majority. A member outside any cluster also answers at once: its records name no keys.
-            MemberRequest::Report(first_record) => {
-                *first_record < u64::MAX && !self.work.membership.is_empty()
-            }
+            MemberRequest::Report(_) => needs_rights(ask) && !self.work.membership.is_empty(),
             _ => needed_right(ask).is_some(),
         }
     }
 
     /// Holds a request until [`Driver::release`] retries it, or refuses it if too many are held.
-    pub(super) fn hold(
-        &mut self,
-        reason: HoldReason,
-        asker: RequestSource,
-        deadline: Instant,
-        ask: MemberRequest,
-    ) {
+    pub(super) fn hold(&mut self, reason: HoldReason, (asker, deadline, ask): HeldRequest) {
         let held = &mut self.work.held[reason as usize];
         if held.bytes > HELD_BYTES_MAX {
             return self.reply(asker, Err(ReplicaError::Overloaded { limit: "pending_bytes_max".into() }));
@@ -225,8 +220,8 @@ impl Driver {
 
     /// Retries the held requests once `reason` no longer applies, and fails those that have timed out. Returns
     /// whether there may be new effects.
-    pub(super) fn release(&mut self, now: Instant, reason: HoldReason) -> bool {
-        let Some(until) = self.work.held[reason as usize].until else { return false };
+    pub(super) fn release(&mut self, reason: HoldReason) -> bool {
+        let (now, Some(until)) = (self.work.now, self.work.held[reason as usize].until) else { return false };
         let is_settled = match reason {
             HoldReason::Semantics => self.knows_semantics() && !self.awaits_quota(),
             HoldReason::Roles => self.work.has_caught_up,
@@ -237,7 +232,7 @@ impl Driver {
         for (asker, deadline, ask) in std::mem::take(&mut self.work.held[reason as usize]).requests {
             if is_settled || now < deadline {
                 // This holds the request again if it still cannot be handled.
-                self.take_ask(now, asker, deadline.since(now), ask);
+                self.take_ask(asker, deadline.max(now), ask);
             } else {
                 self.reply(asker, Err(ReplicaError::TimedOut));
             }
@@ -245,7 +240,8 @@ impl Driver {
         true
     }
 
-    /// Notes that this member has no leader, and may miss the removal of a member from now on.
+    /// Called when this member loses its leader. Until it catches up again, it cannot know whether a member was
+    /// removed, and so whether that member's certificate is still trusted.
     pub(super) fn doubt_membership(&mut self) {
         if self.config.tls.is_some() && self.network.has_roles() {
             self.work.has_caught_up = false;
@@ -254,23 +250,14 @@ impl Driver {
         }
     }
 
-    pub(super) fn note_caught_up(&mut self) {
-        self.work.has_caught_up = true;
-        if !self.network.knows_roles() {
-            self.network.confirm_roles();
-        }
-    }
-
     /// Begins a linearizable read, unless the member has caught up. The result is irrelevant: once the read completes,
     /// the store is up to date.
-    pub(super) fn probe_roles(&mut self, now: Instant) {
-        if !self.work.has_caught_up
-            && self.work.roles_probe.is_none()
-            && self.replica().raft().leader().is_some()
-        {
+    pub(super) fn probe_roles(&mut self) {
+        let has_leader = self.replica().raft().leader().is_some();
+        if has_leader && !self.work.has_caught_up && self.work.roles_probe.is_none() {
             let (query, consistency) = (Bytes::new(), Consistency::Linearizable);
             let read = ReplicaRequest::Query { query, consistency, deadline: Instant::NEVER };
-            self.work.roles_probe = Some(self.request(now, RequestSource::Nobody, read));
+            self.work.roles_probe = Some(self.request(RequestSource::Nobody, read));
         }
     }
 }

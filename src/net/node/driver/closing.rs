@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use coterie_core::base::id::RequestId;
 use coterie_core::base::time::Instant;
-use coterie_core::raft::{self, RaftRole};
+use coterie_core::raft::{RaftRequest, RaftRole};
 use coterie_core::replica::ReplicaRequest;
 use coterie_core::replica::asks::{MEMBERS_REQUEST_ID, ReplicaError};
 
@@ -61,24 +61,21 @@ impl ClosingStage {
 }
 
 impl Driver {
-    pub(super) fn begin_closing(&mut self, now: Instant) {
+    pub(super) fn begin_closing(&mut self) {
         if self.work.closing.is_some() {
             return;
         }
         self.log(LogLevel::Info, "closes".to_owned());
-        let own = self.replica().id();
-        let connected = self.network.connected();
-        let leads = self.replica().raft().role() == RaftRole::Leader;
+        let (now, raft, connected) = (self.work.now, self.replica().raft(), self.network.connected());
+        let voters = self.work.membership.voters().iter().map(|(id, _)| *id);
+        let others = voters.filter(|id| *id != raft.id() && connected.contains(id));
         // The voter with the longest log has least to catch up on before it can be elected.
-        let successor = self.work.membership.voters().iter().map(|(id, _)| *id);
-        let successor = successor
-            .filter(|id| *id != own && connected.contains(id))
-            .max_by_key(|id| self.replica().raft().matched(*id));
-        self.work.closing = Some(match successor.filter(|_| leads) {
+        let successor = others.max_by_key(|id| raft.matched(*id));
+        self.work.closing = Some(match successor.filter(|_| raft.role() == RaftRole::Leader) {
             Some(to) => {
-                let transfer = ReplicaRequest::Raft(raft::RaftRequest::Transfer { to });
-                let request = self.request(now, RequestSource::Nobody, transfer);
-                self.run_effects(now);
+                let transfer = ReplicaRequest::Raft(RaftRequest::Transfer { to });
+                let request = self.request(RequestSource::Nobody, transfer);
+                self.run_effects();
                 ClosingStage::HandingOver { request, until: now + HAND_OVER_MAX }
             }
             None => ClosingStage::moving_clients(now),
@@ -87,11 +84,11 @@ impl Driver {
 
     /// Begins to close the member if the disk is full. Freeing the reserve has made room for the requests in
     /// progress and for the transfer of the leadership.
-    pub(super) fn check_disk_space(&mut self, now: Instant) {
+    pub(super) fn check_disk_space(&mut self) {
         if self.work.closing.is_none() && self.directory.reserve.is_given_up() {
             self.log(LogLevel::Error, "the disk is full: handing over, then stopping".to_owned());
             self.work.is_disk_full = true;
-            self.begin_closing(now);
+            self.begin_closing();
         }
     }
 
@@ -105,11 +102,12 @@ impl Driver {
         }
     }
 
-    pub(super) fn go_on_closing(&mut self, now: Instant) {
+    pub(super) fn go_on_closing(&mut self) {
+        let now = self.work.now;
         match self.work.closing {
             Some(ClosingStage::HandingOver { until, .. }) if until <= now => {
                 self.work.closing = Some(ClosingStage::moving_clients(now));
-                self.go_on_closing(now);
+                self.go_on_closing();
             }
             Some(ClosingStage::MovingClients { until, again, left: before, round }) if again <= now => {
                 let left = self.move_clients(round);
@@ -121,12 +119,12 @@ impl Driver {
                         Some(ClosingStage::MovingClients { until, again, left, round: round + 1 });
                     return;
                 }
-                // These requests may still take effect through the other members.
+                // The outcome of the pending requests is unknown, because the other members may still commit them.
                 for asker in self.work.requests.drain() {
                     self.reply(asker, Err(ReplicaError::Unknown));
                 }
                 self.work.closing = Some(ClosingStage::Flushing { until: now + FLUSH_MAX });
-                self.go_on_closing(now);
+                self.go_on_closing();
             }
             Some(ClosingStage::Flushing { until })
                 if self.executor.journal.durable() == self.executor.journal.appended() || until <= now =>
@@ -145,8 +143,7 @@ impl Driver {
     /// Tells some clients which member leads, so that they move there. Returns how many clients still hold a
     /// lease over their connection to this member, and may yet move.
     fn move_clients(&self, round: usize) -> usize {
-        let clients = self.network.clients();
-        let replica = self.replica();
+        let (clients, replica) = (self.network.clients.borrow(), self.replica());
         let (holders, others): (Vec<_>, Vec<_>) =
             clients.iter().partition(|client| client.holds_any(replica));
         let left = holders.len();

@@ -8,7 +8,6 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use coterie_core::base::id::{NodeId, RequestId};
-use coterie_core::base::time::Instant;
 use coterie_core::raft::{Membership, RaftRequest, WEIGHT};
 use coterie_core::replica::ReplicaRequest;
 use coterie_core::store::{CALLERS_FROM, SEMANTICS};
@@ -26,7 +25,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl Driver {
     /// Connects to the peers in the settings, until the log determines the members.
-    pub(super) fn begin_forming(&mut self, now: Instant) {
+    pub(super) fn begin_forming(&mut self) {
         if self.work.membership.is_empty() && !self.config.joins {
             if let Err(failure) = self.adopt_restored_peers() {
                 return self.fail(failure);
@@ -35,7 +34,7 @@ impl Driver {
                 self.network.dial(&name, &address, None);
             }
             self.check_own_address();
-            self.form(now);
+            self.form();
             self.show_awaited();
         }
     }
@@ -50,13 +49,11 @@ impl Driver {
     fn adopt_restored_peers(&mut self) -> Result<(), MemberFailure> {
         if self.backup().is_some() {
             let mut initial = self.directory.read_restored()?;
-            for peer in &mut initial {
-                if let Some(address) = self.config.peers.get(&peer.name) {
-                    peer.address.clone_from(address);
-                }
+            let mut given = std::mem::take(&mut self.config.peers);
+            for KnownMember { name, address, .. } in &mut initial {
+                *address = given.remove(name).unwrap_or_else(|| address.clone());
+                self.config.peers.insert(name.clone(), address.clone());
             }
-            self.config.peers =
-                initial.iter().map(|peer| (peer.name.clone(), peer.address.clone())).collect();
             self.network.expect_peers(initial);
         }
         Ok(())
@@ -141,7 +138,7 @@ impl Driver {
     }
 
     /// Handles the completed handshake with a peer.
-    pub(super) fn handle_handshake(&mut self, now: Instant, Agreement { hello, version, .. }: Agreement) {
+    pub(super) fn handle_handshake(&mut self, Agreement { hello, version, .. }: Agreement) {
         if self.is_of_another_cluster(&hello) {
             return self.meet_another_cluster(&hello);
         }
@@ -173,9 +170,9 @@ impl Driver {
         }
         // The leader proposes the new semantics once the replica has seen that all members know them.
         let known = ReplicaRequest::Met { member: hello.id, semantics: version.min(SEMANTICS) };
-        self.executor.request(now, RequestId(INTERNAL_REQUEST), known);
-        // Clusters are told apart by the member ids that they know. An empty member may still form another cluster, so
-        // it exchanges no ids with an existing cluster until it is added to that cluster.
+        self.executor.request(self.work.now, RequestId(INTERNAL_REQUEST), known);
+        // A member of a cluster does not learn the ids of an empty peer until that peer is added to the cluster. The
+        // peer may still form another cluster, and `is_of_another_cluster` would miss that if it knew the peer's id.
         if hello.formed || is_empty || self.work.membership.contains(hello.id) {
             self.learn(hello.id, hello.members.clone());
         }
@@ -187,7 +184,7 @@ impl Driver {
         }
         if is_empty && !self.config.joins {
             let is_news = self.work.met.insert(hello.name.clone(), hello).is_none();
-            self.form(now);
+            self.form();
             if is_news {
                 self.show_awaited();
             }
@@ -209,8 +206,8 @@ impl Driver {
         let text = format!("{name} ({address}) belongs to a cluster that does not include this member");
         self.network.log.once(LogLevel::Error, text);
         let (own, directory) = (&self.config.name, self.directory.path.display());
-        // The peer's cluster is older if it lists this member's name and this cluster lacks the peer's name.
-        // The second cluster could be formed because its members asked only the peers in their settings.
+        // The peer's cluster is older if it lists this member's name, while this cluster lacks the peer's name. This
+        // can happen because members check only the peers in their settings before they form a cluster.
         let is_older = members.iter().any(|known| known.name == *own)
             && self.work.membership.each().all(|member| self.name_of(member) != *name);
         // A restore replaces an older cluster on purpose.
@@ -238,9 +235,7 @@ impl Driver {
     /// Stops this member and prevents it from restarting, because after a restart it would serve clients
     /// again until a peer reached it.
     fn stop_for_good(&mut self, complaint: String) {
-        if let Err(failure) = self.directory.write_superseded(&complaint) {
-            self.fail(failure);
-        }
+        self.directory.write_superseded(&complaint).unwrap_or_else(|failure| self.fail(failure));
         self.fail(MemberFailure::Refused { complaint });
     }
 
@@ -274,7 +269,7 @@ impl Driver {
 
     /// Forms the cluster if this member's name sorts first, all other members are known and begin with the
     /// same data, and none of them has a cluster already.
-    fn form(&mut self, now: Instant) {
+    fn form(&mut self) {
         // All members sort the same names, so only one of them forms the cluster. Without `peers`, this
         // member forms it alone.
         let first = self.config.peers.keys().next();
@@ -298,10 +293,10 @@ impl Driver {
             return self.fail(MemberFailure::Refused { complaint });
         }
         self.log(LogLevel::Info, "forms the cluster".to_owned());
-        self.request(now, RequestSource::Nobody, ReplicaRequest::Raft(RaftRequest::Bootstrap(membership)));
+        self.request(RequestSource::Nobody, ReplicaRequest::Raft(RaftRequest::Bootstrap(membership)));
         // No other member can lead yet, so there is no reason to wait for an election timeout.
-        self.request(now, RequestSource::Nobody, ReplicaRequest::Raft(RaftRequest::Campaign));
-        self.run_effects(now);
+        self.request(RequestSource::Nobody, ReplicaRequest::Raft(RaftRequest::Campaign));
+        self.run_effects();
     }
 
     /// Handles a peer's refusal of this member's connection.
@@ -331,8 +326,8 @@ impl Driver {
     pub(super) fn write_identity(&mut self) {
         let mut members = self.network.known();
         members.sort_by(|one, other| one.name.cmp(&other.name));
-        // The file keeps this member's former address until a peer knows the new one. This directory may be a copy, so
-        // the next start must check whether the original still runs at the former address.
+        // Keep this member's former address in the file until a peer knows the new one. This directory may be a copy
+        // of another, and the next start must then check whether the original still runs at the former address.
         if !self.work.has_met_peer
             && members.len() > 1
             && let Some(former) = self.identity.members.iter().find(|known| known.id == self.identity.id)
@@ -343,9 +338,8 @@ impl Driver {
         // The file is synced on this thread, which is acceptable only because the members rarely change.
         if self.identity.members != members {
             self.identity.members = members;
-            if let Err(failure) = self.directory.write_identity(&self.identity, self.config.format_version) {
-                self.fail(failure);
-            }
+            let written = self.directory.write_identity(&self.identity, self.config.format_version);
+            written.unwrap_or_else(|failure| self.fail(failure));
         }
         self.show_members();
     }

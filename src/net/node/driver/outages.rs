@@ -24,10 +24,10 @@ impl Driver {
 
     /// Detects the end of an outage. Must be called before the round's timers fire, because they would expire the
     /// leases.
-    pub(super) fn notice_outage(&mut self, now: Instant) {
+    pub(super) fn notice_outage(&mut self) {
         // The limit is the election timeout: after a longer pause the leader would be replaced, which also
         // resets the leases' time to live.
-        let limit = self.config.election_timeout;
+        let (now, limit) = (self.work.now, self.config.election_timeout);
         let OutageWatch { last_round, leaderless_limit } = self.work.outages;
         let has_paused = last_round.is_some_and(|at| now.since(at) > limit);
         let has_leader = self.replica().raft().leader().is_some();
@@ -38,8 +38,8 @@ impl Driver {
             if has_leader { Instant::NEVER } else { leaderless_limit.min(now + limit) };
     }
 
-    /// Notes the end of the round that began at `now`.
-    pub(super) fn note_round(&mut self, now: Instant) {
-        self.work.outages.last_round = self.replica().has_leases().then_some(now);
+    /// Notes the end of a round.
+    pub(super) fn note_round(&mut self) {
+        self.work.outages.last_round = self.replica().has_leases().then_some(self.work.now);
     }
 }

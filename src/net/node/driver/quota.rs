@@ -27,9 +27,9 @@ pub(super) struct QuotaState {
 
 impl Driver {
     /// Announces the initial quota: the quota of the store before any entry is applied.
-    pub(super) fn begin_quota(&mut self) {
-        self.follow_quota();
-        self.network.share_initial_quota(self.work.quota.present);
+    pub(super) fn begin_quota(&mut self, initial: u64) {
+        self.follow_quota(initial);
+        self.network.share_initial_quota(initial);
     }
 
     /// Adopts the peer's initial quota if this member's log is empty, as the peer may be sending the first entries.
@@ -44,14 +44,12 @@ impl Driver {
                 return self.fail(failure);
             }
             self.with_machine(|machine| machine.state_mut().set_quota(bytes));
-            self.begin_quota();
+            self.begin_quota(bytes);
         }
     }
 
     /// Tells the replica of a new quota, and warns if this member's setting has no effect.
-    pub(super) fn follow_quota(&mut self) {
-        let (present, term) =
-            self.with_machine(|machine| (machine.state().limits().quota, machine.applied().term));
+    pub(super) fn follow_quota(&mut self, present: u64) {
         let (before, wanted) = (self.work.quota.present, self.config.quota.unwrap_or(present));
         if present != before {
             (self.work.quota.present, self.work.quota.has_warned) = (present, false);
@@ -61,8 +59,8 @@ impl Driver {
             }
         }
         // Do not warn until an entry of the current term is applied, because older entries may set an outdated quota.
-        let is_current = term > 0 && term == self.replica().raft().term();
-        if wanted != present && is_current && !self.work.quota.has_warned && !self.awaits_quota() {
+        if wanted != present && !self.work.quota.has_warned && self.is_store_current() && !self.awaits_quota()
+        {
             self.work.quota.has_warned = true;
             let text = format!(
                 "has the setting `quota` {wanted}, but the cluster's quota is {present} bytes. The leader's setting \

@@ -126,10 +126,10 @@ impl ReadLanes {
 impl Driver {
     /// Accepts a query once the replica allows it to be answered.
     pub(super) fn take_query(&mut self, token: RequestToken, query: Bytes) {
-        // A subscription need not queue: it only registers with the store, which searches for events only when the
-        // watch has its turn.
+        // A subscription's query bypasses the lanes, because it only registers the watch with the store. The costly
+        // search for events happens later, in the watch's turn.
         if matches!(self.source_of(token), Some(RequestSource::Watcher(..))) {
-            self.pass_to_store(ReplicaEvent::Query { token, query });
+            self.change_store(|machine| machine.hear(ReplicaEvent::Query { token, query }));
         } else {
             self.queue_read(token, ReadJob::Query(query));
         }
@@ -137,7 +137,8 @@ impl Driver {
 
     /// Periodically advances the watches without events to the current revision, so that they have little to
     /// catch up on after a reconnection.
-    pub(super) fn advance_watches(&mut self, now: Instant) {
+    pub(super) fn advance_watches(&mut self) {
+        let now = self.work.now;
         if self.work.reads.lagging.is_empty() && self.work.reads.progress_at <= now {
             self.work.reads.progress_at = now + PROGRESS_EVERY;
             self.work.reads.lagging = self.lagging_in_steps();

@@ -9,8 +9,6 @@ use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
 use coterie_core::store::{Caller, write_json_text};
 use rustix::io::Errno;
-use serde::Serialize;
-use serde_json::value::RawValue;
 use serde_json::{Value, json};
 
 use super::Driver;
@@ -68,13 +66,13 @@ impl Observations {
     }
 
     /// Records the latency of a read or a write. Watches and lock requests are left out: they wait for other clients.
-    pub(super) fn note_answer(&mut self, kind: RequestKind, began: Instant) {
+    pub(super) fn note_answer(&mut self, kind: RequestKind, latency: Duration) {
         let histogram = match kind {
             RequestKind::Read => &mut self.reads,
             RequestKind::Write | RequestKind::Grant => &mut self.writes,
             RequestKind::Watch | RequestKind::Other => return,
         };
-        histogram.record(clock::now().since(began));
+        histogram.record(latency);
     }
 
     fn latency(&self) -> Value {
@@ -132,7 +130,7 @@ impl Driver {
             "files": open_files(),
             "files_max": soft_limit(),
             "resident_bytes": resident_bytes(),
-            "connections": self.network.clients().len(),
+            "connections": self.network.clients.borrow().len(),
             "watches": watches,
             "latency": seen.latency(),
             "quota": quota,
@@ -153,18 +151,11 @@ impl Driver {
 }
 
 /// Returns the report as JSON text, with the directory added. Path bytes that are not valid UTF-8 are encoded
-/// as lone surrogates, from which Python restores them. A `Value` cannot hold those, so a `RawValue` is used.
+/// as lone surrogates, from which Python restores them. A `Value` cannot hold those, so the field is added as text.
 fn with_directory(fields: &Value, directory: &Path) -> String {
-    #[derive(Serialize)]
-    struct Report<'a> {
-        folder: &'a RawValue,
-        #[serde(flatten)]
-        fields: &'a Value,
-    }
     let mut path = Vec::new();
     write_json_text(directory.as_os_str().as_bytes(), &mut path);
-    let folder = serde_json::from_slice(&path).expect("a string of JSON");
-    serde_json::to_string(&Report { folder, fields }).expect("the fields are an object")
+    fields.to_string().replacen('{', &format!(r#"{{"folder":{},"#, String::from_utf8_lossy(&path)), 1)
 }
 
 /// Returns the space that this user may still fill on the disk of a directory.

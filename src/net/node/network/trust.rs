@@ -64,7 +64,9 @@ impl MemberNetwork {
 
     /// Notes that this member has applied all entries that were committed when it started.
     pub(in crate::node) fn confirm_roles(&self) {
-        self.trust.knows_roles.set(true);
+        if self.trust.knows_roles.replace(true) {
+            return;
+        }
         // This member's view of the membership is now current, so all other entries in the address book are former
         // members.
         let (members, address_book) = (self.members.borrow(), self.address_book.borrow());
@@ -108,7 +110,7 @@ impl MemberNetwork {
             || self.address_book.borrow().values().any(|known| !self.is_removed(known.id) && has_it(known))
             || (self.members.borrow().is_empty() && self.trust.expected.borrow().iter().any(has_it))
             // If all other members were replaced in the meantime, only the settings can name the new ones.
-            || (!self.knows_roles() && self.given.contains_key(certificate.name()))
+            || (!self.knows_roles() && self.config.peers.contains_key(certificate.name()))
     }
 
     /// Returns a client's identity.
@@ -116,14 +118,11 @@ impl MemberNetwork {
         let (certificate, hello) = (connection.certificate.as_ref(), &connection.agreement.hello);
         let is_of_a_member = self.is_of_a_member(certificate);
         let name = certificate.map_or("", PresentedCertificate::name);
-        match hello.user().filter(|_| self.secret.is_some() || connection.is_secret_tls) {
-            // The named user counts only if the client has no certificate of its own. Otherwise a client that knows the
-            // cluster's secret could derive any user's named secret, and escape the roles of its certificate.
-            Some(user) if is_of_a_member || name.is_empty() => {
-                Caller { name: user.to_owned(), is_trusted: false }
-            }
-            _ => Caller { name: name.to_owned(), is_trusted: is_of_a_member },
-        }
+        let user = hello.user().filter(|_| self.secret.is_some() || connection.is_secret_tls);
+        // The named user counts only if the client has no certificate of its own. Otherwise a client that knows the
+        // cluster's secret could derive any user's named secret, and escape the roles of its certificate.
+        let user = user.filter(|_| is_of_a_member || name.is_empty());
+        Caller { name: user.unwrap_or(name).to_owned(), is_trusted: is_of_a_member && user.is_none() }
     }
 
     /// Waits until a connection that a peer has dialled must end.
@@ -155,8 +154,8 @@ impl MemberNetwork {
         let Some((certificate, tls)) = certificate.zip(self.tls.as_ref()) else {
             return std::future::pending().await;
         };
-        // The generation counts reloads of the revocation list. It is unknown which generation the handshake has
-        // checked, so assume the first one, 0.
+        // Check for revocation once per generation, that is, after each reload of the certificate files. The
+        // generation that the handshake checked is not recorded, so assume the oldest, 0.
         let mut checked = 0;
         let why = loop {
             let generation = tls.generation();
@@ -207,9 +206,7 @@ impl MemberNetwork {
         match &reloaded {
             Ok(true) => self.log.write(LogLevel::Info, "uses new certificates".to_owned()),
             Ok(false) => {}
-            Err(error) => {
-                self.log.once(LogLevel::Warning, format!("keeps its earlier certificates: {error}"));
-            }
+            Err(why) => self.log.once(LogLevel::Warning, format!("keeps its earlier certificates: {why}")),
         }
         // A server-only certificate is no problem for a member that is alone, because it dials nobody.
         let dialling = tls.check_dialling().err().filter(|_| self.members.borrow().each().count() > 1);
