@@ -660,6 +660,6 @@ fn a_refused_change_changes_nothing() {
 #[test]
 fn unweighted_rings_refuse_weights() {
     let heavy = || vec![RingNode::weighted("heavy", 2.0)];
-    assert!(matches!(Jump::new(heavy()), Err(RingError::Unweighted { ring: "Jump", .. })));
-    assert!(matches!(Anchor::new(heavy(), 16), Err(RingError::Unweighted { ring: "Anchor", .. })));
+    assert!(matches!(Jump::new(heavy()), Err(RingError::Unweighted("Jump", _))));
+    assert!(matches!(Anchor::new(heavy(), 16), Err(RingError::Unweighted("Anchor", _))));
 }

@@ -17,12 +17,6 @@ pub struct Anchor {
     buckets: Vec<u32>,
     /// The position of the node in each bucket; meaningless for removed buckets.
     positions: Vec<u32>,
-    history: Buckets,
-}
-
-/// The paper's state: which buckets are in use, and the order in which the others were removed.
-#[derive(Clone, Debug)]
-struct Buckets {
     /// `A[b]`: how many buckets remained in use when `b` was removed; 0 while it is in use.
     removed_at: Vec<u32>,
     /// `K[b]`: the bucket that took the place of `b` in `W` when `b` was removed.
@@ -70,45 +64,31 @@ impl Anchor {
         for (&bucket, position) in buckets.iter().zip(0..) {
             positions[bucket as usize] = position;
         }
-        // Adding a bucket exactly undoes the latest removal, so replaying only `removed` restores the arrays.
-        let mut history = Buckets::new(capacity);
+        let identity: Vec<u32> = (0..capacity as u32).collect();
+        let (successor, working, location) = (identity.clone(), identity.clone(), identity);
+        let removed_at = vec![0; capacity];
+        let mut ring =
+            Self { nodes, buckets, positions, removed_at, successor, working, location, removed: Vec::new() };
+        // All buckets are in use now. Adding a bucket exactly undoes the latest removal, so replaying only the
+        // removals in `removed` restores the arrays.
         for &bucket in removed {
-            history.remove(bucket);
+            ring.remove_bucket(bucket);
         }
-        Ok(Self { nodes, buckets, positions, history })
-    }
-
-    #[inline]
-    fn find(&self, hash: u64) -> u32 {
-        self.positions[self.history.bucket(hash) as usize]
-    }
-}
-
-impl Buckets {
-    /// Returns the state in which all buckets are in use.
-    fn new(capacity: usize) -> Self {
-        let own: Vec<u32> = (0..capacity as u32).collect();
-        Self {
-            removed_at: vec![0; capacity],
-            successor: own.clone(),
-            working: own.clone(),
-            location: own,
-            removed: Vec::new(),
-        }
+        Ok(ring)
     }
 
     fn in_use(&self) -> usize {
         self.working.len() - self.removed.len()
     }
 
-    /// Returns the bucket of a hash (the paper's GETBUCKET). At least one bucket must be in use.
+    /// Returns the node in the bucket of a hash (the paper's GETBUCKET). At least one bucket must be in use.
     #[inline]
-    fn bucket(&self, hash: u64) -> u32 {
+    fn find(&self, hash: u64) -> u32 {
         let mut bucket = scale(hash, self.removed_at.len() as u64) as u32;
         loop {
             let left = self.removed_at[bucket as usize];
             if left == 0 {
-                return bucket;
+                return self.positions[bucket as usize];
             }
             // Each removed bucket has its own hash function, seeded with its number.
             let word = mix(hash.wrapping_add((u64::from(bucket) + 1).wrapping_mul(GOLDEN)));
@@ -123,7 +103,7 @@ impl Buckets {
     }
 
     /// Removes a bucket (the paper's REMOVEBUCKET).
-    fn remove(&mut self, bucket: u32) {
+    fn remove_bucket(&mut self, bucket: u32) {
         self.removed.push(bucket);
         let left = self.in_use();
         let (position, last) = (self.location[bucket as usize], self.working[left]);
@@ -134,7 +114,7 @@ impl Buckets {
     }
 
     /// Undoes the latest removal, and returns its bucket (the paper's ADDBUCKET); `None` if all are in use.
-    fn add(&mut self) -> Option<u32> {
+    fn add_bucket(&mut self) -> Option<u32> {
         let left = self.in_use();
         let bucket = self.removed.pop()?;
         self.removed_at[bucket as usize] = 0;
@@ -169,7 +149,7 @@ impl Ring for Anchor {
         admit(&self.nodes, &node)?;
         refuse_weight("Anchor", &node)?;
         // This is the last step that can fail, and a failure changes nothing.
-        let bucket = self.history.add().ok_or(RingError::Full(self.positions.len()))?;
+        let bucket = self.add_bucket().ok_or(RingError::Full(self.positions.len()))?;
         self.positions[bucket as usize] = self.nodes.len() as u32;
         self.buckets.push(bucket);
         self.nodes.push(node);
@@ -179,7 +159,8 @@ impl Ring for Anchor {
     fn remove(&mut self, name: &str) -> Result<u32, RingError> {
         let at = position(&self.nodes, name)?;
         self.nodes.remove(at);
-        self.history.remove(self.buckets.remove(at));
+        let bucket = self.buckets.remove(at);
+        self.remove_bucket(bucket);
         // The position of each later node decreases by one. These nodes keep their buckets, and therefore their keys.
         for &bucket in &self.buckets[at..] {
             self.positions[bucket as usize] -= 1;
@@ -189,6 +170,6 @@ impl Ring for Anchor {
 
     /// Returns the arguments of [`Anchor::restore`].
     fn memory(&self) -> RingMemory {
-        (self.history.removed.clone(), self.buckets.clone(), Vec::new())
+        (self.removed.clone(), self.buckets.clone(), Vec::new())
     }
 }

@@ -94,13 +94,6 @@ impl BoundedLoad {
         (1.0 + self.epsilon) * (self.total + 1) as f64 / self.weight
     }
 
-    /// Returns the first node in `walk` that has room. A non-empty ring always has such a node, because the
-    /// capacities add up to more than the number of keys.
-    #[inline]
-    fn first_with_room(&self, mut walk: impl Iterator<Item = u32>, allowed: f64) -> Option<u32> {
-        walk.find(|&owner| self.has_room(owner, allowed))
-    }
-
     #[inline]
     fn has_room(&self, owner: u32, allowed: f64) -> bool {
         let owner = owner as usize;
@@ -117,15 +110,18 @@ impl Ring for BoundedLoad {
         self.ring.nodes()
     }
 
-    /// Returns the node on which `acquire` would place the key now.
+    /// Returns the node on which `acquire` would place the key now: the first one on the circle that has room. Some
+    /// node always has room, because the capacities add up to more than the number of keys.
     fn owner(&self, key: RingKey<'_>) -> Option<u32> {
-        self.first_with_room(self.ring.walk(key), self.allowance())
+        let allowed = self.allowance();
+        self.ring.walk(key).find(|&owner| self.has_room(owner, allowed))
     }
 
     fn owners(&self, keys: &[RingKey<'_>], out: &mut [u32]) {
         let allowed = self.allowance();
         self.ring.hash.of_each(keys, |i, high, low| {
-            if let Some(owner) = self.first_with_room(self.ring.points.walk(high, low), allowed) {
+            if let Some(owner) = self.ring.points.walk(high, low).find(|&owner| self.has_room(owner, allowed))
+            {
                 out[i] = owner;
             }
         });

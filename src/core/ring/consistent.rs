@@ -65,16 +65,14 @@ impl ConsistentHash {
         // All texts share one buffer, so that they are hashed as a batch without an allocation for each
         // point.
         let mut text = Vec::with_capacity(count * (node.name.len() + 4));
-        let ends: Vec<usize> = (0..count)
-            .map(|i| {
-                text.extend_from_slice(node.name.as_bytes());
-                text.extend_from_slice(digits.format(i).as_bytes());
-                text.len()
-            })
-            .collect();
-        let starts = [0].into_iter().chain(ends.iter().copied());
-        let keys: Vec<RingKey<'_>> =
-            starts.zip(&ends).map(|(start, &end)| RingKey::Text(&text[start..end])).collect();
+        let append = |i: usize| {
+            let start = text.len();
+            text.extend_from_slice(node.name.as_bytes());
+            text.extend_from_slice(digits.format(i).as_bytes());
+            start..text.len()
+        };
+        let ranges: Vec<_> = (0..count).map(append).collect();
+        let keys: Vec<_> = ranges.into_iter().map(|range| RingKey::Text(&text[range])).collect();
         let mut placed = Vec::with_capacity(count);
         self.hash.of_each(&keys, |_, high, low| placed.push(Placed { high, low, owner }));
         placed
@@ -98,11 +96,7 @@ impl HashFunction {
                 let (high, low) = md5::halves(digest);
                 take(i, high, low);
             }),
-            Self::Xxh3 => {
-                for (i, key) in keys.iter().enumerate() {
-                    take(i, key.xxh3(), 0);
-                }
-            }
+            Self::Xxh3 => keys.iter().enumerate().for_each(|(i, key)| take(i, key.xxh3(), 0)),
         }
     }
 }
@@ -148,11 +142,11 @@ impl Ring for ConsistentHash {
         Ok(owner as u32)
     }
 
-    /// Compares two rings with the same hash function, to within 2^-64.
+    /// Compares two non-empty rings with the same hash function. The result is exact to within 2^-64.
     fn moved(&self, other: &dyn Ring) -> Option<f64> {
         let other = downcast::<Self>(other).filter(|other| other.hash == self.hash)?;
         let same =
             |mine: u32, theirs: u32| self.nodes[mine as usize].name == other.nodes[theirs as usize].name;
-        Some(self.points.moved(&other.points, same))
+        (!self.nodes.is_empty() && !other.nodes.is_empty()).then(|| self.points.moved(&other.points, same))
     }
 }

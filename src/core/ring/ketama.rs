@@ -88,7 +88,9 @@ fn place(nodes: &[RingNode], variant: Variant) -> Result<Points, RingError> {
         let (digests, words) = if unweighted {
             (UNWEIGHTED_POINTS, 1)
         } else {
-            (digests_of(node.weight as f32 / total, nodes.len()), POINTS_OF_DIGEST)
+            let share = node.weight as f32 / total;
+            let digests = share * POINTS_OF_AVERAGE / POINTS_OF_DIGEST as f32 * nodes.len() as f32;
+            ((f64::from(digests) + 1e-10).floor() as usize, POINTS_OF_DIGEST)
         };
         let texts: Vec<String> = (0..digests).map(|i| format!("{server}-{i}")).collect();
         let point = |hash: u32| Placed { high: spread(hash), low: 0, owner };
@@ -100,11 +102,6 @@ fn place(nodes: &[RingNode], variant: Variant) -> Result<Points, RingError> {
         }
     }
     Ok(Points::new(placed, nodes))
-}
-
-fn digests_of(share: f32, servers: usize) -> usize {
-    let digests = share * POINTS_OF_AVERAGE / POINTS_OF_DIGEST as f32 * servers as f32;
-    (f64::from(digests) + 1e-10).floor() as usize
 }
 
 /// Maps a 32-bit hash onto the 64-bit circle. Points and keys use the same mapping, which preserves their order.

@@ -86,7 +86,9 @@ fn populate(nodes: &[RingNode], size: usize) -> Vec<u32> {
             }
             turn.due += 1.0;
             while table[turn.slot] != FREE {
-                turn.slot = step(turn.slot, turn.skip, size);
+                // `slot` and `skip` are both below `size`, so a subtraction can replace the modulo operation.
+                let next = turn.slot + turn.skip;
+                turn.slot = if next >= size { next - size } else { next };
             }
             table[turn.slot] = turn.owner;
             filled += 1;
@@ -95,12 +97,6 @@ fn populate(nodes: &[RingNode], size: usize) -> Vec<u32> {
             }
         }
     }
-}
-
-const fn step(slot: usize, skip: usize, size: usize) -> usize {
-    // `slot` and `skip` are both below `size`, so a subtraction can replace the modulo operation.
-    let next = slot + skip;
-    if next >= size { next - size } else { next }
 }
 
 fn is_prime(number: usize) -> bool {
@@ -143,11 +139,7 @@ impl Ring for Maglev {
 
     /// Compares two tables of the same size, slot by slot.
     fn moved(&self, other: &dyn Ring) -> Option<f64> {
-        let other = downcast::<Self>(other).filter(|other| other.size == self.size)?;
-        // Both rings have the same `size`, so tables of different lengths mean that exactly one ring has no nodes.
-        if self.table.len() != other.table.len() {
-            return Some(1.0);
-        }
+        let other = downcast::<Self>(other).filter(|other| other.table.len() == self.table.len())?;
         let owners = self.table.iter().zip(&other.table);
         let moved = owners
             .filter(|&(&mine, &theirs)| self.nodes[mine as usize].name != other.nodes[theirs as usize].name);

@@ -38,12 +38,8 @@ const ROTATIONS: [[u32; 4]; 4] = [[7, 12, 17, 22], [5, 9, 14, 20], [4, 11, 16, 2
 
 /// Returns the digest of a text.
 pub fn digest(text: &[u8]) -> Md5Digest {
-    let mut state = START;
-    let mut blocks = text.chunks_exact(64);
-    for block in &mut blocks {
-        state = one(state, &words(block.try_into().expect("a chunk of 64 bytes")));
-    }
-    let rest = blocks.remainder();
+    let (blocks, rest) = text.as_chunks();
+    let state = blocks.iter().fold(START, compress_one);
     // The padding is a one bit, zeros, and the length in bits (RFC 1321, sections 3.1 and 3.2). It may need a
     // second block.
     let mut tail = [0u8; 128];
@@ -51,10 +47,7 @@ pub fn digest(text: &[u8]) -> Md5Digest {
     tail[rest.len()] = 0x80;
     let end = if rest.len() <= SINGLE_BLOCK_MAX { 64 } else { 128 };
     tail[end - 8..end].copy_from_slice(&(text.len() as u64 * 8).to_le_bytes());
-    for block in tail[..end].chunks_exact(64) {
-        state = one(state, &words(block.try_into().expect("a chunk of 64 bytes")));
-    }
-    state
+    tail[..end].as_chunks().0.iter().fold(state, compress_one)
 }
 
 /// Writes the digest of each key to `out`, which is as long as `keys`.
@@ -97,8 +90,7 @@ fn digest_lanes(keys: &[RingKey<'_>], out: &mut [Md5Digest]) {
     for (lane, &key) in keys.iter().enumerate() {
         key.with_text(|text| {
             if text.len() <= SINGLE_BLOCK_MAX {
-                let words = words(&padded(text));
-                for (row, word) in message.iter_mut().zip(words) {
+                for (row, word) in message.iter_mut().zip(words(&padded(text))) {
                     row[lane] = word;
                 }
             }
@@ -120,20 +112,18 @@ fn padded(text: &[u8]) -> [u8; 64] {
     block[..text.len()].copy_from_slice(text);
     block[text.len()] = 0x80;
     // The length is at most 440 bits, so only two of the length field's eight bytes are needed.
-    block[56] = (text.len() * 8) as u8;
-    block[57] = ((text.len() * 8) >> 8) as u8;
+    block[56..58].copy_from_slice(&(text.len() as u16 * 8).to_le_bytes());
     block
 }
 
 #[inline]
 fn words(block: &[u8; 64]) -> [u32; 16] {
-    std::array::from_fn(|i| {
-        u32::from_le_bytes([block[4 * i], block[4 * i + 1], block[4 * i + 2], block[4 * i + 3]])
-    })
+    let (words, _) = block.as_chunks();
+    std::array::from_fn(|i| u32::from_le_bytes(words[i]))
 }
 
-fn one(state: Md5Digest, words: &[u32; 16]) -> Md5Digest {
-    let message = words.map(|word| [word]);
+fn compress_one(state: Md5Digest, block: &[u8; 64]) -> Md5Digest {
+    let message = words(block).map(|word| [word]);
     steps(state.map(|word| [word]), &message).map(|[word]| word)
 }
 

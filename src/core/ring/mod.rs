@@ -184,26 +184,15 @@ pub enum RingError {
     /// The ring has no node of this name.
     #[error("no node is named '{0}'")]
     UnknownName(Arc<str>),
-    /// A weight is not a finite, positive number.
-    #[error("node '{name}' has weight {weight}; a weight is finite and above 0")]
-    Weight {
-        /// The node's name.
-        name: Arc<str>,
-        /// The weight that was given.
-        weight: f64,
-    },
-    /// The algorithm does not support weights.
+    /// This node's weight is not a finite, positive number.
+    #[error("node '{}' has weight {}; a weight is finite and above 0", .0.name, .0.weight)]
+    Weight(RingNode),
+    /// The algorithm of this name does not support weights, but this node has one.
     #[error(
-        "{ring} takes no weights, but node '{name}' has weight {weight}; use ConsistentHash, Rendezvous or Maglev"
+        "{} takes no weights, but node '{}' has weight {}; use ConsistentHash, Rendezvous or Maglev",
+        .0, .1.name, .1.weight
     )]
-    Unweighted {
-        /// The algorithm's name.
-        ring: &'static str,
-        /// The node's name.
-        name: Arc<str>,
-        /// The weight that was given.
-        weight: f64,
-    },
+    Unweighted(&'static str, RingNode),
     /// [`Jump`] cannot remove a node before the last one, because its buckets are numbered without gaps.
     #[error(
         "Jump removes only the node added last, '{last}', not '{name}'; use Anchor or ConsistentHash to remove any"
@@ -279,10 +268,8 @@ pub fn position(nodes: &[RingNode], name: &str) -> Result<usize, RingError> {
 /// Checks the weight of a new node, and that its name differs from those of `nodes`.
 fn admit(nodes: &[RingNode], node: &RingNode) -> Result<(), RingError> {
     check_weight(node)?;
-    if nodes.iter().any(|other| other.name == node.name) {
-        return Err(RingError::DuplicateName(node.name.clone()));
-    }
-    Ok(())
+    let is_new = nodes.iter().all(|other| other.name != node.name);
+    if is_new { Ok(()) } else { Err(RingError::DuplicateName(node.name.clone())) }
 }
 
 /// Checks the weights of all nodes of a new ring, and that their names differ.
@@ -291,7 +278,7 @@ fn admit_all(nodes: &[RingNode]) -> Result<(), RingError> {
     refuse_duplicates(nodes.iter().map(|node| (&node.name, &node.name)).collect())
 }
 
-/// Fails if two nodes have the same identity. Each pair has a node's identity and its name.
+/// Fails if two nodes have the same identity. Each pair has the identity to compare, and the name to report.
 fn refuse_duplicates(mut nodes: Vec<(impl Ord, &Arc<str>)>) -> Result<(), RingError> {
     // Sorting finds duplicates in O(n log n); comparing all pairs would take O(n²).
     nodes.sort();
@@ -300,18 +287,13 @@ fn refuse_duplicates(mut nodes: Vec<(impl Ord, &Arc<str>)>) -> Result<(), RingEr
 }
 
 fn check_weight(node: &RingNode) -> Result<(), RingError> {
-    if node.weight.is_finite() && node.weight > 0.0 {
-        return Ok(());
-    }
-    Err(RingError::Weight { name: node.name.clone(), weight: node.weight })
+    if node.weight.is_finite() && node.weight > 0.0 { Ok(()) } else { Err(RingError::Weight(node.clone())) }
 }
 
 fn refuse_weight(ring: &'static str, node: &RingNode) -> Result<(), RingError> {
     // An exact comparison is safe, because a node without an explicit weight has a weight of exactly 1.
-    if node.weight.to_bits() == 1.0f64.to_bits() {
-        return Ok(());
-    }
-    Err(RingError::Unweighted { ring, name: node.name.clone(), weight: node.weight })
+    let is_one = node.weight.to_bits() == 1.0f64.to_bits();
+    if is_one { Ok(()) } else { Err(RingError::Unweighted(ring, node.clone())) }
 }
 
 /// Returns the nodes' positions, sorted by name.

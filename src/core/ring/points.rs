@@ -123,10 +123,8 @@ impl Points {
     }
 
     /// Returns the share of the circle whose owner differs between `self` and `other`. `same` compares two owners.
+    /// Both circles must have points.
     pub(super) fn moved(&self, other: &Self, same: impl Fn(u32, u32) -> bool) -> f64 {
-        if self.len() == 0 || other.len() == 0 {
-            return if self.len() == other.len() { 0.0 } else { 1.0 };
-        }
         // Walk the points of both circles in merged order. Between two consecutive points, the owner is
         // constant on each circle, so the result is exact.
         let (mut mine, mut theirs, mut start, mut moved) = (0, 0, 0, 0u128);
@@ -163,11 +161,9 @@ impl Points {
 
     /// Returns a circle without the points of `owner`. The positions of all later nodes decrease by one.
     pub(super) fn without(&self, owner: u32) -> Self {
-        let kept: Vec<Placed> = self
-            .placed()
-            .filter(|point| point.owner != owner)
-            .map(|point| Placed { owner: point.owner - u32::from(point.owner > owner), ..point })
-            .collect();
+        let renumber =
+            |point: Placed| Placed { owner: point.owner - u32::from(point.owner > owner), ..point };
+        let kept: Vec<_> = self.placed().filter(|point| point.owner != owner).map(renumber).collect();
         Self::on_circle(&kept)
     }
 
