@@ -136,7 +136,8 @@ fn a_removed_backend_drains_before_it_disappears() {
         let slot = balancer.add(Instant::ZERO, 1.0, true);
         assert_eq!(balancer.pick(request(0.0), &view), Ok(slot), "{name}");
         balancer.drain(slot);
-        assert!(!balancer.remove_if_drained(slot), "{name}: a request is open");
+        balancer.remove_if_drained(slot);
+        assert!(!balancer.has_gone(), "{name}: a request is open");
         let refusal = balancer.pick(request(0.0), &view);
         assert_eq!(refusal, Err(NoBackend::Refused(vec![(slot, BackendRefusal::Draining)])), "{name}");
         balancer.done(at(1.0), slot, FAST, &view);
@@ -264,7 +265,7 @@ fn the_ejection_limit_always_allows_one_ejection_and_reports_when_it_is_reached(
     let events = balancer.take_events();
     assert!(matches!(events[0], BalancerEvent::Ejected { slot: 0, .. }), "one may always go: {events:?}");
     assert!(matches!(events[1], BalancerEvent::NotEjected { slot: 1, ejected: 1, limit: 1, .. }));
-    assert!(balancer.healthy(&view).next().unwrap().not_ejected() > 0);
+    assert!(balancer.healthy(&view).next().unwrap().not_ejected > 0);
 }
 
 #[test]
@@ -274,7 +275,7 @@ fn panic_mode_ignores_health_and_is_reported() {
     serve(&mut balancer, &view, 0.0, 12, &[0, 1]);
     let shares = serve(&mut balancer, &view, 1.0, 30, &[]);
     assert_eq!(shares, BTreeMap::from([(0, 10), (1, 10), (2, 10)]));
-    assert!(balancer.healthy(&view).next().unwrap().panicking());
+    assert!(balancer.healthy(&view).next().unwrap().panicking);
     let events = balancer.take_events();
     assert!(events.contains(&BalancerEvent::Panicking { healthy: 1, backends: 3 }), "{events:?}");
     serve(&mut balancer, &view, 11.0, 1, &[]);
@@ -361,7 +362,7 @@ fn panic_mode_never_admits_untrusted_backends_in_any_order_of_layers() {
         balancer.judge(&view, 2, None);
         serve(&mut balancer, &view, 0.0, 10, &[2]);
         assert_eq!(serve(&mut balancer, &view, 1.0, 10, &[2]), BTreeMap::from([(2, 10)]));
-        assert!(balancer.healthy(&view).next().unwrap().panicking());
+        assert!(balancer.healthy(&view).next().unwrap().panicking);
     }
 }
 
@@ -371,9 +372,9 @@ fn a_lease_that_is_never_closed_expires_once() {
     let view = LayerView::default();
     let slot = balancer.pick(request(0.0), &view).unwrap();
     let lease = balancer.lease(at(0.0), slot, at(60.0));
-    assert_eq!(balancer.expire(at(59.9), &view), 0);
+    balancer.expire(at(59.9), &view);
     assert_eq!(balancer.slots(at(59.9), &view)[0].in_flight, 1);
-    assert_eq!(balancer.expire(at(60.0), &view), 1);
+    balancer.expire(at(60.0), &view);
     assert_eq!(balancer.slots(at(60.0), &view)[0].in_flight, 0);
     assert!(!balancer.close(at(61.0), lease, RequestOutcome::Answered, &view), "it has ended before");
     assert_eq!(balancer.slots(at(61.0), &view)[0].in_flight, 0);
@@ -436,13 +437,13 @@ fn a_backend_spared_by_the_ejection_limit_is_reported_once_until_it_recovers() {
         balancer.done(at(0.0), 0, BAD, &view);
         balancer.done(at(0.0), 1, BAD, &view);
     }
-    assert_eq!(balancer.healthy(&view).next().unwrap().not_ejected(), 1);
+    assert_eq!(balancer.healthy(&view).next().unwrap().not_ejected, 1);
     assert_eq!(balancer.take_events().len(), 2);
     balancer.done(at(0.0), 1, FAST, &view);
     for _ in 0..3 {
         balancer.done(at(0.0), 1, BAD, &view);
     }
-    assert_eq!(balancer.healthy(&view).next().unwrap().not_ejected(), 2, "it had recovered in between");
+    assert_eq!(balancer.healthy(&view).next().unwrap().not_ejected, 2, "it had recovered in between");
 }
 
 #[test]
@@ -615,7 +616,8 @@ proptest! {
                     Step::Remove(which) if !serving.is_empty() => {
                         let slot = serving.remove(which as usize % serving.len());
                         balancer.drain(slot);
-                        prop_assert_eq!(balancer.remove_if_drained(slot), !open.contains(&slot), "{}", name);
+                        balancer.remove_if_drained(slot);
+                        prop_assert_eq!(balancer.counters(slot).is_none(), !open.contains(&slot), "{}", name);
                     }
                     Step::Pick => match balancer.pick(request(now), &view) {
                         Ok(slot) => {

@@ -16,7 +16,7 @@ use std::time::Duration;
 use arc_swap::{ArcSwap, ArcSwapOption};
 use coterie_core::balance::{
     self, BackendIndex, BackendRefusal, BackendRequest, HealthSettings, Healthy, LayerView, NOWHERE,
-    RequestCounters, RequestOutcome, RingBackends, Stateless, cell,
+    RequestCounters, RequestOutcome, RingBackends, SlotState, Stateless, cell,
 };
 use coterie_core::base::time::Instant;
 use coterie_macros::shielded;
@@ -129,7 +129,7 @@ impl PyBalancer {
         let seed = seed.map_or_else(|| random_seed(py), Ok)?;
         if let Some(below) = below {
             let healthy = health.map(|given| healthy(given, seed)).transpose()?;
-            return Self::layer(py, below, healthy, clock);
+            return Self::layer(below, healthy, clock);
         }
         let (policy, keyed) = if let Some(ring) = ring {
             let (ring, nodes) = ring.get().parts(py)?;
@@ -142,14 +142,15 @@ impl PyBalancer {
         };
         let timed = policy.timed();
         let lock_free = policy.stateless().is_some();
+        let (balancer, identities) = (balance::Balancer::new(policy), Identities::default());
         let shared = SharedBalancer {
             version: AtomicU64::new(0),
             fast: ArcSwapOption::empty(),
             inner: Mutex::new(BalancerTable {
-                balancer: balance::Balancer::new(policy),
+                balancer,
                 backends: Vec::new(),
                 addresses: Vec::new(),
-                identities: Identities::default(),
+                identities,
             }),
             slots: PyDict::new(py).unbind(),
             clock: clock.map_or_else(OnceLock::new, OnceLock::from),
@@ -242,17 +243,16 @@ impl PyBalancer {
     /// >>> balancer.stats().backends[backend].in_flight
     /// 0
     #[pyo3(signature = (backend, latency, ok = true))]
-    fn done(&self, py: Python<'_>, backend: &Bound<'_, PyAny>, latency: f64, ok: bool) -> PyResult<()> {
+    fn done(&self, backend: &Bound<'_, PyAny>, latency: f64, ok: bool) -> PyResult<()> {
         let Ok(latency) = Duration::try_from_secs_f64(latency) else {
-            return Err(errors::config(format!(
-                "latency is {latency:?}; it must be a number of seconds, from 0 to 1e19"
-            )));
+            let message = format!("latency is {latency:?}; it must be a number of seconds, from 0 to 1e19");
+            return Err(errors::config(message));
         };
         let outcome = if ok { RequestOutcome::Answered(latency) } else { RequestOutcome::Failed(latency) };
-        if self.lock_free && self.done_without_lock(py, backend, outcome)? {
+        if self.lock_free && self.done_without_lock(backend, outcome)? {
             return Ok(());
         }
-        self.done_locked(py, backend, outcome)
+        self.done_locked(backend, outcome)
     }
 
     /// Add a backend, or return a draining backend to service.
@@ -316,14 +316,9 @@ impl PyBalancer {
         shared.locked(py, |inner| inner.balancer.drain(slot))?;
         // Publish before the removal below, so that no lock-free pick can choose the backend afterwards.
         shared.publish(py)?;
-        shared.locked(py, |inner| {
-            if drain {
-                inner.balancer.remove_if_drained(slot);
-            } else {
-                inner.balancer.drop_now(slot);
-            }
-        })?;
-        self.shared.report(py)
+        let remove = if drain { balance::Balancer::remove_if_drained } else { balance::Balancer::drop_now };
+        shared.locked(py, |inner| remove(&mut inner.balancer, slot))?;
+        shared.report(py)
     }
 
     /// Replace the ring of a `Hashed` policy. Nodes that are not in the table of backends get no requests.
@@ -333,7 +328,7 @@ impl PyBalancer {
         let table = self.shared.slots.bind(py);
         let slots = nodes.iter().map(|node| table.get_item(node)?.map_or(Ok(NOWHERE), |slot| slot.extract()));
         let slots = slots.collect::<PyResult<_>>()?;
-        self.shared.locked(py, |inner| inner.balancer.set_ring(RingBackends { ring, slots }))?;
+        self.shared.locked(py, |inner| inner.balancer.policy.set_ring(RingBackends { ring, slots }))?;
         self.shared.publish(py)
     }
 
@@ -351,22 +346,14 @@ impl PyBalancer {
         let states = self.shared.locked(py, |inner| {
             inner.balancer.expire(now, &self.view);
             let states = inner.balancer.slots(now, &self.view);
-            let with_backend = states.into_iter().filter_map(|state| {
-                let backend = inner.backend(py, state.slot)?;
-                let draining = state.refusal == Some(BackendRefusal::Draining);
-                Some((
-                    backend,
-                    state.weight,
-                    state.picks,
-                    state.failures,
-                    state.in_flight,
-                    state.latency.map(|latency| latency.as_secs_f64()),
-                    draining,
-                    state.refusal.map(|refusal| refusal.to_string()),
-                    state.warmth,
-                ))
-            });
-            with_backend.collect()
+            let row = |SlotState { slot, weight, picks, failures, in_flight, latency, refusal, warmth }| {
+                let (backend, draining) =
+                    (inner.backend(py, slot)?, refusal == Some(BackendRefusal::Draining));
+                let latency = latency.map(|latency| latency.as_secs_f64());
+                let refusal = refusal.map(|refusal| refusal.to_string());
+                Some((backend, weight, picks, failures, in_flight, latency, draining, refusal, warmth))
+            };
+            states.into_iter().filter_map(row).collect()
         })?;
         self.shared.report(py)?;
         Ok(states)
@@ -384,7 +371,7 @@ impl PyBalancer {
     fn _health(&self, py: Python<'_>) -> PyResult<(bool, u64)> {
         self.shared.locked(py, |inner| {
             inner.balancer.healthy(&self.view).fold((false, 0), |(panicking, prevented), layer| {
-                (panicking || layer.panicking(), prevented + layer.not_ejected())
+                (panicking || layer.panicking, prevented + layer.not_ejected)
             })
         })
     }
@@ -417,21 +404,15 @@ impl PyBalancer {
 
 impl PyBalancer {
     /// Returns a layer over `below`: a `Healthy` layer if `healthy` is given, otherwise a `Trusted` layer.
-    fn layer(
-        py: Python<'_>,
-        below: Bound<'_, Self>,
-        healthy: Option<Healthy>,
-        clock: Option<Py<PyAny>>,
-    ) -> PyResult<Self> {
-        let under = below.get();
+    fn layer(below: Bound<'_, Self>, healthy: Option<Healthy>, clock: Option<Py<PyAny>>) -> PyResult<Self> {
+        let (py, under) = (below.py(), below.get());
         let shared = Arc::clone(&under.shared);
         if let Some(clock) = clock {
             // The clocks are compared by equality, not identity, because each access to a bound method creates a new
             // object.
             if !shared.clock.get_or_init(|| clock.clone_ref(py)).bind(py).eq(&clock)? {
-                return Err(errors::config(
-                    "the balancer below has a clock of its own; pass that one, or none",
-                ));
+                let message = "the balancer below has a clock of its own; pass that one, or none";
+                return Err(errors::config(message));
             }
             if !shared.locked(py, |inner| inner.balancer.restart_clock())? {
                 return Err(errors::config(
@@ -440,11 +421,11 @@ impl PyBalancer {
                 ));
             }
         }
+        let timed = under.timed || healthy.is_some();
         let view = shared.locked(py, |inner| match healthy {
             Some(healthy) => inner.balancer.watch(&under.view, healthy),
             None => inner.balancer.trust(&under.view),
         })?;
-        let timed = under.timed || view.timed();
         Ok(Self { shared, view, below: Some(below.unbind()), timed, lock_free: false })
     }
 
@@ -473,42 +454,27 @@ impl PyBalancer {
         }
     }
 
-    fn done_locked(
-        &self,
-        py: Python<'_>,
-        backend: &Bound<'_, PyAny>,
-        outcome: RequestOutcome,
-    ) -> PyResult<()> {
+    fn done_locked(&self, backend: &Bound<'_, PyAny>, outcome: RequestOutcome) -> PyResult<()> {
+        let (py, shared) = (backend.py(), &self.shared);
         let now = self.now(py)?;
-        let shared = &self.shared;
         let done = |inner: &mut BalancerTable, slot| inner.balancer.done(now, slot, outcome, &self.view);
         let by_identity =
             |inner: &mut BalancerTable| inner.identities.find(backend.as_ptr()).map(|slot| done(inner, slot));
-        if shared.reporting(py, by_identity)?.is_none() {
-            // `backend` is not one of the objects that were added, so look it up by equality. Holding `changing`
-            // keeps its slot from being reused between the lookup and the update of the counters.
-            let changing = shared.changing(py)?;
-            let slot = shared.slot(py, backend)?;
-            let has_news = shared.locked(py, |inner| {
-                done(inner, slot);
-                inner.balancer.has_news()
-            })?;
-            drop(changing);
-            if has_news {
-                shared.report(py)?;
-            }
+        if shared.reporting(py, by_identity)?.is_some() {
+            return Ok(());
         }
-        Ok(())
+        // `backend` is not one of the objects that were added, so look it up by equality. Holding `changing` keeps its
+        // slot from being reused between the lookup and the update of the counters.
+        let changing = shared.changing(py)?;
+        let slot = shared.slot(py, backend)?;
+        shared.locked(py, |inner| done(inner, slot))?;
+        drop(changing);
+        shared.report(py)
     }
 
     /// Counts the end of a request without a lock. Returns false if that is not possible.
     #[inline]
-    fn done_without_lock(
-        &self,
-        py: Python<'_>,
-        backend: &Bound<'_, PyAny>,
-        outcome: RequestOutcome,
-    ) -> PyResult<bool> {
+    fn done_without_lock(&self, backend: &Bound<'_, PyAny>, outcome: RequestOutcome) -> PyResult<bool> {
         let shared = &self.shared;
         let version = shared.version.load(Ordering::SeqCst);
         let fast = shared.fast.load();
@@ -521,7 +487,7 @@ impl PyBalancer {
         // If another thread has started to drain the backend meanwhile, that thread may have seen this request as still
         // open. In that case this thread has to remove the backend.
         if shared.version.load(Ordering::SeqCst) != version {
-            shared.remove_if_drained(py, slot)?;
+            shared.remove_if_drained(backend.py(), slot)?;
         }
         Ok(true)
     }

@@ -60,9 +60,8 @@ impl<'py> KeyBatch<'py> {
         // A `str` or `bytes` is iterable too, and would silently become one key per character.
         if keys.is_instance_of::<PyString>() || keys.is_instance_of::<PyBytes>() {
             let kind = keys.get_type().name()?;
-            return Err(PyTypeError::new_err(format!(
-                "keys is one {kind}, not several keys; for one key call get"
-            )));
+            let message = format!("keys is one {kind}, not several keys; for one key call get");
+            return Err(PyTypeError::new_err(message));
         }
         if let Ok(buffer) = PyUntypedBuffer::get(keys)
             && batch.read_array(keys.py(), &buffer)?
@@ -72,9 +71,7 @@ impl<'py> KeyBatch<'py> {
         // For any other iterable, including an array that `read_array` does not support, read the elements as Python
         // objects.
         let items = if keys.hasattr("tolist")? { keys.call_method0("tolist")? } else { keys.clone() };
-        for item in items.try_iter()? {
-            batch.add(item?, wraps)?;
-        }
+        items.try_iter()?.try_for_each(|item| batch.add(item?, wraps))?;
         Ok(batch)
     }
 
@@ -89,11 +86,9 @@ impl<'py> KeyBatch<'py> {
         keys.shrink_to(MEMORY_KEYS_MAX);
         // Only buffers of the usual size are kept, so that their number bounds the memory.
         let used = full.into_iter().chain([open]).filter(|texts| texts.capacity() == TEXTS);
-        spare.extend(used.map(|mut texts| {
-            texts.clear();
-            texts
-        }));
+        spare.extend(used);
         spare.truncate(MEMORY_TEXTS_MAX / TEXTS);
+        spare.iter_mut().for_each(Vec::clear);
         if let Ok(mut memory) = MEMORY.try_lock() {
             *memory = Some((keys, spare));
         }

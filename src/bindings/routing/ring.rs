@@ -186,10 +186,7 @@ impl PyRing {
         let mut kept = None;
         let key = read_key(key, self.wraps, &mut kept)?;
         let (owners, snapshot) = self.read(py, |ring| ring.several(key, count))?;
-        if owners.is_empty() {
-            return Err(empty());
-        }
-        snapshot.list(py, &owners)
+        if owners.is_empty() { Err(empty()) } else { snapshot.list(py, &owners) }
     }
 
     /// Return the owner of each key. This is much faster than a loop over `get`.
@@ -257,11 +254,8 @@ impl PyRing {
     /// np.int64(1000)
     /// >>> list(ring)[positions[7]] == ring.get(7)
     /// True
-    fn get_many_indices<'py>(
-        &self,
-        py: Python<'py>,
-        keys: &Bound<'py, PyAny>,
-    ) -> PyResult<Bound<'py, PyAny>> {
+    fn get_many_indices<'py>(&self, keys: &Bound<'py, PyAny>) -> PyResult<Bound<'py, PyAny>> {
+        let py = keys.py();
         // NumPy is imported first, so that its absence is reported before a large batch is looked up.
         let numpy = py.import("numpy").map_err(|cause| without_numpy(py, cause))?;
         let (owners, _) = self.batch(py, keys)?;

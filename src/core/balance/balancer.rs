@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::policy::cell;
-use super::{BackendIndex, BackendRequest, Healthy, Policy, RequestOutcome, RingBackends, Stateless};
+use super::{BackendIndex, BackendRequest, Healthy, Policy, RequestOutcome, Stateless};
 use crate::base::time::Instant;
 
 /// The layers that apply to a caller's requests, as returned by [`Balancer::trust`] and [`Balancer::watch`].
@@ -20,20 +20,10 @@ pub struct LayerView {
 }
 
 impl LayerView {
-    /// Returns whether there are no layers.
-    fn is_bare(&self) -> bool {
-        self.trusted.is_empty() && self.healthy.is_empty()
-    }
-
     /// Returns the view without its `Healthy` layers.
     #[must_use]
     pub fn without_health(&self) -> Self {
         Self { trusted: self.trusted.clone(), healthy: Vec::new() }
-    }
-
-    /// Returns whether any layer uses the time.
-    pub fn timed(&self) -> bool {
-        !self.healthy.is_empty()
     }
 }
 
@@ -198,7 +188,8 @@ impl Trusted {
 /// A table of backends, a policy that chooses from them, and any number of layers that exclude some.
 #[derive(Debug)]
 pub struct Balancer {
-    policy: Box<dyn Policy>,
+    /// The policy. Callers may reseed it or replace its ring, but must leave all other changes to the balancer.
+    pub policy: Box<dyn Policy>,
     backends: Vec<Option<Backend>>,
     /// The slots of the backends in service, in the order in which they were added.
     active: Vec<BackendIndex>,
@@ -274,9 +265,8 @@ impl Balancer {
         // Reuse a free slot only after `take_gone` has returned it: until then the caller still maps the slot
         // to the old backend.
         let count = self.backends.len() as BackendIndex;
-        let slot = (0..count)
-            .find(|&slot| self.backend(slot).is_none() && !self.gone.contains(&slot))
-            .unwrap_or(count);
+        let is_free = |slot: &BackendIndex| self.backend(*slot).is_none() && !self.gone.contains(slot);
+        let slot = (0..count).find(is_free).unwrap_or(count);
         *cell(&mut self.backends, slot) = Some(Backend { weight, draining: false, counters: Arc::default() });
         self.activate(now, slot, weight, first);
         slot
@@ -290,8 +280,7 @@ impl Balancer {
     pub fn resume(&mut self, now: Instant, slot: BackendIndex, weight: f64) -> bool {
         assert_weight(weight);
         let Some(backend) = self.backend_mut(slot).filter(|backend| backend.draining) else { return false };
-        backend.draining = false;
-        backend.weight = weight;
+        (backend.draining, backend.weight) = (false, weight);
         self.activate(now, slot, weight, false);
         true
     }
@@ -309,16 +298,6 @@ impl Balancer {
         }
     }
 
-    /// Replaces the ring of a policy that places requests by key.
-    pub fn set_ring(&mut self, backends: RingBackends) {
-        self.policy.set_ring(backends);
-    }
-
-    /// Reseeds the policy's random choices.
-    pub fn reseed(&mut self, seed: u64) {
-        self.policy.reseed(seed);
-    }
-
     /// Stops new requests for `slot`. Call [`Balancer::remove_if_drained`] next, so that the backend is
     /// removed once its last request has ended. A caller that picks [without a lock](Balancer::stateless)
     /// must publish the new list of slots between the two calls.
@@ -329,15 +308,12 @@ impl Balancer {
         }
     }
 
-    /// Removes a draining backend if it has no open requests, and returns whether it did so. If requests are open,
-    /// [`Balancer::done`] removes the backend after the last one, and [`Balancer::take_gone`] returns its slot.
-    pub fn remove_if_drained(&mut self, slot: BackendIndex) -> bool {
-        let idle =
-            self.backend(slot).is_some_and(|backend| backend.draining && backend.counters.in_flight() == 0);
-        if idle {
+    /// Removes a draining backend if it has no open requests. Otherwise [`Balancer::done`] removes the backend after
+    /// its last request. In both cases, [`Balancer::take_gone`] then returns the slot.
+    pub fn remove_if_drained(&mut self, slot: BackendIndex) {
+        if self.backend(slot).is_some_and(|backend| backend.draining && backend.counters.in_flight() == 0) {
             self.forget(slot);
         }
-        idle
     }
 
     /// Removes the backend in `slot` at once, even if it has open requests.
@@ -356,7 +332,7 @@ impl Balancer {
     #[inline]
     pub fn pick(&mut self, request: BackendRequest<'_>, view: &LayerView) -> Result<BackendIndex, NoBackend> {
         // Without layers and exclusions the list is not copied, so a pick can take constant time.
-        let candidates = if view.is_bare() && request.exclude.is_empty() {
+        let candidates = if view.trusted.is_empty() && view.healthy.is_empty() && request.exclude.is_empty() {
             &self.active
         } else {
             self.narrow(request.now, view);
@@ -387,7 +363,9 @@ impl Balancer {
             // requests.
             self.admit_trusted(view);
             for &layer in &view.healthy {
-                self.healthy[layer].done(now, slot, outcome, &self.candidates, &mut self.events);
+                if let Some(cause) = self.healthy[layer].done(now, slot, outcome) {
+                    self.healthy[layer].eject(now, slot, cause, &self.candidates, &mut self.events);
+                }
             }
         }
         // This comes last, because removing the backend clears the state that the calls above update.
@@ -418,16 +396,13 @@ impl Balancer {
         true
     }
 
-    /// Ends the expired leases, and returns how many there were. Their requests count as abandoned.
-    pub fn expire(&mut self, now: Instant, view: &LayerView) -> usize {
-        let mut expired = 0;
+    /// Ends the expired leases. Their requests count as abandoned.
+    pub fn expire(&mut self, now: Instant, view: &LayerView) {
         while let Some(&id @ (until, _)) = self.leases.keys().next()
             && until <= now
         {
             self.close(now, id, RequestOutcome::Abandoned, view);
-            expired += 1;
         }
-        expired
     }
 
     /// Returns the layers' decisions since the last call.
@@ -480,8 +455,8 @@ impl Balancer {
         self.now
     }
 
-    /// Puts the backend in `slot` into service. The layers drop what they knew about the slot, so even the labels
-    /// of a resumed backend have to be judged again.
+    /// Puts the backend in `slot` into service. The layers forget the slot's earlier state, so a `Trusted`
+    /// layer needs a new verdict even for a resumed backend.
     fn activate(&mut self, now: Instant, slot: BackendIndex, weight: f64, first: bool) {
         let now = self.advance(now);
         self.active.push(slot);

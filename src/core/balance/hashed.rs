@@ -8,7 +8,7 @@ use crate::base::time::Instant;
 use crate::ring::{BoundedLoad, Ring, RingKey, downcast};
 
 /// A ring, and the balancer's slot for each of its nodes.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct RingBackends {
     /// The ring that places keys on nodes.
     pub ring: Arc<dyn Ring>,
@@ -24,7 +24,7 @@ impl RingBackends {
     pub fn policy(self) -> Box<dyn Policy> {
         match downcast::<BoundedLoad>(&*self.ring).cloned() {
             Some(ring) => Box::new(BoundedHashed { ring, slots: self.slots }),
-            None => Box::new(Hashed { backends: Arc::new(self) }),
+            None => Box::new(self),
         }
     }
 }
@@ -60,23 +60,18 @@ fn first_candidate(
 }
 
 /// Chooses the owner of the request's key, or the next available node if the owner is unavailable.
-#[derive(Clone, Debug)]
-struct Hashed {
-    backends: Arc<RingBackends>,
-}
-
-impl Stateless for Hashed {
+impl Stateless for RingBackends {
     fn pick(&self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
-        first_candidate(&*self.backends.ring, request.key?, &self.backends.slots, candidates)
+        first_candidate(&*self.ring, request.key?, &self.slots, candidates)
     }
 
     fn set_ring(&mut self, backends: RingBackends) {
-        self.backends = Arc::new(backends);
+        *self = backends;
     }
 }
 
-/// Like [`Hashed`], but on a ring with bounded loads. Each open request adds to the load of its node, and the keys of a
-/// full node go to the next node.
+/// Places requests by key on a ring with bounded loads. Each open request adds to the load of its node, and the keys
+/// of a full node go to the next node.
 #[derive(Debug)]
 struct BoundedHashed {
     ring: BoundedLoad,

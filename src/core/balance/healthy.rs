@@ -60,11 +60,14 @@ pub struct Healthy {
     settings: HealthSettings,
     health: Vec<Health>,
     random: Random,
-    panicking: bool,
-    not_ejected: u64,
+    /// Whether health was ignored at the last pick, because too few backends were healthy.
+    pub panicking: bool,
+    /// How often the ejection limit has kept a failing backend in service. A backend is counted again only after it
+    /// has succeeded or been removed.
+    pub not_ejected: u64,
 }
 
-/// Number of pieces into which the sliding window is divided.
+/// Number of time intervals ("pieces") into which the sliding window is divided.
 const PIECES: usize = 10;
 /// The fraction of its usual requests that a returning backend gets at first.
 const WARMTH_MIN: f64 = 0.1;
@@ -78,7 +81,7 @@ struct Health {
     streak: u32,
     /// When the backend was added or last returned from an ejection; `None` for an initial backend that never returned.
     returned: Option<Instant>,
-    /// Whether an event has reported that the ejection limit keeps this failing backend in service.
+    /// Whether a `NotEjected` event was emitted since the backend's last success or ejection.
     limit_reported: bool,
 }
 
@@ -91,8 +94,8 @@ struct Ejection {
 /// The numbers of successes and failures in a sliding window.
 #[derive(Clone, Debug, Default)]
 struct Window {
-    /// A ring buffer of pieces. Each piece holds its number (counted from time zero), its successes and its failures. A
-    /// piece is cleared when a later piece reuses its slot.
+    /// A ring buffer of pieces. Each entry holds the number of its time interval, its successes and its failures.
+    /// An entry is cleared when it is reused for a later interval.
     pieces: [(u64, u32, u32); PIECES],
 }
 
@@ -106,10 +109,8 @@ impl Window {
     }
 
     fn sum(&self, piece: u64) -> (u32, u32) {
-        self.pieces
-            .iter()
-            .filter(|cell| cell.0 + PIECES as u64 > piece)
-            .fold((0, 0), |sum, cell| (sum.0 + cell.1, sum.1 + cell.2))
+        let recent = self.pieces.iter().filter(|cell| cell.0 + PIECES as u64 > piece);
+        recent.fold((0, 0), |sum, cell| (sum.0 + cell.1, sum.1 + cell.2))
     }
 }
 
@@ -120,17 +121,6 @@ impl Healthy {
         // that admits a warming backend would also make the policy choose its first candidate.
         let random = Random::new(seed).split();
         Self { settings, health: Vec::new(), random, panicking: false, not_ejected: 0 }
-    }
-
-    /// Returns whether health was ignored at the last pick, because too few backends were healthy.
-    pub fn panicking(&self) -> bool {
-        self.panicking
-    }
-
-    /// Returns how often the ejection limit has kept a failing backend in service. A backend is counted again only
-    /// after it has succeeded or been removed.
-    pub fn not_ejected(&self) -> u64 {
-        self.not_ejected
     }
 
     pub(super) fn add_backend(&mut self, now: Instant, slot: BackendIndex, first: bool) {
@@ -167,36 +157,41 @@ impl Healthy {
         }
     }
 
-    /// Records the outcome of a request, and ejects its backend if a rule says so. The ejection limit is
-    /// computed as a share of `backends`.
+    /// Records the outcome of a request. Returns the reason to eject its backend, if a rule says so.
     pub(super) fn done(
         &mut self,
         now: Instant,
         slot: BackendIndex,
         outcome: RequestOutcome,
-        backends: &[BackendIndex],
-        events: &mut Vec<BalancerEvent>,
-    ) {
+    ) -> Option<String> {
         let ok = match outcome {
             RequestOutcome::Answered(_) => true,
             RequestOutcome::Failed(_) => false,
-            RequestOutcome::Abandoned(_) => return,
+            RequestOutcome::Abandoned(_) => return None,
         };
         let piece = self.piece(now);
         let health = cell(&mut self.health, slot);
         if health.ejected.is_some() {
-            return; // this request began before the ejection, so it says nothing new
+            return None; // this request began before the ejection, so it says nothing new
         }
         health.failures_in_a_row = if ok { 0 } else { health.failures_in_a_row + 1 };
         health.window.add(piece, ok);
         if ok {
             health.limit_reported = false;
-        } else if let Some(cause) = self.verdict(slot, piece) {
-            self.eject(now, slot, cause, backends, events);
+            return None;
         }
+        let (failures, limit) = (health.failures_in_a_row, self.settings.consecutive_failures);
+        if limit > 0 && failures >= limit {
+            return Some(format!("{failures} failure{} in a row", if failures == 1 { "" } else { "s" }));
+        }
+        let (good, bad) = health.window.sum(piece);
+        let requests = good + bad;
+        let rate = f64::from(good) / f64::from(requests.max(1));
+        (requests >= self.settings.window_requests_min && rate < self.settings.success_rate_min)
+            .then(|| format!("{:.0} % of {requests} requests succeeded", rate * 100.0))
     }
 
-    /// Returns the reason why `slot` is ejected now, and for how long, as text; `None` if it is not ejected.
+    /// Returns a message that says why `slot` is ejected, and for how much longer; `None` if it is not ejected.
     pub(super) fn refusal(&self, now: Instant, slot: BackendIndex) -> Option<String> {
         let Ejection { until, cause } = self.ejected(slot)?;
         (*until > now).then(|| format!("ejected for another {:.1} s: {cause}", (*until - now).as_secs_f64()))
@@ -204,10 +199,8 @@ impl Healthy {
 
     /// Returns the share of its usual requests that `slot` gets while it warms up; `None` when it is warm.
     pub(super) fn warmth(&self, now: Instant, slot: BackendIndex) -> Option<f64> {
-        let returned = self.health.get(slot as usize)?.returned?;
-        let age = now - returned;
-        (age < self.settings.slow_start)
-            .then(|| (age.as_secs_f64() / self.settings.slow_start.as_secs_f64()).max(WARMTH_MIN))
+        let (age, slow_start) = (now - self.health.get(slot as usize)?.returned?, self.settings.slow_start);
+        (age < slow_start).then(|| (age.as_secs_f64() / slow_start.as_secs_f64()).max(WARMTH_MIN))
     }
 
     fn ejected(&self, slot: BackendIndex) -> Option<&Ejection> {
@@ -249,22 +242,8 @@ impl Healthy {
         now.as_nanos() / length + 2 * PIECES as u64
     }
 
-    /// Returns the reason to eject `slot`, if there is one.
-    fn verdict(&self, slot: BackendIndex, piece: u64) -> Option<String> {
-        let health = &self.health[slot as usize];
-        let limit = self.settings.consecutive_failures;
-        if limit > 0 && health.failures_in_a_row >= limit {
-            let failures = health.failures_in_a_row;
-            return Some(format!("{failures} failure{} in a row", if failures == 1 { "" } else { "s" }));
-        }
-        let (good, bad) = health.window.sum(piece);
-        let requests = good + bad;
-        let rate = f64::from(good) / f64::from(requests.max(1));
-        (requests >= self.settings.window_requests_min && rate < self.settings.success_rate_min)
-            .then(|| format!("{:.0} % of {requests} requests succeeded", rate * 100.0))
-    }
-
-    fn eject(
+    /// Ejects the backend in `slot`, unless the ejection limit is reached. That limit is a share of `backends`.
+    pub(super) fn eject(
         &mut self,
         now: Instant,
         slot: BackendIndex,

@@ -1,31 +1,35 @@
-//! The policy that chooses the least loaded backend, and the counting of load.
+//! The policies that choose the least loaded backend: of all candidates, or of two random ones.
 
 use std::collections::VecDeque;
 
 use super::BackendIndex;
 use super::policy::{BackendRequest, Policy, RequestOutcome, cell};
+use crate::base::random::Random;
 use crate::base::time::Instant;
 
-/// The number of open requests of each slot.
+/// Chooses the backend with the fewest open requests relative to its weight. Ties are broken round-robin; idle backends
+/// take turns in proportion to their weights.
 ///
-/// A failed request counts as open for a while longer: for eight picks times the number of candidates.
+/// A failed request still counts as open during the next `8 * n` picks, where `n` is the number of candidates.
 /// Otherwise a backend that fails immediately would always look idle, and attract all requests. The period is
 /// measured in picks, so it needs no clock, and it ends even if no other request does.
 #[derive(Clone, Debug, Default)]
-pub(super) struct OpenRequestCounts {
+pub struct LeastConnections {
     open: Vec<SlotLoad>,
-    /// The load that each slot would have with one more request, divided by its weight. Policies compare these values,
-    /// so they are computed in advance.
+    /// The load that each slot would have with one more request, divided by its weight. Each pick compares these
+    /// values, so they are computed in advance.
     next_load: Vec<f64>,
     /// The failed requests that still count as open, in order of expiry. Each entry is `(until, slot)`, and
     /// expires when `picks` reaches `until`.
     failed: VecDeque<(u64, BackendIndex)>,
     /// The number of picks so far.
     picks: u64,
-    /// The number of candidates at the last pick.
-    candidates: u64,
+    /// The number of picks for which a failed request still counts as open.
+    failure_picks: u64,
     /// The latest turn (see `SlotLoad::turn`) at which an idle backend was chosen.
     turn: f64,
+    /// The position in the list of candidates at which the next search begins.
+    search_start: usize,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -40,26 +44,12 @@ struct SlotLoad {
 /// Number of picks per candidate for which a failed request still counts as open.
 const FAILURE_PICKS: u64 = 8;
 
-impl OpenRequestCounts {
-    pub(super) fn weigh(&mut self, slot: BackendIndex, weight: f64) {
-        cell(&mut self.open, slot).inverse_weight = 1.0 / weight;
-        cell(&mut self.next_load, slot);
-        self.recount(slot);
-    }
-
-    pub(super) fn forget(&mut self, slot: BackendIndex) {
-        *cell(&mut self.open, slot) = SlotLoad::default();
-        *cell(&mut self.next_load, slot) = 0.0;
-        // The slot's failures are dropped. Otherwise their expiry would lower the load of the next backend in this
-        // slot.
-        self.failed.retain(|&(_, other)| other != slot);
-    }
-
+impl LeastConnections {
     /// Starts a pick: removes the failed requests that have expired. Must be called once before each choice.
     #[inline]
-    pub(super) fn begin(&mut self, candidates: usize) {
+    fn begin(&mut self, candidates: usize) {
         self.picks += 1;
-        self.candidates = candidates as u64;
+        self.failure_picks = FAILURE_PICKS * candidates as u64;
         while let Some(&(until, slot)) = self.failed.front()
             && until <= self.picks
         {
@@ -70,7 +60,7 @@ impl OpenRequestCounts {
 
     /// Returns the load that `slot` would have with one more request, divided by its weight.
     #[inline]
-    pub(super) fn next_load(&self, slot: BackendIndex) -> f64 {
+    fn next_load(&self, slot: BackendIndex) -> f64 {
         self.next_load[slot as usize]
     }
 
@@ -79,13 +69,13 @@ impl OpenRequestCounts {
     /// Idle backends are chosen by turn instead of by load. If requests come one at a time, all backends are
     /// idle, and comparing `next_load` would always choose the backend with the greatest weight.
     #[inline]
-    pub(super) fn idle_turn(&self, slot: BackendIndex) -> Option<f64> {
+    fn idle_turn(&self, slot: BackendIndex) -> Option<f64> {
         let open = &self.open[slot as usize];
         (open.count == 0).then_some(open.turn)
     }
 
     #[inline]
-    pub(super) fn take(&mut self, slot: BackendIndex) {
+    fn take(&mut self, slot: BackendIndex) {
         let open = &mut self.open[slot as usize];
         if open.count == 0 {
             // Continue from the latest turn of any backend. Otherwise a backend that was busy for a long time
@@ -95,16 +85,6 @@ impl OpenRequestCounts {
         }
         open.count += 1;
         self.recount(slot);
-    }
-
-    #[inline]
-    pub(super) fn done(&mut self, slot: BackendIndex, outcome: RequestOutcome) {
-        match outcome {
-            RequestOutcome::Failed(_) => {
-                self.failed.push_back((self.picks + FAILURE_PICKS * self.candidates, slot));
-            }
-            RequestOutcome::Answered(_) | RequestOutcome::Abandoned(_) => self.end(slot),
-        }
     }
 
     #[inline]
@@ -122,15 +102,98 @@ impl OpenRequestCounts {
     }
 }
 
-/// Chooses the backend with the fewest open requests relative to its weight. Ties are broken round-robin; idle backends
-/// take turns in proportion to their weights.
-#[derive(Clone, Debug, Default)]
-pub struct LeastConnections {
-    load: OpenRequestCounts,
-    turn: usize,
+impl Policy for LeastConnections {
+    fn weigh(&mut self, slot: BackendIndex, weight: f64) {
+        cell(&mut self.open, slot).inverse_weight = 1.0 / weight;
+        cell(&mut self.next_load, slot);
+        self.recount(slot);
+    }
+
+    fn forget(&mut self, slot: BackendIndex) {
+        *cell(&mut self.open, slot) = SlotLoad::default();
+        *cell(&mut self.next_load, slot) = 0.0;
+        // The slot's failures are dropped. Otherwise their expiry would lower the load of the next backend in this
+        // slot.
+        self.failed.retain(|&(_, other)| other != slot);
+    }
+
+    fn pick(&mut self, _request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
+        self.begin(candidates.len());
+        // The search begins after the last choice, and only a strictly lower load wins, so ties are broken round-robin.
+        let first = if self.search_start < candidates.len() { self.search_start } else { 0 };
+        let (mut least, mut chosen) = (f64::INFINITY, 0);
+        // Two plain loops are faster than a modulo operation for each candidate.
+        for range in [first..candidates.len(), 0..first] {
+            let offset = range.start;
+            for (step, &slot) in candidates[range].iter().enumerate() {
+                let load = self.next_load(slot);
+                if load < least {
+                    (least, chosen) = (load, offset + step);
+                }
+            }
+        }
+        if self.idle_turn(candidates[chosen]).is_some() {
+            let mut next = f64::INFINITY;
+            for position in (first..candidates.len()).chain(0..first) {
+                if let Some(turn) = self.idle_turn(candidates[position])
+                    && turn < next
+                {
+                    (next, chosen) = (turn, position);
+                }
+            }
+        }
+        self.search_start = chosen + 1;
+        let slot = candidates[chosen];
+        self.take(slot);
+        Some(slot)
+    }
+
+    fn done(&mut self, _now: Instant, slot: BackendIndex, outcome: RequestOutcome) {
+        match outcome {
+            RequestOutcome::Failed(_) => self.failed.push_back((self.picks + self.failure_picks, slot)),
+            RequestOutcome::Answered(_) | RequestOutcome::Abandoned(_) => self.end(slot),
+        }
+    }
 }
 
-impl Policy for LeastConnections {
+/// Draws two different backends and chooses the less loaded one.
+///
+/// The load is nearly as even as if all backends were compared, but a pick takes constant time, and several
+/// clients do not all choose the same least loaded backend.
+///
+/// M. Mitzenmacher (2001), "The power of two choices in randomized load balancing".
+#[derive(Clone, Debug)]
+pub struct TwoChoices {
+    /// Only counts the load. Its own `pick` is not used.
+    load: LeastConnections,
+    random: Random,
+}
+
+impl TwoChoices {
+    /// Returns a policy whose random choices depend on `seed`.
+    pub fn new(seed: u64) -> Self {
+        Self { load: LeastConnections::default(), random: Random::new(seed) }
+    }
+}
+
+/// Returns two different random candidates, or the only candidate twice.
+#[inline]
+pub(super) fn pair(random: &mut Random, candidates: &[BackendIndex]) -> (BackendIndex, BackendIndex) {
+    let count = candidates.len() as u64;
+    // Both draws use the same random word, because its two halves are independent.
+    let word = random.word();
+    let first = ((word >> 32) * count) >> 32;
+    // An offset of 1 to count - 1 gives each other candidate the same chance, without a second try.
+    let second =
+        if count > 1 { (first + 1 + (((word & 0xffff_ffff) * (count - 1)) >> 32)) % count } else { first };
+    (candidates[first as usize], candidates[second as usize])
+}
+
+impl Policy for TwoChoices {
+    fn reseed(&mut self, seed: u64) {
+        self.random = Random::new(seed);
+    }
+
     fn weigh(&mut self, slot: BackendIndex, weight: f64) {
         self.load.weigh(slot, weight);
     }
@@ -141,36 +204,17 @@ impl Policy for LeastConnections {
 
     fn pick(&mut self, _request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         self.load.begin(candidates.len());
-        // The search begins after the last choice, and only a strictly lower load wins, so ties are broken round-robin.
-        let first = if self.turn < candidates.len() { self.turn } else { 0 };
-        let (mut least, mut chosen) = (f64::INFINITY, 0);
-        // Two plain loops are faster than a modulo operation for each candidate.
-        for range in [first..candidates.len(), 0..first] {
-            let offset = range.start;
-            for (step, &slot) in candidates[range].iter().enumerate() {
-                let load = self.load.next_load(slot);
-                if load < least {
-                    (least, chosen) = (load, offset + step);
-                }
-            }
-        }
-        if self.load.idle_turn(candidates[chosen]).is_some() {
-            let mut next = f64::INFINITY;
-            for position in (first..candidates.len()).chain(0..first) {
-                if let Some(turn) = self.load.idle_turn(candidates[position])
-                    && turn < next
-                {
-                    (next, chosen) = (turn, position);
-                }
-            }
-        }
-        self.turn = chosen + 1;
-        let slot = candidates[chosen];
-        self.load.take(slot);
-        Some(slot)
+        let (first, second) = pair(&mut self.random, candidates);
+        let is_second = match (self.load.idle_turn(first), self.load.idle_turn(second)) {
+            (Some(one), Some(other)) => other < one,
+            _ => self.load.next_load(second) < self.load.next_load(first),
+        };
+        let chosen = if is_second { second } else { first };
+        self.load.take(chosen);
+        Some(chosen)
     }
 
-    fn done(&mut self, _now: Instant, slot: BackendIndex, outcome: RequestOutcome) {
-        self.load.done(slot, outcome);
+    fn done(&mut self, now: Instant, slot: BackendIndex, outcome: RequestOutcome) {
+        self.load.done(now, slot, outcome);
     }
 }

@@ -45,7 +45,6 @@ mod least_connections;
 mod peak_ewma;
 mod policy;
 mod stateless;
-mod two_choices;
 mod weighted_round_robin;
 
 pub use balancer::{
@@ -53,11 +52,10 @@ pub use balancer::{
 };
 pub use hashed::{NOWHERE, RingBackends};
 pub use healthy::{HealthSettings, Healthy};
-pub use least_connections::LeastConnections;
+pub use least_connections::{LeastConnections, TwoChoices};
 pub use peak_ewma::PeakEwma;
 pub use policy::{BackendRequest, Policy, RequestOutcome, cell};
 pub use stateless::{RandomChoice, RoundRobin, Stateless, WeightedRandom};
-pub use two_choices::TwoChoices;
 pub use weighted_round_robin::WeightedRoundRobin;
 
 /// Returns the policy with this name, which is its class name in Python: `RoundRobin`, `WeightedRoundRobin`, `Random`,

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use super::BackendIndex;
+use super::least_connections::pair;
 use super::policy::{BackendRequest, Policy, RequestOutcome, cell};
-use super::two_choices::pair;
 use crate::base::random::Random;
 use crate::base::time::Instant;
 
@@ -36,12 +36,8 @@ impl PeakEwma {
     /// Returns a policy whose random choices depend on `seed`. The weight of an observation falls to 1/e
     /// after `decay`; a failure counts as a latency of at least `penalty`.
     pub fn new(seed: u64, decay: Duration, penalty: Duration) -> Self {
-        Self {
-            slots: Vec::new(),
-            random: Random::new(seed),
-            decay: decay.as_secs_f64(),
-            penalty: penalty.as_secs_f64(),
-        }
+        let (decay, penalty) = (decay.as_secs_f64(), penalty.as_secs_f64());
+        Self { slots: Vec::new(), random: Random::new(seed), decay, penalty }
     }
 
     /// Returns the fraction of its weight that an observation still has after `age`.
@@ -65,19 +61,6 @@ impl PeakEwma {
             None if expectation.open == 0 => 0.0,
             None => f64::MAX / 2.0,
         }
-    }
-
-    fn observe(&mut self, now: Instant, slot: BackendIndex, seconds: f64) {
-        let age = now - self.slots[slot as usize].stamp;
-        let rest = self.rest(age);
-        let expectation = &mut self.slots[slot as usize];
-        // A slower answer replaces the average at once. A faster one is blended in, with a weight that grows
-        // with the age of the average.
-        expectation.latency = Some(match expectation.latency {
-            Some(latency) if seconds < latency => latency * rest + seconds * (1.0 - rest),
-            _ => seconds,
-        });
-        expectation.stamp = now;
     }
 }
 
@@ -105,20 +88,25 @@ impl Policy for PeakEwma {
     fn done(&mut self, now: Instant, slot: BackendIndex, outcome: RequestOutcome) {
         let open = &mut self.slots[slot as usize].open;
         *open = open.saturating_sub(1);
-        match outcome {
-            RequestOutcome::Answered(latency) => self.observe(now, slot, latency.as_secs_f64()),
-            RequestOutcome::Failed(latency) => {
-                self.observe(now, slot, latency.as_secs_f64().max(self.penalty));
-            }
+        let seconds = match outcome {
+            RequestOutcome::Answered(latency) => latency.as_secs_f64(),
+            RequestOutcome::Failed(latency) => latency.as_secs_f64().max(self.penalty),
             // The time that the caller waited is a lower bound on the latency of an abandoned request. If it were
             // ignored, a backend that never answers would look fast, and get all requests.
-            RequestOutcome::Abandoned(elapsed) => {
-                let expected = Policy::latency(self, now, slot).unwrap_or_default();
-                if elapsed > expected {
-                    self.observe(now, slot, elapsed.as_secs_f64());
-                }
+            RequestOutcome::Abandoned(waited) if waited <= self.latency(now, slot).unwrap_or_default() => {
+                return;
             }
-        }
+            RequestOutcome::Abandoned(waited) => waited.as_secs_f64(),
+        };
+        let rest = self.rest(now - self.slots[slot as usize].stamp);
+        let expectation = &mut self.slots[slot as usize];
+        // A slower answer replaces the average at once. A faster one is blended in, with a weight that grows
+        // with the age of the average.
+        expectation.latency = Some(match expectation.latency {
+            Some(latency) if seconds < latency => latency * rest + seconds * (1.0 - rest),
+            _ => seconds,
+        });
+        expectation.stamp = now;
     }
 
     fn timed(&self) -> bool {

@@ -46,19 +46,6 @@ impl<S: Stateless + Clone + 'static> Policy for S {
     }
 }
 
-/// A seeded random generator that threads share.
-///
-/// `SplitMix64` applies a mixing function to a counter, so each draw needs only one atomic addition.
-/// `Relaxed` ordering is enough, because no other data is published through the counter.
-#[derive(Debug, Default)]
-struct Draws(AtomicU64);
-
-impl Draws {
-    fn word(&self) -> u64 {
-        mix(self.0.fetch_add(GOLDEN, Ordering::Relaxed).wrapping_add(GOLDEN))
-    }
-}
-
 /// Chooses each backend in turn.
 #[derive(Clone, Debug, Default)]
 pub struct RoundRobin {
@@ -76,33 +63,40 @@ impl Stateless for RoundRobin {
 }
 
 /// Chooses a backend uniformly at random.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct RandomChoice {
-    draws: Arc<Draws>,
+    /// The state of a `SplitMix64` generator, which all clones share.
+    counter: Arc<AtomicU64>,
 }
 
 impl RandomChoice {
     /// Returns a policy whose random choices depend on `seed`.
     pub fn new(seed: u64) -> Self {
-        Self { draws: Arc::new(Draws(AtomicU64::new(seed))) }
+        Self { counter: Arc::new(AtomicU64::new(seed)) }
+    }
+
+    /// Draws a random word. `SplitMix64` applies a mixing function to a counter, so a draw needs only one atomic
+    /// addition. `Relaxed` ordering is enough, because no other data is published through the counter.
+    fn word(&self) -> u64 {
+        mix(self.counter.fetch_add(GOLDEN, Ordering::Relaxed).wrapping_add(GOLDEN))
     }
 }
 
 impl Stateless for RandomChoice {
     fn reseed(&self, seed: u64) {
-        self.draws.0.store(seed, Ordering::Relaxed);
+        self.counter.store(seed, Ordering::Relaxed);
     }
 
     #[inline]
     fn pick(&self, _request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
-        Some(candidates[scale(self.draws.word(), candidates.len() as u64) as usize])
+        Some(candidates[scale(self.word(), candidates.len() as u64) as usize])
     }
 }
 
 /// Chooses a random backend, with a probability in proportion to its weight, by the alias method.
 #[derive(Clone, Debug, Default)]
 pub struct WeightedRandom {
-    draws: Arc<Draws>,
+    draws: RandomChoice,
     weights: Vec<f64>,
     /// The slot of each column of `table`.
     members: Vec<BackendIndex>,
@@ -112,7 +106,7 @@ pub struct WeightedRandom {
 impl WeightedRandom {
     /// Returns a policy whose random choices depend on `seed`.
     pub fn new(seed: u64) -> Self {
-        Self { draws: Arc::new(Draws(AtomicU64::new(seed))), ..Self::default() }
+        Self { draws: RandomChoice::new(seed), ..Self::default() }
     }
 
     /// Draws one of `candidates` in proportion to their weights, by adding up the weights.
@@ -133,7 +127,7 @@ impl WeightedRandom {
 
 impl Stateless for WeightedRandom {
     fn reseed(&self, seed: u64) {
-        self.draws.0.store(seed, Ordering::Relaxed);
+        Stateless::reseed(&self.draws, seed);
     }
 
     fn weigh(&mut self, slot: BackendIndex, weight: f64) {

@@ -154,9 +154,8 @@ impl Drop for AccessLog {
         let mut pending = locked(pending);
         pending.is_closing = true;
         changed.notify_all();
-        let (pending, _) = changed
-            .wait_timeout_while(pending, self.close_timeout, |pending| !pending.is_closed)
-            .unwrap_or_else(PoisonError::into_inner);
+        let waited = changed.wait_timeout_while(pending, self.close_timeout, |pending| !pending.is_closed);
+        let (pending, _) = waited.unwrap_or_else(PoisonError::into_inner);
         if !pending.is_closed {
             tracing::warn!(target: "coterie::proxy", "the access log {} is blocked, so its last lines may be lost", path.display());
         }
@@ -169,12 +168,9 @@ impl SharedLog {
         let (mut batch, mut is_torn, warnings) = (Vec::new(), false, Throttle::default());
         let mut is_last = false;
         while !is_last {
-            let (mut pending, _) = self
-                .changed
-                .wait_timeout_while(locked(&self.pending), ROUND, |pending| {
-                    pending.bytes.len() < BATCH && !pending.is_closing
-                })
-                .unwrap_or_else(PoisonError::into_inner);
+            let can_wait = |pending: &mut PendingLines| pending.bytes.len() < BATCH && !pending.is_closing;
+            let waited = self.changed.wait_timeout_while(locked(&self.pending), ROUND, can_wait);
+            let (mut pending, _) = waited.unwrap_or_else(PoisonError::into_inner);
             batch.clear();
             std::mem::swap(&mut batch, &mut pending.bytes);
             is_last = pending.is_closing;

@@ -2,8 +2,8 @@
 //! a separate backend.
 //!
 //! The balancer chooses a host name, and this module then chooses one of that name's addresses: by the request's key if
-//! the balancer uses keys, and otherwise the least busy address. The slots that this module returns cover both: `2 * n`
-//! is the balancer's slot `n`, and `2 * n + 1` is the resolved address with index `n`.
+//! the balancer uses keys, and otherwise the least busy address. This module has its own slot numbers: an even slot
+//! `2 * n` is the balancer's slot `n`, and an odd slot `2 * n + 1` is the resolved address with index `n`.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -16,10 +16,7 @@ use tokio::net::lookup_host;
 use xxhash_rust::xxh3::{xxh3_64, xxh3_64_with_seed};
 
 use super::endpoints::{authority, within};
-use super::{Chooser, locked};
-
-/// A backend's slot and its address.
-pub(super) type Choice = (BackendIndex, Arc<str>);
+use super::{Choice, Chooser, locked};
 
 /// The result of the last successful lookup of each host name. All routes share it, so it outlasts a reload.
 pub(super) type Names = Mutex<BTreeMap<Arc<str>, Vec<IpAddr>>>;
@@ -65,6 +62,7 @@ impl Addresses {
         let mut excluded: Vec<_> =
             exclude.iter().filter(|slot| *slot % 2 == 0).map(|slot| slot / 2).collect();
         let is_allowed = |index: usize| !exclude.contains(&(2 * index as BackendIndex + 1));
+        // The balancer must skip a host name if all of its addresses are excluded.
         for host in exclude.iter().filter(|slot| *slot % 2 == 1).map(|slot| &hosts[*slot as usize / 2]) {
             let is_left =
                 |(index, other): (usize, &Host)| other.belongs_to(&host.name.1) && is_allowed(index);

@@ -6,9 +6,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use tokio::net::TcpStream;
 use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 use super::Throttle;
+use crate::descriptors::MarkedDescriptor;
 
 /// How long a connection must be idle before it may be closed to make room for a new client. On a connection
 /// that was used more recently, the next request may well be in flight already.
@@ -34,13 +36,13 @@ impl Admission {
         }
     }
 
-    /// Returns the permit for one more connection, unless the limit is reached.
-    pub(super) fn try_admit(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.permits).try_acquire_owned().ok()
-    }
-
-    /// Evicts a connection that is between two requests, and waits for a permit.
-    pub(super) async fn make_room(&self) -> Option<OwnedSemaphorePermit> {
+    /// Returns the permit for a new client. At the limit, evicts a connection that is between two requests, and waits
+    /// for a permit.
+    pub(super) async fn admit(&self, client: &TcpStream) -> Option<OwnedSemaphorePermit> {
+        if let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() {
+            return Some(permit);
+        }
+        let _mark = MarkedDescriptor::of(client);
         if self.warnings.allows() {
             tracing::warn!(
                 target: "coterie::proxy",
@@ -52,7 +54,8 @@ impl Admission {
         self.eviction.notify_one();
         let permit = Arc::clone(&self.permits).acquire_owned().await.ok();
         self.is_crowded.store(false, Ordering::Relaxed);
-        // Consume the notification if no idle connection did, or it would needlessly close a later connection.
+        // If no idle connection has consumed the notification, consume it here. Otherwise it would needlessly
+        // close the next connection that becomes idle.
         pin!(self.eviction.notified()).enable();
         permit
     }

@@ -14,10 +14,10 @@ use tokio::sync::Notify;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
-use super::addresses::{Addresses, Choice, session_id};
+use super::addresses::{Addresses, session_id};
 use super::endpoints::{Backend, Dialer, Greeting, is_blameless, is_name};
 use super::stream::Stream;
-use super::{Failure, HealthCheck, Throttle, Upstream, locked};
+use super::{Choice, Failure, HealthCheck, Throttle, Upstream, locked};
 
 /// How often a backend that is down is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(200);
@@ -103,7 +103,7 @@ impl Backends {
         })
     }
 
-    /// Returns whether these backends belong to `upstream`. If so, a new route can reuse their state.
+    /// Returns whether `upstream` has the same balancer and health check. If so, a new route can reuse `self`.
     pub(super) fn are(&self, upstream: &Upstream) -> bool {
         self.addresses.chooser.identity() == upstream.chooser.identity() && self.check == upstream.check
     }
@@ -153,16 +153,12 @@ impl Backends {
                 // The rare paths are boxed, so that they do not add to the memory of each connection.
                 None => Box::pin(this.queue(demand, &mut has_left)).await,
             };
-            if choice.is_err() && this.successor.get().is_some() {
-                continue;
-            }
-            let (slot, address) = choice.map_err(|failure| {
-                if errors.is_empty() || failure.is_gone() {
-                    failure
-                } else {
-                    Failure::new(502, errors.join("; "))
-                }
-            })?;
+            let (slot, address) = match choice {
+                Ok(choice) => choice,
+                Err(_) if this.successor.get().is_some() => continue,
+                Err(failure) if errors.is_empty() || failure.is_gone() => return Err(failure),
+                Err(_) => return Err(Failure::new(502, errors.join("; "))),
+            };
             let (backend, is_on_probation) = this.backend(slot, address);
             let mut open = OpenRequest {
                 backends: this,
@@ -174,7 +170,7 @@ impl Backends {
                 is_open: true,
                 is_reused: false,
             };
-            // The backend is new, and has not passed a health check yet. Choose again, which now avoids it.
+            // The backend is new, and has not passed a health check yet. Choose again; the next choice avoids it.
             if is_on_probation {
                 open.excuse();
                 continue;
@@ -244,9 +240,7 @@ impl Backends {
             }
         }
         // Forget the doubts about removed backends. Otherwise a new backend that reuses the slot would be avoided.
-        self.update_doubts(|doubts| {
-            doubts.retain(|(slot, _), address| is_same(in_service.get(slot), address));
-        });
+        self.update_doubts(|doubts| doubts.retain(|key, address| is_same(in_service.get(&key.0), address)));
         // Waiting requests must also be woken for a backend that was added or has recovered.
         self.freed.notify_waiters();
     }
@@ -318,10 +312,8 @@ impl Backends {
         let full = &avoided[failed.len()..];
         let choice = match self.choose_pinned(demand, full) {
             Some(choice) => choice,
-            None if self.doubt_count.load(Ordering::Relaxed) == 0 => {
-                self.addresses.pick(key, &avoided, false)
-            }
-            None => self.choose_in_doubt(key, failed, full),
+            None if self.doubt_count.load(Ordering::Relaxed) > 0 => self.choose_in_doubt(demand, full),
+            None => self.addresses.pick(key, &avoided, false),
         };
         if let (Ok((slot, _)), Some(_)) = (&choice, limit) {
             *cell(&mut locked(&self.busy), *slot) += 1;
@@ -352,14 +344,10 @@ impl Backends {
         self.addresses.pick(demand.key, &others, false).ok().map(Ok)
     }
 
-    /// Chooses from the best non-empty class of backends, even if the request has to wait for capacity there. The
-    /// classes, best first, are: healthy, silent, ejected but passing the health check, and down.
-    fn choose_in_doubt(
-        &self,
-        key: &str,
-        failed: &[BackendIndex],
-        full: &[BackendIndex],
-    ) -> Result<Choice, String> {
+    /// Chooses a backend while some are being avoided. The order of preference is: healthy, silent, ejected but passing
+    /// the health check, and down. A request waits for a busy backend rather than use one of a worse class.
+    fn choose_in_doubt(&self, demand: &BackendDemand<'_>, full: &[BackendIndex]) -> Result<Choice, String> {
+        let (key, failed) = (demand.key, &demand.failed[..]);
         let [silent, down, new] = [Doubt::Silent, Doubt::Down, Doubt::New].map(|doubt| self.with(doubt));
         let pick = |also: &[BackendIndex], ejected| {
             self.addresses.pick(key, &[failed, full, &new[..], also].concat(), ejected)
@@ -393,9 +381,8 @@ impl Backends {
             // A backend that is down may have recovered, so trying it is better than a certain failure.
             choice = pick(&[], false);
         }
-        choice.map_err(|reason| {
-            if new.is_empty() { reason } else { "no backend has passed the health check".to_owned() }
-        })
+        let unchecked = |_| "no backend has passed the health check".to_owned();
+        if new.is_empty() { choice } else { choice.map_err(unchecked) }
     }
 
     fn has(&self, slot: BackendIndex, doubt: Doubt) -> bool {
@@ -423,24 +410,14 @@ impl Backends {
             if let Some(choice) = self.choose(demand) {
                 return choice;
             }
+            let late = |_| Failure::new(503, "all backends are busy, or await their first health check");
             poll_fn(|context| {
                 if has_left(context) {
                     return Poll::Ready(Err(Failure::gone()));
                 }
-                freed.as_mut().poll(context).map_err(|_| {
-                    Failure::new(503, "all backends are busy, or await their first health check")
-                })
+                freed.as_mut().poll(context).map_err(late)
             })
             .await?;
-        }
-    }
-
-    fn free(&self, slot: BackendIndex) {
-        if self.dialer.settings.requests_max.is_some() {
-            if let Some(open) = locked(&self.busy).get_mut(slot as usize) {
-                *open = open.saturating_sub(1);
-            }
-            self.freed.notify_one();
         }
     }
 
@@ -477,10 +454,9 @@ impl Backends {
     /// Records a reason to avoid a backend. Returns false if it was already recorded, in which case a task
     /// that will clear it is already running.
     fn doubt(&self, slot: BackendIndex, address: &Arc<str>, doubt: Doubt) -> bool {
+        let before = self.update_doubts(|doubts| doubts.insert((slot, doubt), Arc::clone(address)));
         // The slot may have been reused for another backend, so the address is compared too.
-        self.update_doubts(|doubts| {
-            !is_same(doubts.insert((slot, doubt), Arc::clone(address)).as_ref(), address)
-        })
+        !is_same(before.as_ref(), address)
     }
 
     fn clear(&self, slot: BackendIndex, address: &Arc<str>, doubt: Doubt) {
@@ -548,7 +524,7 @@ fn is_same(known: Option<&Arc<str>>, address: &Arc<str>) -> bool {
 pub(super) struct OpenRequest<'a> {
     backends: &'a Arc<Backends>,
     slot: BackendIndex,
-    backend: Arc<Backend>,
+    pub(super) backend: Arc<Backend>,
     /// The backend's epoch when this request began.
     epoch: u32,
     began: Instant,
@@ -579,11 +555,6 @@ impl OpenRequest<'_> {
         }
     }
 
-    /// Keeps the connection for the next request to the same backend.
-    pub(super) fn keep(&self, stream: Stream) {
-        self.backend.keep(stream);
-    }
-
     /// Ends a request that the backend accepted but did not answer, and excludes that backend from the request's
     /// retries. Other requests also avoid the backend for a while.
     pub(super) fn fail(&mut self, error: &io::Error, demand: &mut BackendDemand<'_>) {
@@ -600,7 +571,7 @@ impl OpenRequest<'_> {
         self.backends.avoid(self.slot, &self.backend, error, doubt);
     }
 
-    /// Ends a request whose failure is not the backend's: it counts neither as a failure nor as a slow
+    /// Ends a request without blaming the backend. The balancer counts the request neither as a failure nor as a slow
     /// answer.
     pub(super) fn excuse(&mut self) {
         self.latency.get_or_insert(Duration::ZERO);
@@ -609,11 +580,17 @@ impl OpenRequest<'_> {
 
     pub(super) fn end(&mut self, outcome: fn(Duration) -> RequestOutcome) {
         // `drop` calls this, too, and the balancer must learn of each request only once.
-        if std::mem::replace(&mut self.is_open, false) {
-            self.backends.free(self.slot);
-            let latency = self.latency.unwrap_or_else(|| self.began.elapsed());
-            self.backends.addresses.done(self.slot, outcome(latency));
+        if !std::mem::replace(&mut self.is_open, false) {
+            return;
         }
+        if self.backends.dialer.settings.requests_max.is_some() {
+            if let Some(open) = locked(&self.backends.busy).get_mut(self.slot as usize) {
+                *open = open.saturating_sub(1);
+            }
+            self.backends.freed.notify_one();
+        }
+        let latency = self.latency.unwrap_or_else(|| self.began.elapsed());
+        self.backends.addresses.done(self.slot, outcome(latency));
     }
 }
 

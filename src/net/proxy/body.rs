@@ -207,12 +207,8 @@ impl Chunks {
             (ChunkState::LastEnd, b'\n') => ChunkState::Over,
             // Control characters are refused everywhere, because a backend might treat a bare line feed as the end of
             // the line, and then disagree with the proxy about where the body ends.
-            (state @ (ChunkState::Extension | ChunkState::TrailerValue), b'\t' | b' '..=b'~' | 128..) => {
-                state
-            }
-            (ChunkState::Trailer | ChunkState::TrailerName, byte) if is_token(byte) => {
-                ChunkState::TrailerName
-            }
+            (ChunkState::Extension | ChunkState::TrailerValue, b'\t' | b' '..=b'~' | 128..) => self.state,
+            (ChunkState::Trailer | ChunkState::TrailerName, _) if is_token(byte) => ChunkState::TrailerName,
             _ => return Err(MalformedBody),
         })
     }
@@ -226,8 +222,7 @@ mod tests {
 
     #[test]
     fn a_chunked_body_ends_at_the_same_byte_however_it_is_cut() {
-        let mut bytes = WHOLE.to_vec();
-        bytes.extend_from_slice(b"GET / HTTP/1.1\r\n");
+        let bytes = [WHOLE, b"GET / HTTP/1.1\r\n"].concat();
         for first in 0..bytes.len() {
             let mut body = Body::chunked();
             let one = body.take(&bytes[..first]).unwrap();

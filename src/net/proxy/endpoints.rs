@@ -6,14 +6,14 @@ use std::sync::atomic::AtomicU32;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use rustls::ClientConfig;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::{Instant, timeout};
 
 use super::addresses::Names;
 use super::stream::Stream;
-use super::tls::{self, Connector};
-use super::{HealthCheck, ProxySettings, head, locked, preface};
+use super::{HealthCheck, ProxySettings, head, locked, preface, tls};
 
 /// A request that cannot be retried reuses only connections that were idle for less than this. A backend may close an
 /// idle connection at any moment, and the proxy could not tell whether the backend had seen the request.
@@ -23,20 +23,21 @@ pub(super) const IDLE_MAX: Duration = Duration::from_secs(60);
 /// The timeout of a health check's request. The connect timeout applies instead if it is longer.
 const CHECK_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
-/// The settings, the TLS connector and the resolved names for all connections to backends.
+/// The settings, the TLS configuration and the resolved names for all connections to backends.
 pub(super) struct Dialer {
     pub(super) settings: ProxySettings,
-    pub(super) connector: Connector,
+    /// Built on first use: most proxies have no TLS backend, and some systems have no CA certificates.
+    pub(super) tls: Mutex<Option<Arc<ClientConfig>>>,
     pub(super) names: Arc<Names>,
 }
 
-/// How a connection to a backend begins. The default is for HTTP.
+/// What a backend is told about a TCP client when the proxy connects. HTTP and health checks use the default.
 #[derive(Clone, Copy, Default)]
 pub(super) struct Greeting<'a> {
-    /// The PROXY protocol header, which is sent before the TLS handshake.
-    pub(super) preface: &'a [u8],
-    /// The protocols that the handshake offers (ALPN); `None` for HTTP/1.1.
-    pub(super) protocols: Option<&'a [Vec<u8>]>,
+    /// The addresses for the PROXY protocol's preface, which is sent before the TLS handshake.
+    pub(super) ends: Option<&'a preface::Ends>,
+    /// The protocols that the client has offered in its TLS handshake (ALPN).
+    pub(super) offered: &'a [Vec<u8>],
 }
 
 #[derive(Default)]
@@ -114,15 +115,18 @@ impl Backend {
     }
 
     pub(super) async fn connect(&self, dialer: &Dialer, greeting: Greeting<'_>) -> io::Result<Stream> {
+        let version = dialer.settings.writes_preface;
+        let preface =
+            version.map(|version| preface::write(version, greeting.ends.copied())).unwrap_or_default();
         let connecting = async {
             if let Some(path) = socket_path(&self.address) {
                 let mut stream = UnixStream::connect(path).await?;
-                return stream.write_all(greeting.preface).await.map(|()| Stream::unix(stream));
+                return stream.write_all(&preface).await.map(|()| Stream::unix(stream));
             }
             let target = socket_address(&self.address).ok_or(io::ErrorKind::InvalidInput)?;
             let mut stream = TcpStream::connect(target).await?;
             stream.set_nodelay(true)?;
-            stream.write_all(greeting.preface).await?;
+            stream.write_all(&preface).await?;
             if !self.address.starts_with("https://") {
                 return Ok(Stream::plain(stream));
             }
@@ -130,19 +134,14 @@ impl Backend {
                 Some(name) if !self.address.contains('@') => name,
                 _ => authority(&self.address).rsplit_once(':').unwrap_or_default().0,
             };
-            Box::pin(dialer.connector.connect(host, greeting.protocols, stream)).await
+            Box::pin(dialer.secure(host, greeting.offered, stream)).await
         };
         within(dialer.settings.connect_timeout, "no connection in time", connecting).await
     }
 
     /// Succeeds if the backend accepts a connection, and passes the HTTP health check if there is one.
     pub(super) async fn check(&self, dialer: &Dialer, check: Option<&HealthCheck>) -> io::Result<()> {
-        let settings = &dialer.settings;
-        let preface =
-            settings.writes_preface.map(|version| preface::write(version, None)).unwrap_or_default();
-        let greeting =
-            Greeting { preface: &preface, protocols: settings.is_tcp.then_some(&settings.backend_protocols) };
-        let mut stream = self.connect(dialer, greeting).await?;
+        let mut stream = self.connect(dialer, Greeting::default()).await?;
         let Some(HealthCheck { path, host, status: expected, .. }) = check else { return Ok(()) };
         let own = if socket_path(&self.address).is_some() { "localhost" } else { authority(&self.address) };
         let host = host.as_deref().unwrap_or(own);
@@ -161,7 +160,7 @@ impl Backend {
                 }
             }
         };
-        let limit = CHECK_TIMEOUT_MIN.max(settings.connect_timeout);
+        let limit = CHECK_TIMEOUT_MIN.max(dialer.settings.connect_timeout);
         let status = within(limit, &format!("{path} did not answer within {limit:?}"), asking).await?;
         if expected.map_or(status < 400, |expected| status == expected) {
             return Ok(());

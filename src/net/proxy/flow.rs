@@ -60,20 +60,6 @@ impl Alarm {
     }
 }
 
-/// Reads the available bytes, or waits for some until the alarm expires.
-pub(super) async fn fill(
-    from: &mut Stream,
-    buffer: &mut StreamBuffer,
-    room: usize,
-    alarm: &mut Alarm,
-) -> io::Result<usize> {
-    poll_fn(|context| match from.poll_fill(buffer, room, context) {
-        Poll::Pending => alarm.poll(context).map(Err),
-        ready @ Poll::Ready(_) => ready,
-    })
-    .await
-}
-
 /// Which side of a flow has failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum FlowError {
@@ -84,6 +70,8 @@ pub(super) enum FlowError {
     /// A write to the receiving end has failed.
     To,
 }
+
+type FlowResult = Result<(), FlowError>;
 
 /// A receiver that accepts no bytes for this long counts as stalled. A sender that gives up after a stall is not
 /// blamed, because its own timeout may be shorter than the proxy's.
@@ -98,7 +86,7 @@ pub(super) struct Flow {
     recoding: Recoding,
     /// The spool from which the body is read instead of the sender.
     spool: Option<Arc<Spool>>,
-    outcome: Option<Result<(), FlowError>>,
+    outcome: Option<FlowResult>,
     /// The number of bytes that have been written.
     pub(super) passed: u64,
     /// The number of bytes of the body that were read, without the framing of chunks.
@@ -164,7 +152,7 @@ impl Flow {
         surplus: &mut StreamBuffer,
         alarm: &mut Alarm,
         context: &mut Context<'_>,
-    ) -> Poll<Result<(), FlowError>> {
+    ) -> Poll<FlowResult> {
         loop {
             if let Some(outcome) = self.outcome {
                 return Poll::Ready(outcome);
@@ -173,12 +161,30 @@ impl Flow {
                 self.blocked.get_or_insert_with(Instant::now);
                 return Poll::Pending;
             };
-            self.outcome = match written {
-                Ok(()) if !self.body.is_over() => {
-                    ready!(self.poll_read(from, surplus, alarm, context)).err().map(Err)
-                }
-                outcome => Some(outcome),
+            if written.is_err() || self.body.is_over() {
+                return Poll::Ready(*self.outcome.insert(written));
+            }
+            let read = match (&self.spool, &self.body) {
+                (Some(spool), Body::Known(left)) => spool.read(*left, &mut self.waiting),
+                _ => ready!(from.poll_fill(&mut self.waiting, LARGE, context)),
             };
+            match read {
+                Ok(0) if matches!(self.body, Body::UntilClose) => {
+                    self.body = Body::Known(0);
+                    self.waiting.extend_from_slice(self.recoding.end());
+                }
+                // A sized or chunked body that ends early must not be mistaken for a complete one.
+                Ok(0) | Err(_) => self.outcome = Some(Err(FlowError::From)),
+                Ok(_) => {
+                    alarm.restart();
+                    if let Ok(data) = self.recoding.apply(&mut self.body, &mut self.waiting, 0, surplus) {
+                        self.data += data as u64;
+                    } else {
+                        self.waiting.clear();
+                        self.outcome = Some(Err(FlowError::Malformed));
+                    }
+                }
+            }
         }
     }
 
@@ -187,13 +193,10 @@ impl Flow {
         to: &mut Stream,
         alarm: &mut Alarm,
         context: &mut Context<'_>,
-    ) -> Poll<Result<(), FlowError>> {
+    ) -> Poll<FlowResult> {
         while self.written < self.waiting.len() {
-            let Ok(count @ 1..) =
-                ready!(Pin::new(&mut *to).poll_write(context, &self.waiting[self.written..]))
-            else {
-                return Poll::Ready(Err(FlowError::To));
-            };
+            let written = ready!(Pin::new(&mut *to).poll_write(context, &self.waiting[self.written..]));
+            let Ok(count @ 1..) = written else { return Poll::Ready(Err(FlowError::To)) };
             self.written += count;
             self.passed += count as u64;
             self.unblock(alarm);
@@ -213,37 +216,6 @@ impl Flow {
             alarm.restart();
         }
     }
-
-    fn poll_read(
-        &mut self,
-        from: &mut Stream,
-        surplus: &mut StreamBuffer,
-        alarm: &mut Alarm,
-        context: &mut Context<'_>,
-    ) -> Poll<Result<(), FlowError>> {
-        let read = match (&self.spool, &self.body) {
-            (Some(spool), Body::Known(left)) => spool.read(*left, &mut self.waiting),
-            _ => ready!(from.poll_fill(&mut self.waiting, LARGE, context)),
-        };
-        Poll::Ready(match read {
-            Ok(0) if matches!(self.body, Body::UntilClose) => {
-                self.body = Body::Known(0);
-                self.waiting.extend_from_slice(self.recoding.end());
-                Ok(())
-            }
-            // A sized or chunked body that ends early must not be mistaken for a complete one.
-            Ok(0) | Err(_) => Err(FlowError::From),
-            Ok(_) => {
-                alarm.restart();
-                let Ok(data) = self.recoding.apply(&mut self.body, &mut self.waiting, 0, surplus) else {
-                    self.waiting.clear();
-                    return Poll::Ready(Err(FlowError::Malformed));
-                };
-                self.data += data as u64;
-                Ok(())
-            }
-        })
-    }
 }
 
 /// Copies bytes in both directions until both sides have closed. The buffers `to_backend` and `to_client` are sent
@@ -255,10 +227,10 @@ pub(super) async fn tunnel(
     alarm: &mut Alarm,
     passed: &mut u64,
 ) -> bool {
-    let (mut up, mut down) =
-        (Flow::new(to_backend, Body::UntilClose), Flow::new(to_client, Body::UntilClose));
-    // Each side gets a TCP reset at the end, unless the other side has shut down its direction cleanly. So `resets`
-    // also shows whether the direction towards that side is still open.
+    let mut up = Flow::new(to_backend, Body::UntilClose);
+    let mut down = Flow::new(to_client, Body::UntilClose);
+    // When a stream is dropped, its peer gets a TCP reset, unless the flow to that peer has ended cleanly. So a
+    // stream's `resets` stays true for as long as the flow to it is open.
     (client.resets, backend.resets) = (true, true);
     let (mut none, mut backend_ended_first) = (StreamBuffer::default(), false);
     alarm.restart();

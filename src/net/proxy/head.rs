@@ -12,8 +12,9 @@ use std::mem::MaybeUninit;
 use std::net::Ipv6Addr;
 use std::sync::Arc;
 
-use httparse::{Header, ParserConfig};
+use httparse::{Error, Header, ParserConfig, Status};
 
+use super::Failure;
 use super::body::{Body, Recoding};
 
 /// Maximum size of a head in bytes.
@@ -24,20 +25,9 @@ const FIELDS_MAX: usize = 1000;
 /// Maximum number of elements in `Connection`. It bounds the cost of comparing each element with each field name.
 const OPTIONS_MAX: usize = 100;
 
-/// Why a request is not passed on: the status, and the reason in words.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Refusal {
-    /// The status of the answer.
-    pub status: u16,
-    /// The reason, for the client and the log.
-    pub reason: &'static str,
+fn malformed_host() -> Failure {
+    Failure::new(400, "the host of the request is malformed")
 }
-
-const fn refuse(status: u16, reason: &'static str) -> Refusal {
-    Refusal { status, reason }
-}
-
-const MALFORMED_HOST: Refusal = refuse(400, "the host of the request is malformed");
 
 /// The parsed head of a request.
 #[derive(Clone, Debug)]
@@ -57,8 +47,8 @@ pub struct RequestHead {
     pub is_old: bool,
     /// Whether the client waits for `100 Continue` before it sends its body.
     pub expects: bool,
-    /// `path` and `host` are the offsets of these parts in the head, if the target is an absolute URI such as
-    /// `http://host/path`. Both are 0 if the target is only a path.
+    /// If the target is an absolute URI such as `http://host/path`, `path` and `host` are the offsets in the head at
+    /// which those two parts begin. Both are 0 if the target is only a path.
     path: usize,
     host: usize,
     /// Whether all fields may be passed on as they are.
@@ -159,9 +149,8 @@ pub(super) fn words(value: &[u8]) -> impl Iterator<Item = &[u8]> {
 pub(super) fn values<'a>(head: &'a [u8], name: &'a str) -> impl Iterator<Item = &'a [u8]> {
     head.split(|&byte| byte == b'\n').skip(1).filter_map(|line| {
         let (start, rest) = line.split_at_checked(name.len())?;
-        rest.strip_prefix(b":")
-            .filter(|_| start.eq_ignore_ascii_case(name.as_bytes()))
-            .map(<[u8]>::trim_ascii)
+        let value = rest.strip_prefix(b":")?;
+        start.eq_ignore_ascii_case(name.as_bytes()).then(|| value.trim_ascii())
     })
 }
 
@@ -195,42 +184,42 @@ fn has_whole_line_ends(head: &[u8]) -> bool {
 
 /// Parses the request head at the start of `bytes`, which must not be empty; `None` if it is incomplete.
 #[inline(never)]
-pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
+pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Failure> {
     // The parser would skip empty lines, but forwarding assumes that the request line comes first.
     if bytes[0] == b'\n' || bytes.starts_with(b"\r\n") {
-        return Err(refuse(400, "the request begins with an empty line"));
+        return Err(Failure::new(400, "the request begins with an empty line"));
     }
     let mut fields = [const { MaybeUninit::uninit() }; FIELDS_MAX];
     let mut head = httparse::Request::new(&mut []);
     let length = match head.parse_with_uninit_headers(&bytes[..bytes.len().min(HEAD_MAX)], &mut fields) {
-        Ok(httparse::Status::Complete(length)) => length,
-        Ok(httparse::Status::Partial) if bytes.len() >= HEAD_MAX => {
-            return Err(refuse(431, "the head of the request is longer than 64 KiB"));
+        Ok(Status::Complete(length)) => length,
+        Ok(Status::Partial) if bytes.len() < HEAD_MAX => return Ok(None),
+        Ok(Status::Partial) => {
+            return Err(Failure::new(431, "the head of the request is longer than 64 KiB"));
         }
-        Ok(httparse::Status::Partial) => return Ok(None),
-        Err(httparse::Error::TooManyHeaders) => {
-            return Err(refuse(431, "the request has more than 1000 header fields"));
+        Err(Error::TooManyHeaders) => {
+            return Err(Failure::new(431, "the request has more than 1000 header fields"));
         }
         // The parser also reports a bad version if the path contains a space. Answer 505 only if the third word
         // really is a version.
-        Err(httparse::Error::Version)
+        Err(Error::Version)
             if bytes.split(u8::is_ascii_whitespace).nth(2).is_some_and(|word| word.starts_with(b"HTTP/")) =>
         {
-            return Err(refuse(505, "the proxy speaks HTTP/1.1 and HTTP/1.0"));
+            return Err(Failure::new(505, "the proxy speaks HTTP/1.1 and HTTP/1.0"));
         }
-        Err(_) => return Err(refuse(400, "the head of the request is malformed")),
+        Err(_) => return Err(Failure::new(400, "the head of the request is malformed")),
     };
     if !has_whole_line_ends(&bytes[..length]) {
-        return Err(refuse(400, "a line of the head ends in a line feed without carriage return"));
+        return Err(Failure::new(400, "a line of the head ends in a line feed without carriage return"));
     }
     let is_old = head.version == Some(0);
     let mut framing = Framing { plain: !is_old, ..Framing::default() };
     let (mut hosts, mut expects) = (0, false);
     for field in head.headers.iter() {
-        framing.read(field.name, field.value).map_err(|reason| refuse(400, reason))?;
+        framing.read(field.name, field.value).map_err(|reason| Failure::new(400, reason))?;
         match field.name.len() {
             4 if field.name.eq_ignore_ascii_case("host") => {
-                host_of(field.value).ok_or(MALFORMED_HOST)?;
+                host_of(field.value).ok_or_else(malformed_host)?;
                 hosts += 1;
             }
             6 if field.name.eq_ignore_ascii_case("expect") => {
@@ -242,15 +231,15 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
     }
     // Only HTTP/1.0 may omit `Host` (RFC 9112, section 3.2).
     if hosts > 1 || hosts == 0 && !is_old {
-        return Err(refuse(400, "the request must name one host"));
+        return Err(Failure::new(400, "the request must name one host"));
     }
     // HTTP/1.0 has no chunks, so a backend might ignore the field (RFC 9112, section 6.1).
     if framing.chunked && (framing.length.is_some() || is_old) {
-        return Err(refuse(400, "the length of the body is ambiguous"));
+        return Err(Failure::new(400, "the length of the body is ambiguous"));
     }
     let method = head.method.unwrap_or_default();
     if method == "CONNECT" {
-        return Err(refuse(405, "the proxy opens no tunnels"));
+        return Err(Failure::new(405, "the proxy opens no tunnels"));
     }
     let target = head.path.unwrap_or_default();
     let (mut host, mut path) = (0, 0);
@@ -259,11 +248,11 @@ pub fn request(bytes: &[u8]) -> Result<Option<RequestHead>, Refusal> {
     if !target.starts_with('/') && (method, target) != ("OPTIONS", "*") {
         let scheme = target.find("://").map_or(0, |end| end + 3);
         if !matches!(target[..scheme].to_ascii_lowercase().as_str(), "http://" | "https://") {
-            return Err(refuse(400, "the target of the request is neither a path nor an address"));
+            return Err(Failure::new(400, "the target of the request is neither a path nor an address"));
         }
         host = method.len() + 1 + scheme;
         path = host + target[scheme..].find(['/', '?', '#']).unwrap_or(target.len() - scheme);
-        host_of(&bytes[host..path]).ok_or(MALFORMED_HOST)?;
+        host_of(&bytes[host..path]).ok_or_else(malformed_host)?;
         framing.plain = false;
     }
     Ok(Some(RequestHead {
@@ -289,10 +278,10 @@ pub fn response(bytes: &[u8], to_head: bool) -> Result<Option<ResponseHead>, &'s
     let mut head = httparse::Response::new(&mut []);
     let parser = ParserConfig::default();
     let length = match parser.parse_response_with_uninit_headers(&mut head, bytes, &mut fields) {
-        Ok(httparse::Status::Complete(length)) => length,
-        Ok(httparse::Status::Partial) if bytes.len() < HEAD_MAX => return Ok(None),
-        Ok(httparse::Status::Partial) => return Err("the head of the response is longer than 64 KiB"),
-        Err(httparse::Error::TooManyHeaders) => return Err("the response has more than 1000 header fields"),
+        Ok(Status::Complete(length)) => length,
+        Ok(Status::Partial) if bytes.len() < HEAD_MAX => return Ok(None),
+        Ok(Status::Partial) => return Err("the head of the response is longer than 64 KiB"),
+        Err(Error::TooManyHeaders) => return Err("the response has more than 1000 header fields"),
         Err(_) => return Err("the head of the response is malformed"),
     };
     let mut framing = Framing { plain: true, ..Framing::default() };
@@ -529,11 +518,7 @@ impl ResponseHead {
         // A 426 response must name the protocol to upgrade to (RFC 9110, section 15.5.22).
         if self.status == 426 {
             copy_upgrade(fields, out);
-            out.extend_from_slice(if keeps {
-                b"Connection: Upgrade\r\n"
-            } else {
-                b"Connection: Upgrade, close\r\n"
-            });
+            append(out, &[b"Connection: Upgrade", if keeps { b"" } else { b", close" }, b"\r\n"]);
         } else if !keeps {
             out.extend_from_slice(b"Connection: close\r\n");
         }
@@ -545,8 +530,11 @@ impl ResponseHead {
 mod tests {
     use super::*;
 
+    /// The end of a head that [`passed_on`] returns.
+    const END: &str = "X-Forwarded-For: 10.0.0.9\r\nX-Forwarded-Proto: http\r\n\r\n";
+
     fn read(text: &str) -> Result<Option<RequestHead>, u16> {
-        request(text.as_bytes()).map_err(|refusal| refusal.status)
+        request(text.as_bytes()).map_err(|failure| failure.status)
     }
 
     fn passed_on(text: &str) -> String {
@@ -590,35 +578,30 @@ mod tests {
     fn backends_get_the_request_and_the_client_but_no_fields_for_one_hop() {
         assert_eq!(
             passed_on("GET /a HTTP/1.1\r\nHost: a\r\n\r\nrest"),
-            "GET /a HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 10.0.0.9\r\nX-Forwarded-Proto: http\r\n\r\n"
+            format!("GET /a HTTP/1.1\r\nHost: a\r\n{END}")
         );
+        let get = |fields: &str| passed_on(&format!("GET / HTTP/1.1\r\nHost: a\r\n{fields}\r\n"));
         assert_eq!(
-            passed_on(
-                "GET / HTTP/1.1\r\nHost: a\r\nConnection: close, X-Secret, Host\r\nX-Secret: 1\r\nKeep-Alive: 5\r\n\
-                 x-forwarded-for: 1.2.3.4\r\nX_Forwarded_For: 6.6.6.6\r\nX-Forwarded-Proto: https\r\nB: 2\r\n\r\n"
+            get(
+                "Connection: close, X-Secret, Host\r\nX-Secret: 1\r\nKeep-Alive: 5\r\nx-forwarded-for: 1.2.3.4\r\n\
+                 X_Forwarded_For: 6.6.6.6\r\nX-Forwarded-Proto: https\r\nB: 2\r\n"
             ),
             "GET / HTTP/1.1\r\nHost: a\r\nB: 2\r\nX-Forwarded-For: 1.2.3.4, 10.0.0.9\r\nX-Forwarded-Proto: http\r\n\r\n"
         );
         assert_eq!(
-            passed_on(
-                "GET / HTTP/1.1\r\nHost: a\r\nUpgrade: websocket\r\nConnection: keep-alive, Upgrade\r\n\r\n"
-            ),
-            "GET / HTTP/1.1\r\nConnection: Upgrade\r\nHost: a\r\nUpgrade: websocket\r\nX-Forwarded-For: 10.0.0.9\r\n\
-             X-Forwarded-Proto: http\r\n\r\n"
+            get("Upgrade: websocket\r\nConnection: keep-alive, Upgrade\r\n"),
+            format!("GET / HTTP/1.1\r\nConnection: Upgrade\r\nHost: a\r\nUpgrade: websocket\r\n{END}")
         );
-        assert_eq!(
-            passed_on("GET / HTTP/1.1\r\nHost: a\r\nUpgrade: h2c\r\nConnection: Upgrade\r\n\r\n"),
-            "GET / HTTP/1.1\r\nHost: a\r\nX-Forwarded-For: 10.0.0.9\r\nX-Forwarded-Proto: http\r\n\r\n"
-        );
+        let unchanged = format!("GET / HTTP/1.1\r\nHost: a\r\n{END}");
+        assert_eq!(get("Upgrade: h2c\r\nConnection: Upgrade\r\n"), unchanged);
     }
 
     #[test]
     fn an_address_as_target_becomes_a_path_and_a_host() {
-        let fields = "X-Forwarded-For: 10.0.0.9\r\nX-Forwarded-Proto: http\r\n\r\n";
         for (target, path) in [("http://b:80/x?y", "/x?y"), ("HTTP://b:80", "/"), ("https://b:80?y", "/?y")] {
             assert_eq!(
                 passed_on(&format!("GET {target} HTTP/1.1\r\nHost: a\r\n\r\n")),
-                format!("GET {path} HTTP/1.1\r\nHost: b:80\r\n{fields}"),
+                format!("GET {path} HTTP/1.1\r\nHost: b:80\r\n{END}"),
             );
         }
         assert_eq!(read("GET ftp://b/ HTTP/1.1\r\nHost: a\r\n\r\n").err(), Some(400));
@@ -637,10 +620,8 @@ mod tests {
         assert_eq!(known(read("HTTP/1.1 200 OK\r\nContent-Length: 7\r\n\r\n", true)), Some(0));
         assert_eq!(known(read("HTTP/1.1 304 Not Modified\r\nContent-Length: 7\r\n\r\n", false)), Some(0));
         assert!(matches!(read("HTTP/1.0 200 OK\r\n\r\n", false), Ok(Some(Body::UntilClose))));
-        assert!(
-            read("HTTP/1.1 200 OK\r\nContent-Length: 7\r\nTransfer-Encoding: chunked\r\n\r\n", false)
-                .is_err()
-        );
+        let ambiguous = "HTTP/1.1 200 OK\r\nContent-Length: 7\r\nTransfer-Encoding: chunked\r\n\r\n";
+        assert!(read(ambiguous, false).is_err());
         let text = b"HTTP/1.0 200 OK\r\nA: 1\r\nConnection: X\r\nX: 2\r\n\r\n";
         let mut out = Vec::new();
         response(text, false).unwrap().unwrap().pass_on(text, false, Recoding::Unchanged, &mut out);

@@ -21,7 +21,7 @@ use super::admission::IDLE_MIN;
 use super::backends::{BackendDemand, Backends, OpenRequest};
 use super::body::{Body, Recoding};
 use super::endpoints::{FRESH, IDLE_MAX};
-use super::flow::{Alarm, Flow, FlowError, fill, tunnel};
+use super::flow::{Alarm, Flow, FlowError, tunnel};
 use super::head::{self, HEAD_MAX, Peer, RequestHead, ResponseHead};
 use super::routes::cookies;
 use super::spool::Spool;
@@ -58,8 +58,8 @@ struct Conversation<'a> {
 enum Next {
     Request,
     Close,
-    /// The client may still be sending. If the connection were closed at once, the client's operating system could
-    /// discard the response.
+    /// Close, but first read what the client still sends. If the connection were closed at once, the client's
+    /// operating system could discard the response.
     Linger,
     /// The response is incomplete, so the connection is dropped without a TLS `close_notify`.
     Drop,
@@ -90,6 +90,8 @@ enum Silence {
     /// The response is malformed.
     Malformed(&'static str),
 }
+
+type Answer = Result<ResponseHead, Silence>;
 
 /// The side that has cut a response short.
 enum Cut {
@@ -178,10 +180,8 @@ impl Conversation<'_> {
                 if is_first && self.state.log.is_some() {
                     self.record.began = Instant::now();
                 }
-                let head = head::request(&self.input)
-                    .map_err(|refusal| Failure::new(refusal.status, refusal.reason))?;
-                if head.is_some() {
-                    return Ok(head);
+                if let Some(head) = head::request(&self.input)? {
+                    return Ok(Some(head));
                 }
                 // Restart the timeout only at the first bytes, so that a client cannot hold the connection
                 // open by sending its head byte by byte.
@@ -217,9 +217,18 @@ impl Conversation<'_> {
         let state = self.state;
         tokio::select! {
             biased;
-            read = fill(&mut self.client, &mut self.input, SMALL, &mut self.alarm) => read,
+            read = self.fill(SMALL) => read,
             () = state.admission.evicted() => Ok(0),
         }
+    }
+
+    /// Appends the client's available bytes to the input, or waits for some until the alarm expires.
+    async fn fill(&mut self, room: usize) -> io::Result<usize> {
+        poll_fn(|context| match self.client.poll_fill(&mut self.input, room, context) {
+            Poll::Pending => self.alarm.poll(context).map(Err),
+            ready @ Poll::Ready(_) => ready,
+        })
+        .await
     }
 
     /// Returns whether the whole body is read before a backend gets the request.
@@ -266,7 +275,7 @@ impl Conversation<'_> {
                 break;
             }
             self.alarm.restart();
-            match fill(&mut self.client, &mut self.input, LARGE, &mut self.alarm).await {
+            match self.fill(LARGE).await {
                 Ok(1..) => {}
                 Err(error) if error.kind() == io::ErrorKind::TimedOut => return Err(late_body()),
                 _ => return Err(Failure::gone()),
@@ -308,13 +317,11 @@ impl Conversation<'_> {
             let mut attempt = Attempt { open, backend, up, reply: StreamBuffer::default() };
             // Time spent in the queue does not count towards the backend's timeout.
             self.alarm.restart();
-            let silence = match self.response(request, &mut attempt).await {
-                Ok(response) => return Ok((response, attempt)),
-                Err(silence) => silence,
-            };
+            let answer = self.response(request, &mut attempt).await;
             let Attempt { open, up, reply, .. } = &mut attempt;
-            let error = match silence {
-                Silence::Client(failure) => {
+            let error = match answer {
+                Ok(response) => return Ok((response, attempt)),
+                Err(Silence::Client(failure)) => {
                     // If the request was incomplete, the wait does not count against the backend. Otherwise the time
                     // until the client left counts as latency, because the answer would have taken at least that long.
                     if !up.has_received_all() {
@@ -322,11 +329,11 @@ impl Conversation<'_> {
                     }
                     return Err(failure);
                 }
-                Silence::Malformed(reason) => {
+                Err(Silence::Malformed(reason)) => {
                     open.end(RequestOutcome::Failed);
                     return Err(Failure::new(502, format!("{}: {reason}", open.address())));
                 }
-                Silence::Backend(error) => error,
+                Err(Silence::Backend(error)) => error,
             };
             let is_late = error.kind() == io::ErrorKind::TimedOut;
             let failure =
@@ -354,17 +361,12 @@ impl Conversation<'_> {
     }
 
     /// Sends a request, and waits for the head of its final response.
-    async fn response(
-        &mut self,
-        request: &RequestHead,
-        attempt: &mut Attempt<'_>,
-    ) -> Result<ResponseHead, Silence> {
+    async fn response(&mut self, request: &RequestHead, attempt: &mut Attempt<'_>) -> Answer {
         loop {
             let response = poll_fn(|context| self.poll_head(attempt, context)).await?;
             if response.status == 101 && !(request.upgrades && attempt.up.is_over()) {
-                return Err(Silence::Malformed(
-                    "it switches the protocol unasked, or before the end of the request",
-                ));
+                let reason = "it switches the protocol unasked, or before the end of the request";
+                return Err(Silence::Malformed(reason));
             }
             if response.status >= 200 || response.status == 101 {
                 attempt.open.answered();
@@ -385,11 +387,7 @@ impl Conversation<'_> {
         }
     }
 
-    fn poll_head(
-        &mut self,
-        attempt: &mut Attempt<'_>,
-        context: &mut Context<'_>,
-    ) -> Poll<Result<ResponseHead, Silence>> {
+    fn poll_head(&mut self, attempt: &mut Attempt<'_>, context: &mut Context<'_>) -> Poll<Answer> {
         let Attempt { open, backend, up, reply } = attempt;
         let was_sending = !up.has_received_all();
         let passed = up.passed;
@@ -406,9 +404,7 @@ impl Conversation<'_> {
             }
             let error = match backend.poll_fill(reply, LARGE, context) {
                 Poll::Ready(Ok(1..)) => continue,
-                Poll::Ready(Ok(0)) => {
-                    io::Error::new(io::ErrorKind::UnexpectedEof, "it has closed the connection")
-                }
+                Poll::Ready(Ok(0)) => io::Error::other("it has closed the connection"),
                 Poll::Ready(Err(error)) => error,
                 Poll::Pending => match ready!(self.alarm.poll(context)) {
                     _ if up.is_starved() => return Poll::Ready(Err(Silence::Client(late_body()))),
@@ -471,7 +467,7 @@ impl Conversation<'_> {
         Next::Drop
     }
 
-    /// Passes a response back.
+    /// Forwards a backend's response to the client.
     async fn pass_back(
         &mut self,
         request: &RequestHead,
@@ -522,9 +518,7 @@ impl Conversation<'_> {
             // A status of 5xx is a failure for the balancer, whose layers can then avoid the backend.
             _ if is_failure => open.end(RequestOutcome::Failed),
             Ok(()) if response.status < 500 => open.end(RequestOutcome::Answered),
-            Err(Cut::Backend(_)) if !down.has_stalled && !up.is_starved() => {
-                open.end(RequestOutcome::Failed);
-            }
+            Err(Cut::Backend(_)) if !down.has_stalled && !up.is_starved() => open.end(RequestOutcome::Failed),
             _ => open.excuse(),
         }
         self.record.write();
@@ -536,7 +530,7 @@ impl Conversation<'_> {
         }
         self.client.resets = false;
         if up.is_over() && surplus.is_empty() && response.keeps && !request.is_old {
-            open.keep(backend);
+            open.backend.keep(backend);
         }
         Ok(match keeps {
             true => Next::Request,
@@ -567,11 +561,8 @@ impl Conversation<'_> {
             return Poll::Ready(Err(Cut::Client));
         }
         ready!(self.alarm.poll(context));
-        Poll::Ready(Err(if down.is_blocked() || up.is_starved() {
-            Cut::Client
-        } else {
-            Cut::Backend("was silent for too long")
-        }))
+        let awaits_client = down.is_blocked() || up.is_starved();
+        Poll::Ready(Err(if awaits_client { Cut::Client } else { Cut::Backend("was silent for too long") }))
     }
 
     async fn send(&mut self, bytes: &[u8]) -> Result<(), Failure> {
@@ -594,7 +585,7 @@ impl Conversation<'_> {
         }
         self.state.refused(&failure, self.record.client());
         // Details of backend failures go to the log, and are not shown to clients.
-        let (title, reason) = match (status, failure.reason.as_str()) {
+        let (title, reason) = match (status, &*failure.reason) {
             (400, reason) => ("Bad Request", reason),
             (405, reason) => ("Method Not Allowed", reason),
             (408, reason) => ("Request Timeout", reason),
@@ -630,7 +621,7 @@ impl Conversation<'_> {
         if self.client.shutdown().await.is_ok() && lingers {
             self.alarm = Alarm::new(LINGER_PAUSE);
             self.input.clear();
-            while let Ok(1..) = fill(&mut self.client, &mut self.input, LARGE, &mut self.alarm).await {
+            while let Ok(1..) = self.fill(LARGE).await {
                 self.input.clear();
                 self.alarm.restart();
             }

@@ -11,6 +11,7 @@
 //! header, whereas a proxy has to refuse such a request. Bytes are forwarded unchanged wherever possible, which costs a
 //! third less CPU time than parsing and rebuilding each message.
 
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -34,8 +35,8 @@ use self::head::{Peer, RequestHead};
 pub use self::routes::{ProxyRoute, Stickiness, TrustedProxies, normalized};
 use self::stream::Stream;
 pub use self::tls::CertificateFiles;
-use self::tls::{Connector, Identity};
-use crate::descriptors::{MarkedDescriptor, OwnedSocket};
+use self::tls::Identity;
+use crate::descriptors::OwnedSocket;
 use crate::system::locked;
 
 mod access;
@@ -54,20 +55,17 @@ mod stream;
 mod tcp;
 mod tls;
 
-/// Chooses backends by their addresses.
+/// A backend's slot and its `host:port` address.
+pub type Choice = (BackendIndex, Arc<str>);
+
+/// A balancer whose backends are addresses.
 ///
 /// A backend's address must stay the same `Arc` allocation while the backend is in service. A backend that is
 /// removed and added again must get a new allocation, because the proxy compares addresses by pointer.
 pub trait Chooser: Send + Sync {
-    /// Chooses a backend for a request from the client `key`. Returns the backend's slot and its `host:port` address,
-    /// or the reason why no backend is available. If `ejected` is set, backends that are ejected or warming up are
-    /// candidates too.
-    fn pick(
-        &self,
-        key: &str,
-        exclude: &[BackendIndex],
-        ejected: bool,
-    ) -> Result<(BackendIndex, Arc<str>), String>;
+    /// Chooses a backend for a request from the client `key`. An error says why no backend is available.
+    /// If `ejected` is set, backends that are ejected or warming up are candidates too.
+    fn pick(&self, key: &str, exclude: &[BackendIndex], ejected: bool) -> Result<Choice, String>;
 
     /// Returns whether the same key gets the same backend.
     fn uses_keys(&self) -> bool;
@@ -79,7 +77,7 @@ pub trait Chooser: Send + Sync {
     fn done(&self, slot: BackendIndex, outcome: RequestOutcome);
 
     /// Returns the backends in service.
-    fn addresses(&self) -> Vec<(BackendIndex, Arc<str>)>;
+    fn addresses(&self) -> Vec<Choice>;
 }
 
 /// The backends of a route.
@@ -91,8 +89,13 @@ pub struct Upstream {
     pub check: Option<HealthCheck>,
 }
 
-/// Backends that are host names, each with the IP addresses that the name currently resolves to.
-pub type Resolved = Vec<(String, Vec<IpAddr>)>;
+/// The part of a proxy's configuration that a reload replaces.
+pub struct Routing {
+    /// The routes and their backends. The last route must match every request.
+    pub routes: Vec<(ProxyRoute, Upstream)>,
+    /// The backends that are host names, each with the IP addresses that the name currently resolves to.
+    pub resolved: Vec<(String, Vec<IpAddr>)>,
+}
 
 /// Where clients connect.
 #[derive(Clone, Copy, Debug)]
@@ -186,7 +189,8 @@ enum Stage {
 
 /// A running proxy. Dropping it closes it at once.
 pub struct Proxy {
-    addresses: Vec<SocketAddr>,
+    /// The addresses at which the proxy listens.
+    pub addresses: Vec<SocketAddr>,
     state: Arc<ProxyState>,
     stop: watch::Sender<Stage>,
     thread: Option<JoinHandle<()>>,
@@ -196,15 +200,10 @@ pub struct Proxy {
 const BACKLOG: u32 = 4096;
 
 impl Proxy {
-    /// Starts a proxy. The last of the `routes` must match every request.
-    pub fn start(
-        listeners: &[Listener],
-        routes: Vec<(ProxyRoute, Upstream)>,
-        resolved: Resolved,
-        settings: ProxySettings,
-    ) -> io::Result<Self> {
+    /// Starts a proxy.
+    pub fn start(listeners: &[Listener], routing: Routing, settings: ProxySettings) -> io::Result<Self> {
         let state = Arc::new(ProxyState::new(settings)?);
-        state.set_routes(routes, resolved);
+        state.set_routes(routing);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let (mut addresses, mut accepting) = (Vec::new(), Vec::new());
         for &Listener { address, is_plain } in listeners {
@@ -216,8 +215,8 @@ impl Proxy {
             addresses.push(listener.local_addr()?);
             accepting.push((OwnedSocket::new(listener), is_plain));
         }
-        // Run the accept loops as tasks rather than in `block_on`, because the runtime can switch between tasks
-        // without polling for I/O events.
+        // Run the accept loops as tasks, which is faster than `block_on`: the runtime can switch from one task to
+        // another without polling for I/O events.
         let start = |(listener, is_plain)| runtime.spawn(accept(listener, is_plain, Arc::clone(&state)));
         let accepting: Vec<_> = accepting.into_iter().map(start).collect();
         runtime.spawn(maintain(Arc::clone(&state)));
@@ -233,24 +232,14 @@ impl Proxy {
         Ok(Self { addresses, state, stop, thread: Some(thread) })
     }
 
-    /// Returns the addresses at which the proxy listens.
-    pub fn addresses(&self) -> &[SocketAddr] {
-        &self.addresses
-    }
-
     /// Replaces the routes for all further requests, and reads the certificate and the authorities again.
     /// After an error, the routes and the certificate are unchanged.
-    pub fn reload(
-        &self,
-        routes: Vec<(ProxyRoute, Upstream)>,
-        files: Option<CertificateFiles>,
-        resolved: Resolved,
-    ) -> io::Result<()> {
-        self.state.dialer.connector.reload()?;
+    pub fn reload(&self, routing: Routing, files: Option<CertificateFiles>) -> io::Result<()> {
+        self.state.dialer.reload_authorities()?;
         if let (Some(identity), Some(files)) = (&self.state.identity, files) {
             identity.replace(files)?;
         }
-        self.state.set_routes(routes, resolved);
+        self.state.set_routes(routing);
         Ok(())
     }
 
@@ -306,11 +295,10 @@ struct Route {
 
 impl ProxyState {
     fn new(settings: ProxySettings) -> io::Result<Self> {
-        let connector = Connector::new(settings.authorities.clone());
-        if settings.needs_authorities {
-            connector.config()?;
+        let dialer = Arc::new(Dialer { settings, tls: Mutex::default(), names: Arc::default() });
+        if dialer.settings.needs_authorities {
+            dialer.tls_config()?;
         }
-        let dialer = Arc::new(Dialer { settings, connector, names: Arc::default() });
         Ok(Self {
             routes: Mutex::default(),
             admission: Admission::new(dialer.settings.connections_max),
@@ -329,10 +317,8 @@ impl ProxyState {
         &self.dialer.settings
     }
 
-    fn set_routes(&self, mut wanted: Vec<(ProxyRoute, Upstream)>, resolved: Resolved) {
-        for (name, addresses) in resolved {
-            locked(&self.dialer.names).insert(name.into(), addresses);
-        }
+    fn set_routes(&self, Routing { routes: mut wanted, resolved }: Routing) {
+        locked(&self.dialer.names).extend(resolved.into_iter().map(|(name, ips)| (name.into(), ips)));
         wanted.sort_by_key(|(route, _)| std::cmp::Reverse(route.precedence()));
         let mut routes = locked(&self.routes);
         let old = std::mem::take(&mut *routes);
@@ -366,7 +352,8 @@ impl ProxyState {
     }
 
     fn begin_request(&self) -> Counted<'_> {
-        Counted::new(&self.counters.requests, &self.counters.requests_open)
+        self.counters.requests.fetch_add(1, Ordering::Relaxed);
+        Counted::new(&self.counters.requests_open)
     }
 
     /// Counts a request that got no response from a backend, and logs why.
@@ -380,7 +367,8 @@ impl ProxyState {
         }
     }
 
-    /// Warns once if a chunked request was answered by a WSGI server, which supports only bodies with a known length.
+    /// Warns once if `response`, the answer to a chunked request, comes from a WSGI server. WSGI supports only request
+    /// bodies with a known length.
     fn warn_of_chunks(&self, response: &[u8], backend: &str) {
         let is_wsgi = |server: &[u8]| server.starts_with(b"gunicorn") || server.starts_with(b"WSGIServer");
         if self.settings().buffer_max.is_none()
@@ -399,12 +387,7 @@ impl ProxyState {
 struct Counted<'a>(&'a AtomicU64);
 
 impl<'a> Counted<'a> {
-    fn new(all: &AtomicU64, open: &'a AtomicU64) -> Self {
-        all.fetch_add(1, Ordering::Relaxed);
-        Self::open(open)
-    }
-
-    fn open(open: &'a AtomicU64) -> Self {
+    fn new(open: &'a AtomicU64) -> Self {
         open.fetch_add(1, Ordering::Relaxed);
         Self(open)
     }
@@ -431,17 +414,18 @@ impl Throttle {
     }
 }
 
-/// Why a request gets no response from a backend.
-struct Failure {
+/// Why a request gets no response from a backend: the status of the proxy's own answer, and the reason in words.
+#[derive(Debug)]
+pub struct Failure {
     status: u16,
-    reason: String,
+    reason: Cow<'static, str>,
 }
 
 impl Failure {
     /// The status in the access log of a request whose client has left, as in nginx.
     const GONE: u16 = 499;
 
-    fn new(status: u16, reason: impl Into<String>) -> Self {
+    fn new(status: u16, reason: impl Into<Cow<'static, str>>) -> Self {
         Self { status, reason: reason.into() }
     }
 
@@ -492,16 +476,13 @@ async fn accept(listener: OwnedSocket<TcpListener>, is_plain: bool, state: Arc<P
     loop {
         match listener.accept().await {
             Ok((stream, peer)) => {
-                let mut permit = state.admission.try_admit();
-                if permit.is_none() {
-                    // This client waits here for a permit, and further clients wait in the listen backlog.
-                    let _mark = MarkedDescriptor::of(&stream);
-                    permit = state.admission.make_room().await;
-                }
+                // At the connection limit, this client waits here, and further clients wait in the listen backlog.
+                let permit = state.admission.admit(&stream).await;
                 let state = Arc::clone(&state);
                 tokio::spawn(async move {
-                    let newcomer = Counted::open(&state.newcomers);
-                    let _open = Counted::new(&state.counters.connections, &state.counters.connections_open);
+                    let newcomer = Counted::new(&state.newcomers);
+                    state.counters.connections.fetch_add(1, Ordering::Relaxed);
+                    let _open = Counted::new(&state.counters.connections_open);
                     if let Err(error) = serve(stream, peer, is_plain, &state, newcomer).await {
                         tracing::debug!(target: "coterie::proxy", "{peer}: {error}");
                     }

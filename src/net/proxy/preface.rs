@@ -75,11 +75,8 @@ fn read_binary(bytes: &[u8]) -> Result<Option<Preface>, MalformedPreface> {
 /// for itself, such as a health check.
 pub fn write(version: u8, ends: Option<Ends>) -> Vec<u8> {
     let Some((client, server)) = ends else {
-        return if version == 1 {
-            b"PROXY UNKNOWN\r\n".to_vec()
-        } else {
-            [&SIGNATURE[..], &[0x20, 0, 0, 0]].concat()
-        };
+        let local = [&SIGNATURE[..], &[0x20, 0, 0, 0]];
+        return if version == 1 { b"PROXY UNKNOWN\r\n".to_vec() } else { local.concat() };
     };
     // Both addresses must be of one family, so an IPv4 address is mapped to IPv6 if the other one is IPv6.
     let (from, to) = match (client.ip().to_canonical(), server.ip().to_canonical()) {
@@ -115,10 +112,8 @@ mod tests {
                 bytes.extend_from_slice(b"GET / HTTP/1.1\r\n");
                 let (read_length, ends) = read(&bytes).unwrap().unwrap();
                 let (from, to) = ends.unwrap();
-                assert_eq!(
-                    (read_length, from, to.ip().to_canonical(), to.port()),
-                    (length, client, server.ip(), server.port())
-                );
+                assert_eq!((read_length, from), (length, client));
+                assert_eq!(SocketAddr::new(to.ip().to_canonical(), to.port()), server);
                 for cut in 0..length {
                     assert_eq!(read(&bytes[..cut]), Ok(None), "the first {cut} bytes of version {version}");
                 }

@@ -42,16 +42,12 @@ pub fn normalized(target: &[u8]) -> Vec<u8> {
     let mut decoded = Vec::with_capacity(rest.len());
     let digit = |byte: &u8| char::from(*byte).to_digit(16);
     while let [byte, tail @ ..] = rest {
-        rest = tail;
-        decoded.push(match tail {
-            [high, low, tail @ ..] if *byte == b'%' => {
-                digit(high).zip(digit(low)).map_or(b'%', |(high, low)| {
-                    rest = tail;
-                    (high * 16 + low) as u8
-                })
-            }
-            _ => *byte,
-        });
+        let escape = match tail {
+            [high, low, ..] if *byte == b'%' => digit(high).zip(digit(low)),
+            _ => None,
+        };
+        decoded.push(escape.map_or(*byte, |(high, low)| (high * 16 + low) as u8));
+        rest = if escape.is_some() { &tail[2..] } else { tail };
     }
     let (mut path, mut is_directory) = (Vec::with_capacity(decoded.len()), true);
     for segment in decoded.split(|&byte| byte == b'/') {
@@ -93,11 +89,8 @@ impl Stickiness {
     pub(super) fn own_cookie(&self, ProxyRoute { host, prefix }: &ProxyRoute) -> Option<String> {
         let Self::OwnCookie(name) = self else { return None };
         let route = format!("{host}{prefix}");
-        Some(if route.is_empty() {
-            name.clone()
-        } else {
-            format!("{name}-{:08x}", session_id(&route) as u32)
-        })
+        let id = session_id(&route) as u32;
+        Some(if route.is_empty() { name.clone() } else { format!("{name}-{id:08x}") })
     }
 }
 
@@ -131,14 +124,9 @@ impl TrustedProxies {
     /// `X-Forwarded-For` that is not a trusted proxy. The client may have forged the addresses before that one.
     pub(super) fn client(&self, head: &[u8]) -> Option<String> {
         let hops: Vec<&[u8]> = values(head, "x-forwarded-for").flat_map(words).collect();
-        let mut client = None;
-        for hop in hops.iter().rev().copied().map_while(hop_address) {
-            client = Some(hop);
-            if !self.contains(hop) {
-                break;
-            }
-        }
-        client.map(|client| client.to_canonical().to_string())
+        let hops = hops.iter().rev().copied().map_while(hop_address);
+        let client = hops.clone().find(|&hop| !self.contains(hop)).or_else(|| hops.last())?;
+        Some(client.to_canonical().to_string())
     }
 }
 

@@ -86,11 +86,8 @@ impl Stream {
 
     pub(super) fn secure(stream: impl Into<TlsStream<TcpStream>>) -> Self {
         let stream = Box::new(stream.into());
-        Self {
-            socket: Socket::Secure { _mark: MarkedDescriptor::of(stream.get_ref().0), stream },
-            resets: false,
-            is_ending: false,
-        }
+        let socket = Socket::Secure { _mark: MarkedDescriptor::of(stream.get_ref().0), stream };
+        Self { socket, resets: false, is_ending: false }
     }
 
     pub(super) fn is_secure(&self) -> bool {

@@ -1,7 +1,6 @@
 //! TCP mode: forwards a client's bytes without interpreting them.
 
 use std::io;
-use std::net::SocketAddr;
 use std::sync::Arc;
 
 use coterie_core::balance::RequestOutcome;
@@ -12,15 +11,15 @@ use super::access::{AccessRecord, NO_RESPONSE};
 use super::backends::BackendDemand;
 use super::endpoints::Greeting;
 use super::flow::{Alarm, tunnel};
+use super::preface::Ends;
 use super::stream::{Stream, StreamBuffer};
 use super::tls::{Identity, StartedTls};
-use super::{Counted, Failure, ProxyState, preface};
+use super::{Counted, Failure, ProxyState};
 
-/// Connects a client with a backend. `ends` are the addresses of the client and of the server that it has
-/// dialled.
+/// Connects a client with a backend.
 pub(super) async fn serve(
     stream: TcpStream,
-    ends: (SocketAddr, SocketAddr),
+    ends: Ends,
     identity: Option<&Identity>,
     state: &ProxyState,
     newcomer: Counted<'_>,
@@ -32,18 +31,12 @@ pub(super) async fn serve(
         Some(identity) => Opening::Secure(timeout(settings.timeout, identity.hello(stream)).await??),
         None => Opening::Plain(Stream::plain(stream)),
     };
-    let offered = match &opening {
-        Opening::Secure(hello) => hello.protocols(),
-        Opening::Plain(_) => Vec::new(),
-    };
+    let offered = if let Opening::Secure(hello) = &opening { hello.protocols() } else { Vec::new() };
     let _open = state.begin_request();
     drop(newcomer);
     let mut record = AccessRecord::new(state.log.as_ref(), Arc::clone(&client), began);
     (record.line, record.status) = (b"TCP".to_vec(), Some(NO_RESPONSE));
-    let preface =
-        settings.writes_preface.map(|version| preface::write(version, Some(ends))).unwrap_or_default();
-    let protocols = if offered.is_empty() { &settings.backend_protocols } else { &offered };
-    let greeting = Greeting { preface: &preface, protocols: Some(protocols) };
+    let greeting = Greeting { ends: Some(&ends), offered: &offered };
     let mut demand = BackendDemand { key: &client, greeting, ..BackendDemand::default() };
     let route = state.route_for(None);
     let (mut open, mut backend) = match route.backends.connect(&mut demand, |_| false).await {
@@ -68,12 +61,8 @@ pub(super) async fn serve(
     let mut alarm = Alarm::new(settings.timeout);
     record.status = Some(200);
     let backend_ended_first = tunnel(&mut stream, &mut backend, nothing, &mut alarm, &mut record.bytes).await;
-    if record.bytes == 0
-        && backend_ended_first
-        && backend.is_secure()
-        && protocols.is_empty()
-        && state.alpn_warnings.allows()
-    {
+    let lacks_alpn = backend.is_secure() && offered.is_empty() && settings.backend_protocols.is_empty();
+    if record.bytes == 0 && backend_ended_first && lacks_alpn && state.alpn_warnings.allows() {
         tracing::warn!(
             target: "coterie::proxy",
             "{} has closed a connection without an answer. It was offered no protocol (ALPN); for gRPC, set backend_alpn (--backend-alpn) to h2",

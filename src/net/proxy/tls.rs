@@ -13,6 +13,7 @@ use rustls::{AlertDescription, ClientConfig, RootCertStore, ServerConfig};
 use tokio::net::TcpStream;
 use tokio_rustls::{LazyConfigAcceptor, StartHandshake, TlsAcceptor, TlsConnector};
 
+use super::endpoints::Dialer;
 use super::locked;
 use super::stream::Stream;
 
@@ -57,7 +58,7 @@ impl CertificateFiles {
             .with_safe_default_protocol_versions()
             .and_then(|builder| builder.with_no_client_auth().with_single_cert(chain, key))
             .map_err(|error| self.explain(&error))?;
-        // Clients that also offer HTTP/2 fall back to these protocols.
+        // The proxy does not speak HTTP/2, so a client that offers it falls back to one of these protocols.
         config.alpn_protocols = vec![b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         Ok(Arc::new(config))
     }
@@ -157,56 +158,40 @@ impl StartedTls {
     }
 }
 
-/// Makes encrypted connections to backends, and checks their certificates.
-pub(super) struct Connector {
-    authorities: Vec<PathBuf>,
-    /// Built on first use: most proxies have no TLS backend, and some systems have no CA certificates.
-    config: Mutex<Option<Arc<ClientConfig>>>,
-}
-
-impl Connector {
-    pub(super) fn new(authorities: Vec<PathBuf>) -> Self {
-        Self { authorities, config: Mutex::default() }
-    }
-
-    pub(super) fn config(&self) -> io::Result<Arc<ClientConfig>> {
-        let mut config = locked(&self.config);
-        Ok(Arc::clone(match &*config {
+/// Encrypted connections to backends.
+impl Dialer {
+    pub(super) fn tls_config(&self) -> io::Result<Arc<ClientConfig>> {
+        Ok(Arc::clone(match &mut *locked(&self.tls) {
             Some(config) => config,
-            None => config.insert(client_config(&self.authorities)?),
+            missing => missing.insert(client_config(&self.settings.authorities)?),
         }))
     }
 
     /// Reads the authorities again, if they have been read before.
-    pub(super) fn reload(&self) -> io::Result<()> {
-        if locked(&self.config).is_some() {
-            let config = client_config(&self.authorities)?;
-            *locked(&self.config) = Some(config);
+    pub(super) fn reload_authorities(&self) -> io::Result<()> {
+        if locked(&self.tls).is_some() {
+            let config = client_config(&self.settings.authorities)?;
+            *locked(&self.tls) = Some(config);
         }
         Ok(())
     }
 
-    /// Performs the TLS handshake with `host`. Offers `protocols`, if given, instead of HTTP/1.1.
-    pub(super) async fn connect(
-        &self,
-        host: &str,
-        protocols: Option<&[Vec<u8>]>,
-        stream: TcpStream,
-    ) -> io::Result<Stream> {
-        let mut config = self.config()?;
-        if let Some(protocols) = protocols {
+    /// Performs the TLS handshake with `host`, and checks its certificate. `offered` has the client's protocols (ALPN).
+    pub(super) async fn secure(&self, host: &str, offered: &[Vec<u8>], tcp: TcpStream) -> io::Result<Stream> {
+        let mut config = self.tls_config()?;
+        if self.settings.is_tcp {
+            let protocols = if offered.is_empty() { &self.settings.backend_protocols } else { offered };
             Arc::make_mut(&mut config).alpn_protocols = protocols.to_vec();
         }
         let name =
             ServerName::try_from(host.trim_matches(['[', ']']).to_owned()).map_err(io::Error::other)?;
-        TlsConnector::from(config).connect(name, stream).await.map(Stream::secure).map_err(|error| {
-            if error.to_string().contains("CaUsedAsEndEntity") {
-                let remedy = "its certificate is that of an authority, which may only sign others; create one with \
-                              `coterie certs`, or with openssl's option `-addext basicConstraints=critical,CA:FALSE`";
-                return io::Error::other(remedy);
-            }
-            error
-        })
+        match TlsConnector::from(config).connect(name, tcp).await {
+            Err(error) if error.to_string().contains("CaUsedAsEndEntity") => Err(io::Error::other(
+                "its certificate is that of an authority, which may only sign others; create one with \
+                 `coterie certs`, or with openssl's option `-addext basicConstraints=critical,CA:FALSE`",
+            )),
+            connected => connected.map(Stream::secure),
+        }
     }
 }
 

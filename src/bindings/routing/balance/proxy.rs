@@ -12,8 +12,8 @@ use coterie_core::balance::{
 use coterie_core::ring::RingKey;
 use coterie_macros::shielded;
 use coterie_net::proxy::{
-    CertificateFiles, Chooser, HealthCheck, Listener, Proxy, ProxyCounters, ProxyRoute, ProxySettings,
-    Stickiness, TrustedProxies, Upstream,
+    CertificateFiles, Choice, Chooser, HealthCheck, Listener, Proxy, ProxyCounters, ProxyRoute,
+    ProxySettings, Routing, Stickiness, TrustedProxies, Upstream,
 };
 use coterie_net::system::locked;
 use coterie_pool::gate;
@@ -85,19 +85,15 @@ fn certificate_files((certificate, key): (PathBuf, PathBuf)) -> CertificateFiles
 type RouteArguments<'py> =
     (String, String, Bound<'py, PyBalancer>, Option<(String, Option<String>, Option<u16>, u32, u32)>);
 
-fn routes_of(routes: Vec<RouteArguments<'_>>) -> PyResult<Vec<(ProxyRoute, Upstream)>> {
+fn routing_of(routes: Vec<RouteArguments<'_>>, resolved: Vec<(String, Vec<IpAddr>)>) -> PyResult<Routing> {
+    let health_check =
+        |(path, host, status, failures, successes)| HealthCheck { path, host, status, failures, successes };
     let route = |(host, prefix, balancer, check): RouteArguments<'_>| {
         balancer.get().shared.reseed_after_fork(balancer.py())?;
-        let check = check.map(|(path, host, status, failures, successes)| HealthCheck {
-            path,
-            host,
-            status,
-            failures,
-            successes,
-        });
-        Ok((ProxyRoute { host, prefix }, Upstream { chooser: ProxyBalancer::start(balancer.get())?, check }))
+        let chooser = ProxyBalancer::start(balancer.get())?;
+        Ok((ProxyRoute { host, prefix }, Upstream { chooser, check: check.map(health_check) }))
     };
-    routes.into_iter().map(route).collect()
+    Ok(Routing { routes: routes.into_iter().map(route).collect::<PyResult<_>>()?, resolved })
 }
 
 /// A balancer, as a proxy uses it.
@@ -127,11 +123,8 @@ impl ProxyBalancer {
                 let _ = Python::try_attach(|py| shared.report(py));
             }
         })?;
-        Ok(Arc::new(Self {
-            balancer: Arc::clone(&balancer.shared),
-            view: balancer.view.clone(),
-            wake_logger,
-        }))
+        let (balancer, view) = (Arc::clone(&balancer.shared), balancer.view.clone());
+        Ok(Arc::new(Self { balancer, view, wake_logger }))
     }
 
     /// Runs a short `body` under the table's lock, on a non-Python thread. The gate delays any fork meanwhile, so
@@ -143,12 +136,7 @@ impl ProxyBalancer {
 }
 
 impl Chooser for ProxyBalancer {
-    fn pick(
-        &self,
-        key: &str,
-        exclude: &[BackendIndex],
-        ejected: bool,
-    ) -> Result<(BackendIndex, Arc<str>), String> {
+    fn pick(&self, key: &str, exclude: &[BackendIndex], ejected: bool) -> Result<Choice, String> {
         let view = if ejected { &self.view.without_health() } else { &self.view };
         let request = BackendRequest { now: monotonic(), key: Some(RingKey::Text(key.as_bytes())), exclude };
         self.without_interpreter(|inner| match inner.balancer.pick(request, view) {
@@ -161,15 +149,13 @@ impl Chooser for ProxyBalancer {
                 Ok((slot, address))
             }
             Err(error @ NoBackend::KeyMissing) => Err(error.to_string()),
-            Err(NoBackend::Refused(refusals)) if refusals.is_empty() => {
-                Err("there are no backends".to_owned())
-            }
             Err(NoBackend::Refused(refusals)) => {
                 let reasons = refusals.iter().map(|(slot, refusal)| {
                     let address = inner.addresses[*slot as usize].as_deref().unwrap_or("a backend");
                     format!("{address}: {refusal}")
                 });
-                Err(reasons.collect::<Vec<_>>().join("; "))
+                let reasons = reasons.collect::<Vec<_>>().join("; ");
+                Err(if refusals.is_empty() { "there are no backends".to_owned() } else { reasons })
             }
         })
     }
@@ -192,13 +178,12 @@ impl Chooser for ProxyBalancer {
         }
     }
 
-    fn addresses(&self) -> Vec<(BackendIndex, Arc<str>)> {
+    fn addresses(&self) -> Vec<Choice> {
         self.without_interpreter(|inner| {
             let states = inner.balancer.slots(monotonic(), &self.view);
             let serving = states.iter().filter(|state| state.refusal != Some(BackendRefusal::Draining));
-            serving
-                .filter_map(|state| Some((state.slot, inner.addresses[state.slot as usize].clone()?)))
-                .collect()
+            let with_address = |slot| Some((slot, inner.addresses[slot as usize].clone()?));
+            serving.filter_map(|state| with_address(state.slot)).collect()
         })
     }
 }
@@ -227,9 +212,9 @@ impl PyProxy {
     ) -> PyResult<Self> {
         let listener = |(ip, port, is_plain)| Listener { address: SocketAddr::new(ip, port), is_plain };
         let listeners: Vec<_> = listen.into_iter().map(listener).collect();
-        let (routes, settings) = (routes_of(routes)?, settings.into());
-        let proxy = py.detach(|| Proxy::start(&listeners, routes, resolved, settings))?;
-        let addresses = proxy.addresses().iter().map(SocketAddr::to_string).collect();
+        let (routing, settings) = (routing_of(routes, resolved)?, settings.into());
+        let proxy = py.detach(|| Proxy::start(&listeners, routing, settings))?;
+        let addresses = proxy.addresses.iter().map(SocketAddr::to_string).collect();
         Ok(Self { addresses, running: ProcessBound::new(Mutex::new(Some(proxy))) })
     }
 
@@ -241,8 +226,8 @@ impl PyProxy {
         certificate: Option<(PathBuf, PathBuf)>,
         resolved: Vec<(String, Vec<IpAddr>)>,
     ) -> PyResult<bool> {
-        let (routes, files) = (routes_of(routes)?, certificate.map(certificate_files));
-        Ok(py.detach(|| self.with(|proxy| proxy.reload(routes, files, resolved))).transpose()?.is_some())
+        let (routing, files) = (routing_of(routes, resolved)?, certificate.map(certificate_files));
+        Ok(py.detach(|| self.with(|proxy| proxy.reload(routing, files))).transpose()?.is_some())
     }
 
     /// Return the counters of `ProxyStats`, or None once the proxy is closed.

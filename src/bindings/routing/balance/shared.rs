@@ -39,16 +39,6 @@ impl BalancerTable {
     pub(super) fn backend(&self, py: Python<'_>, slot: BackendIndex) -> Option<Py<PyAny>> {
         Some(self.backends.get(slot as usize)?.as_ref()?.clone_ref(py))
     }
-
-    fn name(&self, py: Python<'_>, event: BalancerEvent) -> (BalancerEvent, Option<Py<PyAny>>) {
-        let backend = match &event {
-            BalancerEvent::Ejected { slot, .. }
-            | BalancerEvent::NotEjected { slot, .. }
-            | BalancerEvent::Returned { slot } => self.backend(py, *slot),
-            BalancerEvent::Panicking { .. } | BalancerEvent::Calmed { .. } => None,
-        };
-        (event, backend)
-    }
 }
 
 impl SharedBalancer {
@@ -87,7 +77,7 @@ impl SharedBalancer {
             && seeded_in.load(Ordering::Relaxed) != forks()
         {
             let seed = random_seed(py)?;
-            self.locked(py, |inner| inner.balancer.reseed(seed))?;
+            self.locked(py, |inner| inner.balancer.policy.reseed(seed))?;
             seeded_in.store(forks(), Ordering::Relaxed);
         }
         Ok(())
@@ -112,7 +102,13 @@ impl SharedBalancer {
     pub(super) fn report(&self, py: Python<'_>) -> PyResult<()> {
         let events = self.locked(py, |inner| {
             let events = inner.balancer.take_events();
-            events.into_iter().map(|event| inner.name(py, event)).collect::<Vec<_>>()
+            let with_backend = |event| match event {
+                BalancerEvent::Ejected { slot, .. }
+                | BalancerEvent::NotEjected { slot, .. }
+                | BalancerEvent::Returned { slot } => (event, inner.backend(py, slot)),
+                BalancerEvent::Panicking { .. } | BalancerEvent::Calmed { .. } => (event, None),
+            };
+            events.into_iter().map(with_backend).collect::<Vec<_>>()
         })?;
         // Purging first is safe, because each event holds its own reference to the backend that it names.
         self.purge(py)?;
@@ -222,18 +218,12 @@ impl SharedBalancer {
     pub(super) fn slots_of(&self, backends: Option<&Bound<'_, PyAny>>) -> PyResult<Vec<BackendIndex>> {
         let Some(backends) = backends else { return Ok(Vec::new()) };
         if backends.is_instance_of::<PyString>() || backends.is_instance_of::<PyBytes>() {
-            return Err(PyTypeError::new_err(
-                "exclude is one text, not several backends; put it into a list",
-            ));
+            let message = "exclude is one text, not several backends; put it into a list";
+            return Err(PyTypeError::new_err(message));
         }
         let slots = self.slots.bind(backends.py());
-        let mut known = Vec::new();
-        for backend in backends.try_iter()? {
-            if let Some(slot) = slots.get_item(backend?)? {
-                known.push(slot.extract::<BackendIndex>()?);
-            }
-        }
-        Ok(known)
+        let lookups = backends.try_iter()?.map(|backend| slots.get_item(backend?));
+        lookups.filter_map(Result::transpose).map(|slot| slot?.extract()).collect()
     }
 
     /// Returns the slot of the backend that is equal to `backend`.
@@ -248,13 +238,12 @@ impl SharedBalancer {
     pub(super) fn now(&self, py: Python<'_>) -> PyResult<Instant> {
         let Some(clock) = self.clock.get() else { return Ok(monotonic()) };
         let seconds: f64 = clock.bind(py).call0()?.extract()?;
-        // Refuse a reading far in the future. The balancer's time never goes backward, so it would stay there.
+        // Refuse a reading far in the future. The balancer's time never goes backward, so it would be stuck.
         if seconds.is_finite() && seconds < CLOCK_MAX {
             return Ok(Instant::from_seconds(seconds));
         }
-        Err(errors::config(format!(
-            "the clock returned {seconds:e}; it must return seconds below {CLOCK_MAX:e}"
-        )))
+        let message = format!("the clock returned {seconds:e}; it must return seconds below {CLOCK_MAX:e}");
+        Err(errors::config(message))
     }
 
     /// Returns the exception for a pick that has found no backend.
@@ -263,10 +252,8 @@ impl SharedBalancer {
             return Ok(PyTypeError::new_err("pick() needs a key: this balancer places requests by key"));
         };
         let refusals: Vec<_> = self.locked(py, |inner| {
-            refusals
-                .into_iter()
-                .filter_map(|(slot, refusal)| Some((inner.backend(py, slot)?, refusal)))
-                .collect()
+            let with_backend = |(slot, refusal)| Some((inner.backend(py, slot)?, refusal));
+            refusals.into_iter().filter_map(with_backend).collect()
         })?;
         let (reasons, mut texts) = (PyDict::new(py), Vec::new());
         for (backend, refusal) in refusals {
@@ -299,9 +286,7 @@ fn log(event: &BalancerEvent, backend: &str) {
             target: "coterie::balance",
             "did not eject {backend} ({cause}): {ejected} backends are ejected, and ejected_max allows {limit}"
         ),
-        BalancerEvent::Returned { .. } => {
-            tracing::info!(target: "coterie::balance", "{backend} is back");
-        }
+        BalancerEvent::Returned { .. } => tracing::info!(target: "coterie::balance", "{backend} is back"),
         BalancerEvent::Panicking { healthy, backends } => tracing::warn!(
             target: "coterie::balance",
             "panic: only {healthy} of {backends} backends are healthy, so health is ignored"
