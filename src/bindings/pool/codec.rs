@@ -75,9 +75,10 @@ impl Objects {
     /// Returns an object without removing it from the table. This is for functions, which are called more than once.
     pub(super) fn get<'py>(&self, py: Python<'py>, handle: u64) -> PyResult<Bound<'py, PyAny>> {
         let object = guard::attached(py, &self.0, |table| {
-            table.slots.get(handle as u32 as usize)?.as_ref().map(|(_, object)| object.clone_ref(py))
+            let (own, object) = table.slots.get(handle as u32 as usize)?.as_ref()?;
+            (*own == handle).then(|| object.bind(py).clone())
         })?;
-        object.map(|object| object.into_bound(py)).ok_or_else(|| errors::internal("a function was lost"))
+        object.ok_or_else(|| errors::internal("a function was lost"))
     }
 
     /// Visits the objects in the table for the garbage collector.
