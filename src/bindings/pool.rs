@@ -24,7 +24,7 @@ use coterie_core::base::time::Instant;
 use coterie_macros::shielded;
 use coterie_pool::arena::{ExtentKeeper, THRESHOLD, pin_arenas};
 use coterie_pool::channel::PoolMemory;
-use coterie_pool::driver::{Pool, PoolFailure, PoolHost, PoolNotice, PoolState, WaitEnd};
+use coterie_pool::driver::{Pool, PoolFailure, PoolHost, PoolNotice, PoolState};
 use coterie_pool::gate;
 use coterie_pool::message::{BodyKind, Number, handles, split};
 use coterie_pool::parcel::{MessagePart, Parcel, PartMode};
@@ -37,15 +37,15 @@ pub(super) use job::{PoolFunction, PoolJob};
 pub(super) use listen::PoolListener;
 pub(super) use map::PoolMap;
 pub(super) use offer::pool_snapshot;
-use pyo3::PyTraverseError;
 use pyo3::buffer::PyBuffer;
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyMemoryView};
+use pyo3::{IntoPyObjectExt, PyTraverseError};
 use stopwatch::Spent;
 pub(super) use work::{PoolWorkerChannel, pool_follow};
 
-use super::errors::{ConfigError, StoppedError, internal};
+use super::errors::{StoppedError, config, internal};
 use super::guard;
 
 /// The engine behind a pool. Use `coterie.Pool`.
@@ -151,9 +151,7 @@ impl PoolCore {
         let memory =
             if threads { PoolMemory::private(workers) } else { shared_memory(workers, memory_limit) };
         let memory = memory.map_err(|error| {
-            ConfigError::new_err(format!(
-                "the shared memory for {workers} workers could not be created: {error}"
-            ))
+            config(format!("the shared memory for {workers} workers could not be created: {error}"))
         })?;
         let objects = Arc::default();
         let host =
@@ -234,8 +232,8 @@ impl PoolCore {
         let header = DefinitionHeader { style, is_parcel: !views.is_empty(), is_fresh, fails_once };
         let mut kept = Vec::new();
         let definition = if self.threads {
-            // The driver frees definitions under its lock, where no Python object may be dropped, so their
-            // objects are dropped here.
+            // Drop the functions that are no longer used. The driver cannot drop them itself, because no Python
+            // object may be dropped under its lock.
             for freed in pool.freed() {
                 self.objects.take(py, codec::word(DefinitionHeader::split(&freed)?.1))?;
             }
@@ -361,14 +359,12 @@ impl PoolCore {
 
     /// Returns why the pool has failed, if it has: the kind of failure, and its details.
     fn failure<'py>(&self, py: Python<'py>) -> PyResult<Option<(&'static str, Bound<'py, PyAny>)>> {
-        Ok(Some(match self.ours()?.failure() {
-            None => return Ok(None),
-            Some(PoolFailure::Hopeless(process, signal)) => {
-                ("hopeless", (process, signal).into_pyobject(py)?.into_any())
-            }
-            Some(PoolFailure::Initializer(body)) => ("initializer", PyBytes::new(py, &body).into_any()),
-            Some(PoolFailure::Object(handle)) => ("object", self.objects.get(py, handle)?),
-            Some(PoolFailure::CannotStart(why)) => ("start", why.into_pyobject(py)?.into_any()),
+        let Some(failure) = self.ours()?.failure() else { return Ok(None) };
+        Ok(Some(match failure {
+            PoolFailure::Hopeless(process, signal) => ("hopeless", (process, signal).into_bound_py_any(py)?),
+            PoolFailure::Initializer(body) => ("initializer", PyBytes::new(py, &body).into_any()),
+            PoolFailure::Object(handle) => ("object", self.objects.get(py, handle)?),
+            PoolFailure::CannotStart(why) => ("start", why.into_bound_py_any(py)?),
         }))
     }
 
@@ -461,7 +457,7 @@ impl PoolCore {
         let encoded = if self.threads {
             batch.push_object(function, item, &self.objects)
         } else {
-            self.sender(py).and_then(|sender| batch.push(function, item, &sender))
+            self.sender(py).and_then(|mut sender| batch.push(function, item, &mut sender))
         };
         match encoded {
             Ok(_) => Ok(watch.uncounted(|| pool.offer(job, function, batch.take(), false, waits))),
@@ -542,14 +538,7 @@ fn deadline(timeout: Option<f64>) -> Instant {
     timeout.map_or(Instant::NEVER, end)
 }
 
-fn is_in_time(end: &WaitEnd) -> bool {
-    !matches!(end, WaitEnd::TimedOut)
-}
-
+#[expect(clippy::redundant_closure_for_method_calls, reason = "the method is not generic over lifetimes")]
 fn check_signals() -> PyResult<()> {
-    #[expect(
-        clippy::redundant_closure_for_method_calls,
-        reason = "the method itself has one lifetime, not any"
-    )]
     Python::attach(|py| py.check_signals())
 }

@@ -56,7 +56,7 @@ const GENERATION: u64 = 1 << 16;
 const FREE: u64 = 0;
 const POOL: u64 = 1;
 const WORKERS: u64 = 2;
-/// The pool is freeing the extent: no worker can take it over any more.
+/// The owner of an extent that the pool is freeing. No worker can take such an extent over.
 const LEAVING: u64 = 0xfffc;
 const PINNED: u64 = 0xfffd;
 const ORPHAN: u64 = 0xfffe;
@@ -265,11 +265,7 @@ impl Arena {
             let word = self.word(granule);
             let seen = word.load(Ordering::Relaxed);
             // A tail keeps its generation, so that no granule ever becomes a head twice with the same generation.
-            let new = if granule == head {
-                (seen + GENERATION) & !OWNER | self.party.word()
-            } else {
-                seen & !OWNER | TAIL
-            };
+            let new = (seen & !OWNER) + if granule == head { GENERATION + self.party.word() } else { TAIL };
             // `Acquire` makes the previous owner's accesses to the bytes happen before this party's.
             let taken = seen & OWNER == FREE
                 && word.compare_exchange(seen, new, Ordering::Acquire, Ordering::Relaxed).is_ok();
@@ -302,7 +298,7 @@ impl Arena {
     }
 
     fn free_taken(&self, head: usize, count: usize) {
-        // Free the head last: another party may take it at once, and must not find the old tail behind it.
+        // Free the head last. Another party may allocate it at once, and old tails would then extend the new extent.
         for granule in (head..head + count).rev() {
             let word = self.word(granule);
             // `Release` makes this party's accesses to the bytes happen before the next owner's.
@@ -346,7 +342,7 @@ impl Arena {
         self.is_live(location)
     }
 
-    /// Returns whether these bytes are in an extent that its owner has not given up.
+    /// Returns whether the extent at `location` is still allocated, and its owner has not begun to free it.
     fn is_live(&self, location: &ArenaLocation) -> bool {
         if location.head as usize >= self.granules {
             return false;
@@ -356,6 +352,7 @@ impl Arena {
         is_owned && word / GENERATION == location.generation && self.has(location)
     }
 
+    /// Returns whether the bytes at `location` end within their extent.
     fn has(&self, location: &ArenaLocation) -> bool {
         let size = self.count(location.head as usize) * GRANULE;
         location.offset.checked_add(location.length).is_some_and(|end| end <= size)
@@ -379,18 +376,14 @@ impl Arena {
         }
     }
 
-    /// Frees an orphan that no worker uses any more.
+    /// Frees the extent if it is an orphan (a shared extent that the pool has dropped) and no worker uses it.
     fn free_unused_orphan(&self, head: u32) {
         let seen = self.word(head as usize).load(Ordering::SeqCst);
-        if seen & OWNER != ORPHAN {
-            return;
-        }
-        let is_seen = (0..self.workers).any(|worker| {
-            let (view, bit) = self.view(worker, head);
-            view.load(Ordering::SeqCst) & bit != 0
-        });
-        // Two parties may get here at the same time; only one of them takes the extent.
-        if !is_seen && self.transfer(head, seen / GENERATION, ORPHAN, self.party.word()) {
+        let mut views = (0..self.workers).map(|worker| self.view(worker, head));
+        let unused =
+            seen & OWNER == ORPHAN && views.all(|(view, bit)| view.load(Ordering::SeqCst) & bit == 0);
+        // Two parties may get here at the same time. The transfer succeeds for only one of them.
+        if unused && self.transfer(head, seen / GENERATION, ORPHAN, self.party.word()) {
             self.free(head as usize);
         }
     }
@@ -450,7 +443,7 @@ impl Arena {
         let mut counts = locked(&self.view_counts);
         for (&head, views) in counts.iter_mut().filter(|(_, views)| !views.pinned) {
             views.pinned = true;
-            // The extent belongs to this party, or to the pool, which may be dropping it at this moment.
+            // Update the word atomically, because the pool may be dropping a shared extent at this moment.
             let pin = |seen| Some(seen & !OWNER | PINNED);
             let _ = self.word(head as usize).fetch_update(Ordering::SeqCst, Ordering::SeqCst, pin);
             // From here on no party owns the extent, so neither a drop nor a sweep frees it.
@@ -476,20 +469,18 @@ impl Arena {
 
     /// Returns a worker's handle of a shared extent. The pool keeps the extent allocated while the item that refers
     /// to it is unfinished.
-    pub fn view_shared(self: &Arc<Self>, location: &ArenaLocation) -> Option<SharedExtent> {
+    pub fn view_shared(self: &Arc<Self>, location: &ArenaLocation) -> Option<Arc<SharedExtent>> {
         let ArenaParty::Worker(worker) = self.party else { return None };
         if location.head as usize >= self.granules {
             return None;
         }
-        self.add_view(location.head);
+        let extent = SharedExtent::new(self, location.head, location.generation);
         let (view, bit) = self.view(worker, location.head);
         // The bit is set before the owner is checked: either the pool sees the bit, or this worker sees an
         // orphan.
         view.fetch_or(bit, Ordering::SeqCst);
-        let view =
-            SharedExtent { arena: Arc::clone(self), head: location.head, generation: location.generation };
-        // If the item was dropped, its shared extents may be freed already. In that case, drop the view.
-        self.is_live(location).then_some(view)
+        // If the item was cancelled, the pool may have freed the extent already. The handle is then dropped again.
+        self.is_live(location).then_some(extent)
     }
 }
 
@@ -529,8 +520,8 @@ impl OwnedExtent {
         unsafe { ptr::copy_nonoverlapping(bytes.as_ptr(), self.base().as_ptr(), bytes.len()) };
     }
 
-    /// Gives up the extent without freeing it, because it was sent. The reader of the message takes it over;
-    /// if this party dies before that, the sweep frees it.
+    /// Gives up the extent without freeing it, because a message refers to it. The reader of the message takes
+    /// the extent over. If this party dies first, [`Arena::sweep`] frees the extent.
     pub fn send(mut self) {
         self.is_sent = true;
     }
@@ -550,11 +541,9 @@ impl OwnedExtent {
 
     /// Makes the extent shared and read-only. Many objects may then refer to it, in the pool or in workers.
     pub fn share(self) -> Arc<SharedExtent> {
-        let (arena, head, generation) = (Arc::clone(&self.arena), self.head, self.generation);
+        let shared = SharedExtent::new(&self.arena, self.head, self.generation);
+        locked(&self.arena.shared).insert(self.head, Arc::downgrade(&shared));
         self.send();
-        arena.add_view(head);
-        let shared = Arc::new(SharedExtent { arena: Arc::clone(&arena), head, generation });
-        locked(&arena.shared).insert(head, Arc::downgrade(&shared));
         shared
     }
 }
@@ -593,7 +582,7 @@ impl ExtentKeeper {
     pub fn base(&self) -> NonNull<u8> {
         match self {
             Self::Own(extent) => extent.base(),
-            Self::Shared(extent) => extent.base(),
+            Self::Shared(extent) => extent.arena.at(extent.head as usize),
         }
     }
 
@@ -619,9 +608,9 @@ pub struct SharedExtent {
 }
 
 impl SharedExtent {
-    /// Returns the address of the first byte.
-    pub fn base(&self) -> NonNull<u8> {
-        self.arena.at(self.head as usize)
+    fn new(arena: &Arc<Arena>, head: u32, generation: u64) -> Arc<Self> {
+        arena.add_view(head);
+        Arc::new(Self { arena: Arc::clone(arena), head, generation })
     }
 }
 

@@ -14,7 +14,7 @@ const AHEAD: Range<usize> = 1 << 20..1 << 26;
 
 /// The offers that are encoded but not yet finished, keyed by the index of their first item. An offer is a large item
 /// or a batch of small items.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct EncodedLoad {
     items: BTreeMap<(JobId, u64), usize>,
     bytes: usize,
@@ -26,8 +26,7 @@ pub struct EncodedLoad {
 impl EncodedLoad {
     /// Returns an empty load. `memory` is the number of bytes that the pool may use for large buffers.
     pub fn new(workers: usize, memory: usize) -> Self {
-        let bytes_max = memory.clamp(AHEAD.start, AHEAD.end);
-        Self { items: BTreeMap::new(), bytes: 0, bytes_max, count_min: 2 * workers }
+        Self { bytes_max: memory.clamp(AHEAD.start, AHEAD.end), count_min: 2 * workers, ..Self::default() }
     }
 
     /// Adds an encoded offer, whose first item has this index.
@@ -74,7 +73,7 @@ impl Backlog {
     /// Registers a single call of a job that has `count` items. Returns `None` if the call may enter at once.
     /// Otherwise returns its index, and the call must wait.
     pub fn enter(&mut self, count: u64, has_room: bool) -> Option<u64> {
-        // A call that waits has its index already, so no later call may enter before it.
+        // Indices follow the order of entry, and a waiting call already has one. So a new call must not overtake it.
         if self.waiting == 0 && has_room {
             self.entering += 1;
             return None;
@@ -89,8 +88,8 @@ impl Backlog {
         count + self.entering + self.waiting - 1
     }
 
-    /// Registers that a single call has entered the pool. A waiting call is admitted only while no other call is being
-    /// encoded.
+    /// Registers that a single call has entered the pool. If any call is being encoded, the call that entered is one
+    /// of those, because waiting calls are admitted only when none is.
     pub fn entered(&mut self) {
         if self.entering > 0 {
             self.entering -= 1;

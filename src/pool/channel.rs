@@ -36,7 +36,7 @@ use crossbeam_utils::CachePadded;
 use super::arena::{GRANULE, index_words};
 use super::message::{BodyKind, Header, Number};
 use super::ring::{ByteRing, FragmentReader, FragmentWriter, ReaderResult, publish};
-use super::system::{self, HUGE_PAGE, Mapping, Sleeper, Sleepers, WaitResult};
+use super::system::{self, HUGE_PAGE, Mapping, SleepWords, Sleeper, Sleepers, WaitResult};
 
 /// Size of one ring in bytes. The two rings of a worker fit into a core's second-level cache.
 pub const RING: usize = 1 << 18;
@@ -153,18 +153,15 @@ impl PoolMemory {
 
     /// Sleeps until woken or until `deadline`, unless the word of `sleeper` no longer holds `value`.
     pub fn sleep(&self, sleeper: Sleeper, value: u32, deadline: Instant) -> WaitResult {
-        let (word, asleep) = self.sleep_words(sleeper);
-        self.sleepers.wait(sleeper, word, asleep, value, deadline)
+        self.sleepers.wait(sleeper, self.sleep_words(sleeper), value, deadline)
     }
 
     /// Wakes `sleeper`, and returns whether it was asleep. The caller must change the word of `sleeper` first.
     pub fn wake(&self, sleeper: Sleeper) -> bool {
-        let (word, asleep) = self.sleep_words(sleeper);
-        self.sleepers.wake(sleeper, word, asleep)
+        self.sleepers.wake(sleeper, self.sleep_words(sleeper))
     }
 
-    /// Returns the word on which `sleeper` sleeps, and the flag that says whether it is asleep.
-    fn sleep_words(&self, sleeper: Sleeper) -> (&AtomicU32, &AtomicU32) {
+    fn sleep_words(&self, sleeper: Sleeper) -> SleepWords<'_> {
         match sleeper {
             Sleeper::Helper | Sleeper::Dispatcher => (&self.pool().bell, &self.pool().asleep),
             Sleeper::Worker(worker) => (&self.words(worker).pool.wake, &self.words(worker).worker.asleep),
@@ -189,7 +186,7 @@ impl PoolMemory {
     pub fn is_superfluous(&self, worker: usize) -> bool {
         let words = self.words(worker);
         let quits = words.pool.quit.load(Ordering::SeqCst) != 0;
-        // Read after `quit`: no item is handed over once `quit` is set, so these counts are final.
+        // Read `claim` after `quit`. No item is handed over once `quit` is set, so no new item can be missed.
         quits && unclaimed(words.worker.claim.load(Ordering::SeqCst)) == 0
     }
 
@@ -197,13 +194,6 @@ impl PoolMemory {
     fn words(&self, worker: usize) -> &WorkerWords {
         // SAFETY: the words are atomics for which zero is valid, and `offset` checks that they are inside the mapping.
         unsafe { self.mapping.base().add(self.offset(worker)).cast().as_ref() }
-    }
-
-    /// Returns the worker's ring of tasks and its ring of results.
-    fn rings(&self, worker: usize) -> [ByteRing; 2] {
-        let starts = [PAGE, PAGE + RING].map(|start| self.mapping.at(self.offset(worker) + start));
-        // SAFETY: both rings are page-aligned and inside the mapping, and only this worker's channel accesses them.
-        starts.map(|start| unsafe { ByteRing::new(start, RING) })
     }
 
     #[inline]
@@ -226,16 +216,37 @@ impl PoolMemory {
     }
 }
 
-/// The pool's end of one worker's channel.
+/// The parts that both ends of a worker's channel need: the control words and the two rings.
 #[derive(Debug)]
-pub struct WorkerLane {
+struct ChannelEnd {
     memory: Arc<PoolMemory>,
     worker: usize,
     tasks: ByteRing,
     results: ByteRing,
-    task_tail: u64,
+}
+
+impl ChannelEnd {
+    fn new(memory: Arc<PoolMemory>, worker: usize) -> Self {
+        let starts = [PAGE, PAGE + RING].map(|start| memory.mapping.at(memory.offset(worker) + start));
+        // SAFETY: both rings are page-aligned and inside the mapping, and only this worker's channel accesses them.
+        let [tasks, results] = starts.map(|start| unsafe { ByteRing::new(start, RING) });
+        Self { memory, worker, tasks, results }
+    }
+
+    #[inline]
+    fn words(&self) -> &WorkerWords {
+        self.memory.words(self.worker)
+    }
+}
+
+/// The pool's end of one worker's channel.
+#[derive(Debug)]
+pub struct WorkerLane {
+    end: ChannelEnd,
+    /// The position at which the next message will be written.
+    pub(super) task_tail: u64,
     /// The number of items handed over since the channel was opened.
-    handed: u64,
+    pub(super) handed: u64,
     /// The number of items claimed, as of the last call to [`WorkerLane::claimed`].
     claimed: u64,
     reader: FragmentReader,
@@ -253,21 +264,8 @@ impl WorkerLane {
         for word in [&theirs.ready, &theirs.asleep, &ours.wake, &ours.refill, &ours.quit] {
             word.store(0, Ordering::Relaxed);
         }
-        let [tasks, results] = memory.rings(worker);
-        Self {
-            memory: Arc::clone(memory),
-            worker,
-            tasks,
-            results,
-            task_tail: 0,
-            handed: 0,
-            claimed: 0,
-            reader: FragmentReader::default(),
-        }
-    }
-
-    fn words(&self) -> &WorkerWords {
-        self.memory.words(self.worker)
+        let end = ChannelEnd::new(Arc::clone(memory), worker);
+        Self { end, task_tail: 0, handed: 0, claimed: 0, reader: FragmentReader::default() }
     }
 
     /// Bytes of tasks and of results that went through the channel since it was opened.
@@ -278,17 +276,12 @@ impl WorkerLane {
     /// Nanoseconds that the worker spent reading arguments, running calls, and writing results.
     pub fn spent(&self) -> [u64; 3] {
         // Relaxed: these are statistics, and no other data depends on them.
-        self.words().worker.spent.each_ref().map(|word| word.load(Ordering::Relaxed))
+        self.end.words().worker.spent.each_ref().map(|word| word.load(Ordering::Relaxed))
     }
 
     /// Returns whether the worker has finished its initializer.
     pub fn is_ready(&self) -> bool {
-        self.words().worker.ready.load(Ordering::Acquire) != 0
-    }
-
-    /// Returns the position at which the next message will be written.
-    pub fn tail(&self) -> u64 {
-        self.task_tail
+        self.end.words().worker.ready.load(Ordering::Acquire) != 0
     }
 
     /// Writes as many messages from `bytes` as fit contiguously. `starts` holds the offset of each message. Returns how
@@ -297,21 +290,18 @@ impl WorkerLane {
         let head = self.head();
         let base = starts[0] as usize;
         let end = |count: usize| starts.get(count).map_or(bytes.len(), |&start| start as usize) - base;
-        let room = self.tasks.room(self.task_tail, head);
-        let mut count = if end(starts.len()) <= room {
-            starts.len()
-        } else {
-            // The run ends at the last message boundary that fits.
-            starts.partition_point(|&start| start as usize - base <= room).saturating_sub(1)
-        };
+        let room = self.end.tasks.room(self.task_tail, head);
+        // The run ends at the last message boundary that fits.
+        let fitting = || starts.partition_point(|&start| start as usize - base <= room).saturating_sub(1);
+        let mut count = if end(starts.len()) <= room { starts.len() } else { fitting() };
         let mut at = self.task_tail;
         // Not even the first message fits before the ring's end; it may fit at the beginning, after a pad.
         if count == 0 {
-            let Some(start) = self.tasks.reserve(at, head, end(1)) else { return (0, at) };
+            let Some(start) = self.end.tasks.reserve(at, head, end(1)) else { return (0, at) };
             (count, at) = (1, start);
         }
         let length = end(count);
-        self.tasks.put(at, &bytes[base..base + length]);
+        self.end.tasks.put(at, &bytes[base..base + length]);
         self.task_tail = at + length as u64;
         (count, at)
     }
@@ -319,44 +309,38 @@ impl WorkerLane {
     /// Writes one message if there is room for it, and returns its position. The worker reads it before the
     /// next item.
     pub fn write_message(&mut self, header: Header, body: &[u8]) -> Option<u64> {
-        let head = self.head();
-        let at = self.tasks.reserve(self.task_tail, head, header.span())?;
-        self.task_tail = self.tasks.put_message(at, header, body);
+        let at = self.end.tasks.reserve(self.task_tail, self.head(), header.span())?;
+        self.task_tail = self.end.tasks.put_message(at, header, body);
         Some(at)
     }
 
     /// Writes as much of a large message as there is room for; returns whether all of it is written.
     pub fn write_stream(&mut self, stream: &mut FragmentWriter, body: &[u8]) -> bool {
         let head = self.head();
-        let done = stream.push(&self.tasks, &mut self.task_tail, head, body);
+        let done = stream.push(&self.end.tasks, &mut self.task_tail, head, body);
         // The worker has claimed this item already, or soon will, and may be asleep waiting for the
         // fragments.
-        self.publish_and_wake(&self.words().pool.task_tail, self.task_tail);
+        self.publish_and_wake(&self.end.words().pool.task_tail, self.task_tail);
         done
     }
 
     /// Returns the position up to which the worker has read tasks.
     pub fn head(&self) -> u64 {
-        self.words().worker.task_head.load(Ordering::Acquire)
+        self.end.words().worker.task_head.load(Ordering::Acquire)
     }
 
     /// Returns the ring of tasks, to inspect messages that were written.
     pub fn tasks(&self) -> ByteRing {
-        self.tasks
-    }
-
-    /// Items handed over since the channel was opened.
-    pub fn handed(&self) -> u64 {
-        self.handed
+        self.end.tasks
     }
 
     /// Lets the worker claim the next `count` items, which are written already. The worker rings the bell
     /// after claiming half of the items that are available at this point.
     pub fn hand(&mut self, count: u64) {
         // Publish the bytes first: an item that can be claimed must be readable.
-        publish(&self.words().pool.task_tail, self.task_tail);
+        publish(&self.end.words().pool.task_tail, self.task_tail);
         self.handed += count;
-        let (words, handed) = (self.words(), self.handed as u32);
+        let (words, handed) = (self.end.words(), self.handed as u32);
         let _ = words.worker.claim.fetch_update(Ordering::SeqCst, Ordering::Relaxed, |seen| {
             let (claimed, _) = halves(seen);
             // Store `refill` before the items can be claimed, so that the worker knows when to ring the bell.
@@ -370,8 +354,9 @@ impl WorkerLane {
     /// unclaimed items and returns how many to take back. `back_to` receives that count and returns the position of the
     /// first item taken back.
     pub fn recall(&mut self, spare: impl Fn(u64) -> u64, back_to: impl FnOnce(u64) -> u64) -> u64 {
+        let words = self.end.words();
         // If the worker claims an item meanwhile, the compare-and-swap fails and the unclaimed items are counted again.
-        let recalled = self.words().worker.claim.fetch_update(Ordering::SeqCst, Ordering::Acquire, |seen| {
+        let recalled = words.worker.claim.fetch_update(Ordering::SeqCst, Ordering::Acquire, |seen| {
             let ((claimed, handed), count) = (halves(seen), spare(unclaimed(seen)));
             (count > 0).then_some(joined(claimed, handed.wrapping_sub(count as u32)))
         });
@@ -379,13 +364,13 @@ impl WorkerLane {
         self.handed -= count;
         // The worker reads only what it has claimed, so the tail may move backwards.
         self.task_tail = back_to(count);
-        publish(&self.words().pool.task_tail, self.task_tail);
+        publish(&words.pool.task_tail, self.task_tail);
         count
     }
 
     /// Returns the number of items claimed since the channel was opened.
     pub fn claimed(&mut self) -> u64 {
-        let (claimed, _) = halves(self.words().worker.claim.load(Ordering::SeqCst));
+        let (claimed, _) = halves(self.end.words().worker.claim.load(Ordering::SeqCst));
         // The shared count wraps at 2^32. Far fewer items fit into a ring, so the difference is exact.
         self.claimed += u64::from(claimed.wrapping_sub(self.claimed as u32));
         self.claimed
@@ -393,13 +378,13 @@ impl WorkerLane {
 
     /// Returns whether results wait to be read.
     pub fn has_results(&self) -> bool {
-        self.words().worker.result_tail.load(Ordering::SeqCst) > self.reader.head
+        self.end.words().worker.result_tail.load(Ordering::SeqCst) > self.reader.head
     }
 
     /// Reads one result, reassembled from its fragments.
     pub fn read_one(&mut self) -> ReaderResult<'_> {
-        let tail = self.memory.words(self.worker).worker.result_tail.load(Ordering::Acquire);
-        self.reader.next(&self.results, tail)
+        let tail = self.end.words().worker.result_tail.load(Ordering::Acquire);
+        self.reader.next(&self.end.results, tail)
     }
 
     /// Appends up to `most` contiguous, unfragmented results to `into`. Stops before any other kind of message.
@@ -408,15 +393,15 @@ impl WorkerLane {
         if self.reader.is_inside_message() {
             return (0, false);
         }
-        let tail = self.words().worker.result_tail.load(Ordering::Acquire);
+        let tail = self.end.words().worker.result_tail.load(Ordering::Acquire);
         let from = self.reader.head;
         let (mut at, mut count, mut has_parcels) = (from, 0, false);
         // A run is contiguous in memory, so it stops at the end of the ring.
-        let end = tail.min(from + self.results.until_end(from) as u64);
+        let end = tail.min(from + self.end.results.until_end(from) as u64);
         while count < most && at < end {
-            if let Some((_, _, next)) = self.results.number(at) {
+            if let Some((_, _, next)) = self.end.results.number(at) {
                 at = next;
-            } else if let Some((header, _)) = self.results.message(at)
+            } else if let Some((header, _)) = self.end.results.message(at)
                 && !header.more
                 && !matches!(header.kind, BodyKind::Pad | BodyKind::Broken)
             {
@@ -427,25 +412,25 @@ impl WorkerLane {
             }
             count += 1;
         }
-        into.extend_from_slice(self.results.bytes(from, at));
+        into.extend_from_slice(self.end.results.bytes(from, at));
         self.reader.head = at;
         (count, has_parcels)
     }
 
     /// Lets the worker overwrite the results that were read.
     pub fn release(&mut self) {
-        self.publish_and_wake(&self.words().pool.result_head, self.reader.head);
+        self.publish_and_wake(&self.end.words().pool.result_head, self.reader.head);
     }
 
     /// Tells the worker to exit when it has nothing to do.
     pub fn quit(&self) {
-        self.words().pool.quit.store(1, Ordering::SeqCst);
+        self.end.words().pool.quit.store(1, Ordering::SeqCst);
         self.wake_if_asleep();
     }
 
     /// Marks the next SIGINT as meant for the item with the zero-based claim index `claim`.
     pub fn interrupt(&self, claim: u64) {
-        self.words().pool.interrupt.store((claim & 0xffff_ffff) + 1, Ordering::SeqCst);
+        self.end.words().pool.interrupt.store((claim & 0xffff_ffff) + 1, Ordering::SeqCst);
     }
 
     /// Publishes a position that the worker may be waiting for, and wakes the worker if it is asleep. The store must be
@@ -457,10 +442,10 @@ impl WorkerLane {
     }
 
     fn wake_if_asleep(&self) {
-        let words = self.words();
+        let words = self.end.words();
         if words.worker.asleep.load(Ordering::SeqCst) != 0 {
             words.pool.wake.fetch_add(1, Ordering::SeqCst);
-            self.memory.wake(Sleeper::Worker(self.worker));
+            self.end.memory.wake(Sleeper::Worker(self.end.worker));
         }
     }
 }
@@ -468,10 +453,7 @@ impl WorkerLane {
 /// The worker's end of its channel.
 #[derive(Debug)]
 pub struct WorkerChannel {
-    memory: Arc<PoolMemory>,
-    worker: usize,
-    tasks: ByteRing,
-    results: ByteRing,
+    end: ChannelEnd,
     reader: FragmentReader,
     result_tail: u64,
     /// The position up to which the pool had read results when this was last checked.
@@ -495,27 +477,13 @@ pub enum NextTask {
 impl WorkerChannel {
     /// Opens the worker's end of the channel of `worker`.
     pub fn new(memory: Arc<PoolMemory>, worker: usize) -> Self {
-        let [tasks, results] = memory.rings(worker);
-        Self {
-            memory,
-            worker,
-            tasks,
-            results,
-            reader: FragmentReader::default(),
-            result_tail: 0,
-            seen_head: 0,
-            announced_tail: 0,
-            spinner: Spinner::new(),
-        }
-    }
-
-    fn words(&self) -> &WorkerWords {
-        self.memory.words(self.worker)
+        let (end, reader) = (ChannelEnd::new(memory, worker), FragmentReader::default());
+        Self { end, reader, result_tail: 0, seen_head: 0, announced_tail: 0, spinner: Spinner::new() }
     }
 
     /// Adds to the times that [`WorkerLane::spent`] returns.
     pub fn spend(&self, nanoseconds: [u64; 3]) {
-        for (word, more) in self.words().worker.spent.iter().zip(nanoseconds) {
+        for (word, more) in self.end.words().worker.spent.iter().zip(nanoseconds) {
             // A load and a store are enough, because the worker is the only writer.
             word.store(word.load(Ordering::Relaxed) + more, Ordering::Relaxed);
         }
@@ -523,7 +491,7 @@ impl WorkerChannel {
 
     /// Tells the pool that the initializer has finished.
     pub fn ready(&self) {
-        self.words().worker.ready.store(1, Ordering::Release);
+        self.end.words().worker.ready.store(1, Ordering::Release);
         self.ring();
     }
 
@@ -531,21 +499,21 @@ impl WorkerChannel {
     /// `refill`, so that the pool hands over more items.
     #[inline]
     pub fn claim(&mut self) -> NextTask {
-        let words = self.words();
+        let words = self.end.words();
         // Both counts are in one word, so that the pool cannot take back an item that is being claimed.
         let taken = words.worker.claim.fetch_update(Ordering::SeqCst, Ordering::Acquire, |seen| {
             let (claimed, handed) = halves(seen);
             (claimed != handed).then_some(joined(claimed.wrapping_add(1), handed))
         });
         let Ok((claimed, _)) = taken.map(halves) else {
-            // No further claim would notify the pool of the results so far, so ring the bell now.
+            // The worker has run out of items. Ring the bell now, or the pool would not learn of the last results.
             self.ring_for_new_results();
             // `quit` is checked only now: a worker that is told to exit still runs the items that it was
             // handed.
-            let quits = self.words().pool.quit.load(Ordering::SeqCst) != 0;
+            let quits = self.end.words().pool.quit.load(Ordering::SeqCst) != 0;
             return if quits { NextTask::Quit } else { NextTask::Nothing };
         };
-        // Relaxed is enough, because the compare-and-swap above read a count that the pool stored after `refill`.
+        // A relaxed load is enough. The pool stores `refill` before `claim`, and this thread has just read `claim`.
         if claimed == words.pool.refill.load(Ordering::Relaxed) {
             // The pool then refills the ring while the worker still has half of its items to run.
             self.ring_for_new_results();
@@ -555,7 +523,7 @@ impl WorkerChannel {
 
     /// Returns how many items the worker has claimed, modulo 2^32.
     pub fn claims(&self) -> u32 {
-        halves(self.words().worker.claim.load(Ordering::Relaxed)).0
+        halves(self.end.words().worker.claim.load(Ordering::Relaxed)).0
     }
 
     fn ring_for_new_results(&mut self) {
@@ -568,34 +536,34 @@ impl WorkerChannel {
     /// Reads the next message, which is either a claimed item or a function definition that precedes it. Returns
     /// `Nothing` while fragments of the message are missing.
     pub fn read(&mut self) -> ReaderResult<'_> {
-        let tail = self.memory.words(self.worker).pool.task_tail.load(Ordering::Acquire);
-        self.reader.next(&self.tasks, tail)
+        let tail = self.end.words().pool.task_tail.load(Ordering::Acquire);
+        self.reader.next(&self.end.tasks, tail)
     }
 
     /// Reads the claimed item if it is a number. Returns the number and the function to call.
     #[inline]
     pub fn read_number(&mut self) -> Option<(Number, u32)> {
         // Load the tail each time: the pool may have taken items back and written others in their place.
-        let tail = self.memory.words(self.worker).pool.task_tail.load(Ordering::Acquire);
-        let task = self.reader.next_number(&self.tasks, tail)?;
-        publish(&self.words().worker.task_head, self.reader.head);
+        let tail = self.end.words().pool.task_tail.load(Ordering::Acquire);
+        let task = self.reader.next_number(&self.end.tasks, tail)?;
+        publish(&self.end.words().worker.task_head, self.reader.head);
         Some(task)
     }
 
     /// Writes a result that is a number and publishes it; returns false when there is no room now.
     #[inline]
     pub fn write_number(&mut self, number: Number) -> bool {
-        let words = self.memory.words(self.worker);
+        let words = self.end.words();
         let span = number.header(0).span();
         // A stale `seen_head` can only understate the free space, so it is reloaded only when the ring seems full.
-        let at = self.results.reserve(self.result_tail, self.seen_head, span).or_else(|| {
+        let at = self.end.results.reserve(self.result_tail, self.seen_head, span).or_else(|| {
             self.seen_head = words.pool.result_head.load(Ordering::Acquire);
-            self.results.reserve(self.result_tail, self.seen_head, span)
+            self.end.results.reserve(self.result_tail, self.seen_head, span)
         });
         let Some(at) = at else { return false };
         // Publish at once, so that the result survives if the worker dies in its next item. Publishing does not
         // ring the bell.
-        self.result_tail = self.results.put_number(at, number);
+        self.result_tail = self.end.results.put_number(at, number);
         publish(&words.worker.result_tail, self.result_tail);
         self.ring_if_half_full();
         true
@@ -612,18 +580,18 @@ impl WorkerChannel {
 
     /// Lets the pool overwrite the tasks that were read. This does not wake the pool.
     pub fn release(&mut self) {
-        publish(&self.words().worker.task_head, self.reader.head);
+        publish(&self.end.words().worker.task_head, self.reader.head);
     }
 
     /// Writes a result that is one message and publishes it; returns false when there is no room now.
     #[inline]
     pub fn write(&mut self, kind: BodyKind, body: &[u8]) -> bool {
         debug_assert!(body.len() <= BODY_MAX);
-        let words = self.memory.words(self.worker);
+        let words = self.end.words();
         let head = words.pool.result_head.load(Ordering::Acquire);
         let header = Header::new(kind, 0, body.len());
-        let Some(at) = self.results.reserve(self.result_tail, head, header.span()) else { return false };
-        self.result_tail = self.results.put_message(at, header, body);
+        let Some(at) = self.end.results.reserve(self.result_tail, head, header.span()) else { return false };
+        self.result_tail = self.end.results.put_message(at, header, body);
         publish(&words.worker.result_tail, self.result_tail);
         self.ring_if_half_full();
         true
@@ -631,9 +599,9 @@ impl WorkerChannel {
 
     /// Writes as much of a large result as there is room for; returns whether all of it is written.
     pub fn write_stream(&mut self, stream: &mut FragmentWriter, body: &[u8]) -> bool {
-        let words = self.memory.words(self.worker);
+        let words = self.end.words();
         let head = words.pool.result_head.load(Ordering::Acquire);
-        let done = stream.push(&self.results, &mut self.result_tail, head, body);
+        let done = stream.push(&self.end.results, &mut self.result_tail, head, body);
         publish(&words.worker.result_tail, self.result_tail);
         // Always ring the bell: the rest of the result finds room only after the pool has read these
         // fragments.
@@ -644,12 +612,12 @@ impl WorkerChannel {
 
     /// Rings the bell. Also wakes a pool thread, unless one is already awake and will check the bell anyway.
     pub fn ring(&self) {
-        let pool = self.memory.pool();
-        // This worker changes the bell before it reads `awake`, and a helper decrements `awake` before it sleeps on the
-        // bell. So either this worker wakes a thread, or the helper does not fall asleep.
+        let pool = self.end.memory.pool();
+        // This worker changes the bell before it reads `awake`. A waiting thread decrements `awake` before it sleeps on
+        // the bell. So either this worker wakes a thread, or the waiting thread sees the new bell and stays awake.
         pool.bell.fetch_add(1, Ordering::SeqCst);
-        if pool.awake.load(Ordering::SeqCst) == 0 && !self.memory.wake(Sleeper::Helper) {
-            self.memory.wake(Sleeper::Dispatcher);
+        if pool.awake.load(Ordering::SeqCst) == 0 && !self.end.memory.wake(Sleeper::Helper) {
+            self.end.memory.wake(Sleeper::Dispatcher);
         }
     }
 
@@ -660,7 +628,7 @@ impl WorkerChannel {
         if self.spinner.spin(|| has_arrived(self)) {
             return WaitResult::Woken;
         }
-        let words = self.words();
+        let words = self.end.words();
         // The pool publishes work and then reads `asleep`; this thread sets `asleep` and then checks for
         // work. So at least one of them sees the other's write, and no wake-up is lost.
         let value = words.pool.wake.load(Ordering::SeqCst);
@@ -668,7 +636,7 @@ impl WorkerChannel {
         let waited = if has_arrived(self) {
             WaitResult::Woken
         } else {
-            self.memory.sleep(Sleeper::Worker(self.worker), value, Instant::NEVER)
+            self.end.memory.sleep(Sleeper::Worker(self.end.worker), value, Instant::NEVER)
         };
         words.worker.asleep.store(0, Ordering::SeqCst);
         waited
@@ -676,24 +644,18 @@ impl WorkerChannel {
 
     /// Returns whether there is an item to claim, or the worker was told to exit.
     pub fn has_next(&self) -> bool {
-        let words = self.words();
-        unclaimed(words.worker.claim.load(Ordering::SeqCst)) > 0
-            || words.pool.quit.load(Ordering::SeqCst) != 0
+        let WorkerWords { worker, pool } = self.end.words();
+        unclaimed(worker.claim.load(Ordering::SeqCst)) > 0 || pool.quit.load(Ordering::SeqCst) != 0
     }
 
     /// Returns whether the task ring has published bytes that were not read yet.
     pub fn has_more(&self) -> bool {
-        self.words().pool.task_tail.load(Ordering::SeqCst) > self.reader.head
-    }
-
-    /// Returns whether the pool has read results since [`WorkerChannel::result_head`] returned `head`.
-    pub fn has_room_since(&self, head: u64) -> bool {
-        self.result_head() != head
+        self.end.words().pool.task_tail.load(Ordering::SeqCst) > self.reader.head
     }
 
     /// Returns the position up to which the pool has read results.
     pub fn result_head(&self) -> u64 {
-        self.words().pool.result_head.load(Ordering::SeqCst)
+        self.end.words().pool.result_head.load(Ordering::SeqCst)
     }
 }
 

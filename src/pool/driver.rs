@@ -25,6 +25,7 @@ mod waiting;
 mod workers;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::thread::JoinHandle;
@@ -85,9 +86,10 @@ pub enum PoolFailure {
 }
 
 /// The stages of a pool's life cycle.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum PoolState {
     /// The pool accepts work.
+    #[default]
     Running,
     /// The pool finishes the work that it has and then stops.
     Closing,
@@ -110,17 +112,6 @@ pub enum WaitEnd {
     Failed(PoolFailure),
 }
 
-/// Encoded items that are offered together.
-#[derive(Debug, Default)]
-pub struct ItemOffer {
-    /// The items' messages, one after another.
-    pub bytes: Vec<u8>,
-    /// The offset of each item in `bytes`.
-    pub starts: Vec<u32>,
-    /// The arena extents that belong to items, by the item's position in this offer.
-    pub kept: Vec<(u32, Vec<ExtentKeeper>)>,
-}
-
 /// A worker that was started: a process or a thread.
 #[derive(Debug, Default)]
 #[expect(clippy::struct_excessive_bools, reason = "different threads set them, in any order")]
@@ -129,7 +120,7 @@ struct WorkerProcess {
     handle: Option<system::Process>,
     /// Whether the worker is known to have ended: its thread reported that, or its process could not be opened.
     ended: bool,
-    /// Whether a thread is starting the worker. An exit is not handled until that thread has registered the worker.
+    /// Whether some thread is starting the worker. The supervisor ignores the worker's exit until that is done.
     is_claimed: bool,
     /// Whether the worker is being started and may be handed items, though its process id is not known yet.
     is_unidentified: bool,
@@ -141,7 +132,7 @@ struct WorkerProcess {
 pub struct Pool {
     memory: Arc<PoolMemory>,
     arena: Option<Arc<Arena>>,
-    /// Whether the supervisor was told that the arena is in use.
+    /// Whether the supervisor knows that the arena is in use, and so trims it periodically.
     uses_arena: AtomicBool,
     core: Mutex<LockedPool>,
     /// Notified when a condition that a thread waits for may have changed.
@@ -159,6 +150,7 @@ pub struct Pool {
 }
 
 /// The state that the core's lock protects.
+#[derive(Default)]
 struct LockedPool {
     scheduler: Scheduler,
     rings: RingLanes,
@@ -190,33 +182,19 @@ struct LockedPool {
 
 impl Pool {
     /// Returns a pool that has no workers yet.
-    pub fn new(
-        memory: PoolMemory,
-        settings: PoolSettings,
-        host: Arc<dyn PoolHost>,
-    ) -> std::io::Result<Arc<Self>> {
+    pub fn new(memory: PoolMemory, settings: PoolSettings, host: Arc<dyn PoolHost>) -> io::Result<Arc<Self>> {
         let memory = Arc::new(memory);
         let arena = Arena::open(&memory, ArenaParty::Pool);
         let core = LockedPool {
             scheduler: Scheduler::new(settings),
-            rings: RingLanes::new(&memory, settings.workers),
+            rings: RingLanes::new(&memory),
             arena: arena.clone(),
-            has_adopted: false,
-            jobs: BTreeMap::new(),
             load: EncodedLoad::new(settings.workers, arena.as_ref().map_or(0, |arena| arena.capacity())),
-            backlogged: BTreeSet::new(),
-            next_job: 0,
             processes: (0..settings.workers).map(|_| None).collect(),
-            size: 0,
-            state: PoolState::Running,
-            failure: None,
-            notices: Vec::new(),
             has_handles: !memory.is_shared(),
-            past: PoolStatistics::default(),
             created_at: system::now(),
-            waiting: 0,
             deadline: Instant::NEVER,
-            terminated_at: None,
+            ..LockedPool::default()
         };
         Ok(Arc::new(Self {
             memory,
@@ -283,8 +261,8 @@ impl Pool {
         let mut core = self.lock();
         if core.state == PoolState::Running {
             core.state = PoolState::Closing;
-            // A direct wait withholds a result from the host, which must learn of all results before the dispatcher
-            // ends.
+            // End all direct waits (`direct.rs`). They withhold results from the host, and the host must learn of all
+            // results before the dispatcher ends.
             for job in core.jobs.keys().copied().collect::<Vec<_>>() {
                 core.end_direct_wait(job);
             }

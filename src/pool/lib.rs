@@ -31,10 +31,7 @@
 //!     fn retire(&mut self, _: usize) {}
 //! }
 //!
-//! let mut scheduler = Scheduler::new(PoolSettings {
-//!     workers: 2, retries: 1, task_timeout: None, tasks_max: None,
-//! #   #[cfg(feature = "mutants")] mutant: None,
-//! });
+//! let mut scheduler = Scheduler::new(PoolSettings { workers: 2, retries: 1, ..PoolSettings::default() });
 //! let (job, now, mut handed) = (0, Instant::ZERO, Handed(Vec::new()));
 //! scheduler.start(0, now);
 //! scheduler.start(1, now);

@@ -113,18 +113,14 @@ impl Header {
     /// Returns the header that a word holds, or `None` if the word is not a valid header.
     pub const fn decode(word: u64) -> Option<Self> {
         let Some(kind) = BodyKind::from_bits(word >> 40 & 31) else { return None };
-        Some(Self {
-            kind,
-            more: word >> 45 & 1 == 1,
-            function: (word >> 46) as u32,
-            length: (word & ((1 << 40) - 1)) as usize,
-        })
+        let length = (word & ((1 << 40) - 1)) as usize;
+        Some(Self { kind, more: word >> 45 & 1 == 1, function: (word >> 46) as u32, length })
     }
 
     /// Returns the size of the whole message in bytes.
     #[inline]
     pub const fn span(self) -> usize {
-        span(self.length)
+        HEADER + self.length.next_multiple_of(HEADER)
     }
 }
 
@@ -184,12 +180,6 @@ const NONE: u64 = Header::new(BodyKind::None, 0, 0).encode();
 const INT: u64 = Header::new(BodyKind::Int, 0, HEADER).encode();
 const FLOAT: u64 = Header::new(BodyKind::Float, 0, HEADER).encode();
 
-/// Returns the size in bytes of a message whose body has `length` bytes.
-#[inline]
-pub const fn span(length: usize) -> usize {
-    HEADER + length.next_multiple_of(HEADER)
-}
-
 /// Appends a whole message to `bytes`.
 #[inline]
 pub fn append(bytes: &mut Vec<u8>, kind: BodyKind, function: u32, body: &[u8]) {
@@ -231,10 +221,8 @@ mod tests {
 
     #[test]
     fn a_header_round_trips() {
-        for kind in (0..32).filter_map(BodyKind::from_bits) {
-            for (function, length, more) in
-                [(0, 0, false), (FUNCTIONS - 1, (1 << 40) - 1, true), (7, 8, false)]
-            {
+        for (function, length, more) in [(0, 0, false), (FUNCTIONS - 1, (1 << 40) - 1, true), (7, 8, false)] {
+            for kind in (0..32).filter_map(BodyKind::from_bits) {
                 let header = Header { kind, more, function, length };
                 assert_eq!(Header::decode(header.encode()), Some(header));
             }

@@ -12,9 +12,10 @@ use super::ring::FragmentWriter;
 use super::scheduler::{JobId, Lanes};
 use super::store::{ItemBatch, PendingItems};
 
-/// The pool's record of the messages that were sent to one worker, and of those that remain to be written.
-#[derive(Debug, Default)]
-pub(super) struct OutgoingItems {
+/// The pool's end of one worker's channel, with the messages that were sent on it or remain to be written.
+#[derive(Debug)]
+pub(super) struct WorkerLink {
+    pub(super) lane: WorkerLane,
     known: KnownFunctions,
     /// Runs of items in the ring that may still be taken back, in order.
     marks: VecDeque<ItemRunMark>,
@@ -31,24 +32,23 @@ struct ItemRunMark {
     position: u64,
 }
 
-impl OutgoingItems {
+impl WorkerLink {
+    /// Resets and opens the channel of `worker`.
+    pub(super) fn new(memory: &Arc<PoolMemory>, worker: usize) -> Self {
+        let lane = WorkerLane::new(memory, worker);
+        Self { lane, known: KnownFunctions::default(), marks: VecDeque::new(), sending: VecDeque::new() }
+    }
+
     /// Continues to write the messages that did not fit.
-    pub(super) fn resume(&mut self, lane: &mut WorkerLane) {
-        while self.sending.front_mut().is_some_and(|(stream, body)| lane.write_stream(stream, body)) {
+    pub(super) fn resume(&mut self) {
+        while self.sending.front_mut().is_some_and(|(stream, body)| self.lane.write_stream(stream, body)) {
             self.sending.pop_front();
         }
     }
 
     /// Hands over up to `most` items of a batch, from `offset` on, and returns how many. A large item is handed
     /// over alone, and its fragments are written as soon as there is room.
-    fn hand_run(
-        &mut self,
-        lane: &mut WorkerLane,
-        functions: &FunctionTable,
-        batch: &ItemBatch,
-        offset: usize,
-        most: u64,
-    ) -> u64 {
+    fn hand_run(&mut self, functions: &FunctionTable, batch: &ItemBatch, offset: usize, most: u64) -> u64 {
         let (bytes, starts) = batch.run(offset, most);
         let definition = self.known.missing(functions, batch.function).cloned();
         // An item that needs fragments is always alone in its batch: see `PendingItems::push`.
@@ -57,48 +57,46 @@ impl OutgoingItems {
             let Some((header, body, _)) = split(&bytes[starts[0] as usize..]) else { return 0 };
             // Record the position before the definition, so that taking the item back also removes the definition's
             // fragments.
-            let position = lane.tail();
+            let position = self.lane.task_tail;
             if let Some(definition) = definition {
-                self.known.record_sent(functions, batch.function, position, lane.head());
+                self.known.record_sent(functions, batch.function, position, self.lane.head());
                 self.sending.push_back((FragmentWriter::new(BodyKind::Function, batch.function), definition));
             }
             self.sending.push_back((FragmentWriter::new(header.kind, header.function), body.into()));
             // Hand the item over before it is written, so that the worker claims it and reads the fragments as they
             // arrive. Otherwise the ring could fill up and never be read.
-            self.hand(lane, 1, position);
-            self.resume(lane);
+            self.hand(1, position);
+            self.resume();
             return 1;
         }
-        // A definition is not claimed: the worker reads it before the item that follows it.
+        // A definition does not count as an item. The worker reads it when it claims the item that follows it.
         if let Some(definition) = definition {
             let header = Header::new(BodyKind::Function, batch.function, definition.len());
-            let Some(at) = lane.write_message(header, &definition) else { return 0 };
-            self.known.record_sent(functions, batch.function, at, lane.head());
+            let Some(at) = self.lane.write_message(header, &definition) else { return 0 };
+            self.known.record_sent(functions, batch.function, at, self.lane.head());
         }
-        let (count, position) = lane.write_run(bytes, starts);
+        let (count, position) = self.lane.write_run(bytes, starts);
         if count > 0 {
-            self.hand(lane, count as u64, position);
+            self.hand(count as u64, position);
         }
         count as u64
     }
 
-    fn hand(&mut self, lane: &mut WorkerLane, count: u64, position: u64) {
-        let number = lane.handed();
-        // Claimed items cannot be taken back. Their marks are pruned only now and then, because pruning reads
-        // the contended `claim` word.
+    fn hand(&mut self, count: u64, position: u64) {
+        // Drop the marks of claimed items, which cannot be taken back. Do this only now and then, because
+        // reading the `claim` word slows the worker down.
         if self.marks.len() > 64 {
-            let claimed = lane.claimed();
+            let claimed = self.lane.claimed();
             self.marks.retain(|mark| mark.number + mark.count > claimed);
         }
-        self.marks.push_back(ItemRunMark { number, count, position });
-        lane.hand(count);
+        self.marks.push_back(ItemRunMark { number: self.lane.handed, count, position });
+        self.lane.hand(count);
     }
 
-    fn recall(&mut self, lane: &mut WorkerLane, spare: impl Fn(u64) -> u64) -> u64 {
-        let handed = lane.handed();
-        let mut back_to = 0;
-        let (marks, ring) = (&mut self.marks, lane.tasks());
-        let count = lane.recall(spare, |count| {
+    fn recall(&mut self, spare: impl Fn(u64) -> u64) -> u64 {
+        let (handed, mut back_to) = (self.lane.handed, 0);
+        let (marks, ring) = (&mut self.marks, self.lane.tasks());
+        let count = self.lane.recall(spare, |count| {
             let first = handed - count;
             while let Some(mark) = marks.back().filter(|mark| mark.number >= first) {
                 back_to = mark.position;
@@ -120,47 +118,39 @@ impl OutgoingItems {
 }
 
 /// The rings of all workers, and the data to be written to them. Carries out the scheduler's effects.
+#[derive(Default)]
 pub(super) struct RingLanes {
-    /// The pool's end of each worker's channel.
-    pub(super) lanes: Vec<WorkerLane>,
-    /// The messages in flight to each worker.
-    pub(super) outgoing: Vec<OutgoingItems>,
+    pub(super) links: Vec<WorkerLink>,
     /// The functions that tasks call, by number.
     pub(super) functions: FunctionTable,
     /// The items of each job.
     pub(super) items: BTreeMap<JobId, PendingItems>,
-    /// Workers to be killed.
+    /// Workers that the scheduler wants killed, because their items ran too long.
     pub(super) overdue: Vec<usize>,
 }
 
 impl RingLanes {
-    pub(super) fn new(memory: &Arc<PoolMemory>, workers: usize) -> Self {
-        Self {
-            lanes: (0..workers).map(|worker| WorkerLane::new(memory, worker)).collect(),
-            outgoing: (0..workers).map(|_| OutgoingItems::default()).collect(),
-            // With worker threads, definitions refer to objects that the host must release, so collect them.
-            functions: FunctionTable::new(!memory.is_shared()),
-            items: BTreeMap::new(),
-            overdue: Vec::new(),
-        }
+    pub(super) fn new(memory: &Arc<PoolMemory>) -> Self {
+        let links = (0..memory.workers).map(|worker| WorkerLink::new(memory, worker)).collect();
+        // With worker threads, the table keeps freed definitions, because the host must release their objects.
+        Self { links, functions: FunctionTable::new(!memory.is_shared()), ..Self::default() }
     }
 
     /// Tells all workers to exit when they have nothing to do.
     pub(super) fn quit(&self) {
-        self.lanes.iter().for_each(WorkerLane::quit);
+        self.links.iter().for_each(|link| link.lane.quit());
     }
 }
 
 impl Lanes for RingLanes {
     fn hand(&mut self, worker: usize, job: JobId, items: Range<u64>) -> u64 {
-        let (lane, outgoing) = (&mut self.lanes[worker], &mut self.outgoing[worker]);
-        let mut next = items.start;
+        let (link, mut next) = (&mut self.links[worker], items.start);
         // Nothing may be written between the fragments of a large message.
         while next < items.end
-            && outgoing.sending.is_empty()
+            && link.sending.is_empty()
             && let Some((batch, offset)) = self.items.get(&job).and_then(|pending| pending.find(next))
         {
-            let count = outgoing.hand_run(lane, &self.functions, batch, offset, items.end - next);
+            let count = link.hand_run(&self.functions, batch, offset, items.end - next);
             if count == 0 {
                 break;
             }
@@ -170,7 +160,7 @@ impl Lanes for RingLanes {
     }
 
     fn recall(&mut self, worker: usize, spare: impl Fn(u64) -> u64) -> u64 {
-        self.outgoing[worker].recall(&mut self.lanes[worker], spare)
+        self.links[worker].recall(spare)
     }
 
     fn kill(&mut self, worker: usize) {
@@ -178,6 +168,6 @@ impl Lanes for RingLanes {
     }
 
     fn retire(&mut self, worker: usize) {
-        self.lanes[worker].quit();
+        self.links[worker].lane.quit();
     }
 }

@@ -28,6 +28,7 @@ pub enum PartMode {
 const INLINE: u64 = 3;
 /// The number of words that describe a part.
 const WORDS: usize = 4;
+/// A flag in the first word, which is set if the body is in the arena.
 const IN_ARENA: u64 = 1 << 8;
 
 /// One part of a parcel.
@@ -93,23 +94,17 @@ impl<'a> Parcel<'a> {
         };
         let inline_body = if word(0)? & IN_ARENA == 0 { Some(inline(size(1)?)?) } else { None };
         let mut parts = (2..end).step_by(WORDS).map(|at| {
-            let (first, generation, offset, length) =
-                (word(at)?, word(at + 1)?, size(at + 2)?, size(at + 3)?);
+            let (first, offset, length) = (word(at)?, size(at + 2)?, size(at + 3)?);
             if first & 0xff == INLINE {
                 return inline(length);
             }
             let mode = *[PartMode::Owned, PartMode::Kept, PartMode::Shared].get(usize::from(first as u8))?;
-            Some(MessagePart::Placed(
-                mode,
-                ArenaLocation { head: (first >> 32) as u32, generation, offset, length },
-            ))
+            let (head, generation) = ((first >> 32) as u32, word(at + 1)?);
+            Some(MessagePart::Placed(mode, ArenaLocation { head, generation, offset, length }))
         });
         let body = inline_body.or_else(|| parts.next()?)?;
-        Some(Self {
-            kind: BodyKind::from_bits(word(0)? & 0xff)?,
-            body,
-            buffers: parts.collect::<Option<_>>()?,
-        })
+        let buffers = parts.collect::<Option<_>>()?;
+        Some(Self { kind: BodyKind::from_bits(word(0)? & 0xff)?, body, buffers })
     }
 
     /// Returns the locations of the extents that the reader takes over.

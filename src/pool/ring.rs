@@ -8,7 +8,7 @@
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use super::message::{BodyKind, HEADER, Header, Number, span};
+use super::message::{BodyKind, HEADER, Header, Number};
 
 /// The memory of a ring, whose size is a power of two.
 #[derive(Clone, Copy, Debug)]
@@ -52,7 +52,7 @@ impl ByteRing {
         if span <= until_end {
             return (span <= free).then_some(tail);
         }
-        // The pad takes space too. It is written only if the message fits behind it.
+        // The pad takes space too. Write it only if there is room for both the pad and the message.
         if until_end + span > free {
             return None;
         }
@@ -73,7 +73,7 @@ impl ByteRing {
     pub fn put_message(&self, at: u64, header: Header, body: &[u8]) -> u64 {
         self.store(at, header.encode());
         self.put(at + HEADER as u64, body);
-        at + span(body.len()) as u64
+        at + header.span() as u64
     }
 
     /// Like [`ByteRing::put_message`], for a number.
@@ -107,12 +107,9 @@ impl ByteRing {
     #[inline]
     pub fn message(&self, at: u64) -> Option<(Header, &[u8])> {
         let header = Header::decode(self.load(at))?;
-        // The length comes from another process, which may have overwritten the ring.
-        if header.span() > self.until_end(at) {
-            return None;
-        }
         let body = at + HEADER as u64;
-        Some((header, self.bytes(body, body + header.length as u64)))
+        // Check the length, because it comes from another process, which may have overwritten the ring.
+        (header.span() <= self.until_end(at)).then(|| (header, self.bytes(body, body + header.length as u64)))
     }
 
     /// Returns the position `count` messages after `from`. The messages must be contiguous.
@@ -188,9 +185,9 @@ impl FragmentWriter {
         loop {
             let left = &body[self.sent..];
             let part = &left[..left.len().min(ByteRing::body_max(ring.size))];
-            let Some(at) = ring.reserve(*tail, head, span(part.len())) else { return false };
             let more = part.len() < left.len();
             let header = Header { kind: self.kind, more, function: self.function, length: part.len() };
+            let Some(at) = ring.reserve(*tail, head, header.span()) else { return false };
             *tail = ring.put_message(at, header, part);
             self.sent += part.len();
             if !more {
@@ -283,11 +280,21 @@ mod tests {
 
     use super::*;
 
-    fn with_ring<R>(size: usize, body: impl FnOnce(ByteRing) -> R) -> R {
-        let mut memory = vec![0_u64; size / 8];
-        let base = NonNull::new(memory.as_mut_ptr().cast()).expect("memory");
-        // SAFETY: the memory outlives the ring, which does not escape from `body`.
-        body(unsafe { ByteRing::new(base, size) })
+    /// Returns a ring of 256 bytes, whose memory is never freed.
+    fn ring() -> ByteRing {
+        let memory = Box::leak(Box::new([0_u64; 32]));
+        // SAFETY: the memory is aligned, lives forever, and is used in no other way.
+        unsafe { ByteRing::new(NonNull::from(memory).cast(), 256) }
+    }
+
+    /// Reads at most `most` messages, and returns the function and the body of each.
+    fn read(ring: &ByteRing, reader: &mut FragmentReader, tail: u64, most: usize) -> Vec<(u32, Vec<u8>)> {
+        let next = || match reader.next(ring, tail) {
+            ReaderResult::Message(header, body) => Some((header.function, body.to_vec())),
+            ReaderResult::Nothing => None,
+            ReaderResult::Corrupt => panic!("corrupt at {}", reader.head),
+        };
+        std::iter::from_fn(next).take(most).collect()
     }
 
     proptest! {
@@ -296,58 +303,31 @@ mod tests {
             lengths in proptest::collection::vec(0_usize..400, 1..60),
             eagerness in 1_usize..5,
         ) {
-            with_ring(256, |ring| {
-                let bodies: Vec<Vec<u8>> =
-                    lengths.iter().enumerate().map(|(index, &length)| vec![index as u8; length]).collect();
-                let (mut tail, mut reader, mut received) = (0, FragmentReader::default(), Vec::new());
-                for (index, body) in bodies.iter().enumerate() {
-                    let mut stream = FragmentWriter::new(BodyKind::Bytes, index as u32);
-                    while !stream.push(&ring, &mut tail, reader.head, body) {
-                        read_into(&ring, &mut reader, tail, eagerness, &mut received);
-                    }
+            let sent: Vec<_> = (0_u32..).zip(lengths).map(|(at, length)| (at, vec![at as u8; length])).collect();
+            let (ring, mut tail, mut reader, mut received) = (ring(), 0, FragmentReader::default(), Vec::new());
+            for (function, body) in &sent {
+                let mut stream = FragmentWriter::new(BodyKind::Bytes, *function);
+                while !stream.push(&ring, &mut tail, reader.head, body) {
+                    received.extend(read(&ring, &mut reader, tail, eagerness));
                 }
-                read_into(&ring, &mut reader, tail, usize::MAX, &mut received);
-                let expected: Vec<(u32, Vec<u8>)> =
-                    bodies.into_iter().enumerate().map(|(index, body)| (index as u32, body)).collect();
-                prop_assert_eq!(received, expected);
-                Ok(())
-            })?;
-        }
-    }
-
-    fn read_into(
-        ring: &ByteRing,
-        reader: &mut FragmentReader,
-        tail: u64,
-        most: usize,
-        received: &mut Vec<(u32, Vec<u8>)>,
-    ) {
-        for _ in 0..most {
-            match reader.next(ring, tail) {
-                ReaderResult::Message(header, body) => received.push((header.function, body.to_vec())),
-                ReaderResult::Nothing => return,
-                ReaderResult::Corrupt => panic!("corrupt at {}", reader.head),
             }
+            received.extend(read(&ring, &mut reader, tail, usize::MAX));
+            prop_assert_eq!(received, sent);
         }
     }
 
     #[test]
     fn a_full_ring_takes_nothing_more() {
-        with_ring(256, |ring| {
-            assert_eq!(ring.reserve(256, 0, 8), None);
-            assert_eq!(ring.reserve(256, 8, 8), Some(256));
-            assert_eq!(ring.reserve(248, 8, 16), None); // the pad takes the last free word
-        });
+        let ring = ring();
+        assert_eq!(ring.reserve(256, 0, 8), None);
+        assert_eq!(ring.reserve(256, 8, 8), Some(256));
+        assert_eq!(ring.reserve(248, 8, 16), None); // the pad takes the last free word
     }
 
     #[test]
     fn a_header_that_reaches_past_the_end_is_corrupt() {
-        with_ring(256, |ring| {
-            ring.store(248, Header::new(BodyKind::Bytes, 0, 100).encode());
-            assert!(matches!(
-                FragmentReader { head: 248, ..FragmentReader::default() }.next(&ring, 256),
-                ReaderResult::Corrupt
-            ));
-        });
+        let (ring, mut reader) = (ring(), FragmentReader { head: 248, ..FragmentReader::default() });
+        ring.store(248, Header::new(BodyKind::Bytes, 0, 100).encode());
+        assert!(matches!(reader.next(&ring, 256), ReaderResult::Corrupt));
     }
 }

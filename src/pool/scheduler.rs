@@ -13,7 +13,7 @@
 //! [`ItemVerdict`] for each item that fails because of its worker.
 #![forbid(unsafe_code)]
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::ops::Range;
 use std::time::Duration;
 
@@ -40,7 +40,7 @@ const DEATHS_SPAN: Duration = Duration::from_secs(10);
 const RUN_MAX: u64 = 1 << 15;
 
 /// The settings of a pool that users choose.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct PoolSettings {
     /// The number of workers.
     pub workers: usize,
@@ -101,7 +101,7 @@ pub struct ItemVerdict {
 }
 
 /// The state of the scheduler.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct Scheduler {
     settings: PoolSettings,
     jobs: BTreeMap<JobId, PoolJob>,
@@ -111,22 +111,15 @@ pub struct Scheduler {
     /// The turn and the job of the last offer. An offer to another job starts the next turn.
     last_offer: (u64, Option<JobId>),
     workers: Vec<PoolWorker>,
-    deaths: VecDeque<Instant>,
+    deaths: Vec<Instant>,
     hopeless: bool,
 }
 
 impl Scheduler {
     /// Returns a scheduler whose workers are all absent.
     pub fn new(settings: PoolSettings) -> Self {
-        Self {
-            settings,
-            jobs: BTreeMap::new(),
-            ready: BTreeMap::new(),
-            last_offer: (0, None),
-            workers: (0..settings.workers).map(|_| PoolWorker::default()).collect(),
-            deaths: VecDeque::new(),
-            hopeless: false,
-        }
+        let workers = (0..settings.workers).map(|_| PoolWorker::default()).collect();
+        Self { settings, workers, ..Self::default() }
     }
 
     /// Adds a job. Its items are counted in chunks of `chunk`, for `tasks_max` and `keep_together`.
@@ -157,11 +150,6 @@ impl Scheduler {
     /// Adds an already finished item to the job.
     pub fn offer_finished(&mut self, job: JobId) {
         self.update(job, PoolJob::offer_finished);
-    }
-
-    /// Marks the worker as told to exit, so that its end does not count as a death.
-    pub fn give_up(&mut self, worker: usize) {
-        self.workers[worker].stage = WorkerStage::Retiring;
     }
 
     /// Cancels the job's items that have not started, including the rest of any started chunk.
@@ -195,11 +183,6 @@ impl Scheduler {
         self.jobs.get_mut(&job).is_some_and(|state| state.withdraw(index))
     }
 
-    /// Records that the worker is being killed because of the item that it is running. The item is not retried.
-    pub fn mark_overdue(&mut self, worker: usize) {
-        self.workers[worker].stage = WorkerStage::Overdue;
-    }
-
     /// Returns how long the worker has been running its item, if it runs one.
     pub fn runs_for(&self, worker: usize, now: Instant) -> Option<Duration> {
         let worker = &self.workers[worker];
@@ -229,6 +212,11 @@ impl Scheduler {
     /// Returns the stage of a worker.
     pub fn stage(&self, worker: usize) -> WorkerStage {
         self.workers[worker].stage
+    }
+
+    /// Sets the stage of a worker, which decides how [`Scheduler::died`] treats its end.
+    pub fn set_stage(&mut self, worker: usize, stage: WorkerStage) {
+        self.workers[worker].stage = stage;
     }
 
     /// Registers how many items the worker has claimed since it started.
@@ -273,7 +261,7 @@ impl Scheduler {
         let mut gone = std::mem::take(&mut self.workers[worker]);
         #[cfg(feature = "mutants")]
         self.apply_mutant(&mut gone);
-        let running = gone.take_running();
+        let running = if gone.is_running() { gone.take_front(1) } else { None };
         // Items that had not started do not use up a retry, because they cannot have caused the death.
         for piece in gone.rest.into_iter().chain(gone.pieces.drain(..).rev()) {
             self.give_back(piece);
@@ -281,7 +269,11 @@ impl Scheduler {
         match gone.stage {
             WorkerStage::Retiring => return None, // the worker was told to exit, so this is not a crash
             WorkerStage::Overdue => {}
-            WorkerStage::Absent | WorkerStage::Working => self.count_death(now),
+            WorkerStage::Absent | WorkerStage::Working => {
+                self.deaths.push(now);
+                self.deaths.retain(|&death| now - death <= DEATHS_SPAN);
+                self.hopeless |= self.deaths.len() > DEATHS_MAX;
+            }
         }
         let (piece, is_timeout) = (running?, gone.stage == WorkerStage::Overdue);
         let job = self.jobs.get_mut(&piece.job)?;
@@ -324,14 +316,6 @@ impl Scheduler {
         self.settings.mutant
     }
 
-    fn count_death(&mut self, now: Instant) {
-        self.deaths.push_back(now);
-        while self.deaths.front().is_some_and(|&first| now - first > DEATHS_SPAN) {
-            self.deaths.pop_front();
-        }
-        self.hopeless |= self.deaths.len() > DEATHS_MAX;
-    }
-
     /// Returns whether the pool is in a crash loop: workers keep dying without finishing an item.
     pub fn is_hopeless(&self) -> bool {
         self.hopeless
@@ -370,13 +354,11 @@ impl Scheduler {
         }
         // Each round gives a run to each worker that is short of work, until nothing more is handed out.
         while self.next_job().is_some() && self.hand_round(now, lanes) {}
-        // Retire workers last, because a worker that has used up its budget may still be handed the rest of a chunk
+        // Retire workers last, because a worker that has reached `tasks_max` may still be handed the rest of a chunk
         // that it has started.
-        for worker in 0..self.workers.len() {
-            if self.workers[worker].is_spent() {
-                self.workers[worker].stage = WorkerStage::Retiring;
-                lanes.retire(worker);
-            }
+        for (worker, state) in self.workers.iter_mut().enumerate().filter(|(_, state)| state.is_spent()) {
+            state.stage = WorkerStage::Retiring;
+            lanes.retire(worker);
         }
     }
 
@@ -388,12 +370,9 @@ impl Scheduler {
                 // This worker's queued items may have to move to another worker. A worker that claims nothing may be
                 // suspended, so it is checked at growing intervals.
                 let waited = now - worker.since;
-                let look = if worker.is_running() {
-                    (worker.since + SLICE).max(now + SLICE / 4)
-                } else {
-                    now + SLICE.max(waited / 4)
-                };
-                deadline = deadline.min(look);
+                let until_slow = SLICE.saturating_sub(waited).max(SLICE / 4);
+                let delay = if worker.is_running() { until_slow } else { SLICE.max(waited / 4) };
+                deadline = deadline.min(now + delay);
             }
             if let Some(limit) = self.settings.task_timeout.filter(|_| worker.open() > 0) {
                 // A worker need not ring the bell when it claims an item, so the pool checks again soon to
@@ -417,8 +396,8 @@ impl Scheduler {
             lanes.kill(worker);
             return;
         }
-        // A worker that claims nothing may be suspended. Taking its items back helps only if another worker
-        // is idle.
+        // A worker that has items but claims none may be suspended. Taking its items back helps only if another
+        // worker is idle.
         let has_idle = || self.ready_workers().any(|worker| worker.open() == 0);
         let is_slow = waited >= SLICE && state.has_stealable_items() && (state.is_running() || has_idle());
         let loses_items = if state.is_ready { is_slow } else { self.ready_workers().next().is_some() };
@@ -497,8 +476,7 @@ impl Scheduler {
     fn hand_run(&mut self, worker: usize, id: JobId, now: Instant, lanes: &mut impl Lanes) -> bool {
         let Some(job) = self.jobs.get_mut(&id) else { return false };
         let state = &mut self.workers[worker];
-        let wanted = job.run();
-        let open = state.open();
+        let (wanted, open) = (job.run(), state.open());
         // A worker that still has more than half a run queued needs no items yet. An idle worker gets at least
         // one item.
         if open > 0 && open * 2 > wanted {

@@ -14,6 +14,17 @@ const BATCH_BYTES: usize = 1 << 16;
 /// for each would cost more than the call itself.
 const SMALL_OFFER_BYTES: usize = 1 << 12;
 
+/// Encoded items that are offered together.
+#[derive(Debug, Default)]
+pub struct ItemOffer {
+    /// The items' messages, one after another.
+    pub bytes: Vec<u8>,
+    /// The offset of each item in `bytes`.
+    pub starts: Vec<u32>,
+    /// The arena extents that belong to items, by the item's position in this offer.
+    pub kept: Vec<(u32, Vec<ExtentKeeper>)>,
+}
+
 /// Consecutive encoded items that call the same function.
 #[derive(Debug)]
 pub struct ItemBatch {
@@ -57,12 +68,13 @@ impl PendingItems {
         self.count
     }
 
-    /// Appends items, given as their messages and the offset of each message. An item that is larger than
+    /// Appends items, and keeps their arena extents until they are finished. An item that is larger than
     /// `body_max` must be pushed alone. Returns whether the items start a new batch. Each batch holds one
     /// reference to its function. The caller must release that reference when [`PendingItems::finished`] or
     /// [`PendingItems::functions`] reports the function.
-    pub fn push(&mut self, function: u32, bytes: Vec<u8>, starts: Vec<u32>) -> bool {
+    pub fn push(&mut self, function: u32, ItemOffer { bytes, starts, kept }: ItemOffer) -> bool {
         let (first, unfinished) = (self.count, starts.len() as u64);
+        self.extents.extend(kept.into_iter().map(|(offset, extents)| (first + u64::from(offset), extents)));
         self.count += unfinished;
         if let Some(last) = self.batches.back_mut() {
             let fits = bytes.len() < SMALL_OFFER_BYTES && last.bytes.len() + bytes.len() <= BATCH_BYTES;
@@ -86,11 +98,6 @@ impl PendingItems {
         self.count - 1
     }
 
-    /// Keeps these arena extents allocated until the item is finished.
-    pub fn keep(&mut self, index: u64, extents: Vec<ExtentKeeper>) {
-        self.extents.insert(index, extents);
-    }
-
     /// Returns the function of each batch that is not finished.
     pub fn functions(&self) -> impl Iterator<Item = u32> + '_ {
         self.batches.iter().filter(|batch| batch.unfinished > 0).map(|batch| batch.function)
@@ -110,24 +117,20 @@ impl PendingItems {
 
     /// Registers that items are finished, and frees batches and extents that are no longer needed. Calls
     /// `release` with the function of each batch that is finished now.
-    pub fn finished(&mut self, mut first: u64, mut count: u64, mut release: impl FnMut(u32)) {
-        while let Some((&index, _)) = self.extents.range(first..first + count).next() {
+    pub fn finished(&mut self, first: u64, count: u64, mut release: impl FnMut(u32)) {
+        let end = first + count;
+        while let Some((&index, _)) = self.extents.range(first..end).next() {
             self.extents.remove(&index);
         }
-        let mut position = self.batches.partition_point(|batch| batch.end() <= first);
-        while count > 0 {
-            let Some(batch) = self.batches.get_mut(position) else { return };
-            let in_batch = count.min(batch.end() - first);
-            batch.unfinished -= in_batch;
+        let position = self.batches.partition_point(|batch| batch.end() <= first);
+        for batch in self.batches.range_mut(position..).take_while(|batch| batch.first < end) {
+            batch.unfinished -= batch.end().min(end) - batch.first.max(first);
             if batch.unfinished == 0 {
                 // Free the bytes at once, because the batch itself stays in the queue until all earlier batches are
                 // finished too.
                 batch.bytes = Vec::new();
                 release(batch.function);
             }
-            first += in_batch;
-            count -= in_batch;
-            position += 1;
         }
         while self.batches.front().is_some_and(|batch| batch.unfinished == 0) {
             self.batches.pop_front();
@@ -149,9 +152,10 @@ pub struct ResultRun {
 }
 
 /// The order in which results are fetched.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ResultOrder {
     /// In the order of the items, up to the first missing result.
+    #[default]
     Sorted,
     /// In the order of arrival.
     Arrival,
@@ -162,13 +166,14 @@ pub enum ResultOrder {
 }
 
 /// The results of a job that were not fetched yet.
-#[derive(Debug)]
+#[derive(Debug, Default)]
 pub struct PendingResults {
     order: ResultOrder,
     arrived: VecDeque<ResultRun>,
     /// The runs of results, keyed by the index of their first result.
     sorted: BTreeMap<u64, ResultRun>,
-    next: u64,
+    /// How many results were fetched, not counting those fetched by index.
+    pub(super) fetched: u64,
     /// Single calls whose results will not be fetched.
     forgotten: BTreeSet<u64>,
 }
@@ -176,7 +181,7 @@ pub struct PendingResults {
 impl PendingResults {
     /// Returns an empty collection.
     pub fn new(order: ResultOrder) -> Self {
-        Self { order, arrived: VecDeque::new(), sorted: BTreeMap::new(), next: 0, forgotten: BTreeSet::new() }
+        Self { order, ..Self::default() }
     }
 
     /// Adds results that arrived together. Calls `discard` with the message of each result that `forget` has marked as
@@ -184,9 +189,7 @@ impl PendingResults {
     pub fn put(&mut self, mut run: ResultRun, mut discard: impl FnMut(&[u8])) {
         match self.order {
             ResultOrder::Arrival | ResultOrder::Calls => self.arrived.push_back(run),
-            ResultOrder::Sorted => {
-                self.sorted.insert(run.first, run);
-            }
+            ResultOrder::Sorted => _ = self.sorted.insert(run.first, run),
             ResultOrder::Single => {
                 // Each call is fetched or forgotten by itself, so the run is split, and each result takes its
                 // own extents.
@@ -213,20 +216,15 @@ impl PendingResults {
             return self.sorted.remove(&index).into_iter().collect();
         }
         if self.order != ResultOrder::Sorted {
-            self.next += self.arrived.iter().map(|run| run.count).sum::<u64>();
+            self.fetched += self.arrived.iter().map(|run| run.count).sum::<u64>();
             return self.arrived.drain(..).collect();
         }
         let mut runs = Vec::new();
-        while let Some(run) = self.sorted.remove(&self.next) {
-            self.next += run.count;
+        while let Some(run) = self.sorted.remove(&self.fetched) {
+            self.fetched += run.count;
             runs.push(run);
         }
         runs
-    }
-
-    /// Returns how many results were fetched, not counting those fetched by index.
-    pub fn fetched(&self) -> u64 {
-        self.next
     }
 
     /// Returns whether these are results of single calls.
@@ -237,7 +235,7 @@ impl PendingResults {
     /// Returns whether any result, or the result of `call`, may be fetched now.
     pub fn has(&self, call: Option<u64>) -> bool {
         call.map_or(!self.arrived.is_empty(), |index| self.sorted.contains_key(&index))
-            || self.order == ResultOrder::Sorted && self.sorted.contains_key(&self.next)
+            || self.order == ResultOrder::Sorted && self.sorted.contains_key(&self.fetched)
     }
 
     /// Returns the run that begins with the result of `call`, if no other run has arrived.
@@ -271,25 +269,21 @@ pub fn single(index: u64, kind: BodyKind, body: &[u8]) -> ResultRun {
 mod tests {
     use super::*;
 
-    fn messages(count: usize) -> (Vec<u8>, Vec<u32>) {
-        let (mut bytes, mut starts) = (Vec::new(), Vec::new());
-        for value in 0..count {
-            starts.push(bytes.len() as u32);
-            append(&mut bytes, BodyKind::Int, 0, &(value as i64).to_le_bytes());
-        }
-        (bytes, starts)
+    /// Returns `count` items of 16 bytes each.
+    fn offer(count: u32) -> ItemOffer {
+        let bytes = single(0, BodyKind::Int, &[0; 8]).bytes.repeat(count as usize);
+        ItemOffer { bytes, starts: (0..count).map(|item| 16 * item).collect(), kept: Vec::new() }
     }
 
     #[test]
     fn finished_items_are_freed_in_any_order() {
         let mut items = PendingItems::default();
-        let (bytes, starts) = messages(BATCH_BYTES / 16);
-        items.push(0, bytes.clone(), starts.clone());
-        items.push(0, bytes.clone(), starts.clone());
-        let half = starts.len() as u64;
+        let half = BATCH_BYTES as u64 / 16;
+        items.push(0, offer(half as u32));
+        items.push(0, offer(half as u32));
         assert_eq!(items.batches.len(), 2);
         items.finished(half, half, |_| ()); // the second batch first
-        assert_eq!(items.batches.iter().map(|batch| batch.bytes.len()).sum::<usize>(), bytes.len());
+        assert_eq!(items.batches.iter().map(|batch| batch.bytes.len()).sum::<usize>(), BATCH_BYTES);
         assert!(items.find(half - 1).is_some());
         items.finished(0, half, |_| ());
         assert!(items.batches.is_empty());
@@ -299,8 +293,7 @@ mod tests {
     #[test]
     fn single_calls_of_one_function_share_a_batch() {
         let mut items = PendingItems::default();
-        let (bytes, starts) = messages(1);
-        let new = [0, 0, 1, 1, 1].map(|function| items.push(function, bytes.clone(), starts.clone()));
+        let new = [0, 0, 1, 1, 1].map(|function| items.push(function, offer(1)));
         assert_eq!((new, items.batches.len()), ([true, false, true, false, false], 2));
         let (batch, offset) = items.find(4).expect("it is there");
         assert_eq!((batch.function, batch.first, offset), (1, 2, 2));
@@ -309,9 +302,8 @@ mod tests {
         let mut released = Vec::new();
         items.finished(0, 4, |function| released.push(function));
         assert_eq!((released, items.functions().collect::<Vec<_>>()), (vec![0], vec![1]));
-        let (bytes, starts) = messages(1);
         assert_eq!(items.skip(), 5);
-        assert!(items.push(1, bytes, starts) && items.find(5).is_none(), "a gap ends a batch");
+        assert!(items.push(1, offer(1)) && items.find(5).is_none(), "a gap ends a batch");
     }
 
     #[test]

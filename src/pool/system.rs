@@ -12,6 +12,7 @@ use std::io;
 use std::num::NonZeroU32;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 use std::ptr::{self, NonNull};
+use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
 use coterie_core::base::time::Instant;
@@ -78,6 +79,9 @@ impl Sleeper {
         }
     }
 }
+
+/// The word on which a thread sleeps, and the flags that say which threads are asleep on it.
+pub type SleepWords<'a> = (&'a AtomicU32, &'a AtomicU32);
 
 /// How a wait ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -152,10 +156,8 @@ impl Mapping {
     /// writes from now on. The pages must not be reused for anything else.
     pub fn keep_for_children(&self, memory: NonNull<u8>, length: usize) -> io::Result<()> {
         let offset = memory.as_ptr().addr() - self.base.as_ptr().addr();
-        match &self.file {
-            Some(file) => native::keep_for_children(memory, length, file.as_fd(), offset),
-            None => Ok(()),
-        }
+        let Some(file) = &self.file else { return Ok(()) };
+        native::keep_for_children(memory, length, file.as_fd(), offset)
     }
 
     /// Returns whether this process has the mapping. A forked child has it only if it is inheritable.
@@ -324,16 +326,11 @@ pub fn readable(files: &[RawFd], deadline: Instant) -> Vec<bool> {
 /// Calls `libc::poll` directly, because rustix accepts neither negative descriptors nor descriptors that
 /// Python may have closed.
 fn poll(entries: &mut [libc::pollfd], deadline: Instant) -> WaitResult {
-    let left = deadline.since(now());
-    let milliseconds = if deadline == Instant::NEVER {
-        -1
-    } else {
-        // Rounded up: a wait that ended before its deadline would make the caller spin.
-        i32::try_from(left.saturating_add(Duration::from_micros(999)).as_millis()).unwrap_or(i32::MAX)
-    };
+    // Round the timeout up, because a wait that ended before its deadline would make the caller spin.
+    let left = (deadline - now() + Duration::from_micros(999)).as_millis();
+    let milliseconds = if deadline == Instant::NEVER { -1 } else { i32::try_from(left).unwrap_or(i32::MAX) };
     // SAFETY: the entries outlive the call.
-    let count = unsafe { libc::poll(entries.as_mut_ptr(), entries.len() as libc::nfds_t, milliseconds) };
-    match count {
+    match unsafe { libc::poll(entries.as_mut_ptr(), entries.len() as libc::nfds_t, milliseconds) } {
         1.. => WaitResult::Woken,
         0 => WaitResult::TimedOut,
         _ => WaitResult::Interrupted,

@@ -11,11 +11,11 @@ use std::time::Duration;
 
 use coterie_core::base::random::Random;
 use coterie_pool::channel::{NextTask, PoolMemory, WorkerChannel};
-use coterie_pool::driver::{ItemOffer, Pool, PoolHost, PoolNotice, WaitEnd};
+use coterie_pool::driver::{Pool, PoolHost, PoolNotice, WaitEnd};
 use coterie_pool::message::{BodyKind, append, split};
 use coterie_pool::ring::ReaderResult;
 use coterie_pool::scheduler::PoolSettings;
-use coterie_pool::store::{ResultOrder, ResultRun};
+use coterie_pool::store::{ItemOffer, ResultOrder, ResultRun};
 use coterie_pool::system;
 
 /// Decides when workers die, and counts what happens to each item.
@@ -69,7 +69,7 @@ impl Tracker {
                     while !channel.write(BodyKind::Int, &result) {
                         let head = channel.result_head();
                         channel.ring();
-                        channel.wait(move |channel| channel.has_room_since(head));
+                        channel.wait(move |channel| channel.result_head() != head);
                     }
                     if roll == 1 {
                         return; // it dies after it has written the result
@@ -209,14 +209,7 @@ fn check(tracker: &Tracker, runs: &[ResultRun], items: usize, retries: u32) -> R
 }
 
 fn settings(workers: usize, retries: u32) -> PoolSettings {
-    PoolSettings {
-        workers,
-        retries,
-        task_timeout: None,
-        tasks_max: None,
-        #[cfg(feature = "mutants")]
-        mutant: None,
-    }
+    PoolSettings { workers, retries, ..PoolSettings::default() }
 }
 
 #[test]

@@ -31,16 +31,12 @@ pub(super) fn with_one<'py>(
     argument: &Bound<'py, PyAny>,
 ) -> PyResult<Bound<'py, PyAny>> {
     let Some(vectorcall) = vectorcall() else { return function.call1((argument,)) };
-    let mut arguments = [ptr::null_mut(), argument.as_ptr()];
+    let (mut slots, no_keywords) = ([ptr::null_mut(), argument.as_ptr()], ptr::null_mut());
     // SAFETY: the array holds one argument, preceded by a slot that the callee may overwrite and then restores. The
     // call returns a new reference, or null with an exception set.
     unsafe {
-        let result = vectorcall(
-            function.as_ptr(),
-            arguments.as_mut_ptr().add(1),
-            1 | ARGUMENTS_OFFSET,
-            ptr::null_mut(),
-        );
+        let arguments = slots.as_mut_ptr().add(1);
+        let result = vectorcall(function.as_ptr(), arguments, 1 | ARGUMENTS_OFFSET, no_keywords);
         Bound::from_owned_ptr_or_err(function.py(), result)
     }
 }

@@ -3,7 +3,6 @@
 //! included, goes through pickle, which preserves its type. Large data is stored in the arena: message
 //! bodies, and pickle's out-of-band buffers.
 
-use std::cell::Cell;
 use std::collections::VecDeque;
 use std::ffi::c_int;
 use std::mem;
@@ -12,9 +11,9 @@ use std::sync::{Arc, Mutex};
 use coterie_macros::shielded;
 use coterie_pool::arena::{Arena, ArenaParty, ExtentKeeper, OwnedExtent, THRESHOLD};
 use coterie_pool::channel::BODY_MAX;
-use coterie_pool::driver::ItemOffer;
 use coterie_pool::message::{BodyKind, Number, append};
 use coterie_pool::parcel::{MessagePart, Parcel, PartMode};
+use coterie_pool::store::ItemOffer;
 use pyo3::PyTraverseError;
 use pyo3::buffer::PyBuffer;
 use pyo3::exceptions::PyValueError;
@@ -34,7 +33,7 @@ pub(super) struct Objects(Mutex<ObjectTable>);
 #[derive(Default)]
 struct ObjectTable {
     slots: Vec<Option<(u64, Py<PyAny>)>>,
-    /// The next handle of each free slot.
+    /// For each free slot, the handle that its next object will get.
     free: Vec<u64>,
 }
 
@@ -173,28 +172,27 @@ impl LentBytes {
 /// Encodes objects that leave this process.
 pub(super) struct Sender<'a, 'py> {
     dumps: Bound<'py, PyAny>,
-    pub(super) arena: Option<&'a Arc<Arena>>,
+    arena: Option<&'a Arc<Arena>>,
     /// Whether the reader takes over the extents in the arena, or copies them.
     mode: PartMode,
     /// Whether some data did not fit into the arena.
-    pub(super) is_crowded: Cell<bool>,
+    pub(super) is_crowded: bool,
     /// Whether to fail instead of pickling an object.
-    pub(super) refuses_pickle: Cell<bool>,
+    pub(super) refuses_pickle: bool,
     /// The memory in which small containers are encoded, kept for reuse.
-    scratch: Cell<Vec<u8>>,
+    scratch: Vec<u8>,
 }
 
 impl<'a, 'py> Sender<'a, 'py> {
     pub(super) fn new(dumps: Bound<'py, PyAny>, arena: Option<&'a Arc<Arena>>, mode: PartMode) -> Self {
-        let (is_crowded, refuses_pickle) = (Cell::new(false), Cell::new(false));
-        Self { dumps, arena, mode, is_crowded, refuses_pickle, scratch: Cell::default() }
+        Self { dumps, arena, mode, is_crowded: false, refuses_pickle: false, scratch: Vec::new() }
     }
 
     /// Encodes the object, and passes `send` the kind and the body of its message, and the arena extents that the
     /// message refers to.
     #[inline]
     pub(super) fn pack<R>(
-        &self,
+        &mut self,
         object: &Bound<'py, PyAny>,
         send: impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> R,
     ) -> PyResult<R> {
@@ -208,15 +206,11 @@ impl<'a, 'py> Sender<'a, 'py> {
             Some(PlainObject::Bytes(bytes)) => (BodyKind::Bytes, bytes),
             None => {
                 // Try the encoding for small containers first. Fall back to pickle if it does not support the object.
-                let mut bytes = self.scratch.take();
-                bytes.clear();
-                let sent = if nested::encode(object, &mut bytes) {
-                    Ok(send(BodyKind::Nested, &bytes, Vec::new()))
-                } else {
-                    self.pickle(object, send)
-                };
-                self.scratch.set(bytes);
-                return sent;
+                self.scratch.clear();
+                if nested::encode(object, &mut self.scratch) {
+                    return Ok(send(BodyKind::Nested, &self.scratch, Vec::new()));
+                }
+                return self.pickle(object, send);
             }
         };
         if body.len() < THRESHOLD {
@@ -226,11 +220,11 @@ impl<'a, 'py> Sender<'a, 'py> {
     }
 
     fn pickle<R>(
-        &self,
+        &mut self,
         object: &Bound<'py, PyAny>,
         send: impl FnOnce(BodyKind, &[u8], Vec<ExtentKeeper>) -> R,
     ) -> PyResult<R> {
-        if self.refuses_pickle.get() {
+        if self.refuses_pickle {
             return Err(PyValueError::new_err("this object cannot be sent by its value"));
         }
         let made = self.dumps.call1((object,))?;
@@ -249,7 +243,7 @@ impl<'a, 'py> Sender<'a, 'py> {
 
     /// Sends a parcel if the body goes into the arena or has buffers, and otherwise an ordinary message.
     fn pack_body<R>(
-        &self,
+        &mut self,
         kind: BodyKind,
         body: &[u8],
         buffers: &[LentBytes],
@@ -268,7 +262,7 @@ impl<'a, 'py> Sender<'a, 'py> {
     /// Returns a part for each buffer, and adds their extents to `kept`. A buffer that is already in a shared extent
     /// is not copied.
     pub(super) fn place_buffers<'b>(
-        &self,
+        &mut self,
         buffers: &'b [LentBytes],
         kept: &mut Vec<ExtentKeeper>,
     ) -> Vec<MessagePart<'b>> {
@@ -282,10 +276,10 @@ impl<'a, 'py> Sender<'a, 'py> {
     }
 
     /// Copies bytes into the arena, and adds their extent to `kept`. If there is no room, returns an inline part.
-    fn place<'b>(&self, bytes: &'b [u8], kept: &mut Vec<ExtentKeeper>) -> MessagePart<'b> {
+    fn place<'b>(&mut self, bytes: &'b [u8], kept: &mut Vec<ExtentKeeper>) -> MessagePart<'b> {
         let Some(arena) = self.arena else { return MessagePart::Here(bytes) };
         let Some(extent) = place(self.dumps.py(), arena, bytes) else {
-            self.is_crowded.set(true);
+            self.is_crowded = true;
             return MessagePart::Here(bytes);
         };
         let location = extent.location(bytes.len());
@@ -380,7 +374,8 @@ impl<'a, 'py> Receiver<'a, 'py> {
         let py = self.loads.py();
         let parcel =
             Parcel::read(message).ok_or_else(|| errors::internal("a message with buffers cannot be read"))?;
-        // Consume all parts before returning an error, because later results take their extents from the same queue.
+        // Lend all parts even if one fails. Otherwise their extents would stay in `self.extents`, and the next result
+        // would get the wrong ones.
         let body = self.lend(&parcel.body);
         let buffers: Vec<_> = parcel.buffers.iter().map(|part| self.lend(part)).collect();
         let (body, buffers) = (body?, buffers.into_iter().collect::<PyResult<Vec<_>>>()?);
@@ -405,18 +400,15 @@ impl<'a, 'py> Receiver<'a, 'py> {
         let held = match (mode, self.arena) {
             (PartMode::Owned, None) => self.extents.pop_front().map(own),
             (PartMode::Owned, Some(arena)) => arena.adopt(location, ArenaParty::Pool).map(own),
-            (PartMode::Shared, Some(arena)) => {
-                arena.view_shared(location).map(Arc::new).map(ExtentKeeper::Shared)
-            }
+            (PartMode::Shared, Some(arena)) => arena.view_shared(location).map(ExtentKeeper::Shared),
             (PartMode::Kept, Some(arena)) => {
                 let copy = |into: &mut [u8]| arena.copy(location, into).then_some(()).ok_or_else(gone);
                 return PyByteArray::new_with(py, location.length, copy).map(Bound::into_any);
             }
             (_, None) => None,
         };
-        let buffer =
-            PoolBuffer { held: held.ok_or_else(gone)?, offset: location.offset, length: location.length };
-        buffer.into_view(py).map(Bound::into_any)
+        let (offset, length) = (location.offset, location.length);
+        PoolBuffer { held: held.ok_or_else(gone)?, offset, length }.into_view(py).map(Bound::into_any)
     }
 }
 
@@ -441,7 +433,7 @@ impl Encoded {
         &mut self,
         function: u32,
         item: &Bound<'py, PyAny>,
-        sender: &Sender<'_, 'py>,
+        sender: &mut Sender<'_, 'py>,
     ) -> PyResult<bool> {
         let ItemOffer { bytes, starts, kept } = &mut self.items;
         let start = bytes.len();

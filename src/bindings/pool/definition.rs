@@ -52,9 +52,7 @@ impl DefinitionHeader {
             return Err(internal("the definition of a function has no header"));
         };
         let style = [CallStyle::One, CallStyle::Star, CallStyle::Call][usize::from(style)];
-        Ok((
-            Self { style, is_parcel: is_parcel != 0, is_fresh: is_fresh != 0, fails_once: fails_once != 0 },
-            body,
-        ))
+        let [is_parcel, is_fresh, fails_once] = [is_parcel, is_fresh, fails_once].map(|flag| flag != 0);
+        Ok((Self { style, is_parcel, is_fresh, fails_once }, body))
     }
 }

@@ -20,7 +20,7 @@ use super::{PoolCore, PoolFunction};
 pub(super) struct HeldOffers(Mutex<BTreeMap<(JobId, u64), HeldOffer>>);
 
 /// An offer that waits.
-enum HeldOffer {
+pub(super) enum HeldOffer {
     /// A single call.
     Call { function: Py<PoolFunction>, item: Py<PyAny> },
     /// A single call that was withdrawn. It must still enter the pool, so that later calls keep their indices.
@@ -30,10 +30,8 @@ enum HeldOffer {
 }
 
 impl HeldOffers {
-    fn put(&self, py: Python<'_>, job: JobId, position: u64, held: HeldOffer) -> PyResult<()> {
-        guard::attached(py, &self.0, |offers| {
-            offers.insert((job, position), held);
-        })
+    pub(super) fn put(&self, py: Python<'_>, job: JobId, position: u64, held: HeldOffer) -> PyResult<()> {
+        guard::attached(py, &self.0, |offers| offers.insert((job, position), held)).map(drop)
     }
 
     /// Removes and returns the next offer of `job`, which has already submitted `count` items. Returns `None` if
@@ -87,54 +85,6 @@ impl HeldOffers {
 }
 
 impl PoolCore {
-    /// Encodes a single call now, or lets it wait for room; returns its index.
-    pub(super) fn enter_call(
-        &self,
-        job: JobId,
-        function: &Bound<'_, PoolFunction>,
-        item: &Bound<'_, PyAny>,
-        waits: bool,
-    ) -> PyResult<u64> {
-        let pool = self.ours()?;
-        // Threads pass objects by handle, so deferring the call would save no memory.
-        let Some(index) = (if self.threads { None } else { pool.enter(job) }) else {
-            return self.encode_call(job, function.get().number, item, waits);
-        };
-        let call = HeldOffer::Call { function: function.clone().unbind(), item: item.clone().unbind() };
-        self.held.put(item.py(), job, index, call)?;
-        pool.pump_once(); // the host may have been notified of free room before the offer was stored
-        Ok(index)
-    }
-
-    /// Encodes items while there is room; the remaining items wait.
-    pub(super) fn enter_items(
-        &self,
-        job: JobId,
-        function: &Bound<'_, PoolFunction>,
-        mut source: ItemSource,
-        sealed: bool,
-    ) -> PyResult<()> {
-        let (py, pool) = (function.py(), self.ours()?);
-        // An iterator must be consumed now, because it runs user code, which belongs on the caller's thread.
-        let may_wait = !self.threads && source.can_be_read_later();
-        if !may_wait || pool.has_room(job) {
-            let mut offering = Offering::new(self, job, function, false)?;
-            let is_over = offering.with_room(&mut source, may_wait)?;
-            offering.finish(sealed && is_over);
-            if is_over {
-                return Ok(());
-            }
-        }
-        if let Some(position) = pool.wait_for_room(job) {
-            let function = function.clone().unbind();
-            self.held.put(py, job, position, HeldOffer::Rest { function, source, sealed })?;
-            // Pump again, as in `enter_call`, because the host may have been notified of free room before the offer was
-            // stored.
-            pool.pump_once();
-        }
-        Ok(())
-    }
-
     /// Encodes waiting offers of the job as long as there is room.
     pub(super) fn serve_waiting(&self, py: Python<'_>, job: JobId) -> PyResult<()> {
         let pool = self.ours()?;
@@ -144,14 +94,12 @@ impl PoolCore {
                 HeldOffer::Call { function, item } => {
                     self.encode_call(job, function.get().number, item.bind(py), false)?;
                 }
-                HeldOffer::Withdrawn => {
-                    pool.offer_finished(job, None);
-                }
+                HeldOffer::Withdrawn => _ = pool.offer_finished(job, None),
                 HeldOffer::Rest { function, mut source, sealed } => {
                     let mut offering = Offering::new(self, job, function.bind(py), false)?;
                     let is_over = offering.with_room(&mut source, true)?;
-                    // The offer is marked as served before the job is sealed, so that the following pump finds no
-                    // waiting offer.
+                    // Mark the offer as served before `finish`, which pumps. Otherwise that pump would still count
+                    // the offer as waiting.
                     if is_over {
                         pool.served(job);
                     }

@@ -4,7 +4,7 @@
 use std::sync::Weak;
 
 use coterie_macros::shielded;
-use coterie_pool::driver::Pool;
+use coterie_pool::driver::{Pool, WaitEnd};
 use coterie_pool::scheduler::JobId;
 use coterie_pool::store::ResultOrder;
 use pyo3::PyTraverseError;
@@ -13,8 +13,9 @@ use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
 use pyo3::types::PyList;
 
-use super::offer::ItemSource;
-use super::{PoolCore, is_in_time};
+use super::PoolCore;
+use super::held::HeldOffer;
+use super::offer::{ItemSource, Offering};
 
 /// A function that tasks call. Workers keep it as long as this object or an unfinished item refers to it.
 #[pyclass(frozen, module = "coterie._coterie")]
@@ -74,8 +75,25 @@ impl PoolJob {
         sealed: bool,
         chunks: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<()> {
-        let core = self.core.get();
-        core.enter_items(self.id, function, ItemSource::of(items, !core.threads, chunks)?, sealed)
+        let (py, core, job) = (function.py(), self.core.get(), self.id);
+        let mut source = ItemSource::of(items, !core.threads, chunks)?;
+        let pool = core.ours()?;
+        // An iterator must be consumed now, because it runs user code, which belongs on the caller's thread.
+        let may_wait = !core.threads && source.can_be_read_later();
+        if !may_wait || pool.has_room(job) {
+            let mut offering = Offering::new(core, job, function, false)?;
+            let is_over = offering.with_room(&mut source, may_wait)?;
+            offering.finish(sealed && is_over);
+            if is_over {
+                return Ok(());
+            }
+        }
+        if let Some(position) = pool.wait_for_room(job) {
+            let function = function.clone().unbind();
+            core.held.put(py, job, position, HeldOffer::Rest { function, source, sealed })?;
+            pool.pump_once(); // the host may have been notified of free room before the offer was stored
+        }
+        Ok(())
     }
 
     /// Submits a single call, at once or when there is room, and returns its index. If `waits` is true, the caller will
@@ -86,14 +104,22 @@ impl PoolJob {
         item: &Bound<'_, PyAny>,
         waits: bool,
     ) -> PyResult<u64> {
-        self.core.get().enter_call(self.id, function, item, waits)
+        let (core, pool) = (self.core.get(), self.core.get().ours()?);
+        // Threads pass objects by handle, so deferring the call would save no memory.
+        let Some(index) = (if core.threads { None } else { pool.enter(self.id) }) else {
+            return core.encode_call(self.id, function.get().number, item, waits);
+        };
+        let call = HeldOffer::Call { function: function.clone().unbind(), item: item.clone().unbind() };
+        core.held.put(item.py(), self.id, index, call)?;
+        pool.pump_once(); // the host may have been notified of free room before the offer was stored
+        Ok(index)
     }
 
     /// Returns how many more items should be read from the job's input.
     fn wanted_items(&self, py: Python<'_>, most: u64) -> PyResult<u64> {
         let core = self.core.get();
         let wanted = core.ours()?.wanted_items(self.id, most);
-        // Items that were already read and are waiting for room count towards the demand.
+        // Subtract the items that were already read from the input but still wait for room.
         Ok(if wanted == 0 { 0 } else { wanted.saturating_sub(core.held.items(py, Some(self.id))?) })
     }
 
@@ -103,16 +129,15 @@ impl PoolJob {
     fn wait(&self, py: Python<'_>, timeout: Option<f64>, call: Option<u64>) -> PyResult<bool> {
         let (pool, deadline) = (self.core.get().ours()?, super::deadline(timeout));
         let end = py.detach(|| pool.wait_results(self.id, call, deadline, super::check_signals))?;
-        Ok(is_in_time(&end))
+        Ok(!matches!(end, WaitEnd::TimedOut))
     }
 
     /// Waits for the only unfinished call of an observed job, and passes its value to `accept` if the value
     /// is small and plain. Returns true if `accept` took the value; the host is then not notified of the
     /// result.
     fn wait_directly(&self, call: u64, timeout: f64, accept: &Bound<'_, PyAny>) -> PyResult<bool> {
-        let Some(wait) = self.pool().and_then(|pool| pool.wait_directly(self.id, call)) else {
-            return Ok(false);
-        };
+        let Some(pool) = self.pool() else { return Ok(false) };
+        let Some(wait) = pool.wait_directly(self.id, call) else { return Ok(false) };
         let (py, deadline) = (accept.py(), super::deadline(Some(timeout)));
         let Some(run) = py.detach(|| wait.result(deadline, super::check_signals))? else { return Ok(false) };
         let mut is_accepted = false;

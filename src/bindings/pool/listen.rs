@@ -70,9 +70,6 @@ impl PoolListener {
 fn call_back(callback: &Py<PyAny>) -> bool {
     Python::attach(|py| {
         let goes_on = callback.bind(py).call0().and_then(|more| more.extract());
-        goes_on.unwrap_or_else(|error| {
-            error.write_unraisable(py, None);
-            true
-        })
+        goes_on.map_err(|error| error.write_unraisable(py, None)).unwrap_or(true)
     })
 }

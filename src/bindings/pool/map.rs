@@ -17,7 +17,7 @@ use pyo3::types::PyList;
 
 use super::super::{errors, guard};
 use super::offer::{ItemSource, Offering};
-use super::{PoolCore, PoolFunction, PoolJob, check_signals, is_in_time};
+use super::{PoolCore, PoolFunction, PoolJob, check_signals};
 
 type MapValues<'py> = (Bound<'py, PyList>, Option<Bound<'py, PyAny>>);
 
@@ -55,16 +55,6 @@ impl MapState {
             }
             list.set_item(index as usize, value).map(|()| true)
         })
-    }
-
-    /// Returns the values or, after a failure, an empty list and the first failure.
-    fn end(self, py: Python<'_>) -> PyResult<MapValues<'_>> {
-        if let Some(failure) = self.failure {
-            return Ok((PyList::empty(py), Some(failure.into_bound(py))));
-        }
-        let list = self.list.into_bound(py);
-        list.del_slice(self.filled, list.len())?; // the input may have had fewer items than its length said
-        Ok((list, None))
     }
 }
 
@@ -122,7 +112,7 @@ impl PoolMap {
             }
             match py.detach(|| pool.wait_results(job, None, deadline, check_signals))? {
                 WaitEnd::Over => {}
-                end => return Ok(is_in_time(&end)),
+                end => return Ok(!matches!(end, WaitEnd::TimedOut)),
             }
         }
     }
@@ -156,8 +146,8 @@ impl PoolMap {
     /// Collects results until the map is complete or no more will come. Returns false on timeout.
     fn advance(&self, py: Python<'_>, timeout: Option<f64>) -> PyResult<bool> {
         let deadline = super::deadline(timeout);
-        // The state is taken out of its mutex, because decoding runs Python code and waiting detaches the thread. The
-        // state is put back even after an error, so that the caller may wait again.
+        // Take the state out of its mutex, because no lock may be held while Python code runs or the thread is
+        // detached. Put the state back even after an error, so that the caller may wait again.
         let mut state = self.take_state(py)?;
         let waited = self.work(py, &mut state, deadline);
         guard::attached(py, &self.state, |stored| *stored = Some(state))?;
@@ -167,8 +157,13 @@ impl PoolMap {
     /// Returns all results in order, or an empty list and the first failure. Returns None if the pool ended
     /// before the map did.
     fn results<'py>(&self, py: Python<'py>) -> PyResult<Option<MapValues<'py>>> {
-        let state = self.take_state(py)?;
-        state.is_over.then(|| state.end(py)).transpose()
+        let state @ MapState { is_over: true, .. } = self.take_state(py)? else { return Ok(None) };
+        if let Some(failure) = state.failure {
+            return Ok(Some((PyList::empty(py), Some(failure.into_bound(py)))));
+        }
+        let list = state.list.into_bound(py);
+        list.del_slice(state.filled, list.len())?; // the input may have had fewer items than its length said
+        Ok(Some((list, None)))
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {

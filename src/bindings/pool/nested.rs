@@ -91,12 +91,9 @@ fn append_element(element: &Bound<'_, PyAny>, bytes: &mut Vec<u8>, depth: u32) -
     // Check only the lower 32 bits of the reference count: some interpreters use the rest for other purposes.
     let depth = if codec::references(element) as u32 == 1 {
         depth.checked_sub(1)?
-    } else if element.is_exact_instance_of::<PyBool>()
-        || depth > 0 && element.is_exact_instance_of::<PyTuple>()
-    {
-        0
     } else {
-        return None;
+        let is_tuple = depth > 0 && element.is_exact_instance_of::<PyTuple>();
+        (is_tuple || element.is_exact_instance_of::<PyBool>()).then_some(0)?
     };
     append(element, bytes, depth)
 }
@@ -245,10 +242,8 @@ impl<'a, 'py> NestedReader<'a, 'py> {
             self.keys.resize_with(KEYS, || None);
         }
         // A cheap hash of the first byte, the last byte and the length. A collision only costs a new string.
-        let ends = body
-            .first()
-            .zip(body.last())
-            .map_or(0, |(first, last)| first.wrapping_mul(5) ^ last.wrapping_mul(3));
+        let ends = body.first().zip(body.last());
+        let ends = ends.map_or(0, |(first, last)| first.wrapping_mul(5) ^ last.wrapping_mul(3));
         let slot = &mut self.keys[(usize::from(ends) + body.len()) % KEYS];
         if let Some(key) = slot
             && key.bytes[..usize::from(key.length)] == *body

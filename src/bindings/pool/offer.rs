@@ -3,9 +3,9 @@
 
 use coterie_macros::shielded;
 use coterie_pool::channel::RING;
-use coterie_pool::driver::ItemOffer;
 use coterie_pool::message::{BodyKind, Number};
 use coterie_pool::scheduler::JobId;
+use coterie_pool::store::ItemOffer;
 use pyo3::PyTraverseError;
 use pyo3::gc::PyVisit;
 use pyo3::prelude::*;
@@ -25,9 +25,14 @@ pub(super) struct ItemSource {
     /// Items that were read ahead, and how many of them have been consumed.
     ahead: Option<(Py<PyList>, usize)>,
     chunks: Option<ItemChunks>,
+    /// The number of items left in the current chunk.
+    chunk_left: u64,
+    /// Whether `ItemChunks::join` has been called for the current chunk.
+    is_joined: bool,
 }
 
-/// How the items of a map are divided into chunks, whose items share objects.
+/// How the items of a map are divided into chunks. Items of one chunk may share objects.
+#[derive(FromPyObject)]
 struct ItemChunks {
     /// A Python callable that receives the items of a chunk. If they share objects, it wraps them in a
     /// function that takes an index into the chunk, and returns that function. Otherwise it returns `None`.
@@ -35,10 +40,6 @@ struct ItemChunks {
     /// Whether `join` is called for every chunk, and not only for chunks with items that need pickle.
     is_always: bool,
     size: u64,
-    /// `left` is the number of items left in the current chunk. `is_settled` is true if `join` has been called for the
-    /// chunk, or is not needed.
-    left: u64,
-    is_settled: bool,
 }
 
 /// Lists, tuples and ranges are read without a Python iterator.
@@ -55,18 +56,6 @@ pub(super) enum Item<'py> {
     Object(Bound<'py, PyAny>),
 }
 
-impl ItemChunks {
-    fn of(chunks: &Bound<'_, PyAny>) -> PyResult<Self> {
-        Ok(Self {
-            join: chunks.getattr("join")?.unbind(),
-            is_always: chunks.getattr("is_always")?.extract()?,
-            size: chunks.getattr("size")?.extract()?,
-            left: 0,
-            is_settled: false,
-        })
-    }
-}
-
 impl ItemSource {
     /// Returns a source that reads `items`. If `numbers` is true, a range may be read as plain numbers. For `chunks`,
     /// see `coterie._pool.chunks.Chunks`.
@@ -75,8 +64,17 @@ impl ItemSource {
         numbers: bool,
         chunks: Option<&Bound<'_, PyAny>>,
     ) -> PyResult<Self> {
-        let chunks = chunks.map(ItemChunks::of).transpose()?;
-        Ok(Self { items: Items::of(items, numbers)?, ahead: None, chunks })
+        let chunks = chunks.map(PyAnyMethods::extract).transpose()?;
+        let items = if let Ok(list) = items.cast_exact::<PyList>() {
+            Items::List(list.clone().unbind(), 0)
+        } else if let Ok(tuple) = items.cast_exact::<PyTuple>() {
+            Items::Tuple(tuple.clone().unbind(), 0)
+        } else if numbers && let Some(range) = items.cast_exact::<PyRange>().ok().and_then(Items::of_range) {
+            range
+        } else {
+            Items::Iterator(items.try_iter()?.unbind())
+        };
+        Ok(Self { items, ahead: None, chunks, chunk_left: 0, is_joined: false })
     }
 
     /// Returns how many items are left, or 0 if that is unknown.
@@ -120,26 +118,20 @@ impl ItemSource {
             return Ok(Some(Item::Object(item)));
         }
         let item = self.items.next(py)?;
-        if let Some(chunks) = self.chunks.as_mut().filter(|_| item.is_some()) {
-            if chunks.left == 0 {
-                (chunks.left, chunks.is_settled) = (chunks.size, false); // the item begins a new chunk
+        if let Some(chunks) = self.chunks.as_ref().filter(|_| item.is_some()) {
+            if self.chunk_left == 0 {
+                (self.chunk_left, self.is_joined) = (chunks.size, false); // the item begins a new chunk
             }
-            chunks.left -= 1;
+            self.chunk_left -= 1;
         }
         Ok(item)
-    }
-
-    /// Whether the items of the current chunk may share objects that are pickled.
-    #[inline]
-    fn may_share(&self) -> bool {
-        self.chunks.as_ref().is_some_and(|chunks| !chunks.is_settled)
     }
 
     /// Whether the next chunk must be passed to `ItemChunks::join` before any of its items is encoded.
     #[inline]
     fn must_join(&self) -> bool {
-        self.chunks.as_ref().is_some_and(|chunks| chunks.is_always && chunks.left == 0)
-            && self.ahead.is_none()
+        let is_always = self.chunks.as_ref().is_some_and(|chunks| chunks.is_always);
+        is_always && self.chunk_left == 0 && self.ahead.is_none()
     }
 
     /// Reads `first` and the rest of its chunk, or the next chunk if `first` is `None`, and passes the items
@@ -150,17 +142,16 @@ impl ItemSource {
         py: Python<'py>,
         first: Option<&Bound<'py, PyAny>>,
     ) -> PyResult<(usize, Option<Py<PoolFunction>>)> {
-        let list = PyList::empty(py);
-        first.map_or(Ok(()), |first| list.append(first))?;
-        while self.chunks.as_ref().is_some_and(|chunks| chunks.left > 0 || list.is_empty()) {
+        let list = PyList::new(py, first)?;
+        while self.chunk_left > 0 || list.is_empty() {
             match self.next(py)? {
                 Some(Item::Number(bits)) => list.append(bits as i64)?,
                 Some(Item::Object(item)) => list.append(item)?,
                 None => break,
             }
         }
-        let Some(chunks) = self.chunks.as_mut().filter(|_| !list.is_empty()) else { return Ok((0, None)) };
-        chunks.is_settled = true;
+        let Some(chunks) = self.chunks.as_ref().filter(|_| !list.is_empty()) else { return Ok((0, None)) };
+        self.is_joined = true;
         let function = chunks.join.call1(py, (&list,))?.extract::<Option<Py<PoolFunction>>>(py)?;
         if function.is_none() {
             self.ahead = Some((list.clone().unbind(), 0));
@@ -170,20 +161,6 @@ impl ItemSource {
 }
 
 impl Items {
-    fn of(items: &Bound<'_, PyAny>, numbers: bool) -> PyResult<Self> {
-        if let Ok(list) = items.cast_exact::<PyList>() {
-            return Ok(Self::List(list.clone().unbind(), 0));
-        }
-        if let Ok(tuple) = items.cast_exact::<PyTuple>() {
-            return Ok(Self::Tuple(tuple.clone().unbind(), 0));
-        }
-        let range = items.cast_exact::<PyRange>().ok().filter(|_| numbers);
-        Ok(match range.and_then(Self::of_range) {
-            Some(range) => range,
-            None => Self::Iterator(items.try_iter()?.unbind()),
-        })
-    }
-
     /// Returns `None` if the range has numbers that do not fit into 64 bits.
     fn of_range(range: &Bound<'_, PyRange>) -> Option<Self> {
         let (start, step) = (range.start().ok()?, range.step().ok()?);
@@ -194,9 +171,8 @@ impl Items {
     #[inline(always)]
     #[expect(clippy::inline_always, reason = "a call for each item slows a map of numbers")]
     fn next<'py>(&mut self, py: Python<'py>) -> PyResult<Option<Item<'py>>> {
-        let object = match self {
-            Self::Range { left: 0, .. } => return Ok(None),
-            Self::Range { next, step, left } => {
+        let (object, at) = match self {
+            Self::Range { next, step, left } if *left > 0 => {
                 let bits = *next;
                 // In two's complement, wrapping addition is right for negative steps too.
                 *next = bits.wrapping_add(*step);
@@ -204,19 +180,13 @@ impl Items {
                 return Ok(Some(Item::Number(bits)));
             }
             // Check the length each time, because user code may have shortened the list.
-            Self::List(list, at) if *at >= list.bind(py).len() => None,
-            Self::List(list, at) => {
-                *at += 1;
-                Some(list.bind(py).get_item(*at - 1)?)
-            }
-            Self::Tuple(tuple, at) if *at >= tuple.bind(py).len() => None,
-            Self::Tuple(tuple, at) => {
-                *at += 1;
-                Some(tuple.bind(py).get_item(*at - 1)?)
-            }
-            Self::Iterator(iterator) => iterator.bind(py).clone().next().transpose()?,
+            Self::List(list, at) if *at < list.bind(py).len() => (list.bind(py).get_item(*at)?, at),
+            Self::Tuple(tuple, at) if *at < tuple.bind(py).len() => (tuple.bind(py).get_item(*at)?, at),
+            Self::Iterator(items) => return Ok(items.bind(py).clone().next().transpose()?.map(Item::Object)),
+            Self::Range { .. } | Self::List(..) | Self::Tuple(..) => return Ok(None),
         };
-        Ok(object.map(Item::Object))
+        *at += 1;
+        Ok(Some(Item::Object(object)))
     }
 }
 
@@ -239,10 +209,8 @@ pub(in super::super) fn pool_snapshot(
     }
     if may_copy && let Ok(dict) = item.cast_exact::<PyDict>() {
         let copy = dict.copy()?;
-        return Ok(copy
-            .iter()
-            .all(|(key, part)| is_constant(&key) && is_constant(&part))
-            .then(|| copy.into_any()));
+        let has_constants = copy.iter().all(|(key, part)| is_constant(&key) && is_constant(&part));
+        return Ok(has_constants.then(|| copy.into_any()));
     }
     Ok(None)
 }
@@ -270,12 +238,10 @@ impl<'a, 'py> Offering<'a, 'py> {
         function: &Bound<'py, PoolFunction>,
         waits: bool,
     ) -> PyResult<Self> {
-        core.ours()?; // fails in a forked child
-        let py = function.py();
         Ok(Self {
             core,
-            py,
-            sender: core.sender(py)?,
+            py: function.py(),
+            sender: core.sender(function.py())?,
             job,
             function: function.get().number,
             waits,
@@ -289,25 +255,23 @@ impl<'a, 'py> Offering<'a, 'py> {
     /// Encodes up to `most` more items of a source; returns whether the source is exhausted. Stops when the
     /// arena is full.
     pub(super) fn some(&mut self, source: &mut ItemSource, mut most: u64) -> PyResult<bool> {
-        self.sender.is_crowded.set(false);
+        self.sender.is_crowded = false;
         self.has_handed_out = false;
-        while most > 0 && !self.sender.is_crowded.get() && !(self.pauses && self.has_handed_out) {
+        while most > 0 && !self.sender.is_crowded && !(self.pauses && self.has_handed_out) {
             if source.must_join()
                 && let Some(count) = self.join(source, None)?
             {
                 most = most.saturating_sub(count);
                 continue;
             }
-            let Some(item) = source.next(self.py)? else { return Ok(true) };
-            match item {
-                Item::Number(bits) => self.push_number(Number { kind: BodyKind::Int, bits }),
-                Item::Object(object) => {
+            match source.next(self.py)? {
+                None => return Ok(true),
+                Some(Item::Number(bits)) => self.push_number(Number { kind: BodyKind::Int, bits }),
+                Some(Item::Object(object)) => {
                     // Items that are sent by value share no objects. At the first item that needs pickle,
                     // Python inspects the rest of the chunk for shared objects.
-                    self.sender.refuses_pickle.set(source.may_share());
-                    let is_pushed = self.push(&object)?;
-                    self.sender.refuses_pickle.set(false);
-                    if !is_pushed {
+                    self.sender.refuses_pickle = source.chunks.is_some() && !source.is_joined;
+                    if !self.push(&object)? {
                         most = most.saturating_sub(self.join(source, Some(&object))?.unwrap_or(0));
                         continue;
                     }
@@ -318,8 +282,8 @@ impl<'a, 'py> Offering<'a, 'py> {
         Ok(false)
     }
 
-    /// Joins the rest of a chunk after `first`, and submits the chunk if its items share objects. Returns the number of
-    /// items, or `None` if they must be submitted one by one.
+    /// Reads `first` and the rest of its chunk. If these items share objects, submits them as one function that is
+    /// called with their indices, and returns their number. Returns `None` if they must be submitted one by one.
     fn join(&mut self, source: &mut ItemSource, first: Option<&Bound<'py, PyAny>>) -> PyResult<Option<u64>> {
         let (count, Some(function)) = source.join(self.py, first)? else { return Ok(None) };
         // Earlier items have lower indices, so they are submitted first. They may run on any worker.
@@ -371,21 +335,18 @@ impl<'a, 'py> Offering<'a, 'py> {
     fn push_other(&mut self, item: &Bound<'py, PyAny>) -> PyResult<bool> {
         // An item with more than two references may occur twice in the chunk, and a copy would lose that identity.
         // Two references are harmless: one from the item's list, and one from this function's caller.
-        if self.sender.refuses_pickle.get() && codec::references(item) > 2 && codec::plain(item).is_none() {
+        if self.sender.refuses_pickle && codec::references(item) > 2 && codec::plain(item).is_none() {
             return Ok(false);
         }
         let encoded = if self.core.threads {
             self.batch.push_object(self.function, item, &self.core.objects)
         } else {
-            self.batch.push(self.function, item, &self.sender)
+            self.batch.push(self.function, item, &mut self.sender)
         };
         match encoded {
-            Ok(is_large) => {
-                if is_large || self.batch.items.bytes.len() > SLICE {
-                    self.hand_out(false);
-                }
-            }
-            Err(_) if self.sender.refuses_pickle.get() => return Ok(false),
+            Ok(is_large) if is_large || self.batch.items.bytes.len() > SLICE => self.hand_out(false),
+            Ok(_) => {}
+            Err(_) if self.sender.refuses_pickle => return Ok(false),
             Err(error) => {
                 // The preceding items are submitted first, so that the error gets this item's index.
                 self.hand_out(false);
@@ -402,7 +363,7 @@ impl<'a, 'py> Offering<'a, 'py> {
 
     /// Submits the items encoded so far. `sealed` means that no more items will come.
     fn hand_out(&mut self, sealed: bool) {
-        // An empty batch is still offered if it has to seal the job.
+        // An empty batch is offered only to tell the pool that no more items will come.
         if self.batch.items.starts.is_empty() && !sealed {
             return;
         }

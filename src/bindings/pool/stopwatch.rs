@@ -67,11 +67,8 @@ impl Stopwatch {
         let [began, read, called] = self.marks;
         let between = |from: Instant, to: Instant| (to - from).as_nanos() as u64;
         self.parts = [between(began, read), between(read, called), between(called, now)];
-        self.stride = if between(self.since, now) / u64::from(self.stride) > LONG {
-            1
-        } else {
-            (self.stride * 2).min(STRIDE_MAX)
-        };
+        let is_long = between(self.since, now) / u64::from(self.stride) > LONG;
+        self.stride = if is_long { 1 } else { (self.stride * 2).min(STRIDE_MAX) };
         self.left = self.stride - 1;
         self.settle(now, report);
     }

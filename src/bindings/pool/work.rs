@@ -140,11 +140,14 @@ impl<'py> WorkerLoop<'_, 'py> {
                         None => self.read(channel)?,
                     };
                     self.watch.lap();
-                    // If an item cannot be decoded, the error becomes its result. Each claim needs exactly
-                    // one result, because results carry no index.
+                    // If an item cannot be decoded, the error becomes its result. Each item needs exactly
+                    // one result, because the pool matches results to items by their order.
                     let result = item.and_then(|item| self.call(function as usize, &item));
                     self.watch.lap();
-                    self.answer(channel, function, result)?;
+                    match result {
+                        Ok(result) => self.answer(channel, &result)?,
+                        Err(error) => self.answer_failure(channel, function, &error)?,
+                    }
                     self.watch.end(|spent| channel.spend(spent));
                 }
                 NextTask::Nothing => {
@@ -166,7 +169,7 @@ impl<'py> WorkerLoop<'_, 'py> {
             match channel.read() {
                 ReaderResult::Message(header, body) if header.kind == BodyKind::Function => {
                     let number = header.function as usize;
-                    // This number is being reassigned to another function, so its cached failure is dropped.
+                    // The number now belongs to a new function, so drop the cached failure of the old one.
                     self.failure.take_if(|(function, _)| *function == header.function);
                     if self.functions.len() <= number {
                         self.functions.resize_with(number + 1, || WorkerFunction::Unknown);
@@ -245,24 +248,15 @@ impl<'py> WorkerLoop<'_, 'py> {
         }
     }
 
-    fn answer(
-        &mut self,
-        channel: &mut WorkerChannel,
-        function: u32,
-        result: PyResult<Bound<'py, PyAny>>,
-    ) -> PyResult<()> {
-        let result = match result {
-            Ok(result) => result,
-            Err(error) => return self.answer_failure(channel, function, &error),
-        };
+    fn answer(&mut self, channel: &mut WorkerChannel, result: &Bound<'py, PyAny>) -> PyResult<()> {
         if let Some(objects) = self.receiver.objects {
-            return send(self.py, channel, BodyKind::Object, &objects.put(&result)?.to_le_bytes());
+            return send(self.py, channel, BodyKind::Object, &objects.put(result)?.to_le_bytes());
         }
         // When the ring is full, the number takes the general path below, which waits for room.
-        if codec::number(&result).is_some_and(|number| channel.write_number(number)) {
+        if codec::number(result).is_some_and(|number| channel.write_number(number)) {
             return Ok(());
         }
-        let sent = self.sender.pack(&result, |kind, body, kept| {
+        let sent = self.sender.pack(result, |kind, body, kept| {
             send(self.py, channel, kind, body)?;
             // The extents pass to the pool only once the message is written. After an error above, they are
             // dropped and freed.
@@ -298,8 +292,8 @@ impl<'py> WorkerLoop<'_, 'py> {
 fn send(py: Python<'_>, channel: &mut WorkerChannel, kind: BodyKind, body: &[u8]) -> PyResult<()> {
     let (is_small, mut stream) = (body.len() <= BODY_MAX, FragmentWriter::new(kind, 0));
     loop {
-        // The head is read before the write attempt, so that the wait below ends at once if the pool makes room in
-        // between.
+        // Note the pool's read position before trying to write, so that the wait below ends at once if the pool
+        // makes room in between.
         let head = channel.result_head();
         let is_written =
             if is_small { channel.write(kind, body) } else { channel.write_stream(&mut stream, body) };
@@ -309,7 +303,7 @@ fn send(py: Python<'_>, channel: &mut WorkerChannel, kind: BodyKind, body: &[u8]
         if is_small {
             channel.ring(); // `write_stream` rings the bell itself
         }
-        wait(py, channel, move |channel| channel.has_room_since(head))?;
+        wait(py, channel, move |channel| channel.result_head() != head)?;
     }
 }
 

@@ -21,11 +21,16 @@ fn bytes(extent: &OwnedExtent, length: usize) -> &[u8] {
     unsafe { std::slice::from_raw_parts(extent.base().as_ptr(), length) }
 }
 
+/// Returns the offsets that a test checks: one in each granule, and the last one. These are enough, because a
+/// party with an overlapping extent writes its own mark there.
+fn samples(length: usize) -> impl Iterator<Item = usize> {
+    (0..length).step_by(GRANULE).chain([length - 1])
+}
+
 #[test]
 fn extents_are_contiguous_and_do_not_overlap() {
     let arenas = parties(GRANULES, 1);
-    let extents: Vec<OwnedExtent> =
-        (0..GRANULES / 3).map(|_| arenas[0].claim(3 * GRANULE - 1).expect("room")).collect();
+    let extents = [(); GRANULES / 3].map(|()| arenas[0].claim(3 * GRANULE - 1).expect("room"));
     assert!(arenas[0].claim(1).is_none(), "it is full");
     let heads: Vec<u32> = extents.iter().map(|extent| extent.head).collect();
     assert_eq!(heads, (0..GRANULES as u32).step_by(3).collect::<Vec<_>>());
@@ -57,10 +62,7 @@ fn an_extent_that_no_worker_adopted_is_freed_by_the_pool() {
     assert_eq!(arenas[0].used(), 0);
     let later = arenas[0].claim(5).expect("room");
     assert_eq!(later.head, location.head);
-    assert!(
-        arenas[1].adopt(&location, ArenaParty::Pool).is_none(),
-        "a later one in the same place is another"
-    );
+    assert!(arenas[1].adopt(&location, ArenaParty::Pool).is_none(), "the later extent has a new generation");
     assert!(!arenas[1].copy(&location, &mut [0; 5]));
     assert!(arenas[1].copy(&later.location(5), &mut [0; 5]));
 }
@@ -114,8 +116,8 @@ fn a_shared_extent_is_freed_with_its_last_view() {
 #[test]
 fn a_sweep_releases_a_dead_workers_views() {
     let arenas = parties(GRANULES, 1);
-    let shared = arenas[0].claim(9).expect("room").share();
-    let (_, location) = arenas[0].find_shared(shared.base().as_ptr(), 9).expect("it is shared");
+    let extent = arenas[0].claim(9).expect("room");
+    let (location, shared) = (extent.location(9), extent.share());
     std::mem::forget(arenas[1].view_shared(&location));
     drop(shared);
     assert_eq!(arenas[0].used(), GRANULE);
@@ -126,11 +128,11 @@ fn a_sweep_releases_a_dead_workers_views() {
 #[test]
 fn only_free_memory_is_given_back() {
     let arenas = parties(GRANULES, 1);
-    let extents: Vec<OwnedExtent> = (0..3).map(|_| arenas[0].claim(2 * GRANULE).expect("room")).collect();
+    let extents = [(); 3].map(|()| arenas[0].claim(2 * GRANULE).expect("room"));
     for extent in &extents {
         extent.fill(&vec![7; 2 * GRANULE]);
     }
-    let [first, second, third] = <[OwnedExtent; 3]>::try_from(extents).expect("three");
+    let [first, second, third] = extents;
     let bytes_of_second = second.base();
     drop(second);
     arenas[0].trim();
@@ -197,11 +199,8 @@ proptest! {
                 }
                 _ => {}
             }
-            // One byte of each granule is enough: a party with an overlapping extent writes there.
             for (extent, length, mark) in held.iter().flatten() {
-                let contents = bytes(extent, *length);
-                prop_assert!((0..*length).step_by(GRANULE).all(|at| contents[at] == *mark));
-                prop_assert_eq!(contents[*length - 1], *mark);
+                prop_assert!(samples(*length).all(|at| bytes(extent, *length)[at] == *mark));
             }
         }
         held.clear();
@@ -221,20 +220,15 @@ fn concurrent_allocations_never_overlap() {
                 for _ in 0..3000 {
                     let length = 1 + random.below(5 * GRANULE as u64) as usize;
                     if let Some(extent) = arena.claim(length) {
-                        let mark = party as u8;
-                        // One byte of each granule is enough: a party with an overlapping extent writes its
-                        // own mark there.
-                        for at in (0..length).step_by(GRANULE).chain([length - 1]) {
+                        for at in samples(length) {
                             // SAFETY: inside the extent.
-                            unsafe { extent.base().add(at).write(mark) };
+                            unsafe { extent.base().add(at).write(party as u8) };
                         }
                         held.push((extent, length));
                     }
                     if held.len() > random.below(4) as usize {
                         let (extent, length) = held.swap_remove(random.below(held.len() as u64) as usize);
-                        let contents = bytes(&extent, length);
-                        assert!((0..length).step_by(GRANULE).all(|at| contents[at] == party as u8));
-                        assert_eq!(contents[length - 1], party as u8);
+                        assert!(samples(length).all(|at| bytes(&extent, length)[at] == party as u8));
                     }
                 }
             });

@@ -24,11 +24,9 @@ impl Pool {
     /// calls, or if another thread is already waiting directly.
     pub fn wait_directly(&self, job: JobId, call: u64) -> Option<DirectWait<'_>> {
         let mut core = self.lock();
-        if core.state != PoolState::Running || core.scheduler.unfinished(job) != 1 || !core.is_next(job, call)
-        {
-            return None;
-        }
-        let state = core.jobs.get_mut(&job).filter(|state| state.awaited.is_none())?;
+        let is_last = core.scheduler.unfinished(job) == 1 && core.is_next(job, call);
+        let may_wait = is_last && core.state == PoolState::Running;
+        let state = core.jobs.get_mut(&job).filter(|state| may_wait && state.awaited.is_none())?;
         state.awaited = Some(call);
         Some(DirectWait { pool: self, job, call })
     }
@@ -37,19 +35,12 @@ impl Pool {
 impl DirectWait<'_> {
     /// Returns a copy of the call's result, if it arrives in time and is a plain value. `check` is called
     /// after a signal.
-    pub fn result<E>(
-        &self,
-        deadline: Instant,
-        check: impl FnMut() -> Result<(), E>,
-    ) -> Result<Option<ResultRun>, E> {
+    pub fn result<E>(&self, deadline: Instant, check: fn() -> Result<(), E>) -> Result<Option<ResultRun>, E> {
         self.pool.wait(|core| core.outcome(!core.is_next(self.job, self.call)), deadline, check)?;
         let core = self.pool.lock();
         let run = core.jobs.get(&self.job).and_then(|state| state.results.only(self.call));
-        Ok(run.filter(|run| is_plain(run)).map(|run| ResultRun {
-            bytes: run.bytes.clone(),
-            extents: [].into(),
-            ..*run
-        }))
+        let copy = |run: &ResultRun| ResultRun { bytes: run.bytes.clone(), extents: [].into(), ..*run };
+        Ok(run.filter(|run| is_plain(run)).map(copy))
     }
 
     /// Removes the result. Returns false if the host has already fetched it, or will fetch it as part of a batch.
@@ -71,12 +62,11 @@ impl Drop for DirectWait<'_> {
 impl LockedPool {
     /// Returns whether `call` is at the front of some worker's queue.
     fn is_next(&self, job: JobId, call: u64) -> bool {
-        (0..self.processes.len())
-            .filter_map(|worker| self.scheduler.front(worker))
-            .any(|piece| piece.job == job && piece.first == call)
+        let mut fronts = (0..self.processes.len()).filter_map(|worker| self.scheduler.front(worker));
+        fronts.any(|piece| piece.job == job && piece.first == call)
     }
 
-    /// Ends a direct wait, and notifies the host of a result that was withheld from it.
+    /// Ends a direct wait. If the result is still in the store, notifies the host of it.
     pub(super) fn end_direct_wait(&mut self, job: JobId) {
         if let Some(state) = self.jobs.get_mut(&job)
             && state.awaited.take().is_some()

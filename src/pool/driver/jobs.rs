@@ -1,13 +1,14 @@
 //! The jobs of a pool: their items enter, wait for room, finish or are dropped, and their results are fetched.
 
 use super::direct::is_plain;
-use super::{ItemOffer, LockedPool, Pool, PoolNotice, PoolState};
+use super::{LockedPool, Pool, PoolNotice, PoolState};
 use crate::arena::ExtentKeeper;
 use crate::backlog::Backlog;
 use crate::message::{BodyKind, handles};
 use crate::scheduler::JobId;
-use crate::store::{PendingItems, PendingResults, ResultOrder, ResultRun, single};
+use crate::store::{ItemOffer, PendingItems, PendingResults, ResultOrder, ResultRun, single};
 
+#[derive(Default)]
 pub(super) struct JobState {
     pub(super) results: PendingResults,
     /// Whether no more items will come.
@@ -50,15 +51,8 @@ impl Pool {
         core.next_job += 1;
         core.scheduler.open(job, chunk);
         core.rings.items.insert(job, PendingItems::default());
-        let state = JobState {
-            results: PendingResults::new(order),
-            sealed: false,
-            abandoned: false,
-            is_notified: is_observed.then_some(false),
-            awaited: None,
-            backlog: Backlog::default(),
-        };
-        core.jobs.insert(job, state);
+        let (results, is_notified) = (PendingResults::new(order), is_observed.then_some(false));
+        core.jobs.insert(job, JobState { results, is_notified, ..JobState::default() });
         Some(job)
     }
 
@@ -66,26 +60,22 @@ impl Pool {
     /// means that no more items will come. `waits` means that the caller will wait for the items, so no other thread
     /// needs to watch for them.
     pub fn offer(&self, job: JobId, function: u32, offer: ItemOffer, sealed: bool, waits: bool) -> u64 {
-        let ItemOffer { bytes, starts, kept } = offer;
         let core = &mut *self.lock();
         let is_open = core.jobs.get(&job).is_some_and(|state| !state.sealed);
         let Some(items) = core.rings.items.get_mut(&job).filter(|_| is_open) else {
-            return self.refuse(core, &bytes);
+            return self.refuse(core, &offer.bytes);
         };
-        let (first, count) = (items.count(), starts.len() as u64);
+        let (first, count) = (items.count(), offer.starts.len() as u64);
         if count > 0 {
             // Count the arena extents too, because the messages that refer to them are only a few words long.
-            let kept_bytes = kept.iter().flat_map(|(_, kept)| kept).map(ExtentKeeper::size).sum::<usize>();
-            core.load.add(job, first, bytes.len() + kept_bytes);
-            // Each batch holds a reference to its function, so the definition outlives the caller's handle.
-            if items.push(function, bytes, starts) {
-                core.rings.functions.share(function);
-            }
-            if !kept.is_empty() {
+            let extents = offer.kept.iter().flat_map(|(_, kept)| kept).map(ExtentKeeper::size).sum::<usize>();
+            core.load.add(job, first, offer.bytes.len() + extents);
+            if !offer.kept.is_empty() {
                 self.arena_is_used();
             }
-            for (offset, kept) in kept {
-                items.keep(first + u64::from(offset), kept);
+            // Each batch holds a reference to its function, so the definition outlives the caller's handle.
+            if items.push(function, offer) {
+                core.rings.functions.share(function);
             }
             core.scheduler.offer(job, count);
             core.entered(job);
@@ -210,10 +200,9 @@ impl Pool {
     /// Pumps once. Returns the available results, whether the job is over, and how many more items to offer
     /// to keep all workers busy. Returns `None` if the job was dropped.
     pub fn turn(&self, job: JobId) -> Option<(Vec<ResultRun>, bool, u64)> {
-        let mut core = self.lock();
-        self.pump(&mut core);
+        let mut core = self.pumped();
         let runs = core.jobs.get_mut(&job)?.fetch(None);
-        // Ask for two windows of items, so that workers have work while the caller decodes these results.
+        // `window` items keep all workers busy. Ask for twice that, so that they have work while the caller decodes.
         let wanted = (2 * core.scheduler.window(job)).saturating_sub(core.scheduler.unfinished(job));
         Some((runs, core.is_over(job), wanted))
     }
@@ -225,13 +214,13 @@ impl Pool {
         let Some(state) = core.jobs.get(&job) else { return 0 };
         let there = core.rings.items.get(&job).map_or(0, PendingItems::count);
         // Results that were not fetched count as well, so a slow reader slows the input down.
-        core.scheduler.window(job).min(most).saturating_sub(there - state.results.fetched())
+        core.scheduler.window(job).min(most).saturating_sub(there - state.results.fetched)
     }
 
     /// Drops the job. No further item or chunk is begun, and the results of running ones are discarded.
     pub fn cancel(&self, job: JobId) {
         let core = &mut *self.lock();
-        // Items are taken back from the rings first, or workers would still run them.
+        // Take the items back from the rings before the job is dropped, or workers would still run them.
         core.scheduler.cancel(job, &mut core.rings);
         match core.jobs.get_mut(&job).filter(|_| core.scheduler.runs_chunk(job)) {
             // A running chunk still needs its items, so the job is dropped only once it is over.
@@ -248,7 +237,7 @@ impl Pool {
     pub fn withdraw(&self, job: JobId, index: u64) -> bool {
         let core = &mut *self.lock();
         let withdrawn = core.scheduler.withdraw(job, index, &mut core.rings);
-        // The item gets no result, so `deliver` never frees it, and it must be freed here.
+        // Free a withdrawn item here. Other items are freed when their result arrives, but this one gets none.
         if withdrawn {
             let item = core.rings.items.get(&job).and_then(|items| items.find(index));
             if let Some((batch, offset)) = item.filter(|_| core.has_handles) {
@@ -264,8 +253,7 @@ impl Pool {
     /// Returns the job's number of finished items, its total number of items, and whether it is over, so that
     /// no more results will come. Returns `None` if the job was dropped.
     pub fn progress(&self, job: JobId) -> Option<(u64, u64, bool)> {
-        let mut core = self.lock();
-        self.pump(&mut core);
+        let core = self.pumped();
         let count = core.rings.items.get(&job)?.count();
         Some((count - core.scheduler.unfinished(job), count, core.is_over(job)))
     }
@@ -325,6 +313,7 @@ impl LockedPool {
         self.load.remove(job, first..first + count);
     }
 
+    /// Drops the job with its items and results.
     pub(super) fn forget(&mut self, job: JobId) {
         self.scheduler.close(job);
         self.load.remove(job, 0..u64::MAX);
@@ -348,13 +337,12 @@ impl LockedPool {
 
     /// Returns whether no work is left, or the pool has failed.
     pub(super) fn is_idle(&self) -> bool {
-        self.failure.is_some()
-            || self.jobs.iter().all(|(&job, state)| {
-                // The stream of single calls is never sealed, but a closing pool accepts no more calls.
-                (state.sealed || state.results.is_single())
-                    && !state.backlog.is_waiting()
-                    && self.scheduler.unfinished(job) == 0
-            })
+        let is_done = |(&job, state): (_, &JobState)| {
+            // A job of single calls is never sealed, but a closing pool accepts no more calls.
+            let is_complete = state.sealed || state.results.is_single();
+            is_complete && !state.backlog.is_waiting() && self.scheduler.unfinished(job) == 0
+        };
+        self.failure.is_some() || self.jobs.iter().all(is_done)
     }
 
     pub(super) fn deliver(&mut self, job: JobId, run: ResultRun) {

@@ -1,6 +1,7 @@
 //! Reads results from the rings, reports them to the scheduler, and assigns items to workers.
 
 use std::collections::VecDeque;
+use std::sync::MutexGuard;
 
 use coterie_core::base::time::Instant;
 
@@ -15,7 +16,14 @@ use crate::system;
 impl Pool {
     /// Pumps once: reads new results, and tells the host if waiting offers may enter.
     pub fn pump_once(&self) {
-        self.pump(&mut self.lock());
+        drop(self.pumped());
+    }
+
+    /// Takes the lock and pumps, so that the caller sees the newest state.
+    pub(super) fn pumped(&self) -> MutexGuard<'_, LockedPool> {
+        let mut core = self.lock();
+        self.pump(&mut core);
+        core
     }
 
     /// Reads results, reports them to the scheduler, and assigns items to workers.
@@ -51,21 +59,21 @@ impl LockedPool {
             return false;
         }
         let mut arrived = false;
-        while self.rings.lanes[worker].has_results() && self.read(worker) {
+        while self.rings.links[worker].lane.has_results() && self.read(worker) {
             arrived = true;
         }
         if arrived {
             // Release the space once for all results, because each release may have to wake the worker.
-            self.rings.lanes[worker].release();
+            self.rings.links[worker].lane.release();
             self.scheduler.measure(worker, now);
         }
         // Read the claim count after the results, so that it includes the claim of each result that was read.
-        let claimed = self.rings.lanes[worker].claimed();
-        self.scheduler.claimed(worker, claimed, now);
-        if self.rings.lanes[worker].is_ready() {
+        let link = &mut self.rings.links[worker];
+        self.scheduler.claimed(worker, link.lane.claimed(), now);
+        if link.lane.is_ready() {
             self.scheduler.mark_ready(worker);
         }
-        self.rings.outgoing[worker].resume(&mut self.rings.lanes[worker]);
+        link.resume();
         arrived
     }
 
@@ -74,7 +82,7 @@ impl LockedPool {
         // handed.
         let piece = self.scheduler.front(worker);
         let mut bytes = Vec::new();
-        let lane = &mut self.rings.lanes[worker];
+        let lane = &mut self.rings.links[worker].lane;
         let (mut count, mut has_parcels) = lane.read_run(piece.map_or(0, |piece| piece.count), &mut bytes);
         // `read_run` stops before a pad, a fragment or a `Broken` message, so read that message by itself.
         if count == 0 {
@@ -104,7 +112,7 @@ impl LockedPool {
         // fetched, `Arena::sweep` would free them.
         let extents = if has_parcels { self.adopt(worker, &bytes) } else { Some(VecDeque::new()) };
         let Some(extents) = extents else {
-            self.kill(worker); // it sent extents that it does not own
+            self.kill(worker); // the worker has sent extents that it does not own
             return false;
         };
         self.has_adopted |= has_parcels;

@@ -31,21 +31,19 @@ pub struct PoolStatistics {
 impl Pool {
     /// Returns the statistics of the pool.
     pub fn statistics(&self) -> PoolStatistics {
-        let mut core = self.lock();
-        self.pump(&mut core);
-        let now = system::now();
+        let (core, now) = (self.pumped(), system::now());
         let mut statistics = PoolStatistics {
             seconds: (now - core.created_at).as_secs_f64(),
             waiting: core.jobs.keys().map(|&job| core.scheduler.unfinished(job)).sum(),
             memory: self.arena.as_ref().map_or([0; 2], |arena| [arena.capacity(), arena.used()]),
             ..core.past.clone()
         };
-        for (worker, lane) in core.rings.lanes.iter().enumerate() {
-            let mut spent = lane.spent();
+        for (worker, link) in core.rings.links.iter().enumerate() {
+            let mut spent = link.lane.spent();
             // Workers report an item's time only when the item ends. Add the time of the running item here,
             // so that a long item shows in the statistics at once.
             spent[1] += core.scheduler.runs_for(worker, now).map_or(0, |span| span.as_nanos() as u64);
-            add(&mut statistics.traffic, lane.traffic());
+            add(&mut statistics.traffic, link.lane.traffic());
             add(&mut statistics.spent, spent);
             if let Some(process) = &core.processes[worker] {
                 statistics.workers.push((process.id, spent));

@@ -3,9 +3,11 @@
 
 use std::cell::Cell;
 use std::collections::BTreeSet;
+use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
 use coterie_core::base::time::Instant;
@@ -55,7 +57,7 @@ impl MemoryTrimmer {
     }
 }
 
-/// How long a worker that handles or ignores SIGTERM may take to exit. multiprocessing waits forever.
+/// How long a worker may take to exit after SIGTERM, before it is killed. Python's `multiprocessing` has no limit.
 const GRACE: Duration = Duration::from_secs(30);
 
 impl Pool {
@@ -68,18 +70,10 @@ impl Pool {
     }
 
     /// Starts the supervisor and the dispatcher.
-    pub fn watch(self: &Arc<Self>) -> std::io::Result<()> {
-        let (supervisor, dispatcher) = (Arc::clone(self), Arc::clone(self));
+    pub fn watch(self: &Arc<Self>) -> io::Result<()> {
         let mut threads = locked(&self.threads);
-        let thread = || std::thread::Builder::new().name("coterie-pool".into());
-        threads.push(thread().spawn(move || {
-            if !supervisor.guarded(Self::supervise) {
-                supervisor.give_up();
-            }
-        })?);
-        threads.push(thread().spawn(move || {
-            dispatcher.guarded(Self::dispatch);
-        })?);
+        threads.push(self.spawn(Self::supervise, Self::give_up)?);
+        threads.push(self.spawn(Self::dispatch, |_| ())?);
         Ok(())
     }
 
@@ -91,22 +85,24 @@ impl Pool {
         // the first caller may be waiting for them.
         let _turn = (!IS_POOL_THREAD.get()).then(|| locked(&self.joining));
         let threads = std::mem::take(&mut *locked(&self.threads));
-        let own = std::thread::current().id();
+        let own = thread::current().id();
         for thread in threads.into_iter().filter(|thread| thread.thread().id() != own) {
-            // If the thread has panicked, `guarded` has reported that already.
+            // If the thread has panicked, it has already marked the pool as failed.
             let _ = thread.join();
         }
     }
 
-    /// Runs the body of one of the pool's threads, and returns false if it panics. A panic makes the pool
-    /// fail.
-    fn guarded(&self, body: fn(&Self)) -> bool {
-        IS_POOL_THREAD.set(true);
-        let has_returned = catch_unwind(AssertUnwindSafe(|| body(self))).is_ok();
-        if !has_returned {
-            self.fail(PoolFailure::CannotStart("one of its threads panicked; please report it".to_owned()));
-        }
-        has_returned
+    /// Starts one of the pool's threads. If `body` panics, the pool fails, and the thread calls `after_panic`.
+    fn spawn(self: &Arc<Self>, body: fn(&Self), after_panic: fn(&Self)) -> io::Result<JoinHandle<()>> {
+        let pool = Arc::clone(self);
+        thread::Builder::new().name("coterie-pool".into()).spawn(move || {
+            IS_POOL_THREAD.set(true);
+            system::block_signals();
+            if catch_unwind(AssertUnwindSafe(|| body(&pool))).is_err() {
+                pool.fail(PoolFailure::CannotStart("one of its threads panicked; please report it".into()));
+                after_panic(&pool);
+            }
+        })
     }
 
     /// Stops the pool after the supervisor has panicked. Kills all workers and wakes all waiting threads,
@@ -114,16 +110,13 @@ impl Pool {
     fn give_up(&self) {
         let mut core = self.lock();
         core.rings.quit();
-        for worker in 0..core.processes.len() {
-            core.kill(worker);
-        }
+        (0..core.processes.len()).for_each(|worker| core.kill(worker));
         core.state = PoolState::Stopped;
         drop(core);
         self.wake_all_waiters();
     }
 
     fn supervise(&self) {
-        system::block_signals();
         // Get the workers' process ids on this thread, so that creating the pool does not block until the
         // workers are forked.
         for worker in self.workers_where(|process| process.is_unidentified) {
@@ -134,15 +127,14 @@ impl Pool {
         let mut trimmer = MemoryTrimmer::default();
         let mut is_dismissed = false;
         loop {
-            let (workers, deadline) = self.watched_workers();
+            let (workers, watched, deadline) = self.watched_workers();
             let deadline = deadline.min(trimmer.trim_if_due(self, system::now()));
-            let watched: Vec<i32> = workers.iter().map(|&(_, watched)| watched).collect();
             let ended = system::ended(Some(self.bell.descriptor()), &watched, deadline);
             // Reset the bell before reading the state: if it rings after this point, the next sleep ends at
             // once.
             self.bell.reset();
-            let ended = workers.iter().zip(ended).filter(|(_, ended)| *ended);
-            let mut gone: BTreeSet<usize> = ended.map(|(&(worker, _), _)| worker).collect();
+            let ended = workers.into_iter().zip(ended).filter_map(|(worker, ended)| ended.then_some(worker));
+            let mut gone: BTreeSet<usize> = ended.collect();
             // Threads, and processes that were gone before they could be opened, have no handle to watch.
             gone.extend(self.workers_where(|process| process.ended && !process.is_claimed));
             for worker in gone {
@@ -163,14 +155,12 @@ impl Pool {
         }
     }
 
-    /// Returns the living workers with the handles to watch, and the deadline of the wait.
-    fn watched_workers(&self) -> (Vec<(usize, i32)>, Instant) {
+    /// Returns the living workers, their handles for [`system::ended`], and the deadline of the wait.
+    fn watched_workers(&self) -> (Vec<usize>, Vec<i32>, Instant) {
         let core = self.lock();
-        let living = core.processes.iter().enumerate().filter_map(|(worker, process)| {
-            let handle = process.as_ref()?.handle.as_ref()?;
-            Some((worker, handle.watched()))
-        });
-        (living.collect(), core.terminated_at.map_or(Instant::NEVER, |at| at + GRACE))
+        let watch = |worker| Some((worker, core.handle(worker)?.watched()));
+        let (workers, watched) = (0..core.processes.len()).filter_map(watch).unzip();
+        (workers, watched, core.terminated_at.map_or(Instant::NEVER, |at| at + GRACE))
     }
 
     fn workers_where(&self, is_wanted: fn(&WorkerProcess) -> bool) -> Vec<usize> {
@@ -210,9 +200,7 @@ impl Pool {
         if is_terminating && core.terminated_at.is_none_or(|at| now >= at + GRACE) {
             let signal = if core.terminated_at.is_none() { Signal::TERM } else { Signal::KILL };
             core.terminated_at = Some(now);
-            for worker in 0..core.processes.len() {
-                core.signal(worker, signal);
-            }
+            (0..core.processes.len()).for_each(|worker| core.signal(worker, signal));
         }
         // Threads cannot be killed: those that still run an item exit when it is finished.
         let is_thread = |process: &WorkerProcess| process.handle.is_none() && process.id == 0;

@@ -26,7 +26,7 @@ impl Pool {
         job: JobId,
         call: Option<u64>,
         deadline: Instant,
-        check: impl FnMut() -> Result<(), E>,
+        check: fn() -> Result<(), E>,
     ) -> Result<WaitEnd, E> {
         let has_arrived = |core: &LockedPool| {
             let Some(state) = core.jobs.get(&job) else { return true };
@@ -38,30 +38,24 @@ impl Pool {
     }
 
     /// Waits until no worker is left.
-    pub fn wait_stopped<E>(
-        &self,
-        deadline: Instant,
-        check: impl FnMut() -> Result<(), E>,
-    ) -> Result<WaitEnd, E> {
+    pub fn wait_stopped<E>(&self, deadline: Instant, check: fn() -> Result<(), E>) -> Result<WaitEnd, E> {
         self.wait(|core| (core.state == PoolState::Stopped).then_some(WaitEnd::Over), deadline, check)
     }
 
     /// Runs the dispatcher thread until the pool has stopped.
     pub(super) fn dispatch(&self) {
-        system::block_signals();
         loop {
             // Read the bell before the rings, as in `wait`: a result that arrives later changes the bell, and
             // ends the sleep.
             let bell = self.memory.pool().bell.load(Ordering::SeqCst);
-            let mut core = self.lock();
-            self.pump(&mut core);
+            let mut core = self.pumped();
             let notices = std::mem::take(&mut core.notices);
             // Exit only after the last notices are delivered, because they fail the futures and callbacks that are
             // still waiting.
             if notices.is_empty() && core.state == PoolState::Stopped {
                 return;
             }
-            // A helper watches the deadline itself, and wakes the dispatcher when it gives up its role.
+            // A helper (a user thread in `wait`) watches the deadline itself, and wakes this thread when it leaves.
             let until = if self.has_helper.load(Ordering::SeqCst) { Instant::NEVER } else { core.deadline };
             self.dispatcher_until.store(until.as_nanos(), Ordering::SeqCst);
             // Release the lock, because the host runs Python code, which may call the pool.
@@ -80,7 +74,7 @@ impl Pool {
         &self,
         outcome: impl Fn(&LockedPool) -> Option<WaitEnd>,
         deadline: Instant,
-        mut check: impl FnMut() -> Result<(), E>,
+        check: fn() -> Result<(), E>,
     ) -> Result<WaitEnd, E> {
         let (mut is_helper, mut checked) = (false, system::now());
         let (end, core, bell) = loop {
@@ -92,8 +86,7 @@ impl Pool {
             // Read the bell before the rings: a result that arrives after the rings were read changes the
             // bell, and the sleep below ends at once.
             let bell = self.memory.pool().bell.load(Ordering::SeqCst);
-            let mut core = self.lock();
-            self.pump(&mut core);
+            let mut core = self.pumped();
             if let Some(end) = outcome(&core) {
                 break (Ok(end), core, bell);
             }
@@ -165,7 +158,7 @@ impl Pool {
 
     /// Wakes the waiting threads, and the dispatcher if it has notices to deliver.
     pub(super) fn wake_waiters(&self, core: &LockedPool) {
-        // Waiters are counted so that the notification can be skipped when no thread waits.
+        // Skip the notification when no thread waits, because it costs a system call.
         if core.waiting > 0 {
             self.changed.notify_all();
         }
@@ -202,8 +195,8 @@ impl LockedPool {
     /// Returns the outcome of a wait for a result, or `None` if the wait must continue.
     pub(super) fn outcome(&self, has_arrived: bool) -> Option<WaitEnd> {
         if has_arrived {
-            // A job that `terminate` dropped also counts as "over". Jobs that finished before `terminate` keep their
-            // results.
+            // The wait is also over if `terminate` has dropped the job. A job that had finished before `terminate`
+            // keeps its results.
             return Some(WaitEnd::Over);
         }
         if let Some(failure) = &self.failure {

@@ -4,9 +4,8 @@ use coterie_core::base::time::Instant;
 
 use super::statistics::add;
 use super::{LockedPool, Pool, PoolFailure, WorkerProcess};
-use crate::channel::WorkerLane;
 use crate::message::BodyKind;
-use crate::outgoing::OutgoingItems;
+use crate::outgoing::WorkerLink;
 use crate::scheduler::{ItemVerdict, JobId, WorkerStage};
 use crate::store::single;
 use crate::system::{self, Signal};
@@ -20,40 +19,33 @@ impl Pool {
             core.scheduler.interrupt(job, &mut core.rings);
         }
         self.pump(core);
-        let mut count = 0;
-        for worker in 0..core.processes.len() {
-            let Some(claim) = core.runs(worker, job, item) else { continue };
+        let runners = core.runners(job, item);
+        for &(worker, claim) in &runners {
             // Record which item is meant before sending the signal, because the worker ignores a SIGINT that is
             // not meant for its current item.
-            core.rings.lanes[worker].interrupt(claim);
+            core.rings.links[worker].lane.interrupt(claim);
             core.signal(worker, Signal::INT);
-            count += usize::from(core.is_process(worker));
         }
-        count
+        runners.iter().filter(|&&(worker, _)| core.is_process(worker)).count()
     }
 
     /// Returns the workers that are running `item`, or any item of the job if `item` is `None`.
     pub fn runners(&self, job: JobId, item: Option<u64>) -> Vec<usize> {
-        let mut core = self.lock();
-        self.pump(&mut core);
-        (0..core.processes.len()).filter(|&worker| core.runs(worker, job, item).is_some()).collect()
+        self.pumped().runners(job, item).into_iter().map(|(worker, _)| worker).collect()
     }
 
     /// Kills the workers that are still running `item`, or any item of the job if `item` is `None`. Returns
     /// how many were killed. The supervisor replaces them.
     pub fn kill_runners(&self, job: JobId, item: Option<u64>) -> usize {
-        let mut core = self.lock();
-        self.pump(&mut core);
-        let mut count = 0;
-        for worker in 0..core.processes.len() {
-            if core.is_process(worker) && core.runs(worker, job, item).is_some() {
-                // The item still gets an outcome, even if nobody wants it, because a closing pool waits for all items.
-                core.scheduler.mark_overdue(worker);
-                core.kill(worker);
-                count += 1;
-            }
+        let mut core = self.pumped();
+        let mut runners = core.runners(job, item);
+        runners.retain(|&(worker, _)| core.is_process(worker));
+        for &(worker, _) in &runners {
+            // The item still gets an outcome, even if nobody wants it, because a closing pool waits for all items.
+            core.scheduler.set_stage(worker, WorkerStage::Overdue);
+            core.kill(worker);
         }
-        count
+        runners.len()
     }
 
     /// Returns how many workers the unfinished items could use, or `None` if no more workers need to be started.
@@ -128,18 +120,17 @@ impl Pool {
         }
     }
 
-    /// Resets the channel of a worker that has ended. The next worker may use the channel before `register_started`
-    /// registers it.
+    /// Resets the channel of a worker that has ended. This cannot wait until `register_started`, because the next
+    /// worker may already use the channel by then.
     pub(super) fn clear(&self, core: &mut LockedPool, worker: usize) {
-        add(&mut core.past.traffic, core.rings.lanes[worker].traffic());
-        add(&mut core.past.spent, core.rings.lanes[worker].spent());
+        add(&mut core.past.traffic, core.rings.links[worker].lane.traffic());
+        add(&mut core.past.spent, core.rings.links[worker].lane.spent());
         // `handle_exit` has taken over the extents of the worker's last results, so any extent that the worker
         // still owns is garbage.
         if let Some(arena) = &core.arena {
             arena.sweep(worker);
         }
-        core.rings.lanes[worker] = WorkerLane::new(&self.memory, worker);
-        core.rings.outgoing[worker] = OutgoingItems::default();
+        core.rings.links[worker] = WorkerLink::new(&self.memory, worker);
     }
 
     /// Asks the host to start the worker, and returns its process id. If the host cannot, the pool fails.
@@ -163,11 +154,18 @@ impl Pool {
 }
 
 impl LockedPool {
-    /// Returns the index of the worker's current claim if the worker is running `item` of the job. If `item` is `None`,
-    /// any item of the job matches.
-    fn runs(&self, worker: usize, job: JobId, item: Option<u64>) -> Option<u64> {
-        let (running_job, index, claim) = self.scheduler.running(worker)?;
-        (running_job == job && item.is_none_or(|item| item == index)).then_some(claim)
+    /// Returns each worker that is running `item` of the job, with the index of its current claim. If `item` is
+    /// `None`, any item of the job matches.
+    fn runners(&self, job: JobId, item: Option<u64>) -> Vec<(usize, u64)> {
+        let runs = |worker| {
+            let (running_job, index, claim) = self.scheduler.running(worker)?;
+            (running_job == job && item.is_none_or(|item| item == index)).then_some((worker, claim))
+        };
+        (0..self.processes.len()).filter_map(runs).collect()
+    }
+
+    pub(super) fn handle(&self, worker: usize) -> Option<&system::Process> {
+        self.processes[worker].as_ref()?.handle.as_ref()
     }
 
     /// Kills a worker, and the programs that it has started.
@@ -183,16 +181,15 @@ impl LockedPool {
     }
 
     pub(super) fn signal(&self, worker: usize, signal: Signal) {
-        if let Some(handle) = self.processes[worker].as_ref().and_then(|process| process.handle.as_ref()) {
+        if let Some(handle) = self.handle(worker) {
             handle.signal(signal);
         }
     }
 
     /// Returns whether the worker can be sent signals, now or as soon as its process id is known.
     fn is_process(&self, worker: usize) -> bool {
-        self.processes[worker]
-            .as_ref()
-            .is_some_and(|process| process.handle.is_some() || process.is_unidentified)
+        let process = self.processes[worker].as_ref();
+        process.is_some_and(|process| process.handle.is_some() || process.is_unidentified)
     }
 
     /// Handles the end of a worker: reads its last results, and retries or fails the item that it was
@@ -210,14 +207,15 @@ impl LockedPool {
         let Some(process) = self.processes[worker].take() else { return };
         // If a worker exits with an error code, and not by a signal, before it is ready, then its own startup has
         // failed. This happens, for example, when a script lacks its `__main__` guard.
-        if let Some(code @ 1..) = status.filter(|_| process.id != 0 && !self.rings.lanes[worker].is_ready()) {
+        let is_starting = process.id != 0 && !self.rings.links[worker].lane.is_ready();
+        if is_starting && let Some(code @ 1..) = status {
             // Every replacement would fail in the same way.
             let why = format!("worker {} ended with exit code {code} before it could work", process.id);
             self.fail(PoolFailure::CannotStart(why));
         }
         if self.scheduler.stage(worker) == WorkerStage::Working {
             if self.is_ending() {
-                self.scheduler.give_up(worker);
+                self.scheduler.set_stage(worker, WorkerStage::Retiring); // the exit is expected, not a crash
             } else {
                 self.past.deaths += 1;
             }

@@ -166,8 +166,8 @@ impl PoolJob {
     /// Updates the mean time of an item: `count` items took `span` together.
     pub(super) fn measure(&mut self, count: u64, span: Duration) {
         let each = span.as_nanos() as f64 / count as f64;
-        // The new measurement has half the weight: task times drift, and the first one includes the worker's
-        // start.
+        // Old measurements fade fast, because task times drift, and the first measurement includes the time that
+        // the worker took to start.
         self.mean = Some(self.mean.map_or(each, |mean| f64::midpoint(mean, each)));
     }
 }

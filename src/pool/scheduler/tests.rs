@@ -1,5 +1,7 @@
 //! Tests of the scheduler with simulated workers, which claim and finish items when the test says so.
 
+use std::collections::VecDeque;
+
 use coterie_core::base::random::Random;
 use proptest::prelude::*;
 
@@ -18,58 +20,44 @@ struct FakeWorker {
     killed: bool,
 }
 
-#[derive(Debug, Default)]
-struct FakeRings(Vec<FakeWorker>);
-
-impl FakeRings {
-    fn new(workers: usize) -> Self {
-        Self((0..workers).map(|_| FakeWorker { room: 1000, ..FakeWorker::default() }).collect())
-    }
-
-    fn waiting(&self, worker: usize) -> Vec<u64> {
-        self.0[worker].queue.iter().map(|(_, index)| *index).collect()
+impl FakeWorker {
+    fn new() -> Self {
+        Self { room: 1000, ..Self::default() }
     }
 }
 
-impl Lanes for FakeRings {
+impl Lanes for Vec<FakeWorker> {
     fn hand(&mut self, worker: usize, job: JobId, items: Range<u64>) -> u64 {
-        let worker = &mut self.0[worker];
+        let worker = &mut self[worker];
         let count = (items.end - items.start).min(worker.room - worker.queue.len() as u64);
         worker.queue.extend((items.start..items.start + count).map(|index| (job, index)));
         count
     }
 
     fn recall(&mut self, worker: usize, spare: impl Fn(u64) -> u64) -> u64 {
-        let queue = &mut self.0[worker].queue;
+        let queue = &mut self[worker].queue;
         let count = spare(queue.len() as u64);
         queue.truncate(queue.len() - count as usize);
         count
     }
 
     fn kill(&mut self, worker: usize) {
-        self.0[worker].killed = true;
+        self[worker].killed = true;
     }
 
     fn retire(&mut self, worker: usize) {
-        self.0[worker].retired = true;
+        self[worker].retired = true;
     }
 }
 
 struct TestPool {
     scheduler: Scheduler,
-    rings: FakeRings,
+    rings: Vec<FakeWorker>,
     now: Instant,
 }
 
 fn settings(workers: usize) -> PoolSettings {
-    PoolSettings {
-        workers,
-        retries: 0,
-        task_timeout: None,
-        tasks_max: None,
-        #[cfg(feature = "mutants")]
-        mutant: None,
-    }
+    PoolSettings { workers, ..PoolSettings::default() }
 }
 
 impl TestPool {
@@ -80,15 +68,13 @@ impl TestPool {
     }
 
     fn starting(settings: PoolSettings) -> Self {
-        let mut pool = Self {
-            scheduler: Scheduler::new(settings),
-            rings: FakeRings::new(settings.workers),
-            now: Instant::ZERO,
-        };
-        for worker in 0..settings.workers {
-            pool.scheduler.start(worker, pool.now);
-        }
-        pool
+        let (mut scheduler, now) = (Scheduler::new(settings), Instant::ZERO);
+        (0..settings.workers).for_each(|worker| scheduler.start(worker, now));
+        Self { scheduler, rings: (0..settings.workers).map(|_| FakeWorker::new()).collect(), now }
+    }
+
+    fn waiting(&self, worker: usize) -> Vec<u64> {
+        self.rings[worker].queue.iter().map(|(_, index)| *index).collect()
     }
 
     fn submit(&mut self, job: JobId, count: u64) {
@@ -111,7 +97,7 @@ impl TestPool {
     }
 
     fn claim(&mut self, worker: usize) -> Option<u64> {
-        let ring = &mut self.rings.0[worker];
+        let ring = &mut self.rings[worker];
         let item = ring.queue.pop_front()?;
         ring.running = Some(item);
         ring.claims += 1;
@@ -120,7 +106,7 @@ impl TestPool {
     }
 
     fn finish(&mut self, worker: usize) -> (JobId, u64) {
-        let item = self.rings.0[worker].running.take().expect("it runs something");
+        let item = self.rings[worker].running.take().expect("it runs something");
         let front = self.scheduler.front(worker).expect("a piece");
         assert_eq!((front.job, front.first), item, "results belong to what was handed over, in order");
         self.scheduler.finished(worker, 1);
@@ -138,7 +124,7 @@ impl TestPool {
     }
 
     fn die(&mut self, worker: usize) -> Option<ItemVerdict> {
-        self.rings.0[worker] = FakeWorker { room: 1000, ..FakeWorker::default() };
+        self.rings[worker] = FakeWorker::new();
         self.scheduler.died(worker, self.now)
     }
 
@@ -160,13 +146,8 @@ fn an_item_is_withdrawn_unless_it_has_begun() {
     }
     assert!(!pool.scheduler.withdraw(2, 0, &mut pool.rings), "there is no such job");
     pool.finish(0);
-    let mut begun = Vec::new();
-    loop {
-        pool.poll();
-        let Some(index) = pool.claim(0) else { break };
-        begun.push(index);
-        pool.finish(0);
-    }
+    pool.poll();
+    let begun: Vec<_> = std::iter::from_fn(|| pool.run(0, Duration::ZERO)).collect();
     assert_eq!(begun, [2, 4]);
     assert_eq!(pool.scheduler.unfinished(1), 0);
 }
@@ -178,13 +159,8 @@ fn an_overdue_workers_item_times_out_without_a_retry() {
     assert_eq!(pool.claim(0), Some(0));
     pool.pass(MILLISECOND);
     assert_eq!(pool.scheduler.runs_for(0, pool.now), Some(MILLISECOND));
-    pool.scheduler.mark_overdue(0);
-    let verdict = pool.scheduler.died(0, pool.now);
-    assert_eq!(
-        verdict,
-        Some(ItemVerdict { job: 1, index: 0, is_timeout: true }),
-        "however many tries it had"
-    );
+    pool.scheduler.set_stage(0, WorkerStage::Overdue);
+    assert_eq!(pool.die(0), Some(ItemVerdict { job: 1, index: 0, is_timeout: true }), "despite its retries");
     assert_eq!(pool.scheduler.runs_for(0, pool.now), None);
 }
 
@@ -192,7 +168,7 @@ fn an_overdue_workers_item_times_out_without_a_retry() {
 fn one_item_goes_to_each_worker_while_nothing_is_known_of_their_time() {
     let mut pool = TestPool::new(settings(3));
     pool.submit(1, 100);
-    assert_eq!((0..3).map(|worker| pool.rings.waiting(worker)).collect::<Vec<_>>(), [[0], [1], [2]]);
+    assert_eq!((0..3).map(|worker| pool.waiting(worker)).collect::<Vec<_>>(), [[0], [1], [2]]);
 }
 
 /// Opens a job with chunks of five items that stay together.
@@ -206,12 +182,12 @@ fn chunks_of_five(pool: &mut TestPool, count: u64) {
 #[test]
 fn one_worker_runs_all_items_of_a_chunk_that_stays_together() {
     let mut pool = TestPool::new(settings(3));
-    pool.rings.0[0].room = 2; // the rest follows as soon as there is room
+    pool.rings[0].room = 2; // the rest follows as soon as there is room
     chunks_of_five(&mut pool, 10);
-    assert_eq!((pool.rings.waiting(0), pool.rings.waiting(1)), (vec![0, 1], vec![5, 6, 7, 8, 9]));
+    assert_eq!((pool.waiting(0), pool.waiting(1)), (vec![0, 1], vec![5, 6, 7, 8, 9]));
     assert_eq!((pool.claim(0), pool.claim(1)), (Some(0), Some(5)));
     pool.pass(MILLISECOND * 100);
-    assert!(pool.rings.waiting(2).is_empty(), "a slow item keeps the others, though a worker is idle");
+    assert!(pool.waiting(2).is_empty(), "a slow item keeps the others, though a worker is idle");
     pool.finish(0);
     pool.submit(2, 1);
     assert_eq!(pool.claim(2), Some(0), "other jobs go to other workers");
@@ -219,7 +195,7 @@ fn one_worker_runs_all_items_of_a_chunk_that_stays_together() {
     assert_eq!(run, [1, 2, 3, 4]);
     assert_eq!(pool.die(1), Some(ItemVerdict { job: 1, index: 5, is_timeout: false }));
     pool.poll();
-    assert_eq!(pool.rings.waiting(0), [6, 7], "another worker goes on where one has died");
+    assert_eq!(pool.waiting(0), [6, 7], "another worker goes on where one has died");
 }
 
 #[test]
@@ -237,7 +213,7 @@ fn a_chunk_that_stays_together_does_not_wait_for_a_worker_that_never_begins() {
 #[test]
 fn a_chunk_that_has_begun_survives_a_cancellation_but_no_interruption() {
     let mut pool = TestPool::new(settings(1));
-    pool.rings.0[0].room = 2;
+    pool.rings[0].room = 2;
     chunks_of_five(&mut pool, 10);
     pool.claim(0);
     pool.scheduler.cancel(1, &mut pool.rings);
@@ -249,22 +225,22 @@ fn a_chunk_that_has_begun_survives_a_cancellation_but_no_interruption() {
 #[test]
 fn cancelling_a_job_drops_what_is_left_of_a_chunk() {
     let mut pool = TestPool::new(settings(1));
-    pool.rings.0[0].room = 2;
+    pool.rings[0].room = 2;
     chunks_of_five(&mut pool, 10);
     pool.scheduler.cancel(1, &mut pool.rings);
     assert_eq!(pool.scheduler.unfinished(1), 0);
     pool.scheduler.close(1);
     pool.submit(2, 1);
-    assert_eq!(pool.rings.waiting(0), [0]);
+    assert_eq!(pool.waiting(0), [0]);
 }
 
 #[test]
 fn runs_of_short_items_last_about_a_millisecond() {
     let mut pool = TestPool::new(settings(1));
     pool.submit(1, 100_000);
-    pool.rings.0[0].room = 100_000;
+    pool.rings[0].room = 100_000;
     pool.run(0, Duration::from_micros(10));
-    let length = pool.rings.waiting(0).len();
+    let length = pool.waiting(0).len();
     assert!((50..=200).contains(&length), "{length} items of 10 µs");
 }
 
@@ -275,14 +251,14 @@ fn no_item_waits_behind_one_that_runs_longer_than_a_millisecond() {
     pool.claim(1);
     pool.run(0, Duration::from_micros(100));
     pool.claim(0);
-    assert!(pool.rings.waiting(0).len() > 1, "short items are handed over together");
+    assert!(pool.waiting(0).len() > 1, "short items are handed over together");
     assert!(pool.scheduler.deadline(pool.now) <= pool.now + MILLISECOND);
     pool.pass(MILLISECOND);
-    assert!(pool.rings.waiting(0).is_empty());
-    assert!(pool.rings.waiting(1).is_empty(), "the other one runs as long, and gets nothing either");
+    assert!(pool.waiting(0).is_empty());
+    assert!(pool.waiting(1).is_empty(), "the other one runs as long, and gets nothing either");
     pool.finish(1);
     pool.poll();
-    assert_eq!(pool.rings.waiting(1)[0], 3, "what was taken back comes first");
+    assert_eq!(pool.waiting(1)[0], 3, "what was taken back comes first");
 }
 
 #[test]
@@ -292,7 +268,7 @@ fn items_longer_than_a_millisecond_are_never_handed_over_ahead() {
     for _ in 0..10 {
         for worker in 0..2 {
             pool.run(worker, MILLISECOND * 2);
-            assert!(pool.rings.waiting(worker).len() <= 1);
+            assert!(pool.waiting(worker).len() <= 1);
         }
     }
 }
@@ -304,7 +280,7 @@ fn the_last_runs_are_shared_among_the_workers() {
     pool.run(0, Duration::from_micros(1));
     // 40 items are left, and the other worker has one of them. A full run of one millisecond would have a thousand
     // items, but only a quarter of the remaining items is handed over.
-    assert_eq!(pool.rings.waiting(0).len(), 10);
+    assert_eq!(pool.waiting(0).len(), 10);
 }
 
 #[test]
@@ -313,7 +289,7 @@ fn items_are_divided_evenly_at_once_while_more_are_to_come() {
     pool.submit(1, 41);
     pool.scheduler.expect_more(1, true);
     pool.run(0, Duration::from_micros(1));
-    assert_eq!([0, 1].map(|worker| pool.rings.waiting(worker).len()), [20, 20]);
+    assert_eq!([0, 1].map(|worker| pool.waiting(worker).len()), [20, 20]);
 }
 
 #[test]
@@ -322,12 +298,12 @@ fn a_workers_death_costs_the_item_that_it_ran_and_no_other() {
     pool.submit(1, 20);
     pool.run(0, Duration::from_micros(10));
     let running = pool.claim(0).expect("an item");
-    let waiting = pool.rings.waiting(0);
+    let waiting = pool.waiting(0);
     assert!(!waiting.is_empty());
     assert_eq!(pool.die(0), Some(ItemVerdict { job: 1, index: running, is_timeout: false }));
     assert_eq!(pool.scheduler.absent().collect::<Vec<_>>(), [0]);
     pool.restart(0);
-    assert_eq!(pool.rings.waiting(0)[0], waiting[0]);
+    assert_eq!(pool.waiting(0)[0], waiting[0]);
 }
 
 #[test]
@@ -351,7 +327,7 @@ fn an_item_is_retried_as_often_as_it_may_be() {
         pool.restart(0);
     }
     assert_eq!(pool.scheduler.unfinished(1), 0);
-    assert!(pool.rings.waiting(0).is_empty());
+    assert!(pool.waiting(0).is_empty());
 }
 
 #[test]
@@ -381,13 +357,13 @@ fn the_timeout_counts_from_the_start_of_an_item_and_kills_its_worker() {
     let mut pool = TestPool::new(PoolSettings { task_timeout: Some(limit), retries: 5, ..settings(1) });
     pool.submit(1, 2);
     pool.pass(limit * 5);
-    assert!(!pool.rings.0[0].killed, "a worker that is still starting runs nothing");
+    assert!(!pool.rings[0].killed, "a worker that is still starting runs nothing");
     pool.claim(0);
     pool.pass(Duration::from_nanos(99_999_999));
-    assert!(!pool.rings.0[0].killed);
+    assert!(!pool.rings[0].killed);
     assert_eq!(pool.scheduler.deadline(pool.now), pool.now + Duration::from_nanos(1));
     pool.pass(Duration::from_nanos(1));
-    assert!(pool.rings.0[0].killed);
+    assert!(pool.rings[0].killed);
     assert_eq!(pool.die(0), Some(ItemVerdict { job: 1, index: 0, is_timeout: true }));
     assert!(!pool.scheduler.is_hopeless());
 }
@@ -398,7 +374,7 @@ fn a_worker_retires_after_tasks_max_tasks() {
     pool.submit_chunks(1, 20, 3);
     let done: Vec<_> = std::iter::from_fn(|| pool.run(0, Duration::from_micros(1))).collect();
     assert_eq!(done, [0, 1, 2, 3, 4, 5], "two chunks of three");
-    assert!(pool.rings.0[0].retired);
+    assert!(pool.rings[0].retired);
     assert_eq!(pool.die(0), None);
     pool.restart(0);
     assert_eq!(pool.run(0, Duration::from_micros(1)), Some(6));
@@ -408,25 +384,25 @@ fn a_worker_retires_after_tasks_max_tasks() {
 fn a_chunk_that_was_begun_stays_with_its_worker_where_tasks_are_counted() {
     let mut pool = TestPool::new(PoolSettings { tasks_max: Some(1), ..settings(2) });
     pool.submit_chunks(0, 6, 3);
-    assert_eq!((pool.rings.waiting(0), pool.rings.waiting(1)), (vec![0, 1, 2], vec![3, 4, 5]));
+    assert_eq!((pool.waiting(0), pool.waiting(1)), (vec![0, 1, 2], vec![3, 4, 5]));
     for index in [0, 1, 2] {
         pool.claim(0);
         pool.pass(20 * MILLISECOND);
         assert_eq!(pool.finish(0), (0, index), "however long its items take");
         pool.pass(20 * MILLISECOND);
     }
-    assert!(pool.rings.0[0].retired, "it has done its task");
+    assert!(pool.rings[0].retired, "it has done its task");
 }
 
 #[test]
 fn a_worker_that_begins_nothing_loses_its_chunk_but_keeps_its_budget() {
     let mut pool = TestPool::starting(PoolSettings { tasks_max: Some(1), ..settings(2) });
     pool.submit_chunks(0, 3, 3);
-    assert_eq!(pool.rings.waiting(0), [0, 1, 2]);
+    assert_eq!(pool.waiting(0), [0, 1, 2]);
     pool.scheduler.mark_ready(1);
     pool.poll();
-    assert_eq!((pool.rings.waiting(0), pool.rings.waiting(1)), (vec![], vec![0, 1, 2]));
-    assert!(!pool.rings.0[0].retired && !pool.rings.0[1].retired);
+    assert_eq!((pool.waiting(0), pool.waiting(1)), (vec![], vec![0, 1, 2]));
+    assert!(!pool.rings[0].retired && !pool.rings[1].retired);
 }
 
 #[test]
@@ -457,7 +433,7 @@ fn the_remaining_items_of_a_closed_job_are_not_handed_out() {
     pool.scheduler.close(1);
     pool.finish(0);
     pool.poll();
-    assert!(pool.rings.waiting(0).is_empty());
+    assert!(pool.waiting(0).is_empty());
 }
 
 #[test]
@@ -465,10 +441,10 @@ fn short_chunks_are_handed_over_ahead_and_taken_back_whole() {
     let mut pool = TestPool::new(settings(1));
     chunks_of_five(&mut pool, 1000);
     pool.run(0, Duration::from_micros(10));
-    assert!(pool.rings.waiting(0).len() > 50);
+    assert!(pool.waiting(0).len() > 50);
     assert_eq!(pool.claim(0), Some(1));
     pool.pass(MILLISECOND);
-    assert_eq!(pool.rings.waiting(0), [2, 3, 4]);
+    assert_eq!(pool.waiting(0), [2, 3, 4]);
     assert_eq!(pool.scheduler.deadline(pool.now), Instant::NEVER, "nothing more can be taken back");
 }
 
@@ -479,7 +455,7 @@ proptest! {
     fn a_chunk_that_stays_together_is_never_divided(seed in any::<u64>(), workers in 1_usize..4, chunk in 2_u64..20) {
         let mut random = Random::new(seed);
         let mut pool = TestPool::new(settings(workers));
-        pool.rings.0.iter_mut().for_each(|ring| ring.room = 13);
+        pool.rings.iter_mut().for_each(|ring| ring.room = 13);
         let mut left = [1 + random.below(200), 1 + random.below(200)];
         let counts = left;
         for job in 0..2 {
@@ -498,7 +474,7 @@ proptest! {
                 *left_of_job -= count;
                 pool.scheduler.offer(job, count);
                 pool.scheduler.expect_more(job, *left_of_job > 0);
-            } else if pool.rings.0[worker].running.is_some() {
+            } else if pool.rings[worker].running.is_some() {
                 run[worker].push(pool.finish(worker));
             } else {
                 pool.claim(worker);
@@ -521,15 +497,12 @@ proptest! {
     fn every_item_ends_exactly_once(seed in any::<u64>(), workers in 1_usize..5, retries in 0_u32..3) {
         let mut random = Random::new(seed);
         let mut pool = TestPool::new(PoolSettings { retries, ..settings(workers) });
-        for ring in &mut pool.rings.0 {
-            ring.room = 7; // rings are small, too
-        }
+        pool.rings.iter_mut().for_each(|ring| ring.room = 7); // a full ring must not lose items either
         let counts = [random.below(200), random.below(50)];
         for (job, &count) in counts.iter().enumerate() {
             pool.submit(job as JobId, count);
         }
-        let mut ended: BTreeMap<(JobId, u64), u32> = BTreeMap::new();
-        let mut steps = 0;
+        let (mut ended, mut steps) = (Vec::new(), 0);
         while (0..2).any(|job| pool.scheduler.unfinished(job) > 0) {
             steps += 1;
             prop_assert!(steps < 100_000, "it comes to no end");
@@ -537,26 +510,19 @@ proptest! {
             pool.now = pool.now + Duration::from_micros(random.below(2000));
             match random.below(20) {
                 0 => {
-                    if let Some(ItemVerdict { job, index, .. }) = pool.die(worker) {
-                        *ended.entry((job, index)).or_default() += 1;
-                    }
-                    pool.rings.0[worker].room = 7;
+                    ended.extend(pool.die(worker).map(|verdict| (verdict.job, verdict.index)));
+                    pool.rings[worker].room = 7;
                     pool.restart(worker);
                 }
                 1..5 => pool.poll(),
-                _ if pool.rings.0[worker].running.is_some() => {
-                    *ended.entry(pool.finish(worker)).or_default() += 1;
-                }
-                _ => {
-                    pool.claim(worker);
-                }
+                _ if pool.rings[worker].running.is_some() => ended.push(pool.finish(worker)),
+                _ => _ = pool.claim(worker),
             }
             pool.poll();
         }
-        let expected: BTreeMap<(JobId, u64), u32> = (0..2_u64)
-            .flat_map(|job| (0..counts[job as usize]).map(move |index| ((job, index), 1)))
-            .collect();
-        prop_assert_eq!(ended, expected);
+        ended.sort_unstable();
+        let expected = (0..2).flat_map(|job: JobId| (0..counts[job as usize]).map(move |index| (job, index)));
+        prop_assert_eq!(ended, expected.collect::<Vec<_>>());
     }
 
     /// Item durations vary widely and are not known in advance. No item waits behind a long item. The total time is no
@@ -569,26 +535,22 @@ proptest! {
         workers in 1_usize..5,
     ) {
         let length = |index: u64| Duration::from_micros(durations[index as usize]);
+        let begin = |pool: &mut TestPool, worker| pool.claim(worker).map(|index| (pool.now, pool.now + length(index)));
         let mut pool = TestPool::new(settings(workers));
         pool.submit(1, durations.len() as u64);
         let mut running: Vec<Option<(Instant, Instant)>> = vec![None; workers];
         loop {
             for (worker, runs) in running.iter_mut().enumerate() {
-                if runs.is_some_and(|(_, end)| end <= pool.now) {
+                if runs.take_if(|(_, end)| *end <= pool.now).is_some() {
                     pool.finish(worker);
-                    *runs = None;
                 }
-                if runs.is_none() {
-                    *runs = pool.claim(worker).map(|index| (pool.now, pool.now + length(index)));
-                }
+                *runs = runs.or_else(|| begin(&mut pool, worker));
             }
             pool.poll();
             for (worker, runs) in running.iter_mut().enumerate() {
-                if runs.is_none() {
-                    *runs = pool.claim(worker).map(|index| (pool.now, pool.now + length(index)));
-                }
+                *runs = runs.or_else(|| begin(&mut pool, worker));
                 let is_slow = runs.is_some_and(|(begun, _)| pool.now - begun >= SLICE);
-                prop_assert!(!is_slow || pool.rings.waiting(worker).is_empty(), "one waits behind a long one");
+                prop_assert!(!is_slow || pool.waiting(worker).is_empty(), "one waits behind a long one");
             }
             if pool.scheduler.unfinished(1) == 0 {
                 break;

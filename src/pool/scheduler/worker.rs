@@ -105,7 +105,7 @@ impl PoolWorker {
     }
 
     pub(super) fn may_take(&self, now: Instant) -> bool {
-        // Further items would only wait behind the slow item, and then be taken back.
+        // A worker that is stuck on one item gets no more, because they would only wait and then be taken back.
         let is_slow = self.open() > 0 && now - self.since >= SLICE;
         self.stage == WorkerStage::Working && !is_slow && self.rest.is_none()
     }
@@ -127,40 +127,34 @@ impl PoolWorker {
         if count == 0 {
             return;
         }
-        let piece = HandedItems { count, ..items };
         let rest = HandedItems { first: items.first + count, count: items.count - count, ..items };
         self.rest = Some(rest).filter(|rest| rest.count > 0);
         if self.open() == 0 {
             self.since = now;
         }
-        self.handed += piece.count;
+        self.handed += count;
         if let Some(budget) = &mut self.budget {
-            let begun = (piece.job, piece.first / chunk);
-            // A chunk may be handed over in several pieces, but is one task.
-            if self.chunk != Some(begun) {
-                *budget -= 1;
-                self.chunk = Some(begun);
-            }
+            let begun = (items.job, items.first / chunk);
+            // A chunk may be handed over in several pieces, but counts as one task.
+            *budget -= u64::from(self.chunk.replace(begun) != Some(begun));
         }
-        self.pieces.push_back(piece);
+        self.pieces.push_back(HandedItems { count, ..items });
     }
 
     /// Returns the part of a run that the worker's budget allows. If the worker has a budget, a run never crosses a
     /// chunk boundary.
     pub(super) fn within_budget(&self, job: JobId, run: Range<u64>, chunk: u64) -> Option<Range<u64>> {
         let Some(budget) = self.budget else { return Some(run) };
-        if budget == 0 && self.chunk != Some((job, run.start / chunk)) {
-            return None;
-        }
-        let end = (run.start / chunk + 1) * chunk;
-        Some(run.start..run.end.min(end))
+        let number = run.start / chunk;
+        let is_allowed = budget > 0 || self.chunk == Some((job, number));
+        is_allowed.then(|| run.start..run.end.min((number + 1) * chunk))
     }
 
     /// Registers that the first `count` items of the front piece are finished; returns their job.
     pub(super) fn finish(&mut self, count: u64) -> Option<JobId> {
         let job = self.take_front(count)?.job;
         self.finished += count;
-        // Results are reported before claims, and a result implies its claim.
+        // The driver reports results before it reports claims, and a finished item must have been claimed.
         self.claims = self.claims.max(self.finished);
         self.unmeasured = Some((job, count + self.unmeasured.map_or(0, |(_, earlier)| earlier)));
         Some(job)
@@ -191,13 +185,8 @@ impl PoolWorker {
         taken
     }
 
-    /// Removes and returns the item that was running when the worker ended.
-    pub(super) fn take_running(&mut self) -> Option<HandedItems> {
-        if self.is_running() { self.take_front(1) } else { None }
-    }
-
     /// Removes and returns the first `count` items of the front piece.
-    fn take_front(&mut self, count: u64) -> Option<HandedItems> {
+    pub(super) fn take_front(&mut self, count: u64) -> Option<HandedItems> {
         let piece = self.pieces.front_mut()?;
         let taken = HandedItems { count, ..*piece };
         piece.first += count;

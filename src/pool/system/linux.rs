@@ -18,7 +18,8 @@ use rustix::process::test_kill_process;
 use rustix::thread::futex::{self, Timespec};
 
 use super::{
-    HUGE_PAGE, READ_WRITE, SleepBell, Sleeper, WaitResult, non_null, now, physical_memory, pid, readable,
+    HUGE_PAGE, READ_WRITE, SleepBell, SleepWords, Sleeper, WaitResult, non_null, now, physical_memory, pid,
+    readable,
 };
 
 pub(super) fn memory_file() -> io::Result<OwnedFd> {
@@ -84,7 +85,7 @@ pub fn read_word(file: BorrowedFd<'_>, offset: usize) -> io::Result<u64> {
 /// Returns the whole pages of a range of shared memory to the operating system. Their content is lost, at once
 /// or later.
 pub fn release(memory: NonNull<u8>, length: usize) {
-    // The kernel would round the length up, and free bytes behind the range that are in use.
+    // Round inwards to whole pages. The kernel would round the length up, and free bytes that are still in use.
     let page = page_size();
     let skipped = memory.as_ptr().addr().next_multiple_of(page) - memory.as_ptr().addr();
     let whole = length.saturating_sub(skipped) / page * page;
@@ -102,11 +103,10 @@ pub fn memory() -> u64 {
         // Each line holds a hierarchy id, controllers and a path. In cgroup v2 the list of controllers is empty.
         let mut parts = line.splitn(3, ':').skip(1);
         let (Some(controllers), Some(path)) = (parts.next(), parts.next()) else { continue };
+        let has_memory = controllers.split(',').any(|controller| controller == "memory");
         let (root, file) = match controllers {
             "" => ("/sys/fs/cgroup", "memory.max"),
-            _ if controllers.split(',').any(|controller| controller == "memory") => {
-                ("/sys/fs/cgroup/memory", "memory.limit_in_bytes")
-            }
+            _ if has_memory => ("/sys/fs/cgroup/memory", "memory.limit_in_bytes"),
             _ => continue,
         };
         // The limit of any ancestor applies too. In version 2, a group without a limit says "max", which does
@@ -139,25 +139,18 @@ impl Sleepers {
         Vec::new()
     }
 
-    /// Sleeps until `sleeper` is woken or `deadline` passes. Returns at once if `word` is not `expected`.
+    /// Sleeps until `who` is woken or `deadline` passes. Returns at once if the word is not `expected`.
     #[inline]
-    pub fn wait(
-        &self,
-        sleeper: Sleeper,
-        word: &AtomicU32,
-        _asleep: &AtomicU32,
-        expected: u32,
-        deadline: Instant,
-    ) -> WaitResult {
+    pub fn wait(&self, who: Sleeper, words: SleepWords<'_>, expected: u32, deadline: Instant) -> WaitResult {
         // The helper and the dispatcher sleep on the same word; the bitset lets a worker wake just one of
         // them.
-        wait(word, expected, sleeper.bit(), deadline)
+        wait(words.0, expected, who.bit(), deadline)
     }
 
-    /// Wakes `sleeper`, and returns whether it was asleep on `word`. The caller must change the word first.
+    /// Wakes `who`, and returns whether it was asleep. The caller must change the word first.
     #[inline]
-    pub fn wake(&self, sleeper: Sleeper, word: &AtomicU32, _asleep: &AtomicU32) -> bool {
-        wake(word, sleeper.bit(), 1)
+    pub fn wake(&self, who: Sleeper, (word, _): SleepWords<'_>) -> bool {
+        wake(word, who.bit(), 1)
     }
 }
 
@@ -224,10 +217,8 @@ pub fn ended(bell: Option<RawFd>, processes: &[i32], deadline: Instant) -> Vec<b
 /// Returns whether a process is gone, or waits to be reaped.
 fn has_ended(id: i32) -> bool {
     // The state follows the name, which is in parentheses and may contain any character.
-    let state = std::fs::read_to_string(format!("/proc/{id}/stat"))
-        .map(|stat| stat.rsplit_once(") ").and_then(|(_, rest)| rest.chars().next()));
-    match state {
-        Ok(state) => matches!(state, Some('Z' | 'X')),
+    match std::fs::read_to_string(format!("/proc/{id}/stat")) {
+        Ok(stat) => stat.rsplit_once(") ").is_some_and(|(_, rest)| rest.starts_with(['Z', 'X'])),
         Err(_) => pid(id).and_then(test_kill_process).is_err(),
     }
 }

@@ -12,7 +12,7 @@ use std::io;
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::ptr::{self, NonNull};
 use std::sync::atomic::{AtomicPtr, AtomicU32, Ordering};
-use std::sync::{Condvar, Mutex, PoisonError};
+use std::sync::{Condvar, Mutex};
 
 use coterie_core::base::time::Instant;
 pub use own::{ended, release};
@@ -26,7 +26,8 @@ use super::darwin as own;
 #[cfg(target_os = "linux")]
 use super::linux as own;
 pub(super) use super::map_anywhere as map;
-use super::{Mapping, SleepBell, Sleeper, WaitResult, duplicate, now, physical_memory, poll, process_id};
+use super::{Mapping, SleepBell, SleepWords, Sleeper, WaitResult, duplicate, now, poll, process_id};
+use crate::locked;
 
 pub(super) fn memory_file() -> io::Result<OwnedFd> {
     let mut number = now().as_nanos();
@@ -59,7 +60,7 @@ pub fn read_word(file: BorrowedFd<'_>, offset: usize) -> io::Result<u64> {
 
 /// Returns how many bytes of memory the machine has.
 pub fn memory() -> u64 {
-    physical_memory()
+    super::physical_memory()
 }
 
 pub(super) fn bell() -> io::Result<SleepBell> {
@@ -92,11 +93,8 @@ impl Sleepers {
     pub fn open(files: &[RawFd], worker: usize) -> io::Result<Self> {
         let &[helper, dispatcher, read] = files else { return Err(io::ErrorKind::InvalidInput.into()) };
         let end = |file| duplicate(file).map(|file| SleepBell { file, writer: None });
-        Ok(Self {
-            helper: end(helper)?,
-            dispatcher: end(dispatcher)?,
-            workers: [(worker, end(read)?)].into(),
-        })
+        let workers = [(worker, end(read)?)].into();
+        Ok(Self { helper: end(helper)?, dispatcher: end(dispatcher)?, workers })
     }
 
     /// Returns the descriptors that a worker inherits.
@@ -105,38 +103,27 @@ impl Sleepers {
         writers.chain([&self.workers[&worker].file]).map(AsRawFd::as_raw_fd).collect()
     }
 
-    /// Sleeps until `sleeper` is woken or `deadline` passes. Returns at once if `word` is not `expected`.
-    pub fn wait(
-        &self,
-        sleeper: Sleeper,
-        word: &AtomicU32,
-        asleep: &AtomicU32,
-        expected: u32,
-        deadline: Instant,
-    ) -> WaitResult {
-        asleep.fetch_or(sleeper.bit().get(), Ordering::SeqCst);
-        let waited = if word.load(Ordering::SeqCst) == expected {
-            let pipe = self.pipe(sleeper);
-            let waited = poll(
-                &mut [libc::pollfd { fd: pipe.descriptor(), events: libc::POLLIN, revents: 0 }],
-                deadline,
-            );
+    /// Sleeps until `who` is woken or `deadline` passes. Returns at once if the word is not `expected`.
+    pub fn wait(&self, who: Sleeper, words: SleepWords<'_>, expected: u32, deadline: Instant) -> WaitResult {
+        let ((word, asleep), pipe) = (words, self.pipe(who));
+        asleep.fetch_or(who.bit().get(), Ordering::SeqCst);
+        let mut waited = WaitResult::Woken;
+        if word.load(Ordering::SeqCst) == expected {
+            let entry = libc::pollfd { fd: pipe.descriptor(), events: libc::POLLIN, revents: 0 };
+            waited = poll(&mut [entry], deadline);
             if waited == WaitResult::Woken {
                 pipe.reset();
             }
-            waited
-        } else {
-            WaitResult::Woken
-        };
-        asleep.fetch_and(!sleeper.bit().get(), Ordering::SeqCst);
+        }
+        asleep.fetch_and(!who.bit().get(), Ordering::SeqCst);
         waited
     }
 
-    /// Wakes `sleeper`, and returns whether it was asleep on `word`. The caller must change the word first.
-    pub fn wake(&self, sleeper: Sleeper, _word: &AtomicU32, asleep: &AtomicU32) -> bool {
-        let sleeps = asleep.load(Ordering::SeqCst) & sleeper.bit().get() != 0;
+    /// Wakes `who`, and returns whether it was asleep. The caller must change the word first.
+    pub fn wake(&self, who: Sleeper, (_, asleep): SleepWords<'_>) -> bool {
+        let sleeps = asleep.load(Ordering::SeqCst) & who.bit().get() != 0;
         if sleeps {
-            self.pipe(sleeper).ring();
+            self.pipe(who).ring();
         }
         sleeps
     }
@@ -175,7 +162,7 @@ fn sleeping_threads() -> &'static SleepingThreads {
 /// Sleeps until woken or until `deadline`, unless `word` is not `expected`. Only this process may use `word`.
 pub fn wait_here(word: &AtomicU32, expected: u32, deadline: Instant) -> WaitResult {
     let threads = sleeping_threads();
-    let guard = threads.lock.lock().unwrap_or_else(PoisonError::into_inner);
+    let guard = locked(&threads.lock);
     // Check the word under the lock. `wake_here` takes the lock after the word has changed, so no wake-up is lost.
     if word.load(Ordering::SeqCst) != expected {
         return WaitResult::Woken;
@@ -184,8 +171,7 @@ pub fn wait_here(word: &AtomicU32, expected: u32, deadline: Instant) -> WaitResu
         drop(threads.changed.wait(guard));
         return WaitResult::Woken;
     }
-    let left = deadline.since(now());
-    match threads.changed.wait_timeout(guard, left) {
+    match threads.changed.wait_timeout(guard, deadline - now()) {
         Ok((_, result)) if result.timed_out() => WaitResult::TimedOut,
         _ => WaitResult::Woken,
     }
@@ -195,7 +181,7 @@ pub fn wait_here(word: &AtomicU32, expected: u32, deadline: Instant) -> WaitResu
 pub fn wake_here(_word: &AtomicU32) {
     let threads = sleeping_threads();
     // Once this thread gets the lock, every thread that saw the old value is asleep.
-    drop(threads.lock.lock().unwrap_or_else(PoisonError::into_inner));
+    drop(locked(&threads.lock));
     threads.changed.notify_all();
 }
 
