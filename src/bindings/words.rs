@@ -7,6 +7,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use coterie_core::base::id::NodeId;
 use coterie_core::base::time::Instant;
+use pyo3::IntoPyObjectExt;
 use pyo3::exceptions::{PyTypeError, PyValueError};
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyDict, PyList, PyString, PyTuple};
@@ -86,41 +87,31 @@ fn type_name(value: &Bound<'_, PyAny>) -> String {
     value.get_type().name().map_or_else(|_| "?".to_owned(), |name| name.to_string())
 }
 
-macro_rules! plain {
-    ($($type:ty),*) => { $(
-        impl PythonValue for $type {
-            fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-                Ok(self.into_pyobject(py)?.to_owned().into_any())
+/// Implements [`PythonValue`] from the bodies of `show` and `read`. A generic type lists its parameters in brackets.
+macro_rules! convert {
+    ($type:ty, $([$($param:ident),*],)? |$this:ident, $py:ident| $show:expr, |$value:ident| $read:expr $(,)?) => {
+        impl<$($($param: PythonValue),*)?> PythonValue for $type {
+            fn show<'py>(&self, $py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
+                let $this = self;
+                $show
             }
 
-            fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
-                value.extract()
+            fn read($value: &Bound<'_, PyAny>) -> PyResult<Self> {
+                $read
             }
         }
-    )* };
+    };
+}
+
+macro_rules! plain {
+    ($($type:ty),*) => { $(convert!($type, |plain, py| plain.into_bound_py_any(py), |value| value.extract());)* };
 }
 plain!(u8, u32, u64, usize, i64, f64, bool, String);
 
-impl PythonValue for NodeId {
-    fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        self.0.show(py)
-    }
+convert!(NodeId, |id, py| id.0.show(py), |value| u64::read(value).map(Self));
 
-    fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
-        u64::read(value).map(Self)
-    }
-}
-
-/// Python counts time in seconds. Times up to 2^51 nanoseconds (26 days) survive the round trip through Python exactly.
-impl PythonValue for Instant {
-    fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        Ok(seconds_of(*self).into_pyobject(py)?.into_any())
-    }
-
-    fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
-        instant(value.extract()?)
-    }
-}
+// Python counts time in seconds. Times up to 2^51 nanoseconds (26 days) survive the round trip through Python exactly.
+convert!(Instant, |time, py| seconds_of(*time).show(py), |value| instant(value.extract()?));
 
 /// Converts an instant to seconds. [`Instant::NEVER`] is infinity.
 pub(super) fn seconds_of(instant: Instant) -> f64 {
@@ -142,36 +133,24 @@ pub(super) fn span(seconds: f64) -> PyResult<Duration> {
     instant(seconds).map(|at| if at == Instant::NEVER { Duration::MAX } else { at - Instant::ZERO })
 }
 
-impl PythonValue for Bytes {
-    fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        Ok(PyBytes::new(py, self).into_any())
-    }
+convert!(Bytes, |bytes, py| Ok(PyBytes::new(py, bytes).into_any()), |value| {
+    let bytes = value.cast_exact::<PyBytes>().map_err(|_| unexpected(value, "bytes"))?;
+    Ok(Self::copy_from_slice(bytes.as_bytes()))
+});
 
-    fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
-        let bytes = value.cast_exact::<PyBytes>().map_err(|_| unexpected(value, "bytes"))?;
-        Ok(Self::copy_from_slice(bytes.as_bytes()))
-    }
-}
+convert!(
+    Option<T>,
+    [T],
+    |option, py| option.as_ref().map_or_else(|| Ok(py.None().into_bound(py)), |value| value.show(py)),
+    |value| if value.is_none() { Ok(None) } else { T::read(value).map(Some) }
+);
 
-impl<T: PythonValue> PythonValue for Option<T> {
-    fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        self.as_ref().map_or_else(|| Ok(py.None().into_bound(py)), |value| value.show(py))
-    }
+convert!(Arc<T>, [T], |shared, py| T::show(shared, py), |value| T::read(value).map(Self::new));
 
-    fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
-        if value.is_none() { Ok(None) } else { T::read(value).map(Some) }
-    }
-}
-
-impl<T: PythonValue> PythonValue for Arc<T> {
-    fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        (**self).show(py)
-    }
-
-    fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
-        T::read(value).map(Self::new)
-    }
-}
+convert!((A, B), [A, B], |pair, py| (pair.0.show(py)?, pair.1.show(py)?).into_bound_py_any(py), |value| {
+    let (one, two): (Bound<'_, PyAny>, Bound<'_, PyAny>) = value.extract()?;
+    Ok((A::read(&one)?, B::read(&two)?))
+});
 
 impl<T: PythonValue> PythonValue for Box<T> {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
@@ -200,17 +179,6 @@ impl<T: PythonValue> PythonValue for Vec<T> {
             return Err(unexpected(value, "a tuple"));
         }
         value.try_iter()?.map(|item| T::read(&item?)).collect()
-    }
-}
-
-impl<A: PythonValue, B: PythonValue> PythonValue for (A, B) {
-    fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        Ok(PyTuple::new(py, [self.0.show(py)?, self.1.show(py)?])?.into_any())
-    }
-
-    fn read(value: &Bound<'_, PyAny>) -> PyResult<Self> {
-        let (one, two): (Bound<'_, PyAny>, Bound<'_, PyAny>) = value.extract()?;
-        Ok((A::read(&one)?, B::read(&two)?))
     }
 }
 
