@@ -224,7 +224,7 @@ pub(super) fn bag_sums(
 ) -> PyResult<()> {
     let zero = PyInt::new(totals.py(), 0_i32).into_any();
     let (mut pairs, most) = (pairs.try_iter()?, most.unwrap_or(usize::MAX));
-    // The fast path needs an empty dict: an existing total may be a float, which must get its values one by one.
+    // The fast path needs an empty dict. An existing total may be a float, whose rounding depends on each addition.
     let mut next =
         if totals.is_empty() { add_integers(totals, &mut pairs, most)? } else { next_pair(&mut pairs)? };
     while let Some((key, value)) = next {
@@ -341,7 +341,7 @@ pub(super) fn bag_packed<'py>(pairs: &Bound<'py, PyAny>) -> PyResult<Bound<'py, 
             }
         }
     }
-    // The same dict becomes the result, because replacing its values keeps the keys in order of first appearance.
+    // Reuse `by_key` as the result. Replacing its values keeps the keys in order of first appearance.
     for (key, values) in groups {
         match values {
             PackedValues::Encoded(bytes) => by_key.set_item(key, PyBytes::new(py, &bytes))?,

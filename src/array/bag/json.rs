@@ -277,10 +277,7 @@ mod tests {
             }
             JsonToken::Array => {
                 let mut array = Vec::new();
-                reader.elements(|reader| {
-                    array.push(value(reader)?);
-                    Some(())
-                })?;
+                reader.elements(|reader| value(reader).map(|element| array.push(element)))?;
                 array.into()
             }
         })
@@ -307,30 +304,11 @@ mod tests {
 
     #[test]
     fn rejects_invalid_and_unsupported_json() {
-        for text in [
-            "",
-            "{",
-            "[1,]",
-            "{\"a\" 1}",
-            "{a: 1}",
-            "{\"a\": 1,}",
-            "01",
-            "-",
-            "1.",
-            "1e",
-            "+1",
-            "nul",
-            "1 2",
-            "\"a",
-            "\"\t\"",
-            "\"\\x\"",
-            "\"\\u12\"",
-            "\"123456789\t123456789\"",
-            "NaN",
-            "\"\\ud800\"",
-            "123456789012345678901",
-            "-01",
-        ] {
+        let structures = ["", "{", "[1,]", r#"{"a" 1}"#, "{a: 1}", r#"{"a": 1,}"#, "nul", "1 2"];
+        let numbers = ["01", "-01", "-", "1.", "1e", "+1"];
+        let strings = ["\"a", "\"\t\"", r#""\x""#, r#""\u12""#, "\"123456789\t123456789\""];
+        let only_for_python = ["NaN", r#""\ud800""#, "123456789012345678901"];
+        for text in [&structures[..], &numbers, &strings, &only_for_python].concat() {
             assert_eq!(read(text), None, "{text}");
         }
         assert_eq!(read(&"[".repeat(100_000)), None);

@@ -148,17 +148,10 @@ mod tests {
     fn unsupported_lines_are_left_to_python() {
         let mut sums = JsonSums::new("k", Some("v"));
         assert_eq!(sums.add(r#"{"k": 1, "v": 9223372036854775807}"#), Some(()));
-        for line in [
-            r#"{"k": 1, "v": 1}"#,
-            r#"{"k": 1.0, "v": 0}"#,
-            r#"{"k": true, "v": 0}"#,
-            r#"{"k": [], "v": 0}"#,
-            r#"{"k": 2, "v": "a"}"#,
-            r#"{"k": 2, "v": 0} 1"#,
-            r#"{"k": 2}"#,
-            r#"{"v": 2}"#,
-            "[]",
-        ] {
+        let keys = [r#"{"k": 1.0, "v": 0}"#, r#"{"k": true, "v": 0}"#, r#"{"k": [], "v": 0}"#, r#"{"v": 2}"#];
+        let values = [r#"{"k": 1, "v": 1}"#, r#"{"k": 2, "v": "a"}"#, r#"{"k": 2}"#];
+        let not_one_object = [r#"{"k": 2, "v": 0} 1"#, "[]"];
+        for line in [&keys[..], &values, &not_one_object].concat() {
             assert_eq!(sums.add(line), None, "{line}");
         }
     }

@@ -48,8 +48,7 @@ fn marks(block: &[u8]) -> u64 {
     if let Ok(block) = <&[u8; BLOCK]>::try_from(block)
         && block.is_ascii()
     {
-        // Eight bytes at a time: the highest bit of each byte of `at_least(n)` says whether that byte is at
-        // least `n`.
+        // Test eight bytes at a time. `at_least(n)` sets the highest bit of each byte whose value is at least `n`.
         let words = block.as_chunks().0.iter().map(|bytes| u64::from_le_bytes(*bytes));
         return words.rev().fold(0, |marks, bytes| {
             // No sum carries into the next byte, because all bytes of ASCII are below 0x80.
