@@ -7,7 +7,10 @@ use std::ops::Range;
 use smallvec::SmallVec;
 
 /// A box: a range of indices along each axis.
-pub(super) type Region = Vec<Range<usize>>;
+pub type Region = Vec<Range<usize>>;
+
+/// A borrowed [`Region`].
+pub type Bounds = [Range<usize>];
 
 /// A division of an array into boxes: for each axis, the start of each piece and the end of the last one.
 pub(super) type Cuts = Vec<Vec<usize>>;
@@ -18,17 +21,22 @@ pub(super) fn whole(shape: &[usize]) -> Region {
 }
 
 /// Returns the shape of a box.
-pub(super) fn lengths(region: &[Range<usize>]) -> Vec<usize> {
+pub(super) fn lengths(region: &Bounds) -> Vec<usize> {
     region.iter().map(Range::len).collect()
 }
 
 /// Returns the number of elements in a box.
-pub(super) fn count(region: &[Range<usize>]) -> usize {
+pub(super) fn count(region: &Bounds) -> usize {
     region.iter().map(Range::len).product()
 }
 
+/// Returns the offset of a box's first element in an array with these strides.
+pub(super) fn offset(region: &Bounds, strides: &[isize]) -> isize {
+    region.iter().zip(strides).map(|(range, stride)| range.start as isize * stride).sum()
+}
+
 /// Returns the box that two boxes have in common.
-pub(super) fn common(one: &[Range<usize>], other: &[Range<usize>]) -> Region {
+pub(super) fn common(one: &Bounds, other: &Bounds) -> Region {
     one.iter().zip(other).map(|(a, b)| a.start.max(b.start)..a.end.min(b.end)).collect()
 }
 
@@ -38,7 +46,7 @@ pub(super) fn hull(a: Range<usize>, b: Range<usize>) -> Range<usize> {
 }
 
 /// Returns the smallest box that contains both boxes.
-pub(super) fn bounding(one: &[Range<usize>], other: &[Range<usize>]) -> Region {
+pub(super) fn bounding(one: &Bounds, other: &Bounds) -> Region {
     one.iter().zip(other).map(|(a, b)| hull(a.clone(), b.clone())).collect()
 }
 
@@ -64,11 +72,11 @@ pub(super) fn region(cuts: &[Vec<usize>], number: usize) -> Region {
 
 /// An index that finds the boxes that may intersect a region. An array may be joined from a thousand files,
 /// and without the index each task would have to check every box.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct BoxIndex {
     /// The axis along which the boxes differ most.
     axis: usize,
-    /// The start along `axis` and the index of each box that is short along that axis, in ascending order.
+    /// The boxes that are short along `axis`, as sorted pairs of the box's start along `axis` and its index.
     short: Vec<(usize, usize)>,
     /// The greatest length of a short box.
     length: usize,
@@ -77,7 +85,7 @@ pub(super) struct BoxIndex {
 }
 
 impl BoxIndex {
-    pub(super) fn new(boxes: &[&[Range<usize>]]) -> Self {
+    pub(super) fn new(boxes: &[&Bounds]) -> Self {
         let starts = |axis: usize| {
             let mut starts: Vec<usize> = boxes.iter().map(|region| region[axis].start).collect();
             starts.sort_unstable();

@@ -5,9 +5,9 @@ use std::path::Path;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, LazyLock};
 
-use super::run::{ByteCount, ComputeError};
+use super::run::{ComputeError, Result, with_unit};
 
-/// The memory that a computation may use.
+/// Counts the bytes that a computation has reserved, and enforces its memory limit.
 #[derive(Debug, Default)]
 pub(super) struct ComputeBudget {
     limit: usize,
@@ -40,11 +40,11 @@ impl ComputeBudget {
     }
 
     /// Reserves memory until the returned value is dropped; fails if the limit does not allow it.
-    pub(super) fn reserve(self: &Arc<Self>, bytes: usize, what: &str) -> Result<Reserved, ComputeError> {
+    pub(super) fn reserve(self: &Arc<Self>, bytes: usize, what: &str) -> Result<Reserved> {
         // The check and the addition need not be one atomic step: only the thread that runs the solver
         // reserves memory.
         if bytes > self.left() {
-            let [needed, left, limit] = [bytes, self.left(), self.limit].map(ByteCount);
+            let [needed, left, limit] = [bytes, self.left(), self.limit].map(with_unit);
             return Err(ComputeError::OutOfMemory(format!(
                 "{what} needs {needed}, but only {left} of the memory limit of {limit} are left"
             )));

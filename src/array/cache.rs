@@ -4,9 +4,9 @@
 //! there is room, and otherwise goes to the spill file.
 //!
 //! If a thread needs a chunk that another thread is making, it makes the next chunk of the schedule instead of idling.
-//! This cannot deadlock, because chunks are ranked so that each comes after its inputs. A thread begins or waits for a
-//! chunk only if that chunk ranks below all chunks that the thread is already making. Source chunks need no other
-//! chunk, so they are always allowed.
+//! This cannot deadlock. Each chunk has a higher rank than its inputs, and a thread begins or waits for a chunk only if
+//! its rank is lower than that of every chunk that the thread is already making. The chunks of a source have no
+//! inputs, so a thread may begin them at any time.
 
 #![forbid(unsafe_code)]
 #![expect(
@@ -22,7 +22,7 @@ use super::boxes::Region;
 use super::chunks::{ChunkRead, ChunkedArray};
 use super::expression::Block;
 use super::program::ChunkedArrays;
-use super::run::ComputeError;
+use super::run::{ComputeError, Result};
 use super::spill::{SpillFile, SpilledBlock};
 
 /// The address of an array's expression, and the index of a chunk.
@@ -53,19 +53,15 @@ pub(super) struct Demand {
 
 #[derive(Clone)]
 enum State {
+    /// No thread has begun to make the chunk.
     Absent,
+    /// A thread is fetching or computing the chunk.
     InProgress,
     /// Computed, but not yet read. `ahead` means that a thread prefetched it while waiting for another chunk.
-    Fresh {
-        chunk: Chunk,
-        took: Duration,
-        ahead: bool,
-    },
+    Fresh { chunk: Chunk, took: Duration, ahead: bool },
     /// In memory. `counted` says whether `Entries::held` includes the chunk. It is false while the chunk is spilling.
-    Held {
-        chunk: Chunk,
-        counted: bool,
-    },
+    Held { chunk: Chunk, counted: bool },
+    /// In the spill file. The region is the box that the block covers.
     Spilled(Arc<SpilledBlock>, Region),
     /// Not kept, because the source is fast or disk space is low. Each reader fetches its part from the source.
     Dropped,
@@ -84,13 +80,15 @@ struct Entries {
     /// `held` is the size in bytes of the chunks that are cached in memory, and `room` is its limit.
     held: usize,
     room: usize,
-    /// The chunks that the running passes will make, by rank, and the arrays that they belong to.
+    /// `upcoming` lists the chunks that the running passes will make, in order of rank. `arrays` can make them.
     upcoming: VecDeque<ChunkId>,
     arrays: ChunkedArrays,
     /// How many more chunks may be made ahead of their first read.
     ahead: usize,
     is_stopped: bool,
 }
+
+type Lock<'a> = MutexGuard<'a, Entries>;
 
 pub(super) struct ChunkCache {
     entries: Mutex<Entries>,
@@ -108,7 +106,7 @@ impl ChunkCache {
         Self { entries, changed: Condvar::new(), spill: SpillFile::default(), preferred }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Entries> {
+    fn lock(&self) -> Lock<'_> {
         self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -123,7 +121,7 @@ impl ChunkCache {
     }
 
     /// Sets the memory limit for cached chunks, and spills those that exceed it. No pass may run meanwhile.
-    pub(super) fn limit(&self, room: usize) -> Result<(), ComputeError> {
+    pub(super) fn limit(&self, room: usize) -> Result<()> {
         let entries = &mut *self.lock();
         entries.room = room;
         for (_, state) in entries.chunks.values_mut().rev() {
@@ -138,13 +136,13 @@ impl ChunkCache {
         Ok(())
     }
 
-    fn spilled(&self, chunk: &Chunk) -> Result<State, ComputeError> {
+    fn spilled(&self, chunk: &Chunk) -> Result<State> {
         let failed = |error| ComputeError::no_file("a chunk for a later step", chunk.bytes(), &error);
         Ok(State::Spilled(Arc::new(self.spill.write(&chunk.block).map_err(failed)?), chunk.region.clone()))
     }
 
     /// Spills a chunk that will be read again. If the chunk cannot be spilled, it stays in memory if there is room.
-    fn set_aside(&self, id: ChunkId, chunk: &Chunk, is_source: bool) -> Result<(), ComputeError> {
+    fn set_aside(&self, id: ChunkId, chunk: &Chunk, is_source: bool) -> Result<()> {
         // The chunk of a source can be fetched again, so it is spilled only if the disk has plenty of space.
         let spilled =
             if is_source && !self.spill.has_plenty() { Ok(None) } else { self.spilled(chunk).map(Some) };
@@ -197,7 +195,7 @@ const UNPLANNED: ComputeError = ComputeError::Internal("a chunk was read more of
 
 impl<'a> ChunkReader<'a> {
     /// Returns a chunk that contains at least the elements that `read` needs.
-    pub(super) fn read(self, array: &ChunkedArray, read: &ChunkRead) -> Result<Chunk, ComputeError> {
+    pub(super) fn read(self, array: &ChunkedArray, read: &ChunkRead) -> Result<Chunk> {
         self.take(array, read, true)?.ok_or(UNPLANNED)
     }
 
@@ -207,7 +205,7 @@ impl<'a> ChunkReader<'a> {
         array: &ChunkedArray,
         reads: &[ChunkRead],
         mut body: impl FnMut(&ChunkRead, &Chunk),
-    ) -> Result<(), ComputeError> {
+    ) -> Result<()> {
         let mut later = Vec::new();
         for read in reads {
             match self.take(array, read, false)? {
@@ -218,12 +216,7 @@ impl<'a> ChunkReader<'a> {
         later.into_iter().try_for_each(|read| self.read(array, read).map(|chunk| body(read, &chunk)))
     }
 
-    fn take(
-        self,
-        array: &ChunkedArray,
-        read: &ChunkRead,
-        waits: bool,
-    ) -> Result<Option<Chunk>, ComputeError> {
+    fn take(self, array: &ChunkedArray, read: &ChunkRead, waits: bool) -> Result<Option<Chunk>> {
         let id = array.id(read.chunk);
         let mut entries = self.cache.lock();
         loop {
@@ -244,35 +237,24 @@ impl<'a> ChunkReader<'a> {
 
     /// Makes an absent chunk, and releases the lock meanwhile. After an error, the chunk stays `InProgress`, and the
     /// batch wakes its waiters with [`ChunkCache::stop`].
-    fn make(
-        self,
-        mut entries: MutexGuard<'a, Entries>,
-        array: &ChunkedArray,
-        chunk: usize,
-        ahead: bool,
-    ) -> Result<MutexGuard<'a, Entries>, ComputeError> {
+    fn make(self, mut guard: Lock<'a>, array: &ChunkedArray, chunk: usize, ahead: bool) -> Result<Lock<'a>> {
         let id = array.id(chunk);
-        let (demand, state) = entries.chunks.get_mut(&id).ok_or(UNPLANNED)?;
+        let (demand, state) = guard.chunks.get_mut(&id).ok_or(UNPLANNED)?;
         *state = State::InProgress;
         let (region, below) = (demand.region.clone(), demand.rank);
-        drop(entries);
+        drop(guard);
         let started = Instant::now();
         let chunk = array.make(chunk, region, Self { below, ..self })?;
-        let mut entries = self.cache.lock();
-        entries.chunks.get_mut(&id).ok_or(UNPLANNED)?.1 =
+        let mut guard = self.cache.lock();
+        guard.chunks.get_mut(&id).ok_or(UNPLANNED)?.1 =
             State::Fresh { chunk, took: started.elapsed(), ahead };
         self.cache.changed.notify_all();
-        Ok(entries)
+        Ok(guard)
     }
 
     /// Returns a chunk that has been made, and counts the read. On the first read, also decides where the chunk is kept
     /// for the remaining reads.
-    fn count_read(
-        self,
-        mut guard: MutexGuard<'a, Entries>,
-        array: &ChunkedArray,
-        read: &ChunkRead,
-    ) -> Result<Chunk, ComputeError> {
+    fn count_read(self, mut guard: Lock<'a>, array: &ChunkedArray, read: &ChunkRead) -> Result<Chunk> {
         let (id, entries) = (array.id(read.chunk), &mut *guard);
         let (demand, kept) = entries.chunks.get_mut(&id).ok_or(UNPLANNED)?;
         demand.reads -= 1;
@@ -285,6 +267,7 @@ impl<'a> ChunkReader<'a> {
                 let counted =
                     left > 0 && entries.held + chunk.bytes() <= entries.room.min(self.cache.preferred);
                 entries.held += if counted { chunk.bytes() } else { 0 };
+                // Whether fetching the chunk again for each remaining read is faster than spilling it.
                 let is_fast = took.as_secs_f64() * left as f64 * SPILL_RATE < chunk.bytes() as f64;
                 let drops = !counted && is_fast && is_source;
                 spills = left > 0 && !counted && !drops;

@@ -6,20 +6,19 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::boxes::{Region, common, coordinates, count, hull, lengths, region};
+use super::boxes::{Bounds, Region, common, coordinates, count, hull, lengths, region};
 use super::cache::{Chunk, ChunkId, ChunkReader};
 use super::expression::{Axis, Block, Expression};
 use super::frame::each_index;
 use super::memory::{copy_box, new_block, strides};
 use super::program::ProgramPiece;
-use super::run::ComputeError;
-use super::site::{SiteResult, checked_call, filled};
+use super::run::Result;
+use super::site::{SiteResult, filled};
 
 /// A bounding box of up to this many elements is read in one piece, even if few of them are needed.
 const DENSE: usize = 1 << 14;
 
 /// A source or a function on blocks, with the compiled inputs of that function.
-#[derive(Debug)]
 pub(super) struct ChunkedArray {
     pub(super) node: Expression,
     pub(super) inputs: Vec<ProgramPiece>,
@@ -31,12 +30,12 @@ pub(super) struct ChunkRead {
     pub(super) chunk: usize,
     /// The bounding box of the needed elements in the array.
     pub(super) region: Region,
-    /// For each axis of the reading box, the indices whose elements come from this chunk. Empty if the chunks are
-    /// joined instead of gathered.
+    /// For each axis of the box that reads, the indices at which it reads this chunk. Empty if the chunks are joined
+    /// instead of gathered.
     picks: Vec<Arc<[usize]>>,
 }
 
-/// The chunk reads that one box requires.
+/// The reads from all chunks that one box needs.
 pub(super) struct Reading {
     pub(super) reads: Vec<ChunkRead>,
     /// The box of the array into which the chunks are joined. `None` if the elements are gathered directly
@@ -51,32 +50,26 @@ impl ChunkedArray {
         (Arc::as_ptr(&self.node).addr(), chunk)
     }
 
-    /// Returns each compiled input, with the box of it that a block needs.
+    /// Returns each compiled input, with the input's box that the block `chunk` needs.
     pub(super) fn inputs_of(&self, chunk: usize) -> impl Iterator<Item = (&ProgramPiece, Region)> {
-        let call = self.node.as_call();
-        self.inputs.iter().zip(call.input_regions(&coordinates(&call.cuts, chunk)))
+        self.inputs.iter().zip(self.node.input_regions(&coordinates(&self.node.as_call().cuts, chunk)))
     }
 
     /// Reads `needed` from a source's chunk, or computes the whole block of a function.
-    pub(super) fn make(
-        &self,
-        chunk: usize,
-        needed: Region,
-        reader: ChunkReader<'_>,
-    ) -> Result<Chunk, ComputeError> {
+    pub(super) fn make(&self, chunk: usize, needed: Region, reader: ChunkReader<'_>) -> Result<Chunk> {
         let call = self.node.as_call();
         let region = if call.is_source() { needed } else { region(&call.cuts, chunk) };
-        let inputs = self.inputs_of(chunk).zip(&call.inputs).map(|((piece, region), input)| {
+        let inputs = self.inputs_of(chunk).zip(&self.node.inputs).map(|((piece, region), input)| {
             let results = piece.call_sites(&region, reader)?;
-            filled(&piece.programs, &region, input.expression.dtype, call.borrows, &results)
+            filled(&piece.programs, &region, input.dtype, call.borrows, &results)
         });
-        let block = checked_call(&self.node, &coordinates(&call.cuts, chunk), &region, inputs)?;
-        Ok(Chunk { block, region })
+        let inputs = inputs.collect::<Result<_>>()?;
+        Ok(Chunk { block: self.node.checked_call(&coordinates(&call.cuts, chunk), &region, inputs)?, region })
     }
 
     /// Returns the chunk reads for the box `reader`, which reads the array at `axes`. `reader` must have
     /// length 1 along every axis that `axes` does not refer to.
-    pub(super) fn reading(&self, axes: &[Axis], reader: &[Range<usize>]) -> Reading {
+    pub(super) fn reading(&self, axes: &[Axis], reader: &Bounds) -> Reading {
         let cuts = &self.node.as_call().cuts;
         let around = read_region(axes, reader);
         let numbers = chunk_numbers(cuts, &around);
@@ -100,7 +93,7 @@ impl ChunkedArray {
     }
 
     /// Returns reads for only those chunks that contain an element that the box `reader` needs.
-    fn scattered(&self, axes: &[Axis], reader: &[Range<usize>]) -> Vec<ChunkRead> {
+    fn scattered(&self, axes: &[Axis], reader: &Bounds) -> Vec<ChunkRead> {
         let cuts = &self.node.as_call().cuts;
         let coordinate = |cuts: &[usize], index: usize| cuts.partition_point(|cut| *cut <= index) - 1;
         // For each axis of the box `reader`, group the indices by the chunk that they read.
@@ -120,29 +113,21 @@ impl ChunkedArray {
         each_index(&numbers, |chosen| {
             let picks: Vec<_> = groups.iter().zip(chosen).map(|(all, at)| Arc::clone(&all[*at])).collect();
             // A fixed axis has the same index for every element, so one element is enough to find its range.
-            let indices =
-                |axis: &Axis| span(axis.dim().map_or(&[0][..], |dim| &picks[dim]), |k| axis.index(k));
-            let region: Region = axes.iter().map(indices).collect();
-            let chunk =
-                number_of(cuts, cuts.iter().zip(&region).map(|(cuts, range)| coordinate(cuts, range.start)));
-            reads.push(ChunkRead { chunk, region, picks });
+            let picked = |axis: &Axis| axis.dim().map_or(&[0][..], |dim| &picks[dim]);
+            let region: Region = axes.iter().map(|axis| span(picked(axis), |k| axis.index(k))).collect();
+            let coordinates = cuts.iter().zip(&region).map(|(cuts, range)| coordinate(cuts, range.start));
+            reads.push(ChunkRead { chunk: number_of(cuts, coordinates), region, picks });
         });
         reads
     }
 
-    /// Returns the elements that a box reads at `axes`. `shape` is the shape of the pass.
-    pub(super) fn read(
-        self: &Arc<Self>,
-        axes: &[Axis],
-        region: &[Range<usize>],
-        shape: &[usize],
-        reader: ChunkReader<'_>,
-    ) -> Result<SiteResult, ComputeError> {
+    /// Returns the elements that a box reads at `axes`.
+    pub(super) fn read(&self, axes: &[Axis], region: &Bounds, reader: ChunkReader<'_>) -> Result<SiteResult> {
         let Reading { reads, joined, .. } = self.reading(axes, region);
         // A single chunk is used in place, without a copy.
         if let [read] = &reads[..] {
             let chunk = reader.read(self, read)?;
-            return Ok(SiteResult::new(chunk.block, axes, &chunk.region, shape));
+            return Ok(SiteResult::new(chunk.block, axes, &chunk.region, region.len()));
         }
         let target = joined.as_deref().unwrap_or(region);
         let (block, buffer) = new_block(target, self.node.dtype)?;
@@ -155,8 +140,8 @@ impl ChunkedArray {
             }
         })?;
         Ok(match joined {
-            Some(joined) => SiteResult::new(block, axes, &joined, shape),
-            None => SiteResult::of_box(block, axes, region, shape),
+            Some(joined) => SiteResult::new(block, axes, &joined, region.len()),
+            None => SiteResult::of_box(block, axes, region),
         })
     }
 }
@@ -165,7 +150,7 @@ impl ChunkedArray {
 ///
 /// # Safety
 /// `target` has room for the reading box, in C order.
-unsafe fn gather(read: &ChunkRead, chunk: &Chunk, axes: &[Axis], reader: &[Range<usize>], target: *mut u8) {
+unsafe fn gather(read: &ChunkRead, chunk: &Chunk, axes: &[Axis], reader: &Bounds, target: *mut u8) {
     let Block { memory, dtype, .. } = &chunk.block;
     assert_eq!(common(&read.region, &chunk.region), read.region, "a chunk lacks elements that are read");
     let from = || axes.iter().zip(&chunk.region).zip(&memory.strides);
@@ -227,7 +212,7 @@ fn number_of(cuts: &[Vec<usize>], coordinates: impl Iterator<Item = usize>) -> u
 }
 
 /// Returns, for each axis, the coordinates of the chunks that a box intersects.
-pub(super) fn chunk_numbers(cuts: &[Vec<usize>], region: &[Range<usize>]) -> Region {
+pub(super) fn chunk_numbers(cuts: &[Vec<usize>], region: &Bounds) -> Region {
     let numbers = |(cuts, range): (&Vec<usize>, &Range<usize>)| {
         let first = cuts.partition_point(|cut| *cut <= range.start).saturating_sub(1);
         first..cuts.partition_point(|cut| *cut < range.end)
@@ -236,7 +221,7 @@ pub(super) fn chunk_numbers(cuts: &[Vec<usize>], region: &[Range<usize>]) -> Reg
 }
 
 /// Returns the box that the blocks with these coordinates cover.
-pub(super) fn area(cuts: &[Vec<usize>], coordinates: &[Range<usize>]) -> Region {
+pub(super) fn area(cuts: &[Vec<usize>], coordinates: &Bounds) -> Region {
     cuts.iter().zip(coordinates).map(|(cuts, range)| cuts[range.start]..cuts[range.end]).collect()
 }
 
@@ -246,7 +231,7 @@ fn span(values: &[usize], index: impl Fn(usize) -> usize) -> Range<usize> {
 }
 
 /// Returns the bounding box of the array elements that `region` reads at `axes`. `region` must not be empty.
-pub(super) fn read_region(axes: &[Axis], region: &[Range<usize>]) -> Region {
+pub(super) fn read_region(axes: &[Axis], region: &Bounds) -> Region {
     let one = |axis: &Axis| match axis {
         Axis::Fixed(at) => *at..*at + 1,
         Axis::Along { dim, .. } => span(&[region[*dim].start, region[*dim].end - 1], |k| axis.index(k)),

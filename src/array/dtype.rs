@@ -23,20 +23,20 @@ pub enum DType {
 
 impl DType {
     /// Returns the type for NumPy's kind character and item size, in native byte order.
-    pub const fn new(kind: char, size: u32) -> Self {
-        match (kind, size) {
-            ('b', 1) => Self::Bool,
-            ('i', 1) => Self::I8,
-            ('i', 2) => Self::I16,
-            ('i', 4) => Self::I32,
-            ('i', 8) => Self::I64,
-            ('u', 1) => Self::U8,
-            ('u', 2) => Self::U16,
-            ('u', 4) => Self::U32,
-            ('u', 8) => Self::U64,
-            ('f', 4) => Self::F32,
-            ('f', 8) => Self::F64,
-            _ => Self::Opaque(size),
+    pub fn new(kind: char, size: u32) -> Self {
+        use DType::{Bool, F32, F64, I8, I16, I32, I64, Opaque, U8, U16, U32, U64};
+        let mut named = [Bool, I8, I16, I32, I64, U8, U16, U32, U64, F32, F64].into_iter();
+        named.find(|known| known.kind() == kind && known.size() == size as usize).unwrap_or(Opaque(size))
+    }
+
+    /// Returns NumPy's kind character.
+    pub const fn kind(self) -> char {
+        match self {
+            Self::Bool => 'b',
+            Self::I8 | Self::I16 | Self::I32 | Self::I64 => 'i',
+            Self::U8 | Self::U16 | Self::U32 | Self::U64 => 'u',
+            Self::F32 | Self::F64 => 'f',
+            Self::Opaque(_) => 'V',
         }
     }
 

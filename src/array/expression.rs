@@ -2,20 +2,21 @@
 
 use std::any::Any;
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Range;
 use std::sync::Arc;
 use std::{error, mem, slice};
 
 use coterie_core::base::random::Random;
 
-use super::boxes::Region;
+use super::boxes::{Bounds, Region, lengths};
 use super::dtype::DType;
 use super::fold::Fold;
 use super::kernel::{self, Kernel};
 use super::memory::{ElementMemory, strides};
 use super::program::Address;
 use super::random::Distribution;
+use super::run::{ComputeError, Result};
 
 /// A reshape is pushed down through elementwise operations of at most this depth, to limit the recursion.
 const DEPTH_MAX: usize = 1_000;
@@ -23,8 +24,7 @@ const DEPTH_MAX: usize = 1_000;
 /// A shared, immutable expression.
 pub type Expression = Arc<ExpressionNode>;
 
-/// One operation, and the shape and type of its result.
-#[derive(Debug)]
+/// One operation with its inputs, and the shape and type of its result.
 pub struct ExpressionNode {
     /// The length along each axis.
     pub shape: Vec<usize>,
@@ -32,12 +32,14 @@ pub struct ExpressionNode {
     pub dtype: DType,
     /// The length of the longest chain of operations below this node.
     pub(super) depth: usize,
-    /// The operation, with its inputs.
+    /// The operation.
     pub op: Op,
+    /// The arrays that the operation reads. Only `Map`, `Assemble` and `Call` can have more than one.
+    pub inputs: Vec<Expression>,
 }
 
-/// An operation with its inputs.
-#[derive(Clone, Debug)]
+/// An operation on the inputs of a node.
+#[derive(Clone)]
 pub enum Op {
     /// Elements in memory.
     Memory(ElementMemory),
@@ -45,44 +47,18 @@ pub enum Op {
     Count,
     /// Random numbers, each a function of the seed and of its index in C order.
     Random(Distribution, Random),
-    /// An elementwise operation; all inputs have the shape of the result.
-    Map {
-        /// The operation's name in NumPy.
-        name: Box<str>,
-        /// The loop that computes the operation.
-        kernel: Kernel,
-        /// The operands.
-        inputs: Vec<Expression>,
-    },
-    /// A view: each element is an element of the input.
-    View {
-        /// The array that the view reads.
-        input: Expression,
-        /// For each axis of the input, where the view reads it.
-        axes: Vec<Axis>,
-    },
+    /// An elementwise operation: its name in NumPy, and its loop. All inputs have the shape of the result.
+    Map(Box<str>, Kernel),
+    /// A view, whose elements are elements of the input. There is one [`Axis`] for each axis of the input.
+    View(Vec<Axis>),
     /// The input's elements in C order, in another shape.
-    Reshape(Expression),
-    /// Boxes that together make up an array. Where boxes overlap, the last one wins.
-    Assemble(Vec<ArrayPart>),
-    /// A reduction.
-    Fold {
-        /// The reduction.
-        fold: Fold,
-        /// The array that is reduced.
-        input: Expression,
-        /// For each axis of the input, whether it is reduced.
-        reduced: Vec<bool>,
-    },
-    /// Cumulative sums or products along an axis.
-    Scan {
-        /// The operation: a sum or a product.
-        fold: Fold,
-        /// The array whose elements are added or multiplied.
-        input: Expression,
-        /// The axis along which the elements are accumulated.
-        axis: usize,
-    },
+    Reshape,
+    /// An array that consists of its inputs, each of which covers one box. Where boxes overlap, the last one wins.
+    Assemble(Vec<Region>),
+    /// A reduction. For each axis of the input, a flag says whether the axis is reduced.
+    Fold(Fold, Vec<bool>),
+    /// Cumulative sums or products along the given axis.
+    Scan(Fold, usize),
     /// The result of a function on blocks.
     Call(Call),
 }
@@ -111,8 +87,8 @@ pub enum Axis {
 }
 
 impl Axis {
-    /// Returns an axis that reads its input at these indices. No table is needed if the indices are consecutive or all
-    /// equal, as at the borders of overlaps. Avoiding the table lets more operations share a pass.
+    /// Returns an axis that reads its input at these indices. Indices that are consecutive or all equal, as in the
+    /// padding of an array, are stored without a table, so that more operations can share a pass.
     pub fn at(dim: usize, indices: Vec<usize>) -> Self {
         let start = indices.first().map_or(0, |first| *first as isize);
         let step = indices.get(1).map_or(1, |second| *second as isize - start);
@@ -142,15 +118,6 @@ impl Axis {
     }
 }
 
-/// A box of a larger array.
-#[derive(Clone, Debug)]
-pub struct ArrayPart {
-    /// The index of the box's first element in the larger array.
-    pub origin: Vec<usize>,
-    /// The elements of the box.
-    pub expression: Expression,
-}
-
 /// The error with which a function failed.
 pub type FunctionFailure = Box<dyn error::Error + Send + Sync>;
 
@@ -169,68 +136,40 @@ pub struct Block {
 pub trait BlockFunction: Any + Send + Sync {
     /// Computes a block of the result from blocks of the inputs. `block` is the block's index along each axis, and
     /// `region` is the box that it covers in the result.
-    fn call(
-        &self,
-        block: &[usize],
-        region: &[Range<usize>],
-        inputs: Vec<Block>,
-    ) -> Result<Block, FunctionFailure>;
+    fn call(&self, block: &[usize], region: &Bounds, inputs: Vec<Block>) -> Result<Block, FunctionFailure>;
 
-    /// Returns the function's name for messages.
-    fn name(&self) -> &str;
-
-    /// Whether a call mostly waits for another machine, as a read from an object store does.
-    fn is_remote(&self) -> bool {
-        false
-    }
-
-    /// Whether [`Self::traced`] may return an expression.
-    fn is_traceable(&self) -> bool {
-        false
-    }
-
-    /// Traces the function for one block. If it uses only the engine's operations, returns the result as an
-    /// expression, together with the placeholder nodes for the input blocks. `inputs` are the input boxes that the
-    /// block needs. All blocks of one shape must give the same expression, except for blocks at the ends of an axis.
-    fn traced(
-        &self,
-        _block: &[usize],
-        _region: &[Range<usize>],
-        _inputs: &[Vec<Range<usize>>],
-    ) -> Option<(Expression, Vec<Expression>)> {
+    /// Traces the function for one block. Returns `None` unless the function uses only the engine's operations.
+    /// `inputs` are the input boxes that the block needs. All blocks of one shape must give the same expression,
+    /// except for blocks at the ends of an axis.
+    fn traced(&self, _block: &[usize], _region: &Bounds, _inputs: &[Region]) -> Option<Trace> {
         None
     }
 }
 
+/// A function's result as an expression, and the placeholder nodes that stand for the input blocks in it.
+pub type Trace = (Expression, Vec<Expression>);
+
 /// A call of a function for each block of an array.
 #[derive(Clone)]
+#[expect(clippy::struct_excessive_bools, reason = "they are independent facts")]
 pub struct Call {
     /// The function.
     pub function: Arc<dyn BlockFunction>,
-    /// The arrays that the function gets.
-    pub inputs: Vec<FunctionInput>,
+    /// The function's name for messages.
+    pub name: String,
+    /// For each axis of each input, the part that one block of the result needs.
+    pub spans: Vec<Vec<AxisSpan>>,
     /// For each axis of the result, the start of each block and the end of the last one.
     pub cuts: Vec<Vec<usize>>,
-    /// Whether the function can compute any box of the result. If such a function has inputs, it is elementwise, and
-    /// gets blocks of any shape. If it has no inputs, it reads a source, and `cuts` describes the source's chunks.
+    /// Whether the function can compute any box of the result, and not only the blocks of `cuts`. Such a function is
+    /// elementwise if it has inputs. Without inputs it reads a source, whose chunks `cuts` describes.
     pub is_elastic: bool,
     /// Whether the function neither changes nor keeps its inputs, so that they may be borrowed memory.
     pub borrows: bool,
-}
-
-impl std::fmt::Debug for Call {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Call").field("function", &self.function.name()).finish_non_exhaustive()
-    }
-}
-
-/// An input of a function.
-#[derive(Clone, Debug)]
-pub struct FunctionInput {
-    /// The array from which the blocks are taken.
-    pub expression: Expression,
-    /// For each axis of the input, the part that one block of the result needs.
-    pub spans: Vec<AxisSpan>,
+    /// Whether a call mostly waits for another machine, as a read from an object store does.
+    pub is_remote: bool,
+    /// Whether [`BlockFunction::traced`] may return an expression.
+    pub is_traceable: bool,
 }
 
 /// The part of an input's axis that one block of the result needs.
@@ -244,32 +183,15 @@ pub enum AxisSpan {
     Ranges(usize, Arc<[Range<usize>]>),
 }
 
-impl Op {
-    /// Returns the inputs of the operation.
-    pub(super) fn inputs(&self) -> Box<dyn Iterator<Item = &Expression> + '_> {
-        match self {
-            Self::Memory(_) | Self::Count | Self::Random(..) => Box::new(std::iter::empty()),
-            Self::Map { inputs, .. } => Box::new(inputs.iter()),
-            Self::View { input, .. }
-            | Self::Reshape(input)
-            | Self::Fold { input, .. }
-            | Self::Scan { input, .. } => Box::new(std::iter::once(input)),
-            Self::Assemble(parts) => Box::new(parts.iter().map(|part| &part.expression)),
-            Self::Call(call) => Box::new(call.inputs.iter().map(|input| &input.expression)),
-        }
-    }
-}
-
 impl Drop for ExpressionNode {
     /// Drops the inputs in a loop. A recursive drop could overflow the stack, as a loop in a user's program
     /// may have built a very deep expression.
     fn drop(&mut self) {
-        // `Count` serves as a placeholder without inputs. The clones keep the inputs alive until they are popped.
-        let mut left: Vec<_> = mem::replace(&mut self.op, Op::Count).inputs().cloned().collect();
+        let mut left = mem::take(&mut self.inputs);
         while let Some(next) = left.pop() {
             // A node is freed only if this was the last reference to it.
             if let Some(mut node) = Arc::into_inner(next) {
-                left.extend(mem::replace(&mut node.op, Op::Count).inputs().cloned());
+                left.append(&mut node.inputs);
             }
         }
     }
@@ -278,12 +200,12 @@ impl Drop for ExpressionNode {
 impl Call {
     /// Whether the function is elementwise, such as one of NumPy's: it gets blocks of any shape.
     pub(super) fn is_elementwise(&self) -> bool {
-        self.is_elastic && !self.inputs.is_empty()
+        self.is_elastic && !self.spans.is_empty()
     }
 
     /// Whether the function reads a source, such as a file. Any part of a source can be read.
     pub(super) fn is_source(&self) -> bool {
-        self.is_elastic && self.inputs.is_empty()
+        self.is_elastic && self.spans.is_empty()
     }
 
     /// Whether the result comes in chunks: the function reads a source, or computes several blocks.
@@ -294,18 +216,7 @@ impl Call {
     /// Whether each call gets this input as a whole.
     pub(super) fn reads_whole(&self, input: usize) -> bool {
         let is_all = |span: &AxisSpan| matches!(span, AxisSpan::All);
-        !self.is_elastic && (self.is_whole() || self.inputs[input].spans.iter().all(is_all))
-    }
-
-    /// Returns the box of each input that the block with these coordinates needs.
-    pub(super) fn input_regions(&self, coordinates: &[usize]) -> Vec<Region> {
-        let range = |(span, length): (&AxisSpan, &usize)| match span {
-            AxisSpan::All => 0..*length,
-            AxisSpan::Same(dim) => self.cuts[*dim][coordinates[*dim]]..self.cuts[*dim][coordinates[*dim] + 1],
-            AxisSpan::Ranges(dim, ranges) => ranges[coordinates[*dim]].clone(),
-        };
-        let axes = self.inputs.iter().map(|input| input.spans.iter().zip(&input.expression.shape));
-        axes.map(|axes| axes.map(range).collect()).collect()
+        !self.is_elastic && (self.is_whole() || self.spans[input].iter().all(is_all))
     }
 
     /// Whether a single call computes the whole result.
@@ -315,28 +226,14 @@ impl Call {
 }
 
 impl ExpressionNode {
-    pub(super) fn make(shape: Vec<usize>, dtype: DType, op: Op) -> Expression {
-        let depth = op.inputs().map(|input| input.depth + 1).max().unwrap_or(0);
-        Arc::new(Self { shape, dtype, depth, op })
+    fn make(shape: Vec<usize>, dtype: DType, op: Op, inputs: Vec<Expression>) -> Expression {
+        let depth = inputs.iter().map(|input| input.depth + 1).max().unwrap_or(0);
+        Arc::new(Self { shape, dtype, depth, op, inputs })
     }
 
-    /// Returns a copy of this operation with the given shape and with `others` as its inputs, in the order of
-    /// [`Op::inputs`].
-    pub(super) fn with_inputs(&self, shape: &[usize], others: Vec<Expression>) -> Expression {
-        let mut op = self.op.clone();
-        let inputs: Vec<&mut Expression> = match &mut op {
-            Op::Memory(_) | Op::Count | Op::Random(..) => Vec::new(),
-            Op::Map { inputs, .. } => inputs.iter_mut().collect(),
-            Op::View { input, .. } | Op::Reshape(input) | Op::Fold { input, .. } | Op::Scan { input, .. } => {
-                vec![input]
-            }
-            Op::Assemble(parts) => parts.iter_mut().map(|part| &mut part.expression).collect(),
-            Op::Call(call) => call.inputs.iter_mut().map(|input| &mut input.expression).collect(),
-        };
-        for (input, other) in inputs.into_iter().zip(others) {
-            *input = other;
-        }
-        Self::make(shape.to_vec(), self.dtype, op)
+    /// Returns a node that applies the same operation to other inputs, and has the given shape.
+    pub(super) fn with_inputs(&self, shape: &[usize], inputs: Vec<Expression>) -> Expression {
+        Self::make(shape.to_vec(), self.dtype, self.op.clone(), inputs)
     }
 
     /// Returns the block of this expression's shape and type whose elements are in `memory`.
@@ -360,19 +257,39 @@ impl ExpressionNode {
         call
     }
 
+    /// Returns the box of each input that the node's function needs for the block with these coordinates.
+    pub(super) fn input_regions(&self, block: &[usize]) -> Vec<Region> {
+        let Call { cuts, spans, .. } = self.as_call();
+        let range = |(span, length): (&AxisSpan, &usize)| match span {
+            AxisSpan::All => 0..*length,
+            AxisSpan::Same(dim) => cuts[*dim][block[*dim]]..cuts[*dim][block[*dim] + 1],
+            AxisSpan::Ranges(dim, ranges) => ranges[block[*dim]].clone(),
+        };
+        let inputs = spans.iter().zip(&self.inputs);
+        inputs.map(|(spans, input)| spans.iter().zip(&input.shape).map(range).collect()).collect()
+    }
+
+    /// Calls the node's function for a block. Validates the result, because it comes from foreign code and
+    /// will be read through raw pointers.
+    pub(super) fn checked_call(&self, block: &[usize], region: &Bounds, inputs: Vec<Block>) -> Result<Block> {
+        let block = self.as_call().function.call(block, region, inputs)?;
+        let is_right = block.dtype.size() == self.dtype.size() && block.shape == lengths(region);
+        if is_right { Ok(block) } else { Err(ComputeError::Internal("a function's block has another shape")) }
+    }
+
     /// Returns an expression for elements in memory.
     pub fn memory(memory: ElementMemory, shape: Vec<usize>, dtype: DType) -> Expression {
-        Self::make(shape, dtype, Op::Memory(memory))
+        Self::make(shape, dtype, Op::Memory(memory), Vec::new())
     }
 
     /// Returns the integers 0, 1, 2 … in C order.
     pub fn count(shape: Vec<usize>) -> Expression {
-        Self::make(shape, DType::I64, Op::Count)
+        Self::make(shape, DType::I64, Op::Count, Vec::new())
     }
 
     /// Returns random numbers that depend only on the seed and on their index in C order.
     pub fn random(shape: Vec<usize>, law: Distribution, seed: Random) -> Expression {
-        Self::make(shape, law.dtype(), Op::Random(law, seed))
+        Self::make(shape, law.dtype(), Op::Random(law, seed), Vec::new())
     }
 
     /// Applies the elementwise operation that NumPy calls `name` to inputs of one type. Returns `None` if the
@@ -400,14 +317,14 @@ impl ExpressionNode {
 
     fn apply(name: &str, kernel: Kernel, dtype: DType, inputs: &[Expression], shape: &[usize]) -> Expression {
         let inputs: Vec<_> = inputs.iter().map(|input| Self::broadcast(input, shape)).collect();
-        let name = name.into();
+        let op = Op::Map(name.into(), kernel);
         // If the inputs are reshaped, apply the operation first and reshape its result. The reshape needs a copy,
         // but as the last step it may be removed by the next operation, such as a sum over all axes.
         if let Some(inputs) = before_reshape(&inputs) {
-            let map = Self::make(inputs[0].shape.clone(), dtype, Op::Map { name, kernel, inputs });
-            return Self::make(shape.to_vec(), dtype, Op::Reshape(map));
+            let map = Self::make(inputs[0].shape.clone(), dtype, op, inputs);
+            return Self::make(shape.to_vec(), dtype, Op::Reshape, vec![map]);
         }
-        Self::make(shape.to_vec(), dtype, Op::Map { name, kernel, inputs })
+        Self::make(shape.to_vec(), dtype, op, inputs)
     }
 
     /// Broadcasts the input to a shape, which has to be compatible.
@@ -433,55 +350,55 @@ impl ExpressionNode {
         match &input.op {
             // Without a table, a view of memory is the same memory with other strides.
             Op::Memory(memory) if is_affine => {
-                let Address { base, steps, .. } = Address::new(&axes, &memory.strides, &shape);
+                let Address { base, steps, .. } = Address::new(&axes, &memory.strides, shape.len());
                 // An empty view may begin outside of the memory.
                 let start =
                     if shape.contains(&0) { memory.start } else { memory.start.wrapping_offset(base) };
                 Self::memory(memory.with(start, steps), shape, input.dtype)
             }
             // A view of a view becomes one view, so that slicing in a loop does not deepen the expression.
-            Op::View { input: below, axes: inner } => {
-                let axes = compose(inner, &axes, &shape);
-                Self::view(below, shape, axes)
-            }
-            _ => Self::make(shape, input.dtype, Op::View { input: Arc::clone(input), axes }),
+            Op::View(inner) => Self::view(&input.inputs[0], shape.clone(), compose(inner, &axes, &shape)),
+            _ => Self::make(shape, input.dtype, Op::View(axes), vec![Arc::clone(input)]),
         }
     }
 
     /// Returns the elements in C order, in another shape of the same size.
     pub fn reshape(input: &Expression, shape: Vec<usize>) -> Expression {
-        reshaped(input, &shape, &mut Vec::new())
-            .unwrap_or_else(|| Self::make(shape, input.dtype, Op::Reshape(Arc::clone(input))))
+        reshaped(input, &shape, &mut Reshapes::new())
+            .unwrap_or_else(|| Self::make(shape, input.dtype, Op::Reshape, vec![Arc::clone(input)]))
     }
 
-    /// Returns an array that consists of boxes. Where boxes overlap, the last one wins.
-    pub fn assemble(mut parts: Vec<ArrayPart>, shape: Vec<usize>, dtype: DType) -> Expression {
+    /// Returns an array that consists of parts, each given with the index of its first element. Where parts
+    /// overlap, the last one wins.
+    pub fn assemble(parts: Vec<(Vec<usize>, Expression)>, shape: Vec<usize>, dtype: DType) -> Expression {
+        let (mut boxes, mut inputs): (Vec<Region>, Vec<Expression>) = (Vec::new(), Vec::new());
+        for (origin, part) in parts {
+            boxes.push(origin.iter().zip(&part.shape).map(|(at, length)| *at..at + length).collect());
+            inputs.push(part);
+        }
         // Flatten nested assemblies, so that a loop that changes an array box by box builds a long list of boxes
         // instead of a deep expression.
         const BOXES: usize = 64;
-        if let Some(first) = parts.first()
-            && first.expression.shape == shape
-            && let Op::Assemble(below) = &first.expression.op
-            && below.len() + parts.len() <= BOXES
+        if let Some(first) = inputs.first().cloned()
+            && first.shape == shape
+            && let Op::Assemble(below) = &first.op
+            && below.len() + boxes.len() <= BOXES
         {
-            let below = below.clone();
-            parts.splice(..1, below);
+            boxes.splice(..1, below.clone());
+            inputs.splice(..1, first.inputs.clone());
         }
-        Self::make(shape, dtype, Op::Assemble(parts))
+        Self::make(shape, dtype, Op::Assemble(boxes), inputs)
     }
 
     /// Reduces the marked axes. Returns `None` if the engine has no such reduction for this type.
     pub fn fold(fold: Fold, input: &Expression, reduced: Vec<bool>) -> Option<Expression> {
         fold.loops(input.dtype)?;
         let shape = (0..input.shape.len()).filter(|dim| !reduced[*dim]).map(|dim| input.shape[dim]).collect();
-        let op = match &input.op {
-            // A reduction over all axes can skip a reshape, unless its result is an index.
-            Op::Reshape(below) if !fold.is_index() && !reduced.contains(&false) => {
-                Op::Fold { fold, input: Arc::clone(below), reduced: vec![true; below.shape.len()] }
-            }
-            _ => Op::Fold { fold, input: Arc::clone(input), reduced },
-        };
-        Some(Self::make(shape, fold.dtype(input.dtype), op))
+        // A reduction over all axes can skip a reshape, unless its result is an index.
+        let skips = matches!(input.op, Op::Reshape) && !fold.is_index() && !reduced.contains(&false);
+        let input = if skips { &input.inputs[0] } else { input };
+        let reduced = if skips { vec![true; input.shape.len()] } else { reduced };
+        Some(Self::make(shape, fold.dtype(input.dtype), Op::Fold(fold, reduced), vec![Arc::clone(input)]))
     }
 
     /// Returns the cumulative sums or products along an axis, or `None` if the elements are not 64-bit
@@ -489,13 +406,13 @@ impl ExpressionNode {
     pub fn scan(fold: Fold, input: &Expression, axis: usize) -> Option<Expression> {
         let is_wide = matches!(input.dtype, DType::F64 | DType::I64 | DType::U64);
         let is_known = is_wide && matches!(fold, Fold::Sum | Fold::Product);
-        let op = Op::Scan { fold, input: Arc::clone(input), axis };
-        is_known.then(|| Self::make(input.shape.clone(), input.dtype, op))
+        let inputs = vec![Arc::clone(input)];
+        is_known.then(|| Self::make(input.shape.clone(), input.dtype, Op::Scan(fold, axis), inputs))
     }
 
     /// Returns the result of a function on blocks.
-    pub fn call(call: Call, shape: Vec<usize>, dtype: DType) -> Expression {
-        Self::make(shape, dtype, Op::Call(call))
+    pub fn call(call: Call, inputs: Vec<Expression>, shape: Vec<usize>, dtype: DType) -> Expression {
+        Self::make(shape, dtype, Op::Call(call), inputs)
     }
 
     /// Returns the bytes of the one element that the expression repeats, if it is a constant.
@@ -515,29 +432,24 @@ impl ExpressionNode {
     /// Implements `is_same`. `known` holds the pairs that were already compared, because a node may be the
     /// input of many others.
     fn is_same_as(self: &Arc<Self>, other: &Arc<Self>, known: &mut BTreeSet<[*const Self; 2]>) -> bool {
-        // Any pair that was compared before must be equal, because a difference ends the whole comparison.
+        // A pair that was seen before is equal, because the first difference would have ended the comparison.
         if Arc::ptr_eq(self, other) || !known.insert([Arc::as_ptr(self), Arc::as_ptr(other)]) {
             return true;
         }
-        // Deep expressions count as different, to limit the recursion.
         let is_alike = self.shape == other.shape && self.dtype == other.dtype && self.depth == other.depth;
-        if !is_alike || self.depth > 100 {
-            return false;
-        }
-        match (&self.op, &other.op) {
+        let is_same_op = match (&self.op, &other.op) {
+            // Deep expressions count as different, to limit the recursion.
+            _ if !is_alike || self.depth > 100 => false,
             // Constants are compared by value, because each use of a scalar has its own memory.
             (Op::Memory(a), Op::Memory(b)) => {
                 a.layout() == b.layout()
                     || self.constant().is_some_and(|bytes| Some(bytes) == other.constant())
             }
-            (Op::Map { name, inputs, .. }, Op::Map { name: other_name, inputs: others, .. }) => {
-                name == other_name && inputs.iter().zip(others).all(|(a, b)| a.is_same_as(b, known))
-            }
-            (Op::View { input, axes }, Op::View { input: other, axes: others }) => {
-                axes == others && input.is_same_as(other, known)
-            }
+            (Op::Map(a, _), Op::Map(b, _)) => a == b,
+            (Op::View(a), Op::View(b)) => a == b,
             _ => false,
-        }
+        };
+        is_same_op && self.inputs.iter().zip(&other.inputs).all(|(a, b)| a.is_same_as(b, known))
     }
 }
 
@@ -570,12 +482,9 @@ pub(super) fn compose(inner: &[Axis], outer: &[Axis], shape: &[usize]) -> Vec<Ax
 /// Returns the inputs of an elementwise operation as they were before a reshape. Returns `None` unless all inputs,
 /// apart from constants, were reshaped from the same shape.
 fn before_reshape(inputs: &[Expression]) -> Option<Vec<Expression>> {
-    let before = inputs.iter().find_map(|input| match &input.op {
-        Op::Reshape(below) => Some(&below.shape),
-        _ => None,
-    })?;
+    let before = &inputs.iter().find(|input| matches!(input.op, Op::Reshape))?.inputs[0].shape;
     let one = |input: &Expression| match &input.op {
-        Op::Reshape(below) if below.shape == *before => Some(Arc::clone(below)),
+        Op::Reshape if input.inputs[0].shape == *before => Some(Arc::clone(&input.inputs[0])),
         Op::Memory(memory) if memory.strides.iter().all(|stride| *stride == 0) => {
             let memory = memory.with(memory.start, vec![0; before.len()]);
             Some(ExpressionNode::memory(memory, before.clone(), input.dtype))
@@ -585,16 +494,15 @@ fn before_reshape(inputs: &[Expression]) -> Option<Vec<Expression>> {
     inputs.iter().map(one).collect()
 }
 
-/// Returns the input in another shape if that needs no copy. `known` caches the results for shared inputs.
-fn reshaped(
-    input: &Expression,
-    shape: &[usize],
-    known: &mut Vec<(*const ExpressionNode, Option<Expression>)>,
-) -> Option<Expression> {
+/// A cache of [`reshaped`], because a node may be the input of many others.
+type Reshapes = BTreeMap<*const ExpressionNode, Option<Expression>>;
+
+/// Returns the input in another shape if that needs no copy.
+fn reshaped(input: &Expression, shape: &[usize], known: &mut Reshapes) -> Option<Expression> {
     if input.shape == shape {
         return Some(Arc::clone(input));
     }
-    if let Some((_, result)) = known.iter().find(|(node, _)| *node == Arc::as_ptr(input)) {
+    if let Some(result) = known.get(&Arc::as_ptr(input)) {
         return result.clone();
     }
     let result = without_ones(input, shape).or_else(|| match &input.op {
@@ -602,17 +510,15 @@ fn reshaped(
             let strides = merged_strides(&input.shape, &memory.strides, shape)?;
             Some(ExpressionNode::memory(memory.with(memory.start, strides), shape.to_vec(), input.dtype))
         }
-        Op::Reshape(below) => Some(ExpressionNode::reshape(below, shape.to_vec())),
-        // `Count` and `Random` depend only on the index in C order, which a reshape preserves.
-        Op::Count => Some(ExpressionNode::count(shape.to_vec())),
-        Op::Random(law, seed) => Some(ExpressionNode::random(shape.to_vec(), *law, seed.clone())),
-        Op::Map { inputs, .. } if input.depth <= DEPTH_MAX => {
-            let inputs = inputs.iter().map(|input| reshaped(input, shape, known)).collect::<Option<_>>()?;
-            Some(input.with_inputs(shape, inputs))
+        Op::Reshape => Some(ExpressionNode::reshape(&input.inputs[0], shape.to_vec())),
+        // `Count` and `Random` depend only on the C order, which a reshape preserves. `Map` reshapes its inputs.
+        Op::Count | Op::Random(..) | Op::Map(..) if input.depth <= DEPTH_MAX => {
+            let inputs = input.inputs.iter().map(|input| reshaped(input, shape, known));
+            Some(input.with_inputs(shape, inputs.collect::<Option<_>>()?))
         }
         _ => None,
     });
-    known.push((Arc::as_ptr(input), result.clone()));
+    known.insert(Arc::as_ptr(input), result.clone());
     result
 }
 

@@ -213,7 +213,7 @@ fn sum<T: Copy>(widen: impl Fn(T) -> f64 + Copy) -> ReductionLoops {
     }
 }
 
-/// Returns the loops for squared deviations. `skips` accepts either no value or only nan, which is then ignored.
+/// Returns the loops for squared deviations. `skips` selects the elements to ignore: either none, or all nans.
 fn deviations<T: Copy>(
     widen: impl Fn(T) -> f64 + Copy,
     skips: impl Fn(f64) -> bool + Copy,
@@ -242,8 +242,8 @@ compiled_twice!(merge_deviations, merge_deviations_loop, <>, ());
 /// The number of partial sums that are computed side by side. This is faster because a CPU can start several additions
 /// before the first one has finished.
 const LANES: usize = 32;
-/// The number of elements after which the partial sums are added to the compensated total, so that rounding
-/// errors stay small in long sums.
+/// A sum adds up this many elements without compensation, and then adds the result to its compensated total. This
+/// keeps the rounding errors of long sums small.
 const BLOCK: usize = 32 * LANES;
 
 /// Widens the elements and reduces them with `join`. Returns `None` if there are no elements.
@@ -295,7 +295,8 @@ unsafe fn rows_loop<T: Copy, W: Copy>(call: LoopCall<'_>, widen: impl Fn(T) -> W
     }
 }
 
-/// The second operand holds the index of the first element, and the step between the indices of consecutive elements.
+/// Updates one cell's minimum or maximum and its index. The second operand holds two integers: the index of the first
+/// element, and the step between the indices of consecutive elements.
 #[inline(always)]
 unsafe fn run_index_loop<T: Copy, W: Copy>(
     call: LoopCall<'_>,
@@ -340,8 +341,8 @@ unsafe fn rows_index_loop<T: Copy, W: Copy>(
         prefetch(elements.as_ptr().wrapping_add(4 * GROUP).cast(), GROUP * size_of::<T>());
         for k in 0..end - start {
             let (value, before, index) = (widen(elements[k]), bests[k], &mut indices[k]);
-            // Each choice depends on one comparison. Combined conditions are vectorized too, but take three
-            // times as long.
+            // Use two choices with one comparison each. A single choice with a combined condition takes three times
+            // as long.
             let unless_better = if beats(before, value) { *index } else { at.min(*index) };
             *index = if beats(value, before) { at } else { unless_better };
             bests[k] = join(before, value);

@@ -3,16 +3,17 @@
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::ops::Range;
+use std::slice;
 
 use smallvec::{SmallVec, smallvec};
 
+use super::boxes::Bounds;
 use super::kernel::{Operand, prefetch};
 use super::memory::{Buffer, strides};
 use super::program::{Address, BUFFER, Leaf, LeafSource, Program, Step, TILE};
 use super::site::SiteResults;
 
 /// A tile: the box of elements that a program computes at a time.
-#[derive(Debug)]
 pub(super) struct Tile {
     pub(super) start: Vec<usize>,
     pub(super) lengths: Vec<usize>,
@@ -45,7 +46,7 @@ impl Tile {
 
 /// Calls `body` for each tile of a box, in C order.
 pub(super) fn each_tile<E>(
-    region: &[Range<usize>],
+    region: &Bounds,
     lengths: &[usize],
     mut body: impl FnMut(&Tile) -> Result<(), E>,
 ) -> Result<(), E> {
@@ -71,7 +72,7 @@ pub(super) fn each_tile<E>(
 }
 
 /// Calls `body` with each index of a box, in C order.
-pub(super) fn each_index(region: &[Range<usize>], mut body: impl FnMut(&[usize])) {
+pub(super) fn each_index(region: &Bounds, mut body: impl FnMut(&[usize])) {
     let Ok(()) = each_tile::<Infallible>(region, &vec![1; region.len()], |tile| {
         body(&tile.start);
         Ok(())
@@ -108,14 +109,14 @@ impl<'a> TileProgram<'a> {
 
     /// Computes a tile. The first result is written to `direct` where possible. [`Self::result`] returns the actual
     /// location of a result.
-    pub(super) fn run(&mut self, tile: &Tile, direct: Option<*mut u8>, functions: &SiteResults) {
+    pub(super) fn run(&mut self, tile: &Tile, direct: Option<*mut u8>, sites: &SiteResults) {
         let count = tile.count();
         let program = self.program;
         for step in &program.steps {
             match step {
                 Step::Load { leaf, value } => {
                     let target = self.target(*value, direct);
-                    self.values[*value] = self.load(*leaf, program.sizes[*value], tile, target, functions);
+                    self.values[*value] = self.load(*leaf, program.sizes[*value], tile, target, sites);
                 }
                 Step::Shift { of, by, value } => {
                     let Operand { start, is_scalar } = self.values[*of];
@@ -132,8 +133,8 @@ impl<'a> TileProgram<'a> {
                     // A function of scalars is a scalar, so it is computed once for the whole tile.
                     let is_scalar = operands.iter().all(|operand| operand.is_scalar);
                     for (target, value) in targets.iter_mut().zip(outputs) {
-                        // `direct` holds exactly one tile, so scalars and results longer than a tile use
-                        // their own buffer.
+                        // Only a result of exactly one tile may be written to `direct`: not a scalar, and not a
+                        // result with extra elements.
                         let is_own = is_scalar || *more > 0;
                         *target = if is_own { self.own(*value) } else { self.target(*value, direct) };
                         self.values[*value] = Operand { start: *target, is_scalar };
@@ -152,10 +153,7 @@ impl<'a> TileProgram<'a> {
     }
 
     fn target(&self, value: usize, direct: Option<*mut u8>) -> *mut u8 {
-        match direct {
-            Some(direct) if self.program.results[0] == value => direct,
-            _ => self.own(value),
-        }
+        direct.filter(|_| self.program.results[0] == value).unwrap_or_else(|| self.own(value))
     }
 
     /// Returns the elements of a result; a scalar is repeated.
@@ -167,7 +165,7 @@ impl<'a> TileProgram<'a> {
         }
         let size = self.program.sizes[value];
         // SAFETY: the scalar and the buffer of copies both begin with one element.
-        let element = |start: *const u8| unsafe { std::slice::from_raw_parts(start, size) };
+        let element = |start: *const u8| unsafe { slice::from_raw_parts(start, size) };
         // A scalar is usually the same as in the previous tile, so its copies can be reused.
         if let Some(buffer) = &self.spread[result]
             && element(buffer.start()) == element(operand.start)
@@ -182,72 +180,56 @@ impl<'a> TileProgram<'a> {
         spread(operand.start, self.spread[result].insert(buffer).start(), size, TILE)
     }
 
-    fn load(
-        &mut self,
-        leaf: usize,
-        size: usize,
-        tile: &Tile,
-        target: *mut u8,
-        functions: &SiteResults,
-    ) -> Operand {
-        let own = Operand { start: target, is_scalar: false };
+    /// Returns a leaf's elements for a tile. Elements that cannot be used in place are written to `to`.
+    fn load(&mut self, leaf: usize, size: usize, tile: &Tile, to: *mut u8, sites: &SiteResults) -> Operand {
         let Leaf { source, address } = &self.program.leaves[leaf];
         match source {
-            LeafSource::Memory(memory) => read(memory.start, address, size, tile, target),
-            LeafSource::Site(site) => match functions.get(site) {
-                Some(result) => read(result.memory.start, &result.address, size, tile, target),
-                None => own, // this tile reads nothing from the function
-            },
-            LeafSource::Count => {
-                each_run(address, tile, |at, first, run| {
-                    // SAFETY: a tile has room for all its elements.
-                    let output =
-                        unsafe { std::slice::from_raw_parts_mut(target.cast::<i64>().add(at), run.count) };
-                    for (k, output) in output.iter_mut().enumerate() {
-                        *output = (first + run.offset(k)) as i64;
-                    }
-                });
-                own
+            LeafSource::Memory(memory) => return read(memory.start, address, size, tile, to),
+            LeafSource::Site(site) => {
+                // The result is missing if this tile reads nothing from the function.
+                if let Some(result) = sites.get(site) {
+                    return read(result.memory.start, &result.address, size, tile, to);
+                }
             }
-            LeafSource::Random(law, seed) => {
-                each_run(address, tile, |at, first, run| {
-                    // SAFETY: a tile has room for all its elements.
-                    let output =
-                        unsafe { std::slice::from_raw_parts_mut(target.cast::<u64>().add(at), run.count) };
-                    // Draw consecutive elements in one call, because normally distributed numbers are computed in
-                    // blocks of 16, even if only one of them is wanted.
-                    if run.table.is_none() && run.step == 1 {
-                        law.fill(seed, first as u64, output);
-                    } else {
-                        for (k, output) in output.iter_mut().enumerate() {
-                            law.fill(seed, (first + run.offset(k)) as u64, std::slice::from_mut(output));
-                        }
-                    }
-                });
-                own
-            }
+            LeafSource::Count => each_run(address, tile, |at, first, run| {
+                // SAFETY: a tile has room for all its elements.
+                let output = unsafe { slice::from_raw_parts_mut(to.cast::<i64>().add(at), run.count) };
+                for (k, output) in output.iter_mut().enumerate() {
+                    *output = (first + run.offset(k)) as i64;
+                }
+            }),
+            LeafSource::Random(law, seed) => each_run(address, tile, |at, first, run| {
+                // SAFETY: a tile has room for all its elements.
+                let output = unsafe { slice::from_raw_parts_mut(to.cast::<u64>().add(at), run.count) };
+                // Draw consecutive elements in one call, because normally distributed numbers are computed in
+                // blocks of 16, even if only one of them is wanted.
+                if run.table.is_none() && run.step == 1 {
+                    return law.fill(seed, first as u64, output);
+                }
+                for (k, output) in output.iter_mut().enumerate() {
+                    law.fill(seed, (first + run.offset(k)) as u64, slice::from_mut(output));
+                }
+            }),
             LeafSource::Parts(parts, index) => {
+                let range = |axis: usize| tile.start[axis]..tile.start[axis] + tile.lengths[axis];
                 // The parts are copied in order, so that the last part wins where parts overlap.
-                for number in index.candidates(|axis| tile.start[axis]..tile.start[axis] + tile.lengths[axis])
-                {
-                    let program = &parts[number];
-                    let Some(inner) = met(&program.within, tile) else { continue };
+                for number in index.candidates(range) {
+                    let Some(inner) = met(&parts[number].within, tile) else { continue };
                     let frames = &mut self.parts[leaf];
                     if !frames.contains_key(&number) && frames.len() >= PARTS_KEPT {
                         frames.clear();
                     }
-                    let frame = frames.entry(number).or_insert_with(|| {
-                        TileProgram::new(program).expect("no memory for the buffers of a tile")
-                    });
-                    frame.run(&inner, None, functions);
+                    let new = || Self::new(&parts[number]).expect("no memory for the buffers of a tile");
+                    let frame = frames.entry(number).or_insert_with(new);
+                    frame.run(&inner, None, sites);
                     let elements = frame.result(0, inner.count());
                     let outer = strides(&tile.lengths, size);
                     // SAFETY: the box lies in the tile, whose buffer has room for it.
-                    unsafe { inner.copy(elements, target, tile.start.iter().copied(), &outer, size) }
+                    unsafe { inner.copy(elements, to, tile.start.iter().copied(), &outer, size) }
                 }
-                own
             }
         }
+        Operand { start: to, is_scalar: false }
     }
 }
 
@@ -260,7 +242,7 @@ fn spread(element: *const u8, target: *mut u8, size: usize, count: usize) -> *co
 }
 
 /// Returns the part of a tile that lies in `within`.
-fn met(within: &[Range<usize>], tile: &Tile) -> Option<Tile> {
+fn met(within: &Bounds, tile: &Tile) -> Option<Tile> {
     let axes = || tile.start.iter().zip(&tile.lengths).zip(within);
     if axes().any(|((start, length), within)| *start >= within.end || start + length <= within.start) {
         return None;
@@ -343,8 +325,8 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
     }
     let start = start.wrapping_offset(first);
     if is_dense || is_scalar {
-        // A tile of one element is both dense and scalar. But loops may read past the tile (see `rows::join`), so
-        // the tile counts as a scalar only if the rest of its row repeats the same element.
+        // A tile of one element is both dense and scalar. It counts as a scalar only if its whole row repeats that
+        // element, because loops may read further along the row (see `rows::join`).
         return Operand { start, is_scalar: !is_dense || is_scalar && address.steps.last() == Some(&0) };
     }
     // SAFETY: the compiler has checked the bounds of the reads, and the buffer has room for a tile.
@@ -414,7 +396,7 @@ pub(super) unsafe fn copy(
     lengths: &[usize],
     size: usize,
 ) {
-    let mut axes: SmallVec<[(usize, isize, isize); 4]> = SmallVec::new();
+    let mut axes: SmallVec<[Row; 4]> = SmallVec::new();
     for ((length, from), to) in lengths.iter().zip(from_steps).zip(to_steps) {
         if *length == 0 {
             return;
@@ -456,14 +438,12 @@ pub(super) unsafe fn copy(
     }
 }
 
+/// One axis of a copy: its length, and its strides in bytes at the source and at the target.
+type Row = (usize, isize, isize);
+
 /// # Safety
 /// As for [`copy`].
-unsafe fn copy_row(
-    from: *const u8,
-    to: *mut u8,
-    (count, from_step, to_step): (usize, isize, isize),
-    size: usize,
-) {
+unsafe fn copy_row(from: *const u8, to: *mut u8, (count, from_step, to_step): Row, size: usize) {
     // SAFETY: as the caller promises.
     unsafe fn one_by_one<T>(from: *const u8, to: *mut u8, count: usize, from_step: isize, to_step: isize) {
         for k in 0..count as isize {

@@ -1,5 +1,5 @@
-//! The grid of an expression: the boundaries of the chunks that the expression reads. Tasks and the engine's own blocks
-//! are aligned to the grid, so that most of them read just one chunk of each source, without a copy.
+//! The grid of an expression: the boundaries of the chunks that the expression reads. The engine aligns its tasks and
+//! blocks to the grid, so that most tasks read just one chunk of each source, without a copy.
 
 #![forbid(unsafe_code)]
 
@@ -20,12 +20,8 @@ pub(super) struct Grids(BTreeMap<*const ExpressionNode, Option<Arc<Cuts>>>);
 
 impl Grids {
     /// Returns the combined grid of expressions with the same shape, or `None` if they read no chunks.
-    pub(super) fn of<'a>(
-        &mut self,
-        nodes: impl IntoIterator<Item = &'a Expression>,
-        done: &FinishedResults,
-    ) -> Option<Arc<Cuts>> {
-        nodes.into_iter().filter_map(|node| self.one(node, done)).reduce(|first, other| merged(first, &other))
+    pub(super) fn of(&mut self, nodes: &[Expression], done: &FinishedResults) -> Option<Arc<Cuts>> {
+        nodes.iter().filter_map(|node| self.one(node, done)).reduce(|first, other| merged(first, &other))
     }
 
     fn one(&mut self, node: &Expression, done: &FinishedResults) -> Option<Arc<Cuts>> {
@@ -38,15 +34,15 @@ impl Grids {
         let grid = match &node.op {
             Op::Call(call) if call.has_chunks() => Some(sorted(call.cuts.clone())),
             Op::Call(call) if call.is_whole() => None,
-            Op::Call(_) | Op::Map { .. } => self.of(node.op.inputs(), done),
-            Op::View { input, axes } => self.one(input, done).map(|cuts| viewed(&cuts, axes, &node.shape)),
-            Op::Assemble(parts) => {
+            Op::Call(_) | Op::Map(..) => self.of(&node.inputs, done),
+            Op::View(axes) => self.one(&node.inputs[0], done).map(|cuts| viewed(&cuts, axes, &node.shape)),
+            Op::Assemble(boxes) => {
                 let mut all = None;
-                for part in parts {
-                    let Some(inner) = self.one(&part.expression, done) else { continue };
+                for (part, input) in boxes.iter().zip(&node.inputs) {
+                    let Some(inner) = self.one(input, done) else { continue };
                     let all = all.get_or_insert_with(|| ends(&node.shape));
-                    for ((all, inner), origin) in all.iter_mut().zip(&*inner).zip(&part.origin) {
-                        all.extend(inner.iter().map(|cut| cut + origin));
+                    for ((all, inner), range) in all.iter_mut().zip(&*inner).zip(part) {
+                        all.extend(inner.iter().map(|cut| cut + range.start));
                     }
                 }
                 all.map(sorted)
@@ -60,7 +56,7 @@ impl Grids {
 
 /// Returns the grid of an expression, or `None` if it reads no chunks.
 pub fn grid(node: &Expression) -> Option<Cuts> {
-    let find = || Grids::default().of([node], &FinishedResults::new()).map(Arc::unwrap_or_clone);
+    let find = || Grids::default().one(node, &FinishedResults::new()).map(Arc::unwrap_or_clone);
     with_deep_stack(node.depth, &|_| Ok(()), |_| Ok(find())).ok().flatten()
 }
 
@@ -123,8 +119,8 @@ fn viewed(cuts: &Cuts, axes: &[Axis], shape: &[usize]) -> Arc<Cuts> {
     sorted(all)
 }
 
-/// Returns how many of the indices `start`, `start + step`, … come before the sequence crosses `cut`, which is the
-/// boundary between `cut - 1` and `cut`. `step` must not be 0.
+/// Returns how many steps lead from the index `start` across the boundary between `cut - 1` and `cut`. Returns 0 if
+/// `start` is already past that boundary. `step` may be negative, but not 0.
 pub(super) fn steps_to(cut: usize, start: isize, step: isize) -> usize {
     let distance = if step > 0 { cut as isize - start } else { start - cut as isize + 1 };
     (distance.max(0) as usize).div_ceil(step.unsigned_abs())

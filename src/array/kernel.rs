@@ -8,8 +8,7 @@
     reason = "one text is compiled for every type"
 )]
 
-use std::mem;
-use std::slice;
+use std::{mem, slice};
 
 use super::dtype::DType::{self, Bool, F32, F64};
 use super::math;
@@ -465,15 +464,10 @@ fn floor_divide(a: f64, b: f64) -> f64 {
 #[inline(always)]
 fn remainder(a: f64, b: f64) -> f64 {
     let rest = a % b;
-    if b == 0.0 || rest.is_nan() {
-        rest
-    } else if rest == 0.0 {
-        0f64.copysign(b)
-    } else if (b < 0.0) != (rest < 0.0) {
-        rest + b
-    } else {
-        rest
+    if rest == 0.0 {
+        return 0f64.copysign(b);
     }
+    if (b < 0.0) == (rest < 0.0) || rest.is_nan() { rest } else { rest + b }
 }
 
 /// Returns the loop that converts elements from one type to another.
@@ -482,8 +476,8 @@ pub fn cast(from: DType, to: DType) -> Option<Kernel> {
     let loops = match (from, to) {
         (_, Bool) => return numbers!(from, A, unary(|x: A| x != (0 as A))),
         (Bool, _) => return numbers!(to, T, unary(|x: u8| u8::from(x != 0) as T)),
-        // This reproduces NumPy's results on x86. Small types keep the lowest bits of a 32-bit integer, so -5.0 becomes
-        // 251 as U8.
+        // These conversions give NumPy's results on x86. A small integer type takes the lowest bits of the 32-bit
+        // result, so -5.0 becomes 251 as `U8`.
         (F32 | F64, _) => floats!(from, A, {
             match to {
                 DType::I8 => Some(unary(|x: A| to_i32(f64::from(x)) as i8)),

@@ -12,7 +12,7 @@
 //! let numbers = ExpressionNode::count(vec![1000]);
 //! let squares = ExpressionNode::map("square", &[numbers], &[1000]).unwrap();
 //! let roots = [ExpressionNode::fold(Fold::Sum, &squares, vec![true]).unwrap()];
-//! assert!(coterie_array::explain(&roots, None).unwrap().contains("computes the sum"));
+//! assert!(coterie_array::explain(&roots).unwrap().contains("computes the sum"));
 //!
 //! let settings = SolveSettings { threads: 2, ..SolveSettings::default() };
 //! let blocks = coterie_array::compute(&roots, settings).unwrap();
@@ -104,10 +104,10 @@ mod split;
 mod workers;
 
 pub use bins::count_in_bins;
+pub use boxes::{Bounds, Region};
 pub use dtype::DType;
 pub use expression::{
-    ArrayPart, Axis, AxisSpan, Block, BlockFunction, Call, Expression, ExpressionNode, FunctionFailure,
-    FunctionInput, Op,
+    Axis, AxisSpan, Block, BlockFunction, Call, Expression, ExpressionNode, FunctionFailure, Op, Trace,
 };
 pub use fold::Fold;
 pub use grid::grid;

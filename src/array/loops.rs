@@ -8,13 +8,12 @@
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::slice;
 use std::sync::Arc;
 
-use super::boxes::{Region, box_count, lengths, region, whole};
+use super::boxes::{Bounds, Cuts, Region, box_count, lengths, region, whole};
 use super::chunks::area;
-use super::expression::{ArrayPart, Axis, AxisSpan, Call, Expression, ExpressionNode, Op, compose, shifted};
+use super::expression::{Axis, AxisSpan, Call, Expression, ExpressionNode, Op, compose, shifted};
 use super::plan::{REPEATED, weight};
 use super::program::{PARTS, ValueKey, read_part, value_key};
 use super::rewrite;
@@ -25,23 +24,21 @@ const DEPTH: usize = 200;
 /// Inlines the calls of traceable functions.
 pub(super) fn with_loops(roots: &[Expression]) -> Vec<Expression> {
     let order = rewrite::order(roots);
-    let is_known = |node: &Expression| matches!(&node.op, Op::Call(call) if call.function.is_traceable());
+    let is_known = |node: &Expression| matches!(&node.op, Op::Call(call) if call.is_traceable);
     if !order.iter().any(is_known) {
         return roots.to_vec();
     }
     let mut costs = Costs::default();
-    rewrite::rewritten(roots, &order, |_, node| match &node.op {
-        Op::Call(call) if is_known(node) && node.size() > 0 => {
-            let costs: Vec<usize> = node.op.inputs().map(|input| costs.of(input)).collect();
-            looped(node, call, &costs)
-        }
-        _ => None,
+    rewrite::rewritten(roots, &order, |_, node| {
+        (is_known(node) && node.size() > 0).then(|| looped(node, &mut costs))?
     })
 }
 
 /// Returns the result of a function as an expression of its inputs.
-fn looped(node: &Expression, call: &Call, costs: &[usize]) -> Option<Expression> {
-    let kinds: Vec<Vec<usize>> = (0..node.shape.len()).map(|dim| kinds(call, dim)).collect();
+fn looped(node: &Expression, costs: &mut Costs) -> Option<Expression> {
+    let call = node.as_call();
+    let costs: Vec<usize> = node.inputs.iter().map(|input| costs.of(input)).collect();
+    let kinds: Cuts = (0..node.shape.len()).map(|dim| kinds(call, dim)).collect();
     let count = box_count(&kinds);
     if count > PARTS {
         return None;
@@ -51,30 +48,28 @@ fn looped(node: &Expression, call: &Call, costs: &[usize]) -> Option<Expression>
     let mut uniform: Option<Expression> = None;
     let is_uniform = groups.iter().all(|blocks| {
         let repeats = call.cuts.iter().map(|cuts| cuts.len() > 2).collect();
-        let result = Blocks::new(call, blocks, repeats).and_then(|mut kind| kind.result(&node.shape, costs));
+        let result = Blocks::new(node, blocks, repeats).and_then(|mut kind| kind.result(&node.shape, &costs));
         result.is_some_and(|result| uniform.get_or_insert_with(|| Arc::clone(&result)).is_same(&result))
     });
     if is_uniform {
         return uniform;
     }
     if costs.contains(&usize::MAX) {
-        return None; // an input calls a function, whose blocks would be computed once per part
+        return None; // an input calls a function, and each part would repeat that call
     }
     let mut parts = Vec::new();
     for blocks in groups {
-        let mut add = |blocks: &[Range<usize>]| {
-            let mut kind = Blocks::new(call, blocks, blocks.iter().map(|range| range.len() > 1).collect())?;
+        let mut add = |blocks: &Bounds| {
+            let mut kind = Blocks::new(node, blocks, blocks.iter().map(|range| range.len() > 1).collect())?;
             let origin = kind.first.iter().map(|range| range.start).collect();
             kind.first = whole(&lengths(&kind.first));
             let shape = lengths(&area(&call.cuts, blocks));
-            parts.push(ArrayPart { origin, expression: kind.result(&shape, costs)? });
+            parts.push((origin, kind.result(&shape, &costs)?));
             (parts.len() <= PARTS).then_some(())
         };
-        // If one expression for all these blocks would depend on the block's position or be too expensive, try each
-        // block as a separate part.
+        // Try one part for all blocks of this kind. If that is impossible or too slow, try one part for each block.
         if add(&blocks).is_none() {
-            let single: Vec<Vec<usize>> =
-                blocks.into_iter().map(|range| (range.start..=range.end).collect()).collect();
+            let single: Cuts = blocks.into_iter().map(|range| (range.start..=range.end).collect()).collect();
             (0..box_count(&single)).try_for_each(|block| add(&region(&single, block)))?;
         }
     }
@@ -88,8 +83,7 @@ fn kinds(call: &Call, dim: usize) -> Vec<usize> {
     let cuts = &call.cuts[dim];
     let last = cuts.len() - 2;
     let kind = |block: usize| {
-        let spans = call.inputs.iter().flat_map(|input| &input.spans);
-        let inputs = spans.filter_map(|span| match span {
+        let inputs = call.spans.iter().flatten().filter_map(|span| match span {
             AxisSpan::Ranges(along, ranges) if *along == dim => {
                 Some((ranges[block].len(), ranges[block].start as isize - cuts[block] as isize))
             }
@@ -99,14 +93,11 @@ fn kinds(call: &Call, dim: usize) -> Vec<usize> {
         // expressions for them.
         (block == 0, block == last, cuts[block + 1] - cuts[block], inputs.collect::<Vec<_>>())
     };
-    let mut starts = vec![0];
-    starts.extend((1..=last).filter(|block| kind(*block) != kind(block - 1)));
-    starts.push(last + 1);
-    starts
+    (0..=last).filter(|block| *block == 0 || kind(*block) != kind(block - 1)).chain([last + 1]).collect()
 }
 
-/// The number of operations per element of each expression. `usize::MAX` marks an expression that calls a
-/// function, which must not be called more than once.
+/// The number of operations per element of each expression. An expression that calls a function has the cost
+/// `usize::MAX`, because inlining must never repeat a call.
 #[derive(Default)]
 struct Costs(BTreeMap<*const ExpressionNode, (usize, Expression)>);
 
@@ -114,11 +105,11 @@ impl Costs {
     fn of(&mut self, root: &Expression) -> usize {
         let is_known = |node: &Expression| self.0.contains_key(&Arc::as_ptr(node));
         for node in rewrite::order_without(slice::from_ref(root), is_known) {
-            let below = node.op.inputs().map(|input| self.0[&Arc::as_ptr(input)].0);
+            let below = node.inputs.iter().map(|input| self.0[&Arc::as_ptr(input)].0);
             let cost = match &node.op {
                 Op::Call(_) => usize::MAX,
-                Op::Map { .. } | Op::Random(..) => below.fold(weight(&node.op), usize::saturating_add),
-                Op::View { .. } | Op::Assemble(_) => below.max().unwrap_or(0),
+                Op::Map(..) | Op::Random(..) => below.fold(weight(&node.op), usize::saturating_add),
+                Op::View(_) | Op::Assemble(_) => below.max().unwrap_or(0),
                 _ => 0, // a leaf, or the result of an earlier pass
             };
             // The entry keeps the node alive, so that no other node gets its address.
@@ -130,7 +121,8 @@ impl Costs {
 
 /// Blocks that have the same expression, apart from their position.
 struct Blocks<'a> {
-    call: &'a Call,
+    /// The node that calls the function.
+    node: &'a Expression,
     /// The box that the first block covers in the expression that `result` returns.
     first: Region,
     /// For each axis, whether there are several blocks along it.
@@ -149,14 +141,15 @@ struct Blocks<'a> {
 
 impl<'a> Blocks<'a> {
     /// Traces the function for the first of the given blocks. `blocks` has their range of indices along each axis.
-    fn new(call: &'a Call, blocks: &[Range<usize>], repeats: Vec<bool>) -> Option<Self> {
+    fn new(node: &'a Expression, blocks: &Bounds, repeats: Vec<bool>) -> Option<Self> {
+        let call = node.as_call();
         let coordinates: Vec<usize> = blocks.iter().map(|range| range.start).collect();
         let first = area(&call.cuts, &coordinates.iter().map(|at| *at..at + 1).collect::<Vec<_>>());
-        let needed = call.input_regions(&coordinates);
+        let needed = node.input_regions(&coordinates);
         let (result, inputs) = call.function.traced(&coordinates, &first, &needed)?;
-        let (inputs, reads) = (inputs.into_iter().zip(needed).collect(), vec![0; call.inputs.len()]);
+        let (inputs, reads) = (inputs.into_iter().zip(needed).collect(), vec![0; node.inputs.len()]);
         let kind =
-            Self { call, first, repeats, result, inputs, reads, operations: 0, known: BTreeMap::new() };
+            Self { node, first, repeats, result, inputs, reads, operations: 0, known: BTreeMap::new() };
         (kind.result.depth <= DEPTH).then_some(kind)
     }
 
@@ -184,13 +177,13 @@ impl<'a> Blocks<'a> {
         let input = self.inputs.iter().position(|(block, _)| Arc::ptr_eq(block, node));
         let joined = match &node.op {
             _ if input.is_some() => self.input(input?, &axes, shape)?,
-            Op::Map { inputs, .. } => {
+            Op::Map(..) => {
                 self.operations += 1;
-                let inputs = inputs.iter().map(|input| self.joined(input, axes.clone(), shape));
+                let inputs = node.inputs.iter().map(|input| self.joined(input, axes.clone(), shape));
                 node.with_inputs(shape, inputs.collect::<Option<_>>()?)
             }
-            Op::View { input, axes: inner } => self.joined(input, compose(inner, &axes, shape), shape)?,
-            Op::Assemble(parts) => self.assembled(node, parts, &axes, shape)?,
+            Op::View(inner) => self.joined(&node.inputs[0], compose(inner, &axes, shape), shape)?,
+            Op::Assemble(_) => self.assembled(node, &axes, shape)?,
             // An array created inside the function is indexed from 0 in every block. So a single view works
             // for all blocks only if the array is constant along every axis that has several blocks.
             Op::Memory(memory) => {
@@ -215,8 +208,7 @@ impl<'a> Blocks<'a> {
     /// Returns a view of the function's input for all blocks. The traced function reads its own block at `axes`.
     fn input(&mut self, input: usize, axes: &[Axis], shape: &[usize]) -> Option<Expression> {
         let (_, region) = &self.inputs[input];
-        let input_of_call = &self.call.inputs[input];
-        for (axis, span) in axes.iter().zip(&input_of_call.spans) {
+        for (axis, span) in axes.iter().zip(&self.node.as_call().spans[input]) {
             // A block's input region must move by the same offset as the block itself.
             let along = match span {
                 AxisSpan::Ranges(dim, _) | AxisSpan::Same(dim) if self.repeats[*dim] => Some(*dim),
@@ -229,16 +221,11 @@ impl<'a> Blocks<'a> {
         }
         self.reads[input] += 1;
         let moved = compose(&shifted(region.iter().map(|range| range.start as isize)), axes, shape);
-        Some(ExpressionNode::view(&input_of_call.expression, shape.to_vec(), moved))
+        Some(ExpressionNode::view(&self.node.inputs[input], shape.to_vec(), moved))
     }
 
-    fn assembled(
-        &mut self,
-        node: &Expression,
-        parts: &[ArrayPart],
-        axes: &[Axis],
-        shape: &[usize],
-    ) -> Option<Expression> {
+    fn assembled(&mut self, node: &Expression, axes: &[Axis], shape: &[usize]) -> Option<Expression> {
+        let Op::Assemble(boxes) = &node.op else { return None };
         if axes.iter().any(|axis| matches!(axis, Axis::Table { .. })) {
             return None;
         }
@@ -246,7 +233,7 @@ impl<'a> Blocks<'a> {
         let block = block.map(|((range, repeats), length)| if *repeats { range.clone() } else { 0..*length });
         let block: Vec<_> = block.collect();
         let mut met = Vec::new();
-        for part in parts {
+        for (part, input) in boxes.iter().zip(&node.inputs) {
             let Some((within, inner)) = read_part(part, axes, &block) else { continue };
             let (mut origin, mut lengths) = (vec![0; shape.len()], shape.to_vec());
             for (dim, range) in within.iter().enumerate() {
@@ -261,10 +248,10 @@ impl<'a> Blocks<'a> {
             if lengths == shape {
                 met.clear(); // this part overwrites all earlier parts
             }
-            met.push(ArrayPart { origin, expression: self.joined(&part.expression, inner, &lengths)? });
+            met.push((origin, self.joined(input, inner, &lengths)?));
         }
         match &met[..] {
-            [part] if part.expression.shape == shape => Some(Arc::clone(&part.expression)),
+            [(_, part)] if part.shape == shape => Some(Arc::clone(part)),
             _ => Some(ExpressionNode::assemble(met, shape.to_vec(), node.dtype)),
         }
     }

@@ -10,11 +10,11 @@ use std::{io, ptr};
 
 use rustix::mm::{self, MapFlags, ProtFlags};
 
-use super::boxes::{common, count, lengths, whole};
+use super::boxes::{Bounds, common, count, lengths, offset, whole};
 use super::dtype::DType;
 use super::expression::Block;
 use super::frame::copy;
-use super::run::ComputeError;
+use super::run::{ComputeError, Result};
 use super::spill::SpilledBlock;
 
 /// The elements of an array in memory.
@@ -24,8 +24,8 @@ pub struct ElementMemory {
     pub(super) start: *const u8,
     /// For each axis, the distance to the next element in bytes.
     pub(super) strides: Vec<isize>,
-    /// The addresses that may be read: the extent of the array that was originally borrowed.
-    reach: Range<isize>,
+    /// The addresses that may be read. All views of an array have the extent of that array.
+    pub(super) reach: Range<isize>,
     /// Keeps the memory alive.
     owner: Arc<dyn Any + Send + Sync>,
 }
@@ -69,11 +69,6 @@ impl ElementMemory {
     /// Returns another view of the same memory.
     pub(super) fn with(&self, start: *const u8, strides: Vec<isize>) -> Self {
         Self { start, strides, reach: self.reach.clone(), owner: Arc::clone(&self.owner) }
-    }
-
-    /// Whether `self` and `other` are views of the same memory.
-    pub(super) fn has_owner_of(&self, other: &Self) -> bool {
-        self.reach == other.reach
     }
 
     /// Whether elements of `size` bytes at these distances from the first element lie in this memory.
@@ -120,7 +115,7 @@ pub(super) struct Buffer {
     /// The allocation in which the buffer lies, or `None` if the buffer is mapped from a file.
     allocation: Option<(*mut u8, Layout)>,
     /// Keeps a mapped part of the spill file from being freed.
-    _spilled: Option<Arc<SpilledBlock>>,
+    pub(super) spilled: Option<Arc<SpilledBlock>>,
 }
 
 // SAFETY: a buffer is plain memory; code that writes to it explains why no other thread does so.
@@ -148,27 +143,21 @@ impl Buffer {
             // SAFETY: the range was just allocated. The call is only advice, so an error can be ignored.
             let _ = unsafe { mm::madvise(start.cast(), bytes / HUGE * HUGE, mm::Advice::LinuxHugepage) };
         }
-        Some(Self { start, bytes, allocation: Some((base, layout)), _spilled: None })
+        Some(Self { start, bytes, allocation: Some((base, layout)), spilled: None })
     }
 
-    /// Maps a part of a temporary file, whose disk space must already be reserved or written. For a part of the
-    /// spill file, `spilled` is the block that owns the part.
-    pub(super) fn map(
-        file: &File,
-        offset: u64,
-        bytes: usize,
-        spilled: Option<Arc<SpilledBlock>>,
-    ) -> io::Result<Self> {
+    /// Maps a part of a temporary file, whose disk space must already be reserved or written.
+    pub(super) fn map(file: &File, offset: u64, bytes: usize) -> io::Result<Self> {
         let access = ProtFlags::READ | ProtFlags::WRITE;
         // SAFETY: a new mapping, at an address that the system chooses. Nobody else can open the file.
         let start = unsafe { mm::mmap(ptr::null_mut(), bytes, access, MapFlags::SHARED, file, offset) }?;
-        Ok(Self { start: start.cast(), bytes, allocation: None, _spilled: spilled })
+        Ok(Self { start: start.cast(), bytes, allocation: None, spilled: None })
     }
 
     /// Returns the first `count` words. The buffer must be mapped from a file, so that all bytes are initialized.
     pub(super) fn words(&mut self, count: usize) -> &mut [u64] {
         assert!(self.allocation.is_none() && count * 8 <= self.bytes);
-        // SAFETY: a mapping is aligned, has these words, and is borrowed exclusively.
+        // SAFETY: a mapping is aligned to a page, its length was checked above, and `self` is borrowed exclusively.
         unsafe { std::slice::from_raw_parts_mut(self.start.cast(), count) }
     }
 
@@ -192,7 +181,7 @@ impl Drop for Buffer {
 }
 
 /// Returns a new block for a box, and the buffer in which its elements have to be written.
-pub(super) fn new_block(region: &[Range<usize>], dtype: DType) -> Result<(Block, Arc<Buffer>), ComputeError> {
+pub(super) fn new_block(region: &Bounds, dtype: DType) -> Result<(Block, Arc<Buffer>)> {
     let (shape, bytes) = (lengths(region), count(region) * dtype.size());
     let buffer = Arc::new(Buffer::new(bytes).ok_or_else(|| ComputeError::no_memory(bytes, "a block"))?);
     Ok((Block { memory: ElementMemory::dense(Arc::clone(&buffer), &shape, dtype), shape, dtype }, buffer))
@@ -200,23 +189,13 @@ pub(super) fn new_block(region: &[Range<usize>], dtype: DType) -> Result<(Block,
 
 /// Copies the box `part` from `block`, which covers the box `from`, into `buffer`, which covers the box `to`
 /// in C order. No other thread may use that part of the buffer.
-pub(super) fn copy_box(
-    part: &[Range<usize>],
-    block: &Block,
-    from: &[Range<usize>],
-    buffer: &Buffer,
-    to: &[Range<usize>],
-) {
+pub(super) fn copy_box(part: &Bounds, block: &Block, from: &Bounds, buffer: &Buffer, to: &Bounds) {
     let size = block.dtype.size();
     let is_inside = common(part, from) == part && common(part, to) == part;
     assert!(is_inside && lengths(from) == block.shape && count(to) * size <= buffer.bytes);
-    let offset = |origin: &[Range<usize>], strides: &[isize]| -> isize {
-        let axes = part.iter().zip(origin).zip(strides);
-        axes.map(|((part, origin), stride)| (part.start - origin.start) as isize * stride).sum()
-    };
     let (inner, outer) = (&block.memory.strides, strides(&lengths(to), size));
-    let source = block.memory.start.wrapping_offset(offset(from, inner));
-    let target = buffer.start().wrapping_offset(offset(to, &outer));
+    let source = block.memory.start.wrapping_offset(offset(part, inner) - offset(from, inner));
+    let target = buffer.start().wrapping_offset(offset(part, &outer) - offset(to, &outer));
     // SAFETY: the box lies in both `from` and `to`, as asserted above.
     unsafe { copy(source, inner, target, &outer, &lengths(part), size) }
 }

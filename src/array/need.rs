@@ -1,5 +1,5 @@
-//! Finds, for each expression, the box that the results depend on. Passes compute only these boxes, so selecting one
-//! month of a climatology, or one station, reads only the chunks of that selection.
+//! Finds, for each expression, the box that the results depend on. Passes compute only these boxes. So if a user
+//! selects a small part of a result, only the chunks for that part are read.
 
 #![forbid(unsafe_code)]
 
@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::boxes::{Cuts, Region, bounding, count, hull, whole};
+use super::boxes::{Bounds, Cuts, Region, bounding, common, count, hull, whole};
 use super::chunks::{area, chunk_numbers, read_region};
 use super::expression::{AxisSpan, Expression, ExpressionNode, Op, axis_groups};
 use super::rewrite;
@@ -20,41 +20,35 @@ pub(super) fn needs(roots: &[Expression]) -> Needs {
     // In reverse topological order, all readers of a node come before it.
     for node in rewrite::order(roots).iter().rev() {
         let Some(region) = needs.get(&Arc::as_ptr(node)).cloned() else { continue };
-        for (number, input) in node.op.inputs().enumerate() {
-            let Some(read) = read_of_input(node, &region, number, input) else { continue };
+        for (number, input) in node.inputs.iter().enumerate() {
+            let Some(read) = read_of_input(node, &region, number) else { continue };
             needs.entry(Arc::as_ptr(input)).and_modify(|all| *all = bounding(all, &read)).or_insert(read);
         }
     }
     needs
 }
 
-/// Returns the box of `input` that is needed to compute `region` of `node`, or `None` if nothing is needed.
-/// `number` is the position of `input` among the node's inputs.
-pub(super) fn read_of_input(
-    node: &Expression,
-    region: &[Range<usize>],
-    number: usize,
-    input: &Expression,
-) -> Option<Region> {
+/// Returns the box of the node's input with this index that is needed to compute `region` of the node. Returns `None`
+/// if nothing of that input is needed.
+pub(super) fn read_of_input(node: &Expression, region: &Bounds, number: usize) -> Option<Region> {
+    let input = &node.inputs[number];
     let all = || whole(&input.shape);
     Some(match &node.op {
-        // An empty result may still depend on a function that raises an error.
+        // The input of an empty result is computed all the same, so that errors in its functions are reported.
         _ if count(region) == 0 => all(),
-        Op::View { axes, .. } => read_region(axes, region),
-        Op::Reshape(_) => before_reshape(region, &node.shape, &input.shape),
-        Op::Assemble(parts) => {
-            let axes = region.iter().zip(&parts[number].origin).zip(&input.shape);
-            let inner = |((range, origin), length): ((&Range<usize>, &usize), &usize)| {
-                range.start.saturating_sub(*origin)..range.end.saturating_sub(*origin).min(*length)
-            };
-            Some(axes.map(inner).collect::<Region>()).filter(|inner| count(inner) > 0)?
+        Op::View(axes) => read_region(axes, region),
+        Op::Reshape => before_reshape(region, &node.shape, &input.shape),
+        Op::Assemble(boxes) => {
+            let shared = Some(common(region, &boxes[number])).filter(|shared| count(shared) > 0)?;
+            let axes = shared.iter().zip(&boxes[number]);
+            axes.map(|(range, part)| range.start - part.start..range.end - part.start).collect()
         }
-        Op::Fold { reduced, .. } => {
+        Op::Fold(_, reduced) => {
             let mut kept = region.iter().cloned();
             let range = |(all, reduced): (_, &bool)| if *reduced { Some(all) } else { kept.next() };
             all().into_iter().zip(reduced).map(range).collect::<Option<_>>()?
         }
-        Op::Scan { axis, .. } => {
+        Op::Scan(_, axis) => {
             let mut read = region.to_vec();
             read[*axis].start = 0;
             read
@@ -71,14 +65,14 @@ pub(super) fn read_of_input(
                     ranges.filter(|range| !range.is_empty()).cloned().reduce(hull)
                 }
             };
-            call.inputs[number].spans.iter().zip(all()).map(span).collect::<Option<_>>()?
+            call.spans[number].iter().zip(all()).map(span).collect::<Option<_>>()?
         }
         _ => region.to_vec(),
     })
 }
 
 /// Maps a box in the shape `new` to its bounding box in the shape `old`.
-fn before_reshape(region: &[Range<usize>], new: &[usize], old: &[usize]) -> Region {
+fn before_reshape(region: &Bounds, new: &[usize], old: &[usize]) -> Region {
     let mut read = whole(old);
     for (from, to) in axis_groups(old, new) {
         let mut first = to.clone().fold(0, |flat, dim| flat * new[dim] + region[dim].start);
@@ -97,7 +91,7 @@ fn before_reshape(region: &[Range<usize>], new: &[usize], old: &[usize]) -> Regi
 }
 
 /// Restricts cuts to a box.
-pub(super) fn clipped(cuts: Cuts, region: &[Range<usize>]) -> Cuts {
+pub(super) fn clipped(cuts: Cuts, region: &Bounds) -> Cuts {
     let clip = |(cuts, range): (Vec<usize>, &Range<usize>)| {
         let inner = cuts.into_iter().filter(|cut| range.start < *cut && *cut < range.end);
         std::iter::once(range.start).chain(inner).chain([range.end]).collect()

@@ -1,9 +1,9 @@
 //! The plan of a computation: which expressions get memory of their own, in which order they are computed,
 //! and how long each result is kept.
 //!
-//! All other expressions are computed where they are needed, and are not stored. To avoid repeating work, an expression
-//! is also kept if it is needed in several places and takes many operations. The running time then grows with the
-//! number of operations, instead of doubling with each step of a loop.
+//! Expressions that get memory are called *kept*. All others are recomputed wherever they are needed. An expression
+//! that takes many operations and is needed in several places is kept, because otherwise the running time could
+//! double with each iteration of a user's loop.
 
 #![forbid(unsafe_code)]
 
@@ -61,7 +61,8 @@ impl Node {
     }
 }
 
-/// Identifies the reader of an expression: `(node, operand)`, or `(usize::MAX, level)` for a whole pass.
+/// Identifies a place where an expression is read. It is `(node, operand)` for one input of a node,
+/// `(node, usize::MAX)` for all inputs of a shared node, and `(usize::MAX, level)` for a whole pass.
 type Reader = (usize, usize);
 
 pub(super) struct Plan {
@@ -85,8 +86,8 @@ impl Plan {
         let root_numbers: BTreeSet<usize> = roots.iter().map(number).collect();
         let mut nodes: Vec<Node> = Vec::new();
         for expression in &order {
-            let inputs: Vec<usize> = expression.op.inputs().map(number).collect();
-            let is_reshape = matches!(expression.op, Op::Reshape(_));
+            let inputs: Vec<usize> = expression.inputs.iter().map(number).collect();
+            let is_reshape = matches!(expression.op, Op::Reshape);
             // A reshape needs its input in memory in C order. A function needs an input in memory if every call
             // reads all of it.
             for (operand, input) in inputs.iter().enumerate() {
@@ -106,8 +107,8 @@ impl Plan {
                 nesting: 0,
             });
         }
-        // Whether a node is shared depends on the passes that read it, and keeping a shared node adds a pass. So the
-        // levels are set both before and after choosing the nodes to keep.
+        // The levels are set twice. `find_shared` needs them to tell passes apart, and they change again when shared
+        // nodes are kept, because each kept node adds a pass.
         set_levels(&mut nodes);
         find_shared(&mut nodes, &root_numbers);
         keep_repeated_nodes(&mut nodes, room, may_add_blocks);
@@ -131,11 +132,7 @@ impl Plan {
 
 /// Whether the operation always ends a pass.
 pub(super) fn ends_a_pass(op: &Op) -> bool {
-    match op {
-        Op::Fold { .. } | Op::Scan { .. } | Op::Reshape(_) => true,
-        Op::Call(call) => call.is_whole(),
-        _ => false,
-    }
+    matches!(op, Op::Fold(..) | Op::Scan(..) | Op::Reshape) || matches!(op, Op::Call(call) if call.is_whole())
 }
 
 /// Sets each node's level to the highest level among its inputs, plus one if the node is kept.
@@ -162,8 +159,8 @@ fn find_shared(nodes: &mut [Node], roots: &BTreeSet<usize>) {
             _ => (at, usize::MAX),
         };
         // A reduction reads all of its input in its own pass.
-        let is_together = is_elementwise(&node.expression.op)
-            || matches!(node.expression.op, Op::Fold { .. } | Op::Scan { .. });
+        let op = &node.expression.op;
+        let is_together = is_elementwise(op) || matches!(op, Op::Fold(..) | Op::Scan(..));
         for (operand, input) in node.inputs.clone().into_iter().enumerate() {
             let reader = if is_together { own } else { (at, operand) };
             nodes[input].is_shared |= *readers[input].get_or_insert(reader) != reader;
@@ -179,7 +176,7 @@ fn keep_repeated_nodes(nodes: &mut [Node], room: usize, may_add_blocks: bool) {
         let expression = Arc::clone(&nodes[at].expression);
         // A list of indices cannot be split across the parts of an assembled array. So an assembled input of such
         // a view is computed first: in blocks if it reads chunks, and otherwise as a whole.
-        if let Op::View { axes, .. } = &expression.op {
+        if let Op::View(axes) = &expression.op {
             let input = nodes[at].inputs[0];
             let input = &mut nodes[input];
             let crosses = |(axis, at): (&Axis, u32)| {
@@ -218,13 +215,12 @@ fn keep_repeated_nodes(nodes: &mut [Node], room: usize, may_add_blocks: bool) {
 /// inputs.
 fn joined_axes(node: &Expression, inner: u64) -> u64 {
     match &node.op {
-        Op::View { axes, .. } => {
+        Op::View(axes) => {
             let joined = axes.iter().zip(0..).filter(|(_, at)| inner >> at & 1 == 1);
             joined.filter_map(|(axis, _)| axis.dim()).fold(0, |axes, dim| axes | 1 << dim)
         }
-        Op::Assemble(parts) => {
-            let is_joined =
-                |dim: &usize| parts.iter().any(|part| part.expression.shape[*dim] != node.shape[*dim]);
+        Op::Assemble(_) => {
+            let is_joined = |dim: &usize| node.inputs.iter().any(|part| part.shape[*dim] != node.shape[*dim]);
             (0..node.shape.len()).filter(is_joined).fold(inner, |axes, dim| axes | 1 << dim)
         }
         _ => inner,
@@ -236,7 +232,7 @@ pub(super) fn weight(op: &Op) -> usize {
     match op {
         Op::Memory(_) => 0,
         Op::Random(..) | Op::Call(_) => 8,
-        Op::Map { name, .. } => match &**name {
+        Op::Map(name, _) => match &**name {
             "sin" | "cos" | "tan" | "exp" | "log" | "power" | "arctan2" | "tanh" => 4,
             _ => 1,
         },
@@ -244,8 +240,8 @@ pub(super) fn weight(op: &Op) -> usize {
     }
 }
 
-/// Whether an expression takes more than `limit` operations per element. An operation counts once for each
-/// distinct `Reader`, because several uses by the same reader share one computation.
+/// Whether an expression takes more than `limit` operations per element. An operation that is used several times at
+/// the same indices (by the same `Reader`) is computed only once, so it counts only once.
 fn costs_more_than(nodes: &[Node], root: usize, limit: usize) -> bool {
     let mut cost = 0;
     let mut seen: BTreeSet<(usize, Reader)> = BTreeSet::new();
@@ -269,7 +265,7 @@ fn costs_more_than(nodes: &[Node], root: usize, limit: usize) -> bool {
 
 /// Whether each element of the result reads the operation's inputs at that element's own index.
 fn is_elementwise(op: &Op) -> bool {
-    matches!(op, Op::Map { .. }) || matches!(op, Op::Call(call) if call.is_elementwise())
+    matches!(op, Op::Map(..)) || matches!(op, Op::Call(call) if call.is_elementwise())
 }
 
 /// Returns for each expression the last level that reads it.

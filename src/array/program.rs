@@ -10,10 +10,10 @@ use std::{mem, slice};
 
 use coterie_core::base::random::Random;
 
-use super::boxes::{BoxIndex, Cuts, Region, box_count, lengths, region, whole};
+use super::boxes::{Bounds, BoxIndex, Cuts, Region, box_count, lengths, region, whole};
 use super::chunks::{ChunkedArray, read_region};
 use super::dtype::DType;
-use super::expression::{ArrayPart, Axis, Expression, ExpressionNode, Op, compose, identity};
+use super::expression::{Axis, Expression, ExpressionNode, Op, compose, identity};
 use super::grid::steps_to;
 use super::kernel::{self, Kernel};
 use super::memory::{ElementMemory, strides};
@@ -23,7 +23,7 @@ use super::site::{CallSite, SiteInputs, find_last_readers};
 
 /// Maps an element's index in the box to the address at which the element is read. The address is `base` plus an offset
 /// for each axis. That offset is the axis's step times the index, plus the entry of the axis's table, if it has one.
-#[derive(Clone, Debug, Default)]
+#[derive(Default)]
 pub(super) struct Address {
     pub(super) base: isize,
     pub(super) steps: Vec<isize>,
@@ -31,10 +31,10 @@ pub(super) struct Address {
 }
 
 impl Address {
-    /// Returns where a box of the given shape reads an input with these strides, if `axes` map the box to the
-    /// input.
-    pub(super) fn new(axes: &[Axis], strides: &[isize], shape: &[usize]) -> Self {
-        let mut address = Self { base: 0, steps: vec![0; shape.len()], tables: vec![None; shape.len()] };
+    /// Returns the address for a box with `ndim` axes. The box reads an input at `axes`, and the input has these
+    /// strides.
+    pub(super) fn new(axes: &[Axis], strides: &[isize], ndim: usize) -> Self {
+        let mut address = Self { base: 0, steps: vec![0; ndim], tables: vec![None; ndim] };
         for (axis, stride) in axes.iter().zip(strides) {
             match axis {
                 Axis::Fixed(at) => address.base += *at as isize * stride,
@@ -54,7 +54,7 @@ impl Address {
     }
 
     /// Whether all elements that a box reads lie in the memory.
-    pub(super) fn fits(&self, region: &[Range<usize>], memory: &ElementMemory, size: usize) -> bool {
+    pub(super) fn fits(&self, region: &Bounds, memory: &ElementMemory, size: usize) -> bool {
         if region.iter().any(Range::is_empty) {
             return true;
         }
@@ -73,8 +73,7 @@ impl Address {
     }
 }
 
-/// The source of a leaf's elements.
-#[derive(Debug)]
+/// The source of a leaf's elements. A leaf is an input of a program.
 pub(super) enum LeafSource {
     Memory(ElementMemory),
     Count,
@@ -85,7 +84,6 @@ pub(super) enum LeafSource {
     Parts(Vec<Program>, BoxIndex),
 }
 
-#[derive(Debug)]
 pub(super) struct Leaf {
     pub(super) source: LeafSource,
     pub(super) address: Address,
@@ -105,26 +103,13 @@ impl Leaf {
 }
 
 /// One step of a program. Values are numbered, and each is written by a single step.
-#[derive(Debug)]
 pub(super) enum Step {
-    Load {
-        leaf: usize,
-        value: usize,
-    },
+    /// Reads a tile of the leaf with this index.
+    Load { leaf: usize, value: usize },
     /// Applies a kernel. `more` is the number of extra elements that are computed beyond the end of the tile.
-    Apply {
-        kernel: Kernel,
-        known: Option<Fusible>,
-        inputs: Vec<usize>,
-        outputs: Vec<usize>,
-        more: usize,
-    },
+    Apply { kernel: Kernel, known: Option<Fusible>, inputs: Vec<usize>, outputs: Vec<usize>, more: usize },
     /// The elements of the value `of`, starting at the offset `by`.
-    Shift {
-        of: usize,
-        by: usize,
-        value: usize,
-    },
+    Shift { of: usize, by: usize, value: usize },
 }
 
 impl Step {
@@ -163,7 +148,7 @@ pub(super) enum Fusible {
 }
 
 /// A list of steps that computes a tile of the results.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Program {
     /// The box in which the program is valid.
     pub(super) within: Region,
@@ -180,7 +165,7 @@ pub(super) struct Program {
 
 impl Program {
     /// Returns the shape of the tiles for a box: long rows, or squares if an input is transposed.
-    pub(super) fn tile(&self, within: &[Range<usize>]) -> Vec<usize> {
+    pub(super) fn tile(&self, within: &Bounds) -> Vec<usize> {
         let shape = lengths(within);
         let mut tile = vec![1; shape.len()];
         if let Some(row) = tile.last_mut()
@@ -225,7 +210,6 @@ impl Program {
 }
 
 /// Expressions over one box, compiled to programs.
-#[derive(Debug)]
 pub(super) struct ProgramPiece {
     pub(super) shape: Vec<usize>,
     /// Programs for non-overlapping parts of the box, in C order. Usually there is only one part.
@@ -242,8 +226,10 @@ pub(super) type ChunkedArrays = BTreeMap<usize, Arc<ChunkedArray>>;
 /// The elements of the expressions that are computed already.
 pub(super) type FinishedResults = BTreeMap<*const ExpressionNode, ElementMemory>;
 
+/// The result of a compilation.
+type Compiled<T> = Result<T, PinnedExpression>;
+
 /// A compilation error: this expression must first be computed in a pass of its own.
-#[derive(Debug)]
 pub(super) struct PinnedExpression(pub(super) Expression);
 
 /// The maximum number of elements in a tile: enough to keep a loop busy, and few enough that several tiles
@@ -260,10 +246,10 @@ pub(super) const PARTS: usize = 256;
 
 impl ProgramPiece {
     pub(super) fn new(
-        expressions: &[&Expression],
+        expressions: &[Expression],
         done: &FinishedResults,
         arrays: &mut ChunkedArrays,
-    ) -> Result<Self, PinnedExpression> {
+    ) -> Compiled<Self> {
         let shape = &expressions[0].shape;
         let (program, known, sites, known_sites) = Default::default();
         let mut compiler = Compiler { shape, done, arrays, program, known, sites, known_sites };
@@ -315,8 +301,8 @@ pub(super) fn memory_of(node: &Expression, done: &FinishedResults) -> Option<Ele
     }
 }
 
-/// Identifies a value by its expression and the axes at which it is read. Index tables are identified by
-/// address, so they must outlive the key, or the address could be reused.
+/// Identifies a value by its expression and the axes at which it is read. The key holds only the address of an index
+/// table. So the table must outlive the key, or else another table could get the same address.
 pub(super) type ValueKey = (usize, Vec<[isize; 4]>);
 
 pub(super) fn value_key(node: &Expression, axes: &[Axis]) -> ValueKey {
@@ -343,40 +329,40 @@ struct Compiler<'a> {
 }
 
 impl Compiler<'_> {
-    /// Compiles expressions that the box `within` reads at `axes` to a separate, unfinished program.
-    fn program(
-        &mut self,
-        within: Region,
-        nodes: &[&Expression],
-        axes: &[Axis],
-    ) -> Result<Program, PinnedExpression> {
+    /// Compiles expressions to a separate program for the box `within`, which reads them at `axes`. The caller has
+    /// to call [`Program::finish`].
+    fn program(&mut self, within: Region, nodes: &[Expression], axes: &[Axis]) -> Compiled<Program> {
         // Programs nest, so the enclosing program is set aside meanwhile.
         let enclosing = mem::replace(&mut self.program, Program { within, ..Program::default() });
         let known = mem::take(&mut self.known);
-        self.program.results = nodes.iter().map(|node| self.value(node, axes)).collect::<Result<_, _>>()?;
+        self.program.results = self.values(nodes, axes)?;
         self.known = known;
         Ok(mem::replace(&mut self.program, enclosing))
     }
 
+    fn values(&mut self, nodes: &[Expression], axes: &[Axis]) -> Compiled<Vec<usize>> {
+        nodes.iter().map(|node| self.value(node, axes)).collect()
+    }
+
     /// Compiles an expression that the box reads at `axes`, and returns the index of its value.
-    fn value(&mut self, node: &Expression, axes: &[Axis]) -> Result<usize, PinnedExpression> {
+    fn value(&mut self, node: &Expression, axes: &[Axis]) -> Compiled<usize> {
         let key = value_key(node, axes);
         if let Some((value, _)) = self.known.get(&key) {
             return Ok(*value);
         }
         let size = node.dtype.size();
         let value = if let Some(memory) = memory_of(node, self.done) {
-            let address = Address::new(axes, &memory.strides, self.shape);
+            let address = Address::new(axes, &memory.strides, self.shape.len());
             // The loops read through raw pointers, so this is where a wrong index is caught.
             let fits = address.fits(&self.program.within, &memory, size);
             assert!(fits, "an expression reads outside of its memory");
             self.leaf(LeafSource::Memory(memory), address, size)
         } else {
-            let numbered = || Address::new(axes, &strides(&node.shape, 1), self.shape);
+            let numbered = || Address::new(axes, &strides(&node.shape, 1), self.shape.len());
             match &node.op {
                 Op::Count => self.leaf(LeafSource::Count, numbered(), size),
                 Op::Random(law, seed) => self.leaf(LeafSource::Random(*law, seed.clone()), numbered(), size),
-                Op::Map { name, kernel, inputs } => {
+                Op::Map(name, kernel) => {
                     let known = match &**name {
                         // Fused loops exist only for doubles.
                         _ if node.dtype != DType::F64 => None,
@@ -387,15 +373,14 @@ impl Compiler<'_> {
                         "subtract" => Some(Fusible::Difference),
                         _ => None,
                     };
-                    let inputs =
-                        inputs.iter().map(|input| self.value(input, axes)).collect::<Result<_, _>>()?;
+                    let inputs = self.values(&node.inputs, axes)?;
                     let value = self.numbered(size);
                     let outputs = vec![value];
                     self.program.steps.push(Step::Apply { kernel: *kernel, known, inputs, outputs, more: 0 });
                     value
                 }
-                Op::View { input, axes: inner } => self.value(input, &compose(inner, axes, self.shape))?,
-                Op::Assemble(parts) => self.parts(node, parts, axes)?,
+                Op::View(inner) => self.value(&node.inputs[0], &compose(inner, axes, self.shape))?,
+                Op::Assemble(boxes) => self.parts(node, boxes, axes)?,
                 Op::Call(call) if !call.is_whole() => {
                     let site = self.site(node, axes)?;
                     self.leaf(LeafSource::Site(site), Address::default(), size)
@@ -420,24 +405,18 @@ impl Compiler<'_> {
         value
     }
 
-    fn parts(
-        &mut self,
-        node: &Expression,
-        parts: &[ArrayPart],
-        axes: &[Axis],
-    ) -> Result<usize, PinnedExpression> {
+    fn parts(&mut self, node: &Expression, boxes: &[Region], axes: &[Axis]) -> Compiled<usize> {
         let mut met = Vec::new();
         let own = &self.program.within;
         let around = if own.iter().any(Range::is_empty) { Vec::new() } else { read_region(axes, own) };
-        for part in parts {
+        for (part, input) in boxes.iter().zip(&node.inputs) {
             // Skip parts outside the region early: an array may consist of thousands of files.
-            let mut extents = around.iter().zip(part.origin.iter().zip(&part.expression.shape));
-            if extents.any(|(read, (origin, length))| read.end <= *origin || origin + length <= read.start) {
+            if around.iter().zip(part).any(|(read, part)| read.end <= part.start || part.end <= read.start) {
                 continue;
             }
             // A list of indices may jump between parts, so the elements that are read from one part might not
             // form a box.
-            let mut lengths = axes.iter().zip(part.expression.shape.iter().zip(&node.shape));
+            let mut lengths = axes.iter().zip(input.shape.iter().zip(&node.shape));
             if lengths.any(|(axis, (length, all))| matches!(axis, Axis::Table { .. }) && length != all) {
                 return Err(PinnedExpression(Arc::clone(node)));
             }
@@ -445,7 +424,7 @@ impl Compiler<'_> {
             if within == *own {
                 met.clear(); // this part overwrites all earlier parts
             }
-            met.push((within, inner, &part.expression));
+            met.push((within, inner, input));
         }
         // A single part that covers the box is compiled in line, and needs no copy into the tile.
         if let [(within, inner, expression)] = &met[..]
@@ -453,14 +432,16 @@ impl Compiler<'_> {
         {
             return self.value(expression, inner);
         }
-        let programs = met.into_iter().map(|(within, inner, part)| self.program(within, &[part], &inner));
-        let programs = programs.map(|program| program.map(Program::finish)).collect::<Result<Vec<_>, _>>()?;
+        let mut programs = Vec::new();
+        for (within, inner, part) in met {
+            programs.push(self.program(within, slice::from_ref(part), &inner)?.finish());
+        }
         let index = BoxIndex::new(&programs.iter().map(|program| &program.within[..]).collect::<Vec<_>>());
         Ok(self.leaf(LeafSource::Parts(programs, index), Address::default(), node.dtype.size()))
     }
 
     /// Returns the index of the site that calls the function of `node`, and adds the site if it is new.
-    fn site(&mut self, node: &Expression, axes: &[Axis]) -> Result<usize, PinnedExpression> {
+    fn site(&mut self, node: &Expression, axes: &[Axis]) -> Compiled<usize> {
         let within = self.program.within.clone();
         let key = (value_key(node, axes), within.iter().map(|range| [range.start, range.end]).collect());
         if let Some(number) = self.known_sites.get(&key) {
@@ -469,8 +450,8 @@ impl Compiler<'_> {
         // An elementwise function reads its inputs at the same indices as its result. Other functions need
         // whole blocks of their inputs, regardless of this box.
         let inputs = if node.as_call().is_elementwise() {
-            let compile = |input| self.program(within.clone(), &[input], axes).map(Program::finish);
-            SiteInputs::Elementwise(node.op.inputs().map(compile).collect::<Result<_, _>>()?)
+            let compile = |input| self.program(within.clone(), input, axes).map(Program::finish);
+            SiteInputs::Elementwise(node.inputs.chunks(1).map(compile).collect::<Compiled<_>>()?)
         } else {
             SiteInputs::Chunks(self.chunked(node)?)
         };
@@ -481,11 +462,11 @@ impl Compiler<'_> {
     }
 
     /// Compiles the inputs of a source or a function on blocks, once for all its readers.
-    fn chunked(&mut self, node: &Expression) -> Result<Arc<ChunkedArray>, PinnedExpression> {
+    fn chunked(&mut self, node: &Expression) -> Compiled<Arc<ChunkedArray>> {
         let address = Arc::as_ptr(node).addr();
         if !self.arrays.contains_key(&address) {
-            let compile = |input| ProgramPiece::new(&[input], self.done, self.arrays);
-            let inputs = node.op.inputs().map(compile).collect::<Result<_, _>>()?;
+            let compile = |input| ProgramPiece::new(input, self.done, self.arrays);
+            let inputs = node.inputs.chunks(1).map(compile).collect::<Compiled<_>>()?;
             self.arrays.insert(address, Arc::new(ChunkedArray { node: Arc::clone(node), inputs }));
         }
         Ok(Arc::clone(&self.arrays[&address]))
@@ -567,75 +548,63 @@ impl Program {
     /// Fuses a product, sum or difference into its only user, if that user is a sum or difference. The
     /// intermediate result then stays in a register.
     fn join_sums(&mut self) {
-        let Self { leaves, steps, sizes, results, .. } = self;
-        let mut uses = vec![0; sizes.len()];
-        for value in steps.iter().flat_map(Step::inputs).chain(&*results) {
+        let mut uses = vec![0; self.sizes.len()];
+        for value in self.steps.iter().flat_map(Step::inputs).chain(&self.results) {
             uses[*value] += 1;
         }
         let mut at = 0;
-        while at < steps.len() {
-            let Some((known @ (Fusible::Sum | Fusible::Difference), inputs)) = steps[at].fusible() else {
-                at += 1;
-                continue;
-            };
-            let is_sum = known == Fusible::Sum;
-            // The fused loops compute `first ± other`, so only a sum may swap its operands.
-            let sides: &[(usize, usize)] = if is_sum { &[(0, 1), (1, 0)] } else { &[(0, 1)] };
-            // Search backward, because an operand is usually computed just before its use.
-            let writer = |value: usize| steps[..at].iter().rposition(|step| step.outputs() == [value]);
-            let is_number = |value: usize| {
-                writer(value).is_some_and(
-                    |at| matches!(steps[at], Step::Load { leaf, .. } if leaves[leaf].is_constant()),
-                )
-            };
-            let fusion = sides.iter().find_map(|(first, other)| {
-                let (first, other) = (inputs[*first], inputs[*other]);
-                let earlier = writer(first).filter(|_| uses[first] == 1)?;
-                let (known, inputs) = steps[earlier].fusible()?;
-                let (joined, mut inputs) = (kernel::with_sum(known, is_sum)?, inputs.to_vec());
-                // Swap the operands if the first one is a constant, because the fused loop is vectorized only
-                // if the first operand is an array.
-                if is_number(inputs[0]) {
-                    if known == Fusible::Difference {
-                        return None;
-                    }
-                    inputs.reverse();
-                }
-                inputs.push(other);
-                Some((earlier, joined, inputs))
-            });
-            if let Some((earlier, joined, operands)) = fusion {
+        while at < self.steps.len() {
+            if let Some((earlier, fused)) = self.fused_sum(at, &uses) {
                 // The fused step replaces the later step, because all three operands have been computed by then.
-                steps.remove(earlier);
-                at -= 1;
-                if let Step::Apply { kernel, known, inputs, .. } = &mut steps[at] {
-                    (*kernel, *known, *inputs) = (joined, None, operands);
-                }
+                self.steps[at] = fused;
+                self.steps.remove(earlier);
+            } else {
+                at += 1;
             }
-            at += 1;
         }
+    }
+
+    /// Returns the index of an earlier step that can be fused into the step `at`, and the step that does both.
+    fn fused_sum(&self, at: usize, uses: &[usize]) -> Option<(usize, Step)> {
+        let Self { leaves, steps, .. } = self;
+        let Step::Apply { known: Some(sum), inputs, outputs, more, .. } = &steps[at] else { return None };
+        // The fused loops compute `first ± other`, so only a sum may swap its operands.
+        let sides: &[(usize, usize)] = match sum {
+            Fusible::Sum => &[(inputs[0], inputs[1]), (inputs[1], inputs[0])],
+            Fusible::Difference => &[(inputs[0], inputs[1])],
+            _ => return None,
+        };
+        // Search backward, because an operand is usually computed just before its use.
+        let writer = |value: usize| steps[..at].iter().rposition(|step| step.outputs() == [value]);
+        let is_number = |step: &Step| matches!(step, Step::Load { leaf, .. } if leaves[*leaf].is_constant());
+        sides.iter().find_map(|&(first, other)| {
+            let earlier = writer(first).filter(|_| uses[first] == 1)?;
+            let (known, &[a, b]) = steps[earlier].fusible()? else { return None };
+            let kernel = kernel::with_sum(known, *sum == Fusible::Sum)?;
+            // The fused loop is vectorized only if its first operand is an array, so a constant goes second.
+            let swaps = writer(a).is_some_and(|at| is_number(&steps[at]));
+            let inputs = if swaps { vec![b, a, other] } else { vec![a, b, other] };
+            let fused = Step::Apply { kernel, known: None, inputs, outputs: outputs.clone(), more: *more };
+            (!swaps || known != Fusible::Difference).then_some((earlier, fused))
+        })
     }
 }
 
-/// Returns the region of the box `within` that reads `part`, and the axes at which it does so. `within` reads
-/// the whole assembled array at `axes`. Any list of indices must lie entirely inside `part`.
-pub(super) fn read_part(
-    part: &ArrayPart,
-    axes: &[Axis],
-    within: &[Range<usize>],
-) -> Option<(Region, Vec<Axis>)> {
+/// The box `within` reads an assembled array at `axes`. Returns the elements of `within` that come from the array's
+/// box `part`, and the axes at which they read that part. Any list of indices must lie entirely inside `part`.
+pub(super) fn read_part(part: &Bounds, axes: &[Axis], within: &Bounds) -> Option<(Region, Vec<Axis>)> {
     let mut within = within.to_vec();
     let mut inner = Vec::new();
-    for (axis, (origin, length)) in axes.iter().zip(part.origin.iter().zip(&part.expression.shape)) {
+    for (axis, range) in axes.iter().zip(part) {
         inner.push(match *axis {
-            Axis::Fixed(at) => Axis::Fixed(at.checked_sub(*origin).filter(|at| at < length)?),
+            Axis::Fixed(at) => Axis::Fixed(range.contains(&at).then(|| at - range.start)?),
             Axis::Along { dim, start, step } => {
-                let start = start - *origin as isize;
+                let start = start - range.start as isize;
                 if step != 0 {
                     // The indices along this axis are monotonic, so those inside the part form one range.
-                    let [a, b] = [0, *length].map(|edge| steps_to(edge, start, step));
+                    let [a, b] = [0, range.len()].map(|edge| steps_to(edge, start, step));
                     within[dim] = within[dim].start.max(a.min(b))..within[dim].end.min(a.max(b));
-                } else if !(0..*length as isize).contains(&start) {
+                } else if !(0..range.len() as isize).contains(&start) {
                     return None;
                 }
                 Axis::Along { dim, start, step }

@@ -12,21 +12,18 @@ pub fn order(roots: &[Expression]) -> Vec<Expression> {
     order_without(roots, |_| false)
 }
 
-/// Like [`order`], but does not visit the nodes that `is_skipped` accepts.
-pub(super) fn order_without(
-    roots: &[Expression],
-    is_skipped: impl Fn(&Expression) -> bool,
-) -> Vec<Expression> {
+/// Like [`order`], but does not visit the nodes for which `skips` returns true.
+pub(super) fn order_without(roots: &[Expression], skips: impl Fn(&Expression) -> bool) -> Vec<Expression> {
     let mut sorted = Vec::new();
     let mut known = BTreeSet::new();
     let mut stack: Vec<(Expression, bool)> = roots.iter().map(|root| (Arc::clone(root), false)).collect();
     while let Some((node, is_ready)) = stack.pop() {
         if is_ready {
             sorted.push(node);
-        } else if !is_skipped(&node) && known.insert(Arc::as_ptr(&node)) {
+        } else if !skips(&node) && known.insert(Arc::as_ptr(&node)) {
             // Push the node below its inputs, so that it is popped again after all of them.
             stack.push((Arc::clone(&node), true));
-            stack.extend(node.op.inputs().map(|input| (Arc::clone(input), false)));
+            stack.extend(node.inputs.iter().map(|input| (Arc::clone(input), false)));
         }
     }
     sorted
@@ -48,9 +45,10 @@ pub(super) fn rewritten(
 ) -> Vec<Expression> {
     let mut known: BTreeMap<*const ExpressionNode, Expression> = BTreeMap::new();
     for node in order {
-        let inputs: Vec<_> = node.op.inputs().map(|input| Arc::clone(&known[&Arc::as_ptr(input)])).collect();
+        let inputs: Vec<_> =
+            node.inputs.iter().map(|input| Arc::clone(&known[&Arc::as_ptr(input)])).collect();
         // Nodes are identified by their address, so a node with unchanged inputs must be reused, not copied.
-        let is_same = node.op.inputs().zip(&inputs).all(|(old, new)| Arc::ptr_eq(old, new));
+        let is_same = node.inputs.iter().zip(&inputs).all(|(old, new)| Arc::ptr_eq(old, new));
         let new = if is_same { Arc::clone(node) } else { node.with_inputs(&node.shape, inputs) };
         known.insert(Arc::as_ptr(node), change(node, &new).unwrap_or(new));
     }
@@ -74,13 +72,13 @@ pub(super) fn deduplicated(roots: &[Expression]) -> Vec<Expression> {
             // Results are never merged, because each result needs its own memory.
             _ if results.contains(&Arc::as_ptr(old)) => return None,
             Op::Memory(_) => Operation::Constant(node.constant()?.to_vec()),
-            Op::Map { name, .. } => Operation::Map(name.clone()),
-            Op::View { axes, .. } => Operation::View(axes.clone()),
-            Op::Reshape(_) => Operation::Reshape,
-            Op::Fold { fold, reduced, .. } => Operation::Fold(fold.name(), reduced.clone()),
+            Op::Map(name, _) => Operation::Map(name.clone()),
+            Op::View(axes) => Operation::View(axes.clone()),
+            Op::Reshape => Operation::Reshape,
+            Op::Fold(fold, reduced) => Operation::Fold(fold.name(), reduced.clone()),
             _ => return None,
         };
-        let inputs: Vec<_> = node.op.inputs().map(Arc::as_ptr).collect();
+        let inputs: Vec<_> = node.inputs.iter().map(Arc::as_ptr).collect();
         let key = (inputs, operation, node.shape.clone(), node.dtype);
         Some(Arc::clone(known.entry(key).or_insert_with(|| Arc::clone(node))))
     })

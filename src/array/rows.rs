@@ -89,17 +89,15 @@ fn find_shared(program: &Program, row: usize) -> (Vec<Shared>, Vec<Position>) {
             Step::Apply { kernel, inputs, outputs, .. } => {
                 let inputs = || inputs.iter().map(|input| positions[*input]);
                 let first = inputs().filter(|(input, _)| !shared[*input].is_constant).map(|(_, at)| at).min();
-                // Operand offsets are relative to the leftmost operand, so that the same operation at another offset in
-                // the row has equal inputs.
+                // Measure the operands' offsets from the leftmost operand. Two operations that differ only by a shift
+                // along the row then have equal inputs.
                 let start = first.unwrap_or(0);
                 let inputs = inputs()
                     .map(|(input, at)| (input, if shared[input].is_constant { 0 } else { at - start }));
                 let inputs: Vec<Position> = inputs.collect();
-                let is_same = |known: &Shared| match &program.steps[known.step] {
-                    Step::Apply { kernel: other, .. } => {
-                        std::ptr::fn_addr_eq(*kernel, *other) && known.inputs == inputs
-                    }
-                    _ => false,
+                let is_same = |known: &Shared| {
+                    let Step::Apply { kernel: other, .. } = program.steps[known.step] else { return false };
+                    std::ptr::fn_addr_eq(*kernel, other) && known.inputs == inputs
                 };
                 let known = shared.iter().position(is_same).map(|known| (known, start));
                 (outputs[0], start, known, new(inputs, first.is_none()))
@@ -119,7 +117,7 @@ fn find_shared(program: &Program, row: usize) -> (Vec<Shared>, Vec<Position>) {
 fn distance(one: &Leaf, other: &Leaf, size: usize) -> Option<isize> {
     let (memory, others) = (one.strided_memory()?, other.strided_memory()?);
     // The elements between two leaves are read too, so both leaves have to lie in the same memory.
-    let is_alike = one.address.steps == other.address.steps && memory.has_owner_of(others);
+    let is_alike = one.address.steps == other.address.steps && memory.reach == others.reach;
     let start = |memory: &ElementMemory, leaf: &Leaf| memory.start.addr() as isize + leaf.address.base;
     let bytes = start(others, other) - start(memory, one);
     let distance = bytes / size.max(1) as isize;

@@ -44,15 +44,18 @@ pub enum ComputeError {
     Stopped,
 }
 
+/// The result of an operation that can make a computation fail.
+pub(super) type Result<T, E = ComputeError> = std::result::Result<T, E>;
+
 impl ComputeError {
     /// Returns the error for a failed allocation.
     pub(super) fn no_memory(bytes: usize, what: &str) -> Self {
-        Self::OutOfMemory(format!("the machine does not have {} of free memory for {what}", ByteCount(bytes)))
+        Self::OutOfMemory(format!("the machine does not have {} of free memory for {what}", with_unit(bytes)))
     }
 
     /// Returns the error for an array that did not fit into memory, and could not be stored in a file either.
     pub(super) fn no_file(what: &str, bytes: usize, error: &io::Error) -> Self {
-        let (needed, directory) = (ByteCount(bytes), spill_directory().display().to_string());
+        let (needed, directory) = (with_unit(bytes), spill_directory().display().to_string());
         Self::OutOfMemory(format!(
             "{what} needs {needed}, which do not fit into memory, and a file in {directory} cannot have them: \
              {error}; TMPDIR names another directory"
@@ -60,20 +63,12 @@ impl ComputeError {
     }
 }
 
-/// A number of bytes, which is displayed with a unit.
-pub(super) struct ByteCount(pub(super) usize);
-
-impl std::fmt::Display for ByteCount {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        let mut amount = self.0 as f64;
-        for unit in ["B", "KiB", "MiB", "GiB"] {
-            if amount < 1024.0 {
-                return if unit == "B" { write!(f, "{amount} B") } else { write!(f, "{amount:.1} {unit}") };
-            }
-            amount /= 1024.0;
-        }
-        write!(f, "{amount:.1} TiB")
-    }
+/// Formats a number of bytes with a binary unit, such as "1.5 MiB".
+pub(super) fn with_unit(bytes: usize) -> String {
+    let power = (bytes.max(1).ilog2() as usize / 10).min(4);
+    let amount = bytes as f64 / (1_u64 << (10 * power)) as f64;
+    let unit = ["B", "KiB", "MiB", "GiB", "TiB"][power];
+    if power == 0 { format!("{bytes} {unit}") } else { format!("{amount:.1} {unit}") }
 }
 
 /// An observer, which is called regularly on the thread that waits for the results. It receives the finished
@@ -112,12 +107,7 @@ pub(super) fn cuts_on_grid(piece: &ProgramPiece, grid: &Cuts) -> Cuts {
 /// Returns the task boundaries for a piece that reads no chunks. The boundaries do not depend on the number of threads,
 /// so that sums are always bit-identical. The axis `whole` is not divided. The last axis is divided into at most one
 /// part per `row` elements.
-pub(super) fn cuts(
-    piece: &ProgramPiece,
-    reduced: &dyn Fn(usize) -> bool,
-    whole: Option<usize>,
-    row: usize,
-) -> Cuts {
+pub(super) fn cuts(piece: &ProgramPiece, reduced: &[bool], whole: Option<usize>, row: usize) -> Cuts {
     let shape = &piece.shape;
     let mut cuts = ends(shape);
     let size: usize = shape.iter().product();
@@ -125,13 +115,13 @@ pub(super) fn cuts(
         return cuts;
     }
     let mut left = if piece.sites.is_empty() { (size / TASK).clamp(1, TASKS) } else { size.div_ceil(CALL) };
-    // Rows are divided between tiles, because a partial tile reads partial cache lines if an input is transposed.
+    // Cut the outer axes only at tile boundaries. If an input is transposed, a partial tile wastes cache lines.
     let tile = piece.programs[0].tile(&piece.programs[0].within);
     // Divide the axes that are not reduced first, because dividing a reduced axis means that the tasks' results have to
     // be merged.
     for wants_reduced in [false, true] {
         for (dim, length) in shape.iter().enumerate() {
-            if left <= 1 || reduced(dim) != wants_reduced || whole == Some(dim) {
+            if left <= 1 || reduced[dim] != wants_reduced || whole == Some(dim) {
                 continue;
             }
             let is_last = dim + 1 == shape.len();
@@ -154,18 +144,18 @@ pub(super) struct Runner<'a> {
 
 impl Runner<'_> {
     /// Spills the cached chunks for which the budget has no room any more.
-    pub(super) fn trim_cache(&self) -> Result<(), ComputeError> {
+    pub(super) fn trim_cache(&self) -> Result<()> {
         self.cache.limit(self.budget.room_for_chunks())
     }
 
     /// Runs a pass that calls no function, and returns the pass. The engine's own loops can be cancelled after each
     /// tile, so the calling thread runs tasks too.
-    pub(super) fn run_loops(&self, pass: Pass) -> Result<Pass, ComputeError> {
+    pub(super) fn run_loops(&self, pass: Pass) -> Result<Pass> {
         self.trim_cache()?;
         let tasks = box_count(&pass.cuts);
         // Starting a thread costs as much as a few hundred thousand additions, so estimate the work first.
-        // Constants do not count as steps, because they are not loaded per element. A pass of only constants
-        // runs just the sink's loop, which stays in cache and is about four times as fast as a step.
+        // Constants do not count as steps, because they are not loaded per element. A pass that reads only
+        // constants still writes or reduces each element, which takes about a quarter of the time of a step.
         let steps = |program: &Program| {
             let constants = program.leaves.iter().filter(|leaf| leaf.is_constant()).count();
             program.steps.len().saturating_sub(constants)
@@ -191,7 +181,7 @@ impl Runner<'_> {
         passes: Vec<Pass>,
         order: BatchOrder,
         arrays: ChunkedArrays,
-    ) -> Result<(), ComputeError> {
+    ) -> Result<()> {
         let (threads, _working) = self.reserve_threads(&order)?;
         self.trim_cache()?;
         let ahead = (self.budget.left() / 2 / order.task_bytes.max(1)).min(threads);
@@ -211,7 +201,7 @@ impl Runner<'_> {
     }
 
     /// Returns the number of threads for a batch, and reserves the memory of their tasks.
-    pub(super) fn reserve_threads(&self, order: &BatchOrder) -> Result<(usize, Reserved), ComputeError> {
+    pub(super) fn reserve_threads(&self, order: &BatchOrder) -> Result<(usize, Reserved)> {
         let SolveSettings { threads, remote_threads, .. } = self.settings;
         // Fail if there is not even memory for one task.
         drop(self.budget.reserve(order.task_bytes, "a block with its inputs")?);
@@ -259,7 +249,7 @@ impl Batch {
         self.cache.stop();
     }
 
-    fn outcome(&self) -> Result<(), ComputeError> {
+    fn outcome(&self) -> Result<()> {
         self.failed.lock().unwrap_or_else(PoisonError::into_inner).take().map_or(Ok(()), Err)
     }
 
@@ -272,7 +262,7 @@ impl Batch {
         }
     }
 
-    fn run_tasks(&self, watch: Option<&ComputeObserver<'_>>) -> Result<(), ComputeError> {
+    fn run_tasks(&self, watch: Option<&ComputeObserver<'_>>) -> Result<()> {
         let mut buffers = ThreadBuffers::default();
         let mut looked = Instant::now();
         let mut tiles = 0_u32;
@@ -302,8 +292,8 @@ impl Batch {
         pass: usize,
         task: usize,
         buffers: &mut ThreadBuffers<'a>,
-        pause: &mut dyn FnMut() -> Result<(), ComputeError>,
-    ) -> Result<(), ComputeError> {
+        pause: &mut dyn FnMut() -> Result<()>,
+    ) -> Result<()> {
         let Pass { piece, cuts, sinks } = &self.passes[pass];
         let region = region(cuts, task);
         if !piece.sites.is_empty() {
@@ -338,14 +328,14 @@ impl Batch {
                 };
                 frame.run(tile, direct, &buffers.results);
                 for (result, (sink, state)) in sinks.iter().zip(&mut states).enumerate() {
-                    sink.take(frame.result(result, tile.count()), tile, &piece.shape, size(result), state);
+                    sink.take(frame.result(result, tile.count()), tile, size(result), state);
                 }
                 Ok::<(), ComputeError>(())
             })?;
         }
         for (sink, state) in sinks.iter().zip(states) {
             if let Sink::Fold(folding) = sink {
-                folding.end_task(&piece.shape, cuts, task, state);
+                folding.end_task(cuts, task, state);
             }
         }
         Ok(())

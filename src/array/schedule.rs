@@ -7,13 +7,12 @@
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::ops::Range;
 
-use super::boxes::{bounding, box_count, count, region};
+use super::boxes::{Bounds, bounding, box_count, count, region};
 use super::cache::{ChunkId, Demand};
 use super::chunks::{ChunkRead, ChunkedArray};
 use super::program::ProgramPiece;
-use super::run::{ByteCount, Pass};
+use super::run::{Pass, with_unit};
 
 /// How a batch of passes runs.
 #[derive(Default)]
@@ -85,7 +84,7 @@ impl Schedule {
     }
 
     /// Collects the chunks that a box needs. For chunks that have not been made yet, also collects their inputs.
-    fn footprint(&self, piece: &ProgramPiece, region: &[Range<usize>], needed: &mut BTreeSet<ChunkId>) {
+    fn footprint(&self, piece: &ProgramPiece, region: &Bounds, needed: &mut BTreeSet<ChunkId>) {
         for (_, site, region) in piece.sites_in(region) {
             let Some((array, reading)) = site.reading(&region) else { continue };
             for read in reading.reads {
@@ -101,7 +100,7 @@ impl Schedule {
 
     /// Counts the reads that [`ProgramPiece::call_sites`] will make for a box, and returns the peak memory use. A
     /// result stays in memory until its last reader has returned; inputs stay only during their call.
-    fn visit(&mut self, piece: &ProgramPiece, region: &[Range<usize>], order: &mut BatchOrder) -> usize {
+    fn visit(&mut self, piece: &ProgramPiece, region: &Bounds, order: &mut BatchOrder) -> usize {
         let mut results = BTreeMap::new();
         let (mut held, mut most) = (0, 0);
         for (number, site, region) in piece.sites_in(region) {
@@ -129,7 +128,7 @@ impl Schedule {
             if call.is_source() { count(&read.region) } else { count(&region(&call.cuts, read.chunk)) };
         let size = array.node.dtype.size();
         let bytes = elements * size;
-        let key = || (call.is_source(), call.function.name().into());
+        let key = || (call.is_source(), call.name.clone());
         let tally = self.tallies.as_mut().map(|all| all.entry(key()).or_default());
         if let Some(demand) = self.demands.get_mut(&id) {
             demand.reads += 1;
@@ -148,15 +147,15 @@ impl Schedule {
         }
         // The inputs are computed one after the other, and the block is allocated after the last input.
         let (mut inputs, mut most) = (0, 0);
-        for ((piece, region), input) in array.inputs_of(read.chunk).zip(&call.inputs) {
-            inputs += count(&region) * input.expression.dtype.size();
+        for ((piece, region), input) in array.inputs_of(read.chunk).zip(&array.node.inputs) {
+            inputs += count(&region) * input.dtype.size();
             most = most.max(inputs + self.visit(piece, &region, order));
         }
         let inputs = inputs.max(most.saturating_sub(bytes));
         self.demands.insert(id, Demand { reads: 1, region: read.region.clone(), rank: self.demands.len() });
         order.chunks.push_back(id);
         self.has_sources |= call.is_source();
-        order.is_remote |= call.function.is_remote();
+        order.is_remote |= call.is_remote;
         [bytes, inputs]
     }
 
@@ -165,9 +164,9 @@ impl Schedule {
     pub(super) fn describe(&self) -> impl Iterator<Item = String> {
         self.tallies.iter().flatten().rev().map(|((is_source, name), Tally { chunks, bytes, waiting })| {
             let (verb, noun) = if *is_source { ("fetches", "chunk") } else { ("computes", "block") };
-            let (chunks, bytes) = (counted(*chunks, noun), ByteCount(*bytes));
+            let (chunks, bytes) = (counted(*chunks, noun), with_unit(*bytes));
             let line = format!("{name}: {verb} {chunks} ({bytes}), each once");
-            let (kept, size) = (waiting.len(), ByteCount(waiting.values().sum()));
+            let (kept, size) = (waiting.len(), with_unit(waiting.values().sum()));
             if kept == 0 { line } else { format!("{line}; keeps {kept} for a later pass ({size})") }
         })
     }
@@ -192,7 +191,7 @@ struct Fit {
 #[derive(Default)]
 struct Heads {
     queue: BTreeSet<Fit>,
-    /// For each queued pass, its entry in `queue` and the actual number of missing chunks.
+    /// For each queued pass, its entry in `queue`, and its number of missing chunks (never `usize::MAX`).
     fits: BTreeMap<usize, (Fit, usize)>,
     /// For each chunk that has not been made, the passes whose next task needs it.
     waiting: BTreeMap<ChunkId, Vec<usize>>,

@@ -1,12 +1,12 @@
 //! Where the results of tiles go: into memory, into the cells of a reduction, or into running sums.
 
-use std::iter;
-use std::ops::Range;
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
+use std::{iter, slice};
 
 use smallvec::{SmallVec, smallvec};
 
-use super::boxes::{Region, box_count, coordinates, count, lengths, region, whole};
+use super::boxes::{Bounds, Cuts, Region, box_count, coordinates, count, lengths, region, whole};
 use super::budget::Reserved;
 use super::dtype::DType;
 use super::expression::Block;
@@ -14,7 +14,6 @@ use super::fold::{Fold, ReductionLoops};
 use super::frame::{Tile, each_index};
 use super::kernel::Operand;
 use super::memory::{Buffer, ElementMemory, copy_box, strides};
-use super::run::ComputeError;
 
 /// The destination of one of the program's results.
 pub(super) enum Sink {
@@ -31,7 +30,7 @@ pub(super) struct Folding {
     fold: Fold,
     pub(super) loops: ReductionLoops,
     reduced: Vec<bool>,
-    /// The memory of the result. If it is `None`, the cells of each task are kept, because running sums need them.
+    /// The memory of the result. It is `None` in the first pass of running sums, which needs each task's own cells.
     output: Option<Arc<Buffer>>,
     pub(super) cells: Mutex<TaskCells>,
 }
@@ -40,7 +39,7 @@ pub(super) struct Folding {
 #[derive(Default)]
 pub(super) struct TaskCells {
     /// The cells of each finished task, until they are merged.
-    of_tasks: Vec<Option<Vec<u64>>>,
+    of_tasks: BTreeMap<usize, Vec<u64>>,
     /// The cells of the whole result. The cells of the first `next` tasks have been merged into them.
     merged: Vec<u64>,
     /// Replaces `merged` if the cells are in a file.
@@ -67,7 +66,9 @@ pub(super) fn dense_address(output: &Buffer, tile: &Tile, shape: &[usize], size:
 
 /// The state that one task keeps for a sink.
 #[derive(Default)]
-pub(super) struct SinkState {
+pub(super) struct SinkState<'a> {
+    /// The shape of the pass.
+    shape: &'a [usize],
     cells: Vec<u64>,
     /// The number of cells, and so the number of words in each plane (see [`ReductionLoops`]).
     plane: usize,
@@ -78,8 +79,8 @@ pub(super) struct SinkState {
     start: Vec<usize>,
 }
 
-impl SinkState {
-    pub(super) fn new(sink: &Sink, task: usize, region: &[Range<usize>], shape: &[usize]) -> Self {
+impl<'a> SinkState<'a> {
+    pub(super) fn new(sink: &Sink, task: usize, region: &Bounds, shape: &'a [usize]) -> Self {
         let is_reduced = |dim: usize| match sink {
             Sink::Write(_) => false,
             Sink::Fold(folding) => folding.reduced[dim],
@@ -87,7 +88,7 @@ impl SinkState {
         };
         let plane = (0..region.len()).filter(|dim| !is_reduced(*dim)).map(|dim| region[dim].len()).product();
         let cells = match sink {
-            Sink::Write(_) => return Self::default(),
+            Sink::Write(_) => return Self { shape, ..Self::default() },
             Sink::Fold(folding) => folding.empty_cells(plane),
             Sink::Scan { start, carries, .. } => {
                 carries.get(task).cloned().unwrap_or_else(|| vec![*start; plane])
@@ -104,19 +105,14 @@ impl SinkState {
                 step *= region[dim].len() as isize;
             }
         }
-        Self { cells, plane, steps, index_steps, start: region.iter().map(|range| range.start).collect() }
+        let start = region.iter().map(|range| range.start).collect();
+        Self { shape, cells, plane, steps, index_steps, start }
     }
 }
 
 impl Sink {
-    pub(super) fn take(
-        &self,
-        elements: *const u8,
-        tile: &Tile,
-        shape: &[usize],
-        size: usize,
-        state: &mut SinkState,
-    ) {
+    pub(super) fn take(&self, elements: *const u8, tile: &Tile, size: usize, state: &mut SinkState<'_>) {
+        let shape = state.shape;
         match self {
             Self::Write(output) => {
                 // The last loop has already written the tile directly into the output.
@@ -128,15 +124,18 @@ impl Sink {
             }
             Self::Fold(folding) => folding.take(elements, tile, size, state),
             Self::Scan { fold, dtype, axis, output, .. } => {
-                // Each operation has its own loop, because a branch per element would cost more than the addition.
-                let scan = match (*dtype == DType::F64, *fold == Fold::Product) {
-                    (false, false) => scan::<false, false>,
-                    (false, true) => scan::<false, true>,
-                    (true, false) => scan::<true, false>,
-                    (true, true) => scan::<true, true>,
-                };
+                let (axis, from, to) = (*axis, elements, output.start());
                 // SAFETY: each element of the result belongs to one task, and all elements have eight bytes.
-                unsafe { scan(*axis, elements, output.start(), tile, shape, state) }
+                unsafe {
+                    // Each operation has its own loop, because a branch per element would cost more than the addition.
+                    match (dtype, fold) {
+                        (DType::F64, Fold::Sum) => scan(axis, from, to, tile, state, |a: f64, b| a + b),
+                        (DType::F64, _) => scan(axis, from, to, tile, state, |a: f64, b| a * b),
+                        // In two's complement, signed and unsigned integers have the same sums and products.
+                        (_, Fold::Sum) => scan(axis, from, to, tile, state, u64::wrapping_add),
+                        _ => scan(axis, from, to, tile, state, u64::wrapping_mul),
+                    }
+                }
             }
         }
     }
@@ -152,17 +151,10 @@ struct AxisGroup {
 }
 
 impl Folding {
-    /// Returns the state of a reduction of `input` by this many tasks.
-    pub(super) fn new(
-        fold: Fold,
-        input: DType,
-        reduced: Vec<bool>,
-        tasks: usize,
-        output: Option<Arc<Buffer>>,
-    ) -> Result<Self, ComputeError> {
-        let loops = fold.loops(input).ok_or(ComputeError::Internal("there is no such reduction"))?;
-        let cells = Mutex::new(TaskCells { of_tasks: vec![None; tasks], ..TaskCells::default() });
-        Ok(Self { fold, loops, reduced, output, cells })
+    /// Returns the state of a reduction of elements of the type `input`.
+    pub(super) fn new(fold: Fold, input: DType, reduced: Vec<bool>, output: Option<Arc<Buffer>>) -> Self {
+        let loops = fold.loops(input).expect("expressions are built only for reductions that have loops");
+        Self { fold, loops, reduced, output, cells: Mutex::default() }
     }
 
     /// Returns `count` cells with their initial values, laid out plane by plane.
@@ -175,15 +167,15 @@ impl Folding {
         cells
     }
 
-    /// Returns the address of a cell's word in each plane, where a plane has `length` words. A kernel ignores the
-    /// planes that it does not have. Their pointers repeat the last real plane, to stay in bounds.
+    /// Returns the address of a cell's word in each plane, where a plane has `length` words. If the reduction has
+    /// fewer than three planes, the last address is repeated, and the kernel ignores the repetitions.
     #[inline(always)]
     fn planes(&self, cells: &mut [u64], length: usize, cell: usize) -> [*mut u8; 3] {
         let start = cells.as_mut_ptr();
         [0, 1, 2].map(|plane| start.wrapping_add(plane.min(self.loops.planes - 1) * length + cell).cast())
     }
 
-    fn take(&self, elements: *const u8, tile: &Tile, size: usize, state: &mut SinkState) {
+    fn take(&self, elements: *const u8, tile: &Tile, size: usize, state: &mut SinkState<'_>) {
         // Fast path: with a single cell, one call of the kernel reduces the whole tile. The general code below
         // gives the same result, but makes a sum about 50% slower.
         if state.plane == 1 && !self.fold.is_index() {
@@ -218,8 +210,8 @@ impl Folding {
                 _ => groups.push(group),
             }
         }
-        // The `rows` loop needs contiguous cells. A tile that is one element wide, such as the last of 33
-        // columns, does not have them, so its elements are reduced one at a time.
+        // The `rows` loop needs contiguous cells. The cells of a tile that is one element wide, such as the last
+        // of 33 columns, are not contiguous. The elements of such a tile are reduced one at a time.
         let is_row = groups.last().is_some_and(|last| last.is_reduced || last.cell_step == 1);
         let inner = if is_row { groups.pop() } else { None };
         let inner = inner.unwrap_or(AxisGroup { length: 1, is_reduced: true, cell_step: 0, index_step: 1 });
@@ -259,21 +251,20 @@ impl Folding {
         (0..plane).map(|cell| (self.loops.result)([word(cell, 0), word(cell, 1), word(cell, 2)])).collect()
     }
 
-    /// Whether tasks share cells. A task that covers the full length of the reduced axes has its own part of the
-    /// result.
+    /// Whether several tasks contribute to the same cells, because `cuts` divide a reduced axis.
     pub(super) fn merges(&self, cuts: &[Vec<usize>]) -> bool {
         cuts.iter().zip(&self.reduced).any(|(cuts, reduced)| *reduced && cuts.len() > 2)
     }
 
     /// Collects the cells of a finished task. The last task to finish writes the result.
-    pub(super) fn end_task(&self, shape: &[usize], cuts: &[Vec<usize>], task: usize, state: SinkState) {
+    pub(super) fn end_task(&self, cuts: &[Vec<usize>], task: usize, state: SinkState<'_>) {
         let lock = || self.cells.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(output) = &self.output else {
-            lock().of_tasks[task] = Some(state.cells);
+            lock().of_tasks.insert(task, state.cells);
             return;
         };
-        let all = self.cell_box(whole(shape));
-        let write = |cells: &[u64], part: &[Range<usize>]| {
+        let all = self.cell_box(whole(state.shape));
+        let write = |cells: &[u64], part: &Bounds| {
             let shape = lengths(part);
             let memory = ElementMemory::of_words(self.words(cells), &shape);
             copy_box(part, &Block { memory, shape, dtype: DType::U64 }, part, output, &all);
@@ -282,7 +273,7 @@ impl Folding {
             return write(&state.cells, &self.cell_box(region(cuts, task)));
         }
         let mut cells = lock();
-        cells.of_tasks[task] = Some(state.cells);
+        cells.of_tasks.insert(task, state.cells);
         self.merge(&lengths(&all), cuts, &mut cells);
         if cells.next == box_count(cuts) {
             let TaskCells { merged, in_file, .. } = &mut std::mem::take(&mut *cells);
@@ -309,7 +300,7 @@ impl Folding {
             merged.chunks_mut(size.max(1)).zip(self.loops.initial).for_each(|(plane, word)| plane.fill(word));
         }
         // Floating-point addition is not associative, so any other order could change the last bits.
-        while let Some(mut cells) = all.of_tasks.get_mut(all.next).and_then(Option::take) {
+        while let Some(mut cells) = all.of_tasks.remove(&all.next) {
             let mut rows = self.cell_box(region(cuts, all.next));
             all.next += 1;
             // A task's cells are a box of the result, which is contiguous only along its last axis.
@@ -327,64 +318,49 @@ impl Folding {
         }
     }
 
-    /// Returns the sink for running sums or products along `axis`. If this reduction has run with the same `cuts`,
-    /// each task continues from the totals of the tasks before it along the axis.
-    pub(super) fn to_scan(
-        &self,
-        cuts: &[Vec<usize>],
-        axis: usize,
-        dtype: DType,
-        output: Arc<Buffer>,
-    ) -> Sink {
+    /// Returns the sink for running sums or products along `axis`. If this reduction has already run as a first pass
+    /// with the same `cuts`, each task starts from the totals of the tasks before it along the axis.
+    pub(super) fn to_scan(&self, cuts: &Cuts, axis: usize, dtype: DType, output: Arc<Buffer>) -> Sink {
         let (fold, start) = (self.fold, self.loops.initial[0]);
         let cells = self.cells.lock().unwrap_or_else(PoisonError::into_inner);
-        let totals: Vec<Vec<u64>> = cells.of_tasks.iter().flatten().map(|cells| self.words(cells)).collect();
+        let totals: Vec<Vec<u64>> = cells.of_tasks.values().map(|cells| self.words(cells)).collect();
         let mut carries: Vec<Vec<u64>> = Vec::new();
         for task in 0..totals.len() {
             carries.push(if coordinates(cuts, task)[axis] == 0 {
                 vec![start; totals[task].len()]
             } else {
                 let before = task - box_count(&cuts[axis + 1..]);
-                let pairs = carries[before].iter().zip(&totals[before]);
-                pairs.map(|(a, b)| joined(fold, dtype, *a, *b)).collect()
+                let mut carry = carries[before].clone();
+                let total = Operand { start: totals[before].as_ptr().cast(), is_scalar: false };
+                // SAFETY: a task's carry and its total have equally many words, and a scan's elements are words.
+                unsafe { (self.loops.rows)(&[total], &[carry.as_mut_ptr().cast()], carry.len()) };
+                carry
             });
         }
         Sink::Scan { fold, dtype, axis, output, start, carries }
     }
 }
 
-/// Returns the sum or the product of two words of type `dtype`.
-#[inline(always)]
-fn joined(fold: Fold, dtype: DType, a: u64, b: u64) -> u64 {
-    match (dtype, fold) {
-        (DType::F64, Fold::Product) => (f64::from_bits(a) * f64::from_bits(b)).to_bits(),
-        (DType::F64, _) => (f64::from_bits(a) + f64::from_bits(b)).to_bits(),
-        // In two's complement, signed and unsigned integers have the same sums and products.
-        (_, Fold::Product) => a.wrapping_mul(b),
-        _ => a.wrapping_add(b),
-    }
-}
-
 /// Writes the cumulative sums or products of a tile, continuing from the totals in the task's state.
 ///
 /// # Safety
-/// `elements` must point to the elements of a tile, and `output` to the elements of the whole array. Each element must
-/// have eight bytes.
-unsafe fn scan<const IS_FLOAT: bool, const IS_PRODUCT: bool>(
+/// `elements` must point to the elements of a tile, and `output` to the elements of the whole array. `T` must be the
+/// type of the elements, and must have eight bytes.
+unsafe fn scan<T: Copy>(
     axis: usize,
     elements: *const u8,
     output: *mut u8,
     tile: &Tile,
-    shape: &[usize],
-    state: &mut SinkState,
+    state: &mut SinkState<'_>,
+    join: impl Fn(T, T) -> T,
 ) {
-    let dtype = if IS_FLOAT { DType::F64 } else { DType::I64 };
-    let fold = if IS_PRODUCT { Fold::Product } else { Fold::Sum };
-    let outer = strides(shape, 1);
+    // SAFETY: as the caller promises, each word holds a `T`.
+    let cells = unsafe { slice::from_raw_parts_mut(state.cells.as_mut_ptr().cast::<T>(), state.cells.len()) };
+    let outer = strides(state.shape, 1);
     let inner = strides(&tile.lengths, 1);
     // The inner loop runs along the last axis instead of `axis` if the rows are at least as long or fill a cache
     // line. The sums in a row are independent of each other, so that loop is vectorized.
-    let last = shape.len() - 1;
+    let last = outer.len() - 1;
     let is_across = axis != last && tile.lengths[last] >= tile.lengths[axis].min(8);
     let along = if is_across { last } else { axis };
     let count = tile.lengths[along];
@@ -397,37 +373,27 @@ unsafe fn scan<const IS_FLOAT: bool, const IS_PRODUCT: bool>(
             to += (tile.start[dim] + at) as isize * outer[dim];
             cell += (tile.start[dim] - state.start[dim] + at) as isize * state.steps[dim];
         }
-        let from = elements.cast::<u64>().wrapping_offset(from);
-        let to = output.cast::<u64>().wrapping_offset(to);
-        let cells = &mut state.cells[cell as usize..];
+        let from = elements.cast::<T>().wrapping_offset(from);
+        let to = output.cast::<T>().wrapping_offset(to);
+        let cells = &mut cells[cell as usize..];
         if is_across {
-            // `elements` may point into the output itself. Summing and copying in separate loops means that the
-            // compiler need not rule out this aliasing.
+            // Sum first, and copy afterwards. `elements` may point into the output itself, and that aliasing would keep
+            // the compiler from vectorizing a loop that does both.
             for (k, cell) in cells[..count].iter_mut().enumerate() {
                 // SAFETY: as the caller promises.
-                *cell = joined(fold, dtype, *cell, unsafe { from.add(k).read_unaligned() });
+                *cell = join(*cell, unsafe { from.add(k).read_unaligned() });
             }
             // SAFETY: as the caller promises.
             return unsafe { to.copy_from_nonoverlapping(cells.as_ptr(), count) };
         }
-        let (from_step, to_step) = (inner[axis], outer[axis]);
-        // Keep the total in its own type. Each addition waits for the previous one, so moving the total between
-        // integer and floating-point registers would slow the loop down.
-        let (mut integer, mut float) = (cells[0], f64::from_bits(cells[0]));
+        let (from_step, to_step, mut total) = (inner[axis], outer[axis], cells[0]);
         for k in 0..count as isize {
             // SAFETY: as the caller promises.
             unsafe {
-                let (from, to) = (from.offset(k * from_step), to.offset(k * to_step));
-                if IS_FLOAT {
-                    let next = from.cast::<f64>().read_unaligned();
-                    float = if IS_PRODUCT { float * next } else { float + next };
-                    to.cast::<f64>().write(float);
-                } else {
-                    integer = joined(fold, dtype, integer, from.read_unaligned());
-                    to.write(integer);
-                }
+                total = join(total, from.offset(k * from_step).read_unaligned());
+                to.offset(k * to_step).write(total);
             }
         }
-        cells[0] = if IS_FLOAT { float.to_bits() } else { integer };
+        cells[0] = total;
     });
 }

@@ -7,11 +7,10 @@
 //! | a function on blocks | each block that the computation needs, once |
 
 use std::collections::BTreeMap;
-use std::ops::Range;
 use std::slice;
 use std::sync::Arc;
 
-use super::boxes::{Region, common, count, lengths};
+use super::boxes::{Bounds, Region, common, count, lengths, offset};
 use super::cache::ChunkReader;
 use super::chunks::{ChunkedArray, Reading};
 use super::dtype::DType;
@@ -19,10 +18,9 @@ use super::expression::{Axis, Block, Expression, identity};
 use super::frame::{TileProgram, each_tile};
 use super::memory::{ElementMemory, new_block, strides};
 use super::program::{Address, LeafSource, Program, ProgramPiece, Step};
-use super::run::ComputeError;
+use super::run::{ComputeError, Result};
 
 /// A function's result for one box.
-#[derive(Debug)]
 pub(super) struct SiteResult {
     pub(super) memory: ElementMemory,
     /// Where the box reads the result.
@@ -30,24 +28,22 @@ pub(super) struct SiteResult {
 }
 
 impl SiteResult {
-    /// Wraps a block as the result for a pass of this `shape`, which reads the result at `axes`. The block begins at
-    /// the start of `region`.
-    pub(super) fn new(block: Block, axes: &[Axis], region: &[Range<usize>], shape: &[usize]) -> Self {
-        let mut address = Address::new(axes, &block.memory.strides, shape);
-        let origin =
-            region.iter().zip(&block.memory.strides).map(|(range, step)| range.start as isize * step);
+    /// Wraps a block that covers `region` of a function's result. The pass has `ndim` axes, and reads the result at
+    /// `axes`.
+    pub(super) fn new(block: Block, axes: &[Axis], region: &Bounds, ndim: usize) -> Self {
+        let mut address = Address::new(axes, &block.memory.strides, ndim);
         // The pass indexes the whole array, but the block begins at `region`, so subtract the offset of `region`.
-        address.base -= origin.sum::<isize>();
+        address.base -= offset(region, &block.memory.strides);
         Self { memory: block.memory, address }
     }
 
     /// Like `new`, for a block whose axes are those of the pass. `region` is the box from [`CallSite::narrowed`].
-    pub(super) fn of_box(block: Block, axes: &[Axis], region: &[Range<usize>], shape: &[usize]) -> Self {
+    pub(super) fn of_box(block: Block, axes: &[Axis], region: &Bounds) -> Self {
         let mut in_box = identity(region.len());
         for dim in (0..region.len()).filter(|dim| !varies(axes, *dim)) {
             in_box[dim] = Axis::Fixed(region[dim].start);
         }
-        Self::new(block, &in_box, region, shape)
+        Self::new(block, &in_box, region, region.len())
     }
 }
 
@@ -55,7 +51,6 @@ impl SiteResult {
 pub(super) type SiteResults = BTreeMap<usize, SiteResult>;
 
 /// The inputs of a function.
-#[derive(Debug)]
 pub(super) enum SiteInputs {
     /// Programs over the same box, which may read the results of earlier functions.
     Elementwise(Vec<Program>),
@@ -64,7 +59,6 @@ pub(super) enum SiteInputs {
 }
 
 /// A function whose result a program reads.
-#[derive(Debug)]
 pub(super) struct CallSite {
     pub(super) node: Expression,
     /// Where the box reads the result.
@@ -76,7 +70,7 @@ pub(super) struct CallSite {
     pub(super) finished: Vec<usize>,
 }
 
-/// Fills in [`CallSite::finished`] for the sites of a piece that runs `program`.
+/// Fills in [`CallSite::finished`]. `program` runs after all of the functions have been called.
 pub(super) fn find_last_readers(sites: &mut [CallSite], program: &Program) {
     let mut last_readers = BTreeMap::new();
     for (reader, site) in sites.iter().enumerate() {
@@ -94,24 +88,17 @@ pub(super) fn find_last_readers(sites: &mut [CallSite], program: &Program) {
 
 impl ProgramPiece {
     /// Returns the sites that a box reads, each with its index and the part of the box that reads it.
-    pub(super) fn sites_in(
-        &self,
-        region: &[Range<usize>],
-    ) -> impl Iterator<Item = (usize, &CallSite, Region)> {
+    pub(super) fn sites_in(&self, region: &Bounds) -> impl Iterator<Item = (usize, &CallSite, Region)> {
         let numbers = self.site_index.candidates(|axis| region[axis].clone()).into_iter();
         let parts = numbers.map(|at| (at, &self.sites[at], common(region, &self.sites[at].within)));
         parts.filter(|(_, _, part)| count(part) > 0)
     }
 
     /// Calls the functions whose results a box reads.
-    pub(super) fn call_sites(
-        &self,
-        region: &[Range<usize>],
-        reader: ChunkReader<'_>,
-    ) -> Result<SiteResults, ComputeError> {
+    pub(super) fn call_sites(&self, region: &Bounds, reader: ChunkReader<'_>) -> Result<SiteResults> {
         let mut results = SiteResults::new();
         for (number, site, part) in self.sites_in(region) {
-            let result = site.result(&self.shape, &part, &results, reader)?;
+            let result = site.result(&part, &results, reader)?;
             if !result.address.fits(&part, &result.memory, site.node.dtype.size()) {
                 return Err(ComputeError::Internal("a function's block does not have all elements"));
             }
@@ -132,19 +119,19 @@ fn varies(axes: &[Axis], dim: usize) -> bool {
 
 impl CallSite {
     /// Returns `region`, narrowed to one element along each axis on which the result does not depend.
-    fn narrowed(&self, region: &[Range<usize>]) -> Region {
+    fn narrowed(&self, region: &Bounds) -> Region {
         let end = |dim: usize| if varies(&self.axes, dim) { region[dim].end } else { region[dim].start + 1 };
         (0..region.len()).map(|dim| region[dim].start..end(dim)).collect()
     }
 
     /// Returns the chunks that a box reads at this site, or `None` if the function is elementwise.
-    pub(super) fn reading(&self, region: &[Range<usize>]) -> Option<(&ChunkedArray, Reading)> {
+    pub(super) fn reading(&self, region: &Bounds) -> Option<(&ChunkedArray, Reading)> {
         let SiteInputs::Chunks(array) = &self.inputs else { return None };
         Some((array, array.reading(&self.axes, &self.narrowed(region))))
     }
 
     /// Returns the bytes of an elementwise function's result, and the bytes of the inputs that are computed for it.
-    pub(super) fn elementwise_bytes(&self, region: &[Range<usize>]) -> [usize; 2] {
+    pub(super) fn elementwise_bytes(&self, region: &Bounds) -> [usize; 2] {
         let SiteInputs::Elementwise(programs) = &self.inputs else { return [0, 0] };
         let count = count(&self.narrowed(region));
         let copied = programs.iter().filter(|program| program.source().is_none());
@@ -153,50 +140,32 @@ impl CallSite {
     }
 
     /// Calls the function for the elements that `region` reads.
-    fn result(
-        &self,
-        shape: &[usize],
-        region: &[Range<usize>],
-        earlier: &SiteResults,
-        reader: ChunkReader<'_>,
-    ) -> Result<SiteResult, ComputeError> {
+    fn result(&self, region: &Bounds, earlier: &SiteResults, reader: ChunkReader<'_>) -> Result<SiteResult> {
         let region = self.narrowed(region);
         match &self.inputs {
-            SiteInputs::Chunks(array) => array.read(&self.axes, &region, shape, reader),
+            SiteInputs::Chunks(array) => array.read(&self.axes, &region, reader),
             SiteInputs::Elementwise(programs) => {
                 let call = self.node.as_call();
-                let inputs = programs.iter().zip(&call.inputs).map(|(program, input)| {
-                    filled(slice::from_ref(program), &region, input.expression.dtype, call.borrows, earlier)
+                let inputs = programs.iter().zip(&self.node.inputs).map(|(program, input)| {
+                    filled(slice::from_ref(program), &region, input.dtype, call.borrows, earlier)
                 });
-                let block = checked_call(&self.node, &vec![0; region.len()], &region, inputs)?;
-                Ok(SiteResult::of_box(block, &self.axes, &region, shape))
+                let inputs = inputs.collect::<Result<_>>()?;
+                let block = self.node.checked_call(&vec![0; region.len()], &region, inputs)?;
+                Ok(SiteResult::of_box(block, &self.axes, &region))
             }
         }
     }
 }
 
-/// Calls the function of `node` for a block. Validates the result, because it comes from foreign code and
-/// will be read through raw pointers.
-pub(super) fn checked_call(
-    node: &Expression,
-    coordinates: &[usize],
-    region: &[Range<usize>],
-    inputs: impl Iterator<Item = Result<Block, ComputeError>>,
-) -> Result<Block, ComputeError> {
-    let block = node.as_call().function.call(coordinates, region, inputs.collect::<Result<_, _>>()?)?;
-    let is_right = block.dtype.size() == node.dtype.size() && block.shape == lengths(region);
-    if is_right { Ok(block) } else { Err(ComputeError::Internal("a function's block has another shape")) }
-}
-
-/// Computes a box of programs that have one result. With `may_borrow`, elements that are already in memory are
+/// Computes a box of the programs' only result. With `may_borrow`, elements that are already in memory are
 /// not copied.
 pub(super) fn filled(
     programs: &[Program],
-    region: &[Range<usize>],
+    region: &Bounds,
     dtype: DType,
     may_borrow: bool,
     results: &SiteResults,
-) -> Result<Block, ComputeError> {
+) -> Result<Block> {
     let parts = programs.iter().map(|program| (common(region, &program.within), program));
     let parts: Vec<_> = parts.filter(|(part, _)| count(part) > 0).collect();
     if may_borrow
@@ -234,7 +203,7 @@ impl Program {
     }
 
     /// Returns a box of the program's only result without a copy, if the program does nothing but read it.
-    fn borrowed(&self, region: &[Range<usize>], dtype: DType, results: &SiteResults) -> Option<Block> {
+    fn borrowed(&self, region: &Bounds, dtype: DType, results: &SiteResults) -> Option<Block> {
         let (memory, address) = match self.source()? {
             LeafSource::Memory(memory) => (memory, &self.leaves[0].address),
             LeafSource::Site(site) => results.get(site).map(|result| (&result.memory, &result.address))?,
@@ -250,8 +219,7 @@ impl Program {
         if address.tables.iter().any(Option::is_some) || count(region) == 0 {
             return None;
         }
-        let first = region.iter().zip(&address.steps).map(|(range, step)| range.start as isize * step);
-        let start = memory.start.wrapping_offset(address.base + first.sum::<isize>());
+        let start = memory.start.wrapping_offset(address.base + offset(region, &address.steps));
         Some(Block { memory: memory.with(start, address.steps.clone()), shape: lengths(region), dtype })
     }
 }

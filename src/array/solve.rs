@@ -25,7 +25,7 @@ use super::program::{
     ChunkedArrays, FinishedResults, LeafSource, PinnedExpression, ProgramPiece, Step, memory_of,
 };
 use super::rewrite::deduplicated;
-use super::run::{ByteCount, ComputeError, ComputeObserver, Pass, ROW, Runner, cuts, cuts_on_grid};
+use super::run::{ComputeError, ComputeObserver, Pass, ROW, Result, Runner, cuts, cuts_on_grid, with_unit};
 use super::schedule::{Schedule, counted};
 use super::sink::{Folding, Sink};
 use super::spill::buffer_in_file;
@@ -54,7 +54,7 @@ impl Default for SolveSettings<'_> {
 }
 
 /// Computes expressions together, so that inputs which they share are read only once.
-pub fn compute(roots: &[Expression], settings: SolveSettings<'_>) -> Result<Vec<Block>, ComputeError> {
+pub fn compute(roots: &[Expression], settings: SolveSettings<'_>) -> Result<Vec<Block>> {
     with_plan(roots, settings, |plan, settings| {
         let mut schedule = Schedule::default();
         if plan.needs.is_some() {
@@ -68,13 +68,13 @@ pub fn compute(roots: &[Expression], settings: SolveSettings<'_>) -> Result<Vec<
 
 /// Describes the passes that [`compute`] would run, the chunks that it would fetch, and its peak memory use.
 /// Computes nothing.
-pub fn explain(roots: &[Expression], limit: Option<usize>) -> Result<String, ComputeError> {
-    with_plan(roots, SolveSettings { threads: 1, limit, ..SolveSettings::default() }, |plan, settings| {
+pub fn explain(roots: &[Expression]) -> Result<String> {
+    with_plan(roots, SolveSettings { threads: 1, ..SolveSettings::default() }, |plan, settings| {
         let mut solver = Solver::new(plan, settings, Schedule::for_explaining(), true);
         solver.notes = Some(Vec::new());
         let Solver { notes, schedule, runner, .. } = solver.solve()?;
         let passes = notes.iter().flatten().zip(1..).map(|(note, number)| format!("{number}. {note}"));
-        let peak = ByteCount(runner.budget.peak.load(Ordering::Relaxed));
+        let peak = with_unit(runner.budget.peak.load(Ordering::Relaxed));
         let memory = format!("memory: at most {peak}, with the results");
         Ok(passes.chain(schedule.describe()).chain([memory]).collect::<Vec<_>>().join("\n"))
     })
@@ -84,16 +84,14 @@ pub fn explain(roots: &[Expression], limit: Option<usize>) -> Result<String, Com
 fn with_plan<T: Send>(
     roots: &[Expression],
     settings: SolveSettings<'_>,
-    body: impl FnOnce(&Plan, SolveSettings<'_>) -> Result<T, ComputeError> + Send,
-) -> Result<T, ComputeError> {
+    body: impl FnOnce(&Plan, SolveSettings<'_>) -> Result<T> + Send,
+) -> Result<T> {
     let roots = with_loops(roots);
     let depth = roots.iter().map(|root| root.depth).max().unwrap_or(0);
     with_deep_stack(depth, settings.watch, |watch| {
-        // `room` bounds the optional intermediate results, so that most memory stays free for the required
-        // ones.
+        // Optional intermediate results may have at most `room` bytes, so that the required ones still fit.
         let room = (settings.limit.unwrap_or(usize::MAX) / 2).min(machine_memory() / 8);
-        let roots = deduplicated(&roots);
-        let roots = split(&roots, room).unwrap_or(roots);
+        let roots = split(&deduplicated(&roots), room);
         body(&Plan::new(&roots, room, true), SolveSettings { watch, ..settings })
     })
 }
@@ -107,7 +105,8 @@ struct Solver<'a> {
     is_rehearsal: bool,
     schedule: Schedule,
     grids: Grids,
-    /// The passes that call functions and will run as one batch, their results, and the functions.
+    /// The pending passes that call functions. They run together, and fill `batch_results`. `arrays` holds the
+    /// sources and block functions that they read.
     batch: Vec<Pass>,
     batch_results: Vec<(*const ExpressionNode, ElementMemory)>,
     arrays: ChunkedArrays,
@@ -124,7 +123,7 @@ impl<'a> Solver<'a> {
         let cache = Arc::new(ChunkCache::new(mem::take(&mut schedule.demands), schedule.has_sources));
         let result = |root: &Expression| {
             // A reshape reuses the memory of its input.
-            let node = if let Op::Reshape(input) = &root.op { input } else { root };
+            let node = if matches!(root.op, Op::Reshape) { &root.inputs[0] } else { root };
             (Arc::as_ptr(node), root.bytes())
         };
         Self {
@@ -145,7 +144,7 @@ impl<'a> Solver<'a> {
     }
 
     /// Computes the roots of the plan, and returns the solver with their results in `done`.
-    fn solve(mut self) -> Result<Self, ComputeError> {
+    fn solve(mut self) -> Result<Self> {
         let plan = self.plan;
         for (level, results) in plan.levels.iter().enumerate() {
             // Short passes do not report progress, so report it at each level.
@@ -161,12 +160,12 @@ impl<'a> Solver<'a> {
     }
 
     /// Computes expressions whose inputs are all ready.
-    fn level(&mut self, results: &[Expression]) -> Result<(), ComputeError> {
+    fn level(&mut self, results: &[Expression]) -> Result<()> {
         // Expressions share a pass if they have one shape and read the same chunks in the same way.
         let mut passes: Vec<Vec<Expression>> = Vec::new();
         let mut numbers = BTreeMap::new();
         for node in results {
-            let has_own_pass = ends_a_pass(&node.op) && !matches!(node.op, Op::Fold { .. });
+            let has_own_pass = ends_a_pass(&node.op) && !matches!(node.op, Op::Fold(..));
             if has_own_pass || self.is_unneeded(node) {
                 self.one(node)?;
                 continue;
@@ -176,7 +175,7 @@ impl<'a> Solver<'a> {
                 self.region_of_pass(node).iter().map(|range| [range.start, range.end]).collect();
             let mut reads: BTreeSet<(*const ExpressionNode, Vec<Axis>)> = BTreeSet::new();
             if self.plan.needs.is_some() {
-                let sites = self.piece(&[input])?.sites.into_iter();
+                let sites = self.piece(slice::from_ref(input))?.sites.into_iter();
                 let chunked = sites.filter(|site| site.node.as_call().has_chunks());
                 reads.extend(chunked.map(|site| (Arc::as_ptr(&site.node), site.axes)));
             }
@@ -194,24 +193,23 @@ impl<'a> Solver<'a> {
     }
 
     fn is_unneeded(&self, node: &Expression) -> bool {
-        // `copied` creates `Memory` nodes that are not in the plan, but are needed all the same.
+        // `replace_by_copy` creates `Memory` nodes that are not in the plan, but are needed all the same.
         self.plan.needs.as_ref().is_some_and(|needs| !needs.contains_key(&Arc::as_ptr(node)))
             && !matches!(node.op, Op::Memory(_))
     }
 
     /// Returns the box that the pass for an expression iterates over.
     fn region_of_pass(&self, node: &Expression) -> Region {
-        let input = input_of_pass(node);
         let needed = self.plan.needs.as_ref().and_then(|needs| needs.get(&Arc::as_ptr(node)));
         let region = needed.and_then(|region| match &node.op {
-            Op::Fold { .. } | Op::Scan { .. } => read_of_input(node, region, 0, input),
+            Op::Fold(..) | Op::Scan(..) => read_of_input(node, region, 0),
             _ => Some(region.clone()),
         });
-        region.unwrap_or_else(|| whole(&input.shape))
+        region.unwrap_or_else(|| whole(&input_of_pass(node).shape))
     }
 
     /// Computes an expression now.
-    fn one(&mut self, node: &Expression) -> Result<(), ComputeError> {
+    fn one(&mut self, node: &Expression) -> Result<()> {
         // The pending batch may compute this expression.
         self.run_batch()?;
         match &node.op {
@@ -223,15 +221,15 @@ impl<'a> Solver<'a> {
                 self.done.insert(Arc::as_ptr(node), memory);
                 Ok(())
             }
-            Op::Scan { fold, input, axis } => self.scan(node, *fold, input, *axis),
+            Op::Scan(fold, axis) => self.scan(node, *fold, *axis),
             Op::Call(call) if call.is_whole() => self.whole(node, call),
-            Op::Reshape(input) => self.rename(node, input),
+            Op::Reshape => self.reshape(node, &node.inputs[0]),
             _ => self.pass(slice::from_ref(node)).and_then(|()| self.run_batch()),
         }
     }
 
     /// Compiles expressions of the same shape. First computes any inputs that must be in memory.
-    fn piece(&mut self, nodes: &[&Expression]) -> Result<ProgramPiece, ComputeError> {
+    fn piece(&mut self, nodes: &[Expression]) -> Result<ProgramPiece> {
         // Each failed attempt computes one more input, so the loop ends.
         loop {
             match ProgramPiece::new(nodes, &self.done, &mut self.arrays) {
@@ -242,21 +240,21 @@ impl<'a> Solver<'a> {
     }
 
     /// Runs a pass, or adds it to the batch if it calls functions.
-    fn pass(&mut self, jobs: &[Expression]) -> Result<(), ComputeError> {
-        let inputs: Vec<&Expression> = jobs.iter().map(input_of_pass).collect();
+    fn pass(&mut self, jobs: &[Expression]) -> Result<()> {
+        let inputs: Vec<_> = jobs.iter().map(input_of_pass).cloned().collect();
         let piece = self.piece(&inputs)?;
-        let is_reduced =
-            |dim: usize| jobs.iter().any(|job| matches!(&job.op, Op::Fold { reduced, .. } if reduced[dim]));
-        let cuts = clipped(self.cuts(&piece, &inputs, &is_reduced), &self.region_of_pass(&jobs[0]));
+        let reduces = |job: &Expression, dim: usize| matches!(&job.op, Op::Fold(_, reduced) if reduced[dim]);
+        let reduced: Vec<_> =
+            (0..piece.shape.len()).map(|dim| jobs.iter().any(|job| reduces(job, dim))).collect();
+        let cuts = clipped(self.cuts(&piece, &inputs, &reduced), &self.region_of_pass(&jobs[0]));
         let mut sinks = Vec::new();
         let mut results = Vec::new();
         for job in jobs {
             let output = self.output(job)?;
             results.push((Arc::as_ptr(job), dense(&output, job)));
             sinks.push(match &job.op {
-                Op::Fold { fold, input, reduced } => {
-                    let mut folding =
-                        Folding::new(*fold, input.dtype, reduced.clone(), box_count(&cuts), Some(output))?;
+                Op::Fold(fold, reduced) => {
+                    let mut folding = Folding::new(*fold, job.inputs[0].dtype, reduced.clone(), Some(output));
                     if folding.merges(&cuts) {
                         self.place_cells(&mut folding, job)?;
                     }
@@ -278,23 +276,17 @@ impl<'a> Solver<'a> {
     }
 
     /// Returns the boundaries of a pass's tasks. If the pass reads chunks, the tasks are aligned with them.
-    fn cuts(
-        &mut self,
-        piece: &ProgramPiece,
-        inputs: &[&Expression],
-        reduced: &dyn Fn(usize) -> bool,
-    ) -> Cuts {
-        let grid =
-            if piece.sites.is_empty() { None } else { self.grids.of(inputs.iter().copied(), &self.done) };
+    fn cuts(&mut self, piece: &ProgramPiece, inputs: &[Expression], reduced: &[bool]) -> Cuts {
+        let grid = if piece.sites.is_empty() { None } else { self.grids.of(inputs, &self.done) };
         grid.map_or_else(|| cuts(piece, reduced, None, ROW), |grid| cuts_on_grid(piece, &grid))
     }
 
-    fn run_loops(&self, pass: Pass) -> Result<Pass, ComputeError> {
+    fn run_loops(&self, pass: Pass) -> Result<Pass> {
         if self.is_rehearsal { Ok(pass) } else { self.runner.run_loops(pass) }
     }
 
     /// Runs the passes that call functions.
-    fn run_batch(&mut self) -> Result<(), ComputeError> {
+    fn run_batch(&mut self) -> Result<()> {
         let (passes, arrays) = (mem::take(&mut self.batch), mem::take(&mut self.arrays));
         if passes.is_empty() {
             return Ok(());
@@ -321,7 +313,7 @@ impl<'a> Solver<'a> {
     }
 
     /// Reserves memory in the budget for a reduction's merged cells, or stores them in a file.
-    fn place_cells(&self, folding: &mut Folding, node: &Expression) -> Result<(), ComputeError> {
+    fn place_cells(&self, folding: &mut Folding, node: &Expression) -> Result<()> {
         let bytes = node.size() * folding.loops.planes * 8;
         let cells = folding.cells.get_mut().unwrap_or_else(PoisonError::into_inner);
         if !self.belongs_in_file(bytes) {
@@ -335,7 +327,7 @@ impl<'a> Solver<'a> {
 
     /// Allocates the memory of a result, and counts it against the budget. An intermediate result is stored
     /// in a file if it would take most of the memory.
-    fn output(&mut self, node: &Expression) -> Result<Arc<Buffer>, ComputeError> {
+    fn output(&mut self, node: &Expression) -> Result<Arc<Buffer>> {
         let (bytes, what) = (node.bytes(), format!("an array of shape {:?}", node.shape));
         let is_result = self.results.remove(&Arc::as_ptr(node)).is_some();
         if !is_result && self.belongs_in_file(bytes) {
@@ -353,21 +345,19 @@ impl<'a> Solver<'a> {
     }
 
     /// Counts the result of `node` against the budget, until the result is freed.
-    fn reserve(&mut self, node: &Expression, what: &str) -> Result<(), ComputeError> {
+    fn reserve(&mut self, node: &Expression, what: &str) -> Result<()> {
         self.reserved.insert(Arc::as_ptr(node), self.runner.budget.reserve(node.bytes(), what)?);
         Ok(())
     }
 
     /// Gives a result another shape. This needs no copy, unless a function returned its result in an order
     /// other than C order.
-    fn rename(&mut self, node: &Expression, input: &Expression) -> Result<(), ComputeError> {
+    fn reshape(&mut self, node: &Expression, input: &Expression) -> Result<()> {
         let mut memory = self.done[&Arc::as_ptr(input)].clone();
         let dense = strides(&input.shape, input.dtype.size());
         let mut axes = input.shape.iter().zip(memory.strides.iter().zip(&dense));
-        let mut reserved = None;
-        if axes.any(|(length, (stride, dense))| *length > 1 && stride != dense) {
-            (memory, reserved) = self.copied(memory, input)?;
-        }
+        let is_dense = axes.all(|(length, (stride, dense))| *length <= 1 || stride == dense);
+        let reserved = if is_dense { None } else { self.replace_by_copy(&mut memory, input)? };
         let renamed = memory.with(memory.start, strides(&node.shape, node.dtype.size()));
         self.done.insert(Arc::as_ptr(node), renamed);
         // The reshaped result keeps the memory after the input is freed, so it takes over the reservation.
@@ -377,29 +367,24 @@ impl<'a> Solver<'a> {
         Ok(())
     }
 
-    /// Copies the elements of an expression, in C order.
-    fn copied(
-        &mut self,
-        memory: ElementMemory,
-        node: &Expression,
-    ) -> Result<(ElementMemory, Option<Reserved>), ComputeError> {
-        let copied = ExpressionNode::memory(memory, node.shape.clone(), node.dtype);
+    /// Replaces `memory`, which holds the elements of `node`, with a copy in C order. Returns the copy's reservation.
+    fn replace_by_copy(&mut self, memory: &mut ElementMemory, node: &Expression) -> Result<Option<Reserved>> {
+        let copied = ExpressionNode::memory(memory.clone(), node.shape.clone(), node.dtype);
         self.one(&copied)?;
         // Remove the entries of `copied`, because it is dropped on return, and another node may get its address.
         let address = Arc::as_ptr(&copied);
-        let memory = self.done.remove(&address).ok_or(ComputeError::Internal("a copy was not made"))?;
-        Ok((memory, self.reserved.remove(&address)))
+        *memory = self.done.remove(&address).ok_or(ComputeError::Internal("a copy was not made"))?;
+        Ok(self.reserved.remove(&address))
     }
 
     /// Calls a function once, with whole arrays.
-    fn whole(&mut self, node: &Expression, call: &Call) -> Result<(), ComputeError> {
-        let name = call.function.name();
+    fn whole(&mut self, node: &Expression, call: &Call) -> Result<()> {
+        let name = &call.name;
         let is_result = self.results.remove(&Arc::as_ptr(node)).is_some();
-        // A function may overwrite the copy of its last input and return it as the result. If that copy is in a file,
-        // the result uses no memory.
-        let may_overwrite = !is_result
-            && !call.borrows
-            && call.inputs.last().is_some_and(|input| input.expression.shape == node.shape);
+        // A function may overwrite the copy of its last input, and return that copy. If the copy is in a file, the
+        // result needs no memory. For such a function, the reservation is therefore decided after the call.
+        let has_same_shape = node.inputs.last().is_some_and(|input| input.shape == node.shape);
+        let may_overwrite = !is_result && !call.borrows && has_same_shape;
         if !may_overwrite {
             self.reserve(node, name)?;
         }
@@ -414,7 +399,7 @@ impl<'a> Solver<'a> {
         self.runner.trim_cache()?;
         let mut inputs = Vec::new();
         let mut copies = Vec::new();
-        for input in node.op.inputs() {
+        for input in &node.inputs {
             if memory_of(input, &self.done).is_none() {
                 self.one(input)?;
             }
@@ -422,9 +407,7 @@ impl<'a> Solver<'a> {
                 memory_of(input, &self.done).ok_or(ComputeError::Internal("an input was not computed"))?;
             // The function may change or keep its inputs, so it gets copies.
             if !call.borrows {
-                let reserved;
-                (memory, reserved) = self.copied(memory, input)?;
-                copies.push(reserved);
+                copies.push(self.replace_by_copy(&mut memory, input)?);
             }
             inputs.push(input.block(memory));
         }
@@ -455,47 +438,41 @@ impl<'a> Solver<'a> {
         Ok(())
     }
 
-    fn scan(
-        &mut self,
-        node: &Expression,
-        fold: Fold,
-        input: &Expression,
-        axis: usize,
-    ) -> Result<(), ComputeError> {
+    fn scan(&mut self, node: &Expression, fold: Fold, axis: usize) -> Result<()> {
         let output = self.output(node)?;
         let region = self.region_of_pass(node);
-        let mut piece = self.piece(&[input])?;
+        let none_reduced = vec![false; node.shape.len()];
+        let mut piece = self.piece(&node.inputs)?;
         if !piece.sites.is_empty() {
             // Functions return their results block by block, but the sums run through all blocks. So the
             // elements are written first, and then replaced by their sums.
-            let cuts = clipped(self.cuts(&piece, &[input], &|_| false), &region);
+            let cuts = clipped(self.cuts(&piece, &node.inputs, &none_reduced), &region);
             let pass = Pass { piece, cuts, sinks: vec![Sink::Write(Arc::clone(&output))] };
-            self.note(&pass, slice::from_ref(input));
+            self.note(&pass, &node.inputs);
             self.batch.push(pass);
             self.run_batch()?;
             let written = ExpressionNode::memory(dense(&output, node), node.shape.clone(), node.dtype);
-            piece = self.piece(&[&written])?;
+            piece = self.piece(&[written])?;
         }
 
-        // Many independent sums keep all threads busy. If there are only a few, divide the axis itself: a
-        // first pass sums each piece, which gives the second pass each piece's starting value.
+        // If there are too few independent lines to keep all threads busy, divide `axis` itself. A first pass then
+        // computes the total of each piece, and a second pass starts each piece from the totals before it.
         let is_cut = node.size() / node.shape[axis].max(1) < 64;
         let cuts = if is_cut {
-            cuts(&piece, &|dim| dim != axis, None, ROW)
+            cuts(&piece, &(0..node.shape.len()).map(|dim| dim != axis).collect::<Vec<_>>(), None, ROW)
         } else {
-            // Each task covers the full length of `axis`, so the sums do not depend on the number of tasks. The
-            // last axis may therefore be divided according to the threads: into two pieces for each.
+            // Divide the last axis into two pieces per thread. The sums still do not depend on the number of threads,
+            // because each task covers the full length of `axis`.
             let row = node.shape[node.shape.len() - 1].div_ceil(2 * self.runner.settings.threads.max(1));
-            cuts(&piece, &|_| false, Some(axis), row.clamp(ROW / 8, ROW))
+            cuts(&piece, &none_reduced, Some(axis), row.clamp(ROW / 8, ROW))
         };
         let cuts = clipped(cuts, &region);
-        let tasks = box_count(&cuts);
         let reduced = (0..node.shape.len()).map(|dim| dim == axis).collect();
-        let folding = Folding::new(fold, input.dtype, reduced, tasks, None)?;
+        let folding = Folding::new(fold, node.dtype, reduced, None);
         let mut pass = Pass { piece, cuts, sinks: vec![Sink::Fold(folding)] };
         self.note(&pass, slice::from_ref(node));
         // The first pass is needed only if the axis is divided among tasks.
-        if is_cut && tasks > 1 {
+        if is_cut && box_count(&pass.cuts) > 1 {
             pass = self.run_loops(pass)?;
         }
         if let Sink::Fold(totals) = &pass.sinks[0] {
@@ -518,9 +495,9 @@ impl<'a> Solver<'a> {
                 LeafSource::Random(..) => "random numbers".to_owned(),
                 LeafSource::Parts(parts, _) => format!("{} joined parts", parts.len()),
                 LeafSource::Site(site) => match sites[*site].node.as_call() {
-                    call if call.is_elementwise() => format!("{} (by NumPy)", call.function.name()),
-                    call if call.is_source() => call.function.name().to_owned(),
-                    call => format!("{} on blocks", call.function.name()),
+                    call if call.is_elementwise() => format!("{} (by NumPy)", call.name),
+                    call if call.is_source() => call.name.clone(),
+                    call => format!("{} on blocks", call.name),
                 },
             };
             if !sources.contains(&source) {
@@ -530,12 +507,12 @@ impl<'a> Solver<'a> {
         let is_loop = |step: &&Step| matches!(step, Step::Apply { .. });
         let loops = programs.iter().map(|program| program.steps.iter().filter(is_loop).count());
         let ends = jobs.iter().map(|job| match &job.op {
-            Op::Fold { fold, .. } => match fold.name().split_once('_') {
+            Op::Fold(fold, _) => match fold.name().split_once('_') {
                 Some(("where", extreme)) => format!("the index of the {extreme}"),
                 Some((_, extreme)) => format!("the {extreme} without nan"),
                 None => format!("the {}", fold.name()),
             },
-            Op::Scan { .. } => "running sums".to_owned(),
+            Op::Scan(..) => "running sums".to_owned(),
             _ if self.in_files.contains(&Arc::as_ptr(job)) => "an array in a file".to_owned(),
             _ => "an array in memory".to_owned(),
         });
@@ -556,5 +533,5 @@ fn dense(buffer: &Arc<Buffer>, node: &Expression) -> ElementMemory {
 
 /// Returns the array that a pass iterates over to compute an expression.
 fn input_of_pass(node: &Expression) -> &Expression {
-    if let Op::Fold { input, .. } = &node.op { input } else { node }
+    if matches!(node.op, Op::Fold(..)) { &node.inputs[0] } else { node }
 }

@@ -13,7 +13,7 @@ use std::{env, io};
 use super::dtype::DType;
 use super::expression::Block;
 use super::memory::{Buffer, ElementMemory, with_bytes};
-use super::run::ComputeError;
+use super::run::{ComputeError, Result};
 
 /// Returns the directory for large temporary files: `/var/tmp` by default, as `/tmp` is often in RAM.
 pub(super) fn spill_directory() -> PathBuf {
@@ -27,7 +27,7 @@ pub(super) fn buffer_in_file(bytes: usize) -> io::Result<Buffer> {
     let bytes = bytes.max(64);
     reserve(&file, bytes)?;
     // The mapping keeps the file alive after its descriptor is closed.
-    Buffer::map(&file, 0, bytes, None)
+    Buffer::map(&file, 0, bytes)
 }
 
 /// Reserves disk space for a file. Otherwise a write to its mapping would crash the process on a full disk.
@@ -90,10 +90,10 @@ pub(super) struct SpilledBlock {
 
 impl SpilledBlock {
     /// Maps the block into memory, so that reading a thin slice loads only the pages of that slice.
-    pub(super) fn map(self: Arc<Self>) -> Result<Block, ComputeError> {
+    pub(super) fn map(self: Arc<Self>) -> Result<Block> {
         let failed = |error| ComputeError::no_file("a chunk of an earlier step", self.length, &error);
-        let buffer =
-            Buffer::map(&self.file, self.offset, self.length, Some(Arc::clone(&self))).map_err(failed)?;
+        let mut buffer = Buffer::map(&self.file, self.offset, self.length).map_err(failed)?;
+        buffer.spilled = Some(Arc::clone(&self));
         let memory = ElementMemory::dense(Arc::new(buffer), &self.shape, self.dtype);
         Ok(Block { memory, shape: self.shape.clone(), dtype: self.dtype })
     }

@@ -11,15 +11,15 @@ use std::collections::BTreeSet;
 use std::ops::Range;
 use std::sync::Arc;
 
-use super::boxes::{Cuts, box_count, lengths};
+use super::boxes::{Bounds, Cuts, box_count, lengths};
 use super::expression::{
-    AxisSpan, Block, BlockFunction, Call, Expression, ExpressionNode, FunctionFailure, FunctionInput, Op,
+    AxisSpan, Block, BlockFunction, Call, Expression, ExpressionNode, FunctionFailure, Op,
 };
 use super::fold::Fold;
 use super::grid::{Grids, ends, grid, refined};
 use super::program::FinishedResults;
 use super::rewrite;
-use super::run::ComputeError;
+use super::run::Result;
 use super::solve::{SolveSettings, compute};
 
 /// The number of elements in a block, if the shape allows it.
@@ -28,40 +28,43 @@ const BLOCK: usize = 1 << 19;
 /// Replaces large operations with functions on blocks. This applies to reshapes and running sums of more than `room`
 /// bytes, and to large reshapes, running sums and reductions of chunked arrays. The roots are not replaced, because
 /// their results are needed in memory.
-pub(super) fn split(roots: &[Expression], room: usize) -> Option<Vec<Expression>> {
-    let mut grids = Grids::default();
+pub(super) fn split(roots: &[Expression], room: usize) -> Vec<Expression> {
+    let (mut grids, done) = (Grids::default(), FinishedResults::new());
     let mut is_large = |node: &Expression| match &node.op {
-        Op::Reshape(input) | Op::Scan { input, .. } => {
-            node.bytes() > room
-                || node.size() > 2 * BLOCK && grids.of([input], &FinishedResults::new()).is_some()
-        }
-        Op::Fold { .. } => node.size() > 2 * BLOCK,
+        Op::Reshape | Op::Scan(..) if node.bytes() > room => true,
+        Op::Reshape | Op::Scan(..) => node.size() > 2 * BLOCK && grids.of(&node.inputs, &done).is_some(),
+        Op::Fold(..) => node.size() > 2 * BLOCK,
         _ => false,
     };
     let order = rewrite::order(roots);
     if !order.iter().any(&mut is_large) {
-        return None;
+        return roots.to_vec();
     }
     let results: BTreeSet<_> = roots.iter().map(Arc::as_ptr).collect();
     let mut is_split = |node: &Expression| is_large(node) && !results.contains(&Arc::as_ptr(node));
-    Some(rewrite::rewritten(roots, &order, |node, new| match &new.op {
+    rewrite::rewritten(roots, &order, |node, new| match &new.op {
         _ if !is_split(node) => None,
-        Op::Reshape(input) => reshape(new, input),
-        Op::Fold { fold, input, reduced } => reduction(new, *fold, input, reduced),
-        Op::Scan { fold, input, axis } => scan(new, *fold, input, *axis),
+        Op::Reshape => reshape(new, &new.inputs[0]),
+        Op::Fold(fold, reduced) => reduction(new, *fold, &new.inputs[0], reduced),
+        Op::Scan(fold, axis) => scan(new, *fold, &new.inputs[0], *axis),
         _ => None,
-    }))
+    })
 }
 
 /// Returns an expression as a function on the blocks of its own grid. Each block is then computed once, when
 /// it is needed, and can be read in any order.
 pub(super) fn in_blocks(node: &Expression) -> Option<Expression> {
-    let cuts = refined(grid(node)?, 16 * BLOCK);
+    let cuts = block_grid(node)?;
     Some(blockwise("shared steps", node, cuts, same_blocks(node), |_, inputs| Some(Arc::clone(&inputs[0]))))
 }
 
+/// Returns the grid of an expression, with very large chunks divided into smaller blocks.
+fn block_grid(node: &Expression) -> Option<Cuts> {
+    Some(refined(grid(node)?, 16 * BLOCK))
+}
+
 /// Computes an expression without starting threads, as is required inside a function on blocks.
-pub fn compute_block(expression: Expression) -> Result<Block, ComputeError> {
+pub fn compute_block(expression: Expression) -> Result<Block> {
     if let Op::Memory(memory) = &expression.op {
         return Ok(expression.block(memory.clone()));
     }
@@ -69,40 +72,37 @@ pub fn compute_block(expression: Expression) -> Result<Block, ComputeError> {
     Ok(compute(&[expression], SolveSettings::default())?.remove(0))
 }
 
-/// A function on blocks that the engine computes itself: a closure that builds the expression, and a name.
-struct EngineFunction<F>(F, &'static str);
+/// A function on blocks that the engine computes itself: a closure that builds the block's expression.
+struct EngineFunction<F>(F);
 
 impl<F: Fn(Vec<usize>, &[Expression]) -> Option<Expression> + Send + Sync + 'static> BlockFunction
     for EngineFunction<F>
 {
-    fn call(
-        &self,
-        _: &[usize],
-        region: &[Range<usize>],
-        inputs: Vec<Block>,
-    ) -> Result<Block, FunctionFailure> {
+    fn call(&self, _: &[usize], region: &Bounds, inputs: Vec<Block>) -> Result<Block, FunctionFailure> {
         let in_memory = |block: Block| ExpressionNode::memory(block.memory, block.shape, block.dtype);
         let inputs: Vec<_> = inputs.into_iter().map(in_memory).collect();
         Ok(compute_block((self.0)(lengths(region), &inputs).ok_or("the engine has no loop for this block")?)?)
     }
-
-    fn name(&self) -> &str {
-        self.1
-    }
 }
+
+/// An input of a function, and for each of its axes the part that a block needs.
+type FunctionInput = (Expression, Vec<AxisSpan>);
 
 /// Returns an array with the type of `node` that is computed in the blocks of `cuts`. `build` receives the shape of
 /// a block and its inputs, and returns the block as an expression.
 fn blockwise(
-    name: &'static str,
+    name: &str,
     node: &Expression,
     cuts: Cuts,
     inputs: Vec<FunctionInput>,
     build: impl Fn(Vec<usize>, &[Expression]) -> Option<Expression> + Send + Sync + 'static,
 ) -> Expression {
     let shape = cuts.iter().map(|cuts| cuts[cuts.len() - 1]).collect();
-    let function = Arc::new(EngineFunction(build, name));
-    ExpressionNode::call(Call { function, inputs, cuts, is_elastic: false, borrows: true }, shape, node.dtype)
+    let (function, name) = (Arc::new(EngineFunction(build)), name.to_owned());
+    let (inputs, spans) = inputs.into_iter().unzip();
+    let [is_elastic, is_remote, is_traceable] = [false; 3];
+    let call = Call { function, name, spans, cuts, is_elastic, borrows: true, is_remote, is_traceable };
+    ExpressionNode::call(call, inputs, shape, node.dtype)
 }
 
 /// Returns a grid that has `cuts` along `axis`, and leaves the other axes of `node` whole.
@@ -114,8 +114,7 @@ fn along(node: &Expression, axis: usize, cuts: Vec<usize>) -> Cuts {
 
 /// Returns a single input, from which each block reads its own box.
 fn same_blocks(input: &Expression) -> Vec<FunctionInput> {
-    let spans = (0..input.shape.len()).map(AxisSpan::Same).collect();
-    vec![FunctionInput { expression: Arc::clone(input), spans }]
+    vec![(Arc::clone(input), (0..input.shape.len()).map(AxisSpan::Same).collect())]
 }
 
 /// Returns an input for blocks along the result's `axis`. Each block reads one of `ranges` along the input's axis
@@ -123,32 +122,20 @@ fn same_blocks(input: &Expression) -> Vec<FunctionInput> {
 fn input(expression: &Expression, at: usize, axis: usize, ranges: Vec<Range<usize>>) -> FunctionInput {
     let mut spans = vec![AxisSpan::All; expression.shape.len()];
     spans[at] = AxisSpan::Ranges(axis, ranges.into());
-    FunctionInput { expression: Arc::clone(expression), spans }
+    (Arc::clone(expression), spans)
 }
 
 /// Divides `axis` into blocks of at least `length`, and returns their boundaries, including the end. Blocks
 /// start at multiples of `unit`, and at chunk boundaries of the input if possible.
 pub fn cuts(input: &Expression, axis: usize, length: usize, unit: usize) -> Vec<usize> {
     let (end, length) = (input.shape[axis], length.next_multiple_of(unit));
-    // If chunks are much longer than `length`, or never end at a multiple of `unit`, aligning with them could make the
-    // blocks arbitrarily large.
-    let is_fine = |grid: &Vec<usize>| {
-        let usable: Vec<_> = grid.iter().filter(|cut| cut.is_multiple_of(unit) || **cut == end).collect();
-        usable.windows(2).all(|pair| pair[1] - pair[0] <= 4 * length)
-    };
-    let mut cuts: Vec<usize> = match grid(input).map(|mut grid| grid.swap_remove(axis)).filter(is_fine) {
-        None => (0..end).step_by(length).collect(),
-        Some(grid) => {
-            let mut cuts = vec![0];
-            for cut in grid.iter().filter(|cut| cut.is_multiple_of(unit) && **cut < end) {
-                if cut - cuts[cuts.len() - 1] >= length {
-                    cuts.push(*cut);
-                }
-            }
-            cuts
-        }
-    };
-    cuts.push(end);
+    let mut cuts = grid(input).map(|mut grid| grid.swap_remove(axis)).unwrap_or_default();
+    cuts.retain(|cut| cut.is_multiple_of(unit) || *cut == end);
+    // Ignore the chunks if their usable boundaries are far apart, because the blocks could become arbitrarily large.
+    if cuts.is_empty() || cuts.windows(2).any(|pair| pair[1] - pair[0] > 4 * length) {
+        return (0..end).step_by(length).chain([end]).collect();
+    }
+    cuts.dedup_by(|cut, previous| *cut < end && *cut - *previous < length);
     cuts
 }
 
@@ -173,7 +160,7 @@ fn reshape(node: &Expression, below: &Expression) -> Option<Expression> {
 /// Reduces each chunk separately, if each chunk covers the full length of the reduced axes.
 fn reduction(node: &Expression, fold: Fold, below: &Expression, reduced: &[bool]) -> Option<Expression> {
     let (mut cuts, mut spans) = (Vec::new(), Vec::new());
-    for (along, is_reduced) in refined(grid(below)?, 16 * BLOCK).into_iter().zip(reduced) {
+    for (along, is_reduced) in block_grid(below)?.into_iter().zip(reduced) {
         if *is_reduced {
             spans.push((along.len() == 2).then_some(AxisSpan::All)?);
         } else {
@@ -183,7 +170,7 @@ fn reduction(node: &Expression, fold: Fold, below: &Expression, reduced: &[bool]
     }
     let reduced = reduced.to_vec();
     let reduce = move |_, inputs: &[Expression]| ExpressionNode::fold(fold, &inputs[0], reduced.clone());
-    let inputs = vec![FunctionInput { expression: Arc::clone(below), spans }];
+    let inputs = vec![(Arc::clone(below), spans)];
     (box_count(&cuts) > 1).then(|| blockwise(fold.name(), node, cuts, inputs, reduce))
 }
 
@@ -194,8 +181,7 @@ fn common_divisor(a: usize, b: usize) -> usize {
 fn scan(node: &Expression, fold: Fold, below: &Expression, axis: usize) -> Option<Expression> {
     let sums_of = move |_: Vec<usize>, inputs: &[Expression]| ExpressionNode::scan(fold, &inputs[0], axis);
     // Blocks with whole lines along the axis are independent of each other.
-    if let Some(cuts) = grid(below).map(|grid| refined(grid, 16 * BLOCK)).filter(|cuts| cuts[axis].len() == 2)
-    {
+    if let Some(cuts) = block_grid(below).filter(|cuts| cuts[axis].len() == 2) {
         return Some(blockwise("running sums", node, cuts, same_blocks(below), sums_of));
     }
     if let Some(other) = (0..axis).find(|other| node.shape[*other] > 1) {
@@ -208,7 +194,7 @@ fn scan(node: &Expression, fold: Fold, below: &Expression, axis: usize) -> Optio
     // no larger than about one block.
     let cuts = cuts(below, axis, BLOCK.div_ceil(lanes).max(node.shape[axis].isqrt()), 1);
     let blocks = ranges(&cuts);
-    // A function with a single block gets its inputs whole. That block would wrongly add its own total to its sums.
+    // A single block would get its inputs whole, and so would get its own total instead of an empty input.
     if blocks.len() < 2 {
         return None;
     }

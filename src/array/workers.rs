@@ -17,7 +17,7 @@ use std::time::Duration;
 use crossbeam_channel::RecvTimeoutError;
 
 use super::expression::FunctionFailure;
-use super::run::{ComputeError, ComputeObserver};
+use super::run::{ComputeError, ComputeObserver, Result};
 
 /// The interval between calls of the observer.
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
@@ -26,8 +26,8 @@ pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 /// OpenBLAS overflows Rust's default of 2 MiB when it inverts a matrix. Unused pages take no memory.
 const STACK: usize = 16 << 20;
 
-/// The upper half holds a process id, and the lower half counts that process's threads that run functions. A forked
-/// child inherits the count but not the threads; the id tells the child that the count is not its own.
+/// The lower 32 bits count the threads that run functions, and the upper 32 bits hold their process id. A forked child
+/// inherits the count but not the threads, so the child ignores a count that has another process's id.
 static RUNNING: AtomicU64 = AtomicU64::new(0);
 
 /// Counts a thread while it runs, even if it panics.
@@ -61,7 +61,7 @@ pub(super) fn watched(
     jobs: impl IntoIterator<Item = impl FnOnce() + Send + 'static>,
     watch: &ComputeObserver<'_>,
     share: impl Fn() -> f64,
-) -> Result<(), ComputeError> {
+) -> Result<()> {
     let (ended, all_ended) = crossbeam_channel::unbounded::<FunctionFailure>();
     for (number, job) in jobs.into_iter().enumerate() {
         // A thread is counted before it starts, so that `any_function_running` cannot miss it.
@@ -104,8 +104,8 @@ fn message(panic: &(dyn Any + Send)) -> &str {
 pub(super) fn with_deep_stack<T: Send>(
     depth: usize,
     watch: &ComputeObserver<'_>,
-    body: impl FnOnce(&ComputeObserver<'_>) -> Result<T, ComputeError> + Send,
-) -> Result<T, ComputeError> {
+    body: impl FnOnce(&ComputeObserver<'_>) -> Result<T> + Send,
+) -> Result<T> {
     const FRAME: usize = 4096;
     // Most expressions are shallow, so starting a thread for them is not worthwhile.
     if depth < 200 {

@@ -10,8 +10,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use coterie_array::{
-    ArrayPart, Axis, AxisSpan, Block, BlockFunction, Call, ComputeError, DType, Distribution, ElementMemory,
-    Expression, ExpressionNode, Fold, FunctionFailure, FunctionInput, Op, SolveSettings, rewrite,
+    Axis, AxisSpan, Block, BlockFunction, Bounds, Call, ComputeError, DType, Distribution, ElementMemory,
+    Expression, ExpressionNode, Fold, FunctionFailure, Op, Region, SolveSettings, Trace, rewrite,
 };
 use coterie_core::base::random::Random;
 use coterie_macros::shielded;
@@ -69,22 +69,25 @@ fn borrowed(array: &Bound<'_, PyAny>) -> PyResult<Block> {
     Ok(Block { memory, shape, dtype })
 }
 
+/// NumPy's character for the machine's byte order.
+const NATIVE: char = if cfg!(target_endian = "little") { '<' } else { '>' };
+
+fn typestr(dtype: DType) -> String {
+    // NumPy writes `|` where the byte order has no meaning.
+    let order = if dtype.size() == 1 || matches!(dtype, DType::Opaque(_)) { '|' } else { NATIVE };
+    format!("{order}{}{}", dtype.kind(), dtype.size())
+}
+
 /// Parses a NumPy type string: byte order, kind and size.
 fn parsed(kind: &str) -> DType {
-    let native = if cfg!(target_endian = "little") { "<|=" } else { ">|=" };
-    // Dates and durations have their unit in brackets after the size, as in `<M8[ns]`.
-    let size = |text: &str| text.split('[').next().and_then(|size| size.parse::<u32>().ok()).unwrap_or(0);
     let mut letters = kind.chars();
-    match (letters.next(), letters.next()) {
-        (Some(order), Some(letter)) => {
-            // NumPy gives the size of a text type in characters, which have four bytes each.
-            let bytes = size(letters.as_str()) * if letter == 'U' { 4 } else { 1 };
-            // The engine computes only in the machine's byte order, but it can still copy elements in the other byte
-            // order.
-            if native.contains(order) { DType::new(letter, bytes) } else { DType::Opaque(bytes) }
-        }
-        _ => DType::Opaque(0),
-    }
+    let (Some(order), Some(letter)) = (letters.next(), letters.next()) else { return DType::Opaque(0) };
+    // Dates and durations have their unit in brackets after the size, as in `<M8[ns]`.
+    let size = letters.as_str().split('[').next().and_then(|size| size.parse::<u32>().ok()).unwrap_or(0);
+    // NumPy gives the size of a text type in characters, which have four bytes each.
+    let bytes = size * if letter == 'U' { 4 } else { 1 };
+    // Elements in a foreign byte order are opaque: the engine can copy them, but cannot compute with them.
+    if [NATIVE, '|', '='].contains(&order) { DType::new(letter, bytes) } else { DType::Opaque(bytes) }
 }
 
 /// How a view indexes one input axis: with a start and a step along a result axis, with an array of indices
@@ -105,12 +108,9 @@ fn axis(axis: PyAxis<'_>) -> PyResult<Axis> {
                 return Err(errors::internal("indices are not a one-dimensional array of 64-bit integers"));
             }
             let (start, strides) = memory.layout();
-            let index = |k: usize| {
-                // SAFETY: the array has `shape[0]` elements, which its strides locate.
-                let index = unsafe { start.offset(k as isize * strides[0]).cast::<i64>().read_unaligned() };
-                index as usize
-            };
-            Axis::at(dim, (0..shape[0]).map(index).collect())
+            // SAFETY: the array has `shape[0]` elements, which its strides locate.
+            let index = |k: isize| unsafe { start.offset(k * strides[0]).cast::<i64>().read_unaligned() };
+            Axis::at(dim, (0..shape[0]).map(|k| index(k as isize) as usize).collect())
         }
         PyAxis::Fixed(at) => Axis::Fixed(at),
     })
@@ -195,7 +195,7 @@ impl ArrayNode {
     #[staticmethod]
     fn assemble(parts: Vec<(Vec<usize>, Self)>, shape: Vec<usize>) -> PyResult<Self> {
         let dtype = parts.first().ok_or_else(|| errors::internal("an array has no parts"))?.1.0.dtype;
-        let parts = parts.into_iter().map(|(origin, Self(expression))| ArrayPart { origin, expression });
+        let parts = parts.into_iter().map(|(origin, part)| (origin, part.0));
         Ok(Self(ExpressionNode::assemble(parts.collect(), shape, dtype)))
     }
 
@@ -214,15 +214,13 @@ impl ArrayNode {
         elastic: bool,
         borrows: bool,
     ) -> Self {
-        let inputs = inputs.into_iter().map(|(Self(expression), spans)| FunctionInput {
-            expression,
-            spans: spans.into_iter().map(AxisSpan::from).collect(),
-        });
+        let (inputs, spans): (Vec<Self>, Vec<Vec<PySpan>>) = inputs.into_iter().unzip();
+        let spans = spans.into_iter().map(|spans| spans.into_iter().map(AxisSpan::from).collect()).collect();
         let has = |name: &str| function.hasattr(name).unwrap_or(false);
-        let (is_traceable, is_remote) = (has("trace"), has("is_remote"));
-        let function = Arc::new(PyFunction { function: Owner::new(function), name, is_traceable, is_remote });
-        let call = Call { function, inputs: inputs.collect(), cuts, is_elastic: elastic, borrows };
-        Self(ExpressionNode::call(call, shape, parsed(kind)))
+        let (is_elastic, is_traceable, is_remote) = (elastic, has("trace"), has("is_remote"));
+        let function = Arc::new(PyFunction(Owner::new(function)));
+        let call = Call { function, name, spans, cuts, is_elastic, borrows, is_remote, is_traceable };
+        Self(ExpressionNode::call(call, expressions(inputs), shape, parsed(kind)))
     }
 
     /// Converts the elements to another type; returns None if the engine does not support one of the types.
@@ -286,23 +284,6 @@ impl ArrayNode {
     }
 }
 
-fn typestr(dtype: DType) -> String {
-    let letter = match dtype {
-        DType::Bool => 'b',
-        DType::I8 | DType::I16 | DType::I32 | DType::I64 => 'i',
-        DType::U8 | DType::U16 | DType::U32 | DType::U64 => 'u',
-        DType::F32 | DType::F64 => 'f',
-        DType::Opaque(size) => return format!("|V{size}"),
-    };
-    // NumPy writes `|` where the byte order has no meaning.
-    let order = match (dtype.size(), cfg!(target_endian = "little")) {
-        (1, _) => '|',
-        (_, true) => '<',
-        (_, false) => '>',
-    };
-    format!("{order}{letter}{}", dtype.size())
-}
-
 /// Memory of the engine, which NumPy can view.
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(super) struct ArrayBlock(Block);
@@ -324,57 +305,28 @@ impl ArrayBlock {
     }
 }
 
-/// A Python function that the engine calls on blocks.
-struct PyFunction {
-    function: Owner,
-    name: String,
-    /// Whether the function has a method `trace`, which may return an expression for a block.
-    is_traceable: bool,
-    /// Whether the function has an attribute `is_remote`.
-    is_remote: bool,
-}
+/// A Python function that the engine calls on blocks. Its optional method `trace` may return an expression for a block.
+struct PyFunction(Owner);
 
 impl BlockFunction for PyFunction {
-    fn call(
-        &self,
-        block: &[usize],
-        region: &[Range<usize>],
-        inputs: Vec<Block>,
-    ) -> Result<Block, FunctionFailure> {
+    fn call(&self, block: &[usize], region: &Bounds, inputs: Vec<Block>) -> Result<Block, FunctionFailure> {
         let expression = Python::attach(|py| -> PyResult<Expression> {
             let region = PyTuple::new(py, region.iter().map(|range| (range.start, range.end)))?;
             let inputs: Vec<ArrayBlock> = inputs.into_iter().map(ArrayBlock).collect();
-            let result = self.function.bind(py).call1((PyTuple::new(py, block)?, region, inputs))?;
+            let result = self.0.bind(py).call1((PyTuple::new(py, block)?, region, inputs))?;
             Ok(result.extract().or_else(|_| ArrayNode::memory(&result))?.0)
         })?;
         // A returned expression is computed without the interpreter, so other functions can run meanwhile.
         Ok(coterie_array::compute_block(expression)?)
     }
 
-    fn name(&self) -> &str {
-        &self.name
-    }
-
-    fn is_remote(&self) -> bool {
-        self.is_remote
-    }
-
-    fn is_traceable(&self) -> bool {
-        self.is_traceable
-    }
-
-    fn traced(
-        &self,
-        block: &[usize],
-        region: &[Range<usize>],
-        inputs: &[Vec<Range<usize>>],
-    ) -> Option<(Expression, Vec<Expression>)> {
+    fn traced(&self, block: &[usize], region: &Bounds, inputs: &[Region]) -> Option<Trace> {
         let traced = Python::attach(|py| -> PyResult<_> {
-            let shape = |region: &[Range<usize>]| PyTuple::new(py, region.iter().map(Range::len));
+            let shape = |region: &Bounds| PyTuple::new(py, region.iter().map(Range::len));
             let shapes: Vec<_> = inputs.iter().map(|region| shape(region)).collect::<PyResult<_>>()?;
             let arguments = (PyTuple::new(py, block)?, shape(region)?, shapes);
             let traced: Option<(ArrayNode, _)> =
-                self.function.bind(py).call_method1("trace", arguments)?.extract()?;
+                self.0.bind(py).call_method1("trace", arguments)?.extract()?;
             Ok(traced.map(|(node, inputs)| (node.0, expressions(inputs))))
         });
         // If tracing fails, the function is called normally, and any error reaches the user from there.
@@ -458,10 +410,9 @@ pub(super) fn array_wait(py: Python<'_>) -> PyResult<()> {
 /// Describes how expressions would be computed.
 #[shielded]
 #[pyfunction]
-#[pyo3(signature = (nodes, limit = None))]
-pub(super) fn array_explain(py: Python<'_>, nodes: Vec<ArrayNode>, limit: Option<usize>) -> PyResult<String> {
+pub(super) fn array_explain(py: Python<'_>, nodes: Vec<ArrayNode>) -> PyResult<String> {
     let roots = expressions(nodes);
-    py.detach(|| coterie_array::explain(&roots, limit)).map_err(raised)
+    py.detach(|| coterie_array::explain(&roots)).map_err(raised)
 }
 
 /// Counts the numbers in each bin between evenly spaced edges. Returns the counts as the bytes of 64-bit integers. Both
@@ -526,17 +477,14 @@ pub(super) fn array_steps(py: Python<'_>, nodes: Vec<ArrayNode>) -> PyResult<(Ve
     let order = rewrite::order(&roots);
     let numbers: BTreeMap<_, usize> = order.iter().map(Arc::as_ptr).zip(0..).collect();
     let number = |node: &Expression| numbers[&Arc::as_ptr(node)];
-    let steps = order.iter().map(|node| step(py, node, &number)).collect::<PyResult<_>>()?;
-    Ok((steps, roots.iter().map(number).collect()))
+    let steps = order.iter().map(|node| step(py, node, node.inputs.iter().map(number).collect()));
+    Ok((steps.collect::<PyResult<_>>()?, roots.iter().map(number).collect()))
 }
 
 type Step<'py> = (&'static str, Bound<'py, PyTuple>);
 
-fn step<'py>(
-    py: Python<'py>,
-    node: &Expression,
-    number: &dyn Fn(&Expression) -> usize,
-) -> PyResult<Step<'py>> {
+/// Returns the step that rebuilds `node`. `inputs` are the indices of the steps that rebuild its inputs.
+fn step<'py>(py: Python<'py>, node: &Expression, inputs: Vec<usize>) -> PyResult<Step<'py>> {
     let shape = &node.shape;
     Ok(match &node.op {
         Op::Memory(memory) => ("memory", (ArrayBlock(node.block(memory.clone())),).into_pyobject(py)?),
@@ -549,30 +497,25 @@ fn step<'py>(
             };
             ("drawn", (shape, name, bound, seed.state()).into_pyobject(py)?)
         }
-        Op::Map { name, inputs, .. } => {
-            let inputs: Vec<usize> = inputs.iter().map(number).collect();
-            ("map", (&**name, inputs, shape, typestr(node.dtype)).into_pyobject(py)?)
-        }
-        Op::View { input, axes } => {
+        Op::Map(name, _) => ("map", (&**name, inputs, shape, typestr(node.dtype)).into_pyobject(py)?),
+        Op::View(axes) => {
             let axes = axes.iter().map(|axis| match axis {
                 Axis::Fixed(at) => at.into_bound_py_any(py),
                 Axis::Along { dim, start, step } => (dim, start, step).into_bound_py_any(py),
                 Axis::Table { dim, at } => (dim, &at[..]).into_bound_py_any(py),
             });
-            ("view", (number(input), shape, axes.collect::<PyResult<Vec<_>>>()?).into_pyobject(py)?)
+            ("view", (inputs[0], shape, axes.collect::<PyResult<Vec<_>>>()?).into_pyobject(py)?)
         }
-        Op::Reshape(input) => ("reshape", (number(input), shape).into_pyobject(py)?),
-        Op::Assemble(parts) => {
-            let parts: Vec<_> = parts.iter().map(|part| (&part.origin, number(&part.expression))).collect();
-            ("assemble", (parts, shape).into_pyobject(py)?)
+        Op::Reshape => ("reshape", (inputs[0], shape).into_pyobject(py)?),
+        Op::Assemble(boxes) => {
+            let origins = boxes.iter().map(|part| part.iter().map(|range| range.start).collect::<Vec<_>>());
+            ("assemble", (origins.zip(inputs).collect::<Vec<_>>(), shape).into_pyobject(py)?)
         }
-        Op::Fold { fold, input, reduced } => {
-            ("fold", (number(input), fold.name(), reduced).into_pyobject(py)?)
-        }
-        Op::Scan { fold, input, axis } => ("scan", (number(input), fold.name(), *axis).into_pyobject(py)?),
+        Op::Fold(fold, reduced) => ("fold", (inputs[0], fold.name(), reduced).into_pyobject(py)?),
+        Op::Scan(fold, axis) => ("scan", (inputs[0], fold.name(), *axis).into_pyobject(py)?),
         Op::Call(call) => {
             let function = (&*call.function as &dyn Any).downcast_ref::<PyFunction>();
-            let function = function.map(|function| function.function.bind(py));
+            let function = function.map(|function| function.0.bind(py));
             let span = |span: &AxisSpan| match span {
                 AxisSpan::All => Ok(py.None().into_bound(py)),
                 AxisSpan::Same(dim) => dim.into_bound_py_any(py),
@@ -581,11 +524,9 @@ fn step<'py>(
                     (dim, ranges).into_bound_py_any(py)
                 }
             };
-            let mut inputs = Vec::new();
-            for FunctionInput { expression, spans } in &call.inputs {
-                inputs.push((number(expression), spans.iter().map(span).collect::<PyResult<Vec<_>>>()?));
-            }
-            let (name, kind) = (call.function.name(), typestr(node.dtype));
+            let spans = call.spans.iter().map(|spans| spans.iter().map(span).collect::<PyResult<Vec<_>>>());
+            let inputs: Vec<_> = inputs.into_iter().zip(spans.collect::<PyResult<Vec<_>>>()?).collect();
+            let (name, kind) = (&call.name, typestr(node.dtype));
             let parts = (function, name, inputs, shape, kind, &call.cuts, call.is_elastic, call.borrows);
             ("call", parts.into_pyobject(py)?)
         }

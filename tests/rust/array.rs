@@ -10,8 +10,8 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use coterie_array::kernel::{self, Operand};
 use coterie_array::{
-    ArrayPart, Axis, AxisSpan, Block, BlockFunction, Call, ComputeError, DType, Distribution, ElementMemory,
-    Expression, ExpressionNode, Fold, FunctionFailure, FunctionInput, SolveSettings,
+    Axis, AxisSpan, Block, BlockFunction, Call, ComputeError, DType, Distribution, ElementMemory, Expression,
+    ExpressionNode, Fold, FunctionFailure, SolveSettings,
 };
 use coterie_core::base::random::Random;
 
@@ -192,10 +192,8 @@ fn views_read_the_right_elements() {
         assert_eq!(computed(&columns, 1), [7., 4., 7.]);
         assert_eq!(computed(&ExpressionNode::reshape(&transposed, vec![2, 6]), 1)[..4], [0., 4., 8., 1.]);
     }
-    let parts = vec![
-        ArrayPart { origin: vec![0, 0], expression: Arc::clone(&x) },
-        ArrayPart { origin: vec![1, 1], expression: ExpressionNode::broadcast(&scalar(-1.0), &[1, 2]) },
-    ];
+    let parts =
+        vec![(vec![0, 0], Arc::clone(&x)), (vec![1, 1], ExpressionNode::broadcast(&scalar(-1.0), &[1, 2]))];
     let covered = ExpressionNode::assemble(parts, vec![3, 4], DType::F64);
     assert_eq!(computed(&covered, 1)[4..8], [4., -1., -1., 7.]);
 }
@@ -216,27 +214,22 @@ impl BlockFunction for Counted {
         let sum = ExpressionNode::map("add", &[expression, scalar(1.0)], &shape).expect("a sum");
         Ok(coterie_array::compute(&[sum], settings(1, None))?.remove(0))
     }
-
-    fn name(&self) -> &'static str {
-        "counted"
-    }
 }
 
 #[test]
 fn functions_get_each_block_once() {
     let counted = Arc::new(Counted(AtomicUsize::new(0)));
-    let input = FunctionInput {
-        expression: array(numbers(60), &[6, 10]),
-        spans: vec![AxisSpan::Same(0), AxisSpan::Same(1)],
-    };
     let call = Call {
         function: Arc::clone(&counted) as _,
-        inputs: vec![input],
+        name: "counted".into(),
+        spans: vec![vec![AxisSpan::Same(0), AxisSpan::Same(1)]],
         cuts: vec![vec![0, 2, 4, 6], vec![0, 10]],
         is_elastic: false,
         borrows: true,
+        is_remote: false,
+        is_traceable: false,
     };
-    let result = ExpressionNode::call(call, vec![6, 10], DType::F64);
+    let result = ExpressionNode::call(call, vec![array(numbers(60), &[6, 10])], vec![6, 10], DType::F64);
     let expected: Vec<f64> = numbers(60).into_iter().map(|x| x + 1.0).collect();
     assert_eq!(computed(&result, 3), expected);
     assert_eq!(counted.0.swap(0, Ordering::Relaxed), 3);
