@@ -34,6 +34,13 @@ pub struct Random {
     step: u64,
 }
 
+/// The generator of seed 0. A protocol holds it as a placeholder until `start` passes the real generator.
+impl Default for Random {
+    fn default() -> Self {
+        Self::new(0)
+    }
+}
+
 impl Random {
     /// Creates a generator from `seed`.
     pub const fn new(seed: u64) -> Self {

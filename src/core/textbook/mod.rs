@@ -8,19 +8,11 @@ pub mod replication;
 
 use crate::base::id::NodeId;
 use crate::base::protocol::{Outbox, Protocol};
-use crate::base::random::Random;
 
 /// The error for a request to a node that is not in its group. Only members can propose, write or vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("this node is not a member")]
 pub struct NotAMember;
-
-/// The generator of seed 0: a placeholder in a machine that has not yet got its own from [`Protocol::start`].
-impl Default for Random {
-    fn default() -> Self {
-        Self::new(0)
-    }
-}
 
 /// Returns all `members` except `id`.
 fn peers<'a>(members: impl IntoIterator<Item = &'a NodeId>, id: NodeId) -> impl Iterator<Item = NodeId> {
