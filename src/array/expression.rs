@@ -141,13 +141,13 @@ pub trait BlockFunction: Any + Send + Sync {
     /// Traces the function for one block. Returns `None` unless the function uses only the engine's operations.
     /// `inputs` are the input boxes that the block needs. All blocks of one shape must give the same expression,
     /// except for blocks at the ends of an axis.
-    fn traced(&self, _block: &[usize], _region: &Bounds, _inputs: &[Region]) -> Option<Trace> {
+    fn traced(&self, _block: &[usize], _region: &Bounds, _inputs: &[Region]) -> Option<TracedBlock> {
         None
     }
 }
 
 /// A function's result as an expression, and the placeholder nodes that stand for the input blocks in it.
-pub type Trace = (Expression, Vec<Expression>);
+pub type TracedBlock = (Expression, Vec<Expression>);
 
 /// A call of a function for each block of an array.
 #[derive(Clone)]

@@ -107,7 +107,7 @@ pub use bins::count_in_bins;
 pub use boxes::{Bounds, Region};
 pub use dtype::DType;
 pub use expression::{
-    Axis, AxisSpan, Block, BlockFunction, Call, Expression, ExpressionNode, FunctionFailure, Op, Trace,
+    Axis, AxisSpan, Block, BlockFunction, Call, Expression, ExpressionNode, FunctionFailure, Op, TracedBlock,
 };
 pub use fold::Fold;
 pub use grid::grid;

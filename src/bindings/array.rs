@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use coterie_array::{
     Axis, AxisSpan, Block, BlockFunction, Bounds, Call, ComputeError, DType, Distribution, ElementMemory,
-    Expression, ExpressionNode, Fold, FunctionFailure, Op, Region, SolveSettings, Trace, rewrite,
+    Expression, ExpressionNode, Fold, FunctionFailure, Op, Region, SolveSettings, TracedBlock, rewrite,
 };
 use coterie_core::base::random::Random;
 use coterie_macros::shielded;
@@ -320,7 +320,7 @@ impl BlockFunction for PyFunction {
         Ok(coterie_array::compute_block(expression)?)
     }
 
-    fn traced(&self, block: &[usize], region: &Bounds, inputs: &[Region]) -> Option<Trace> {
+    fn traced(&self, block: &[usize], region: &Bounds, inputs: &[Region]) -> Option<TracedBlock> {
         let traced = Python::attach(|py| -> PyResult<_> {
             let shape = |region: &Bounds| PyTuple::new(py, region.iter().map(Range::len));
             let shapes: Vec<_> = inputs.iter().map(|region| shape(region)).collect::<PyResult<_>>()?;

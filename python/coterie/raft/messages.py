@@ -125,9 +125,9 @@ class RequestVote(Message):
     last : Position
         The last entry of the candidate's log.
     transfer : tuple of int, or None
-        Set only in a leadership transfer (§3.10). Holds the leader's term and the last heartbeat round whose leases
-        that leader has given up. The receiver may then vote even if it hears from a leader, or has granted a lease in
-        that round or earlier.
+        Set only if the leader has told the candidate to take over (§3.10): the ``term`` and ``round`` of the leader's
+        :class:`TimeoutNow`. The receiver may then vote although it still hears from the leader. It may also ignore the
+        leases that it granted up to that heartbeat round.
     """
 
     term: int
@@ -164,11 +164,12 @@ class Append(Message):
     commit : int
         The leader's commit index; 0 if the follower needs a snapshot first.
     matched : int
-        The index up to which the follower's stored log is known to match the leader's. If the append names no entry,
-        this is instead the greatest index that the follower has ever acknowledged to this leader.
+        The index up to which the leader knows that the follower has stored its log. Some heartbeats, which have
+        ``previous`` at index 0, send the greatest index that the follower has ever acknowledged to this leader instead.
+        A follower whose log ends before ``matched`` learns that its disk has lost entries.
     joined : int
-        The index of the membership entry at which the leader began to track the follower. The leader uses it to ignore
-        answers sent before the follower was removed and added again.
+        The index of the membership entry at which the leader began to track the follower. The follower echoes it. If
+        the follower is removed and added again, the index changes, so the leader can ignore older answers.
     beat : Heartbeat or None
         A heartbeat, which the follower answers at once.
     entries : tuple of Run
@@ -195,8 +196,7 @@ class Appended(Message):
     matched : int
         The last index up to which the follower's stored log equals the leader's.
     joined : int
-        The ``joined`` index that the leader sent. The leader uses it to ignore answers sent before the follower was
-        removed and added again.
+        A copy of the ``joined`` field of the leader's message. See :class:`Append`.
     """
 
     term: int
@@ -215,10 +215,10 @@ class Rejected(Message):
     previous : int
         The index of the append's ``previous`` entry.
     hint : Position
-        The last entry where the logs may agree: no entry between ``hint`` and ``previous`` can match.
+        The follower's last entry that may match the leader's log. Its later entries, up to ``previous``, cannot match,
+        so the leader skips them when it retries.
     joined : int
-        The ``joined`` index that the leader sent. The leader uses it to ignore answers sent before the follower was
-        removed and added again.
+        A copy of the ``joined`` field of the leader's message. See :class:`Append`.
     beat : Heartbeat or None
         The heartbeat that the rejected append carried, if any.
     """
@@ -264,8 +264,7 @@ class Install(Message):
     data : bytes
         The bytes of this chunk.
     joined : int
-        The index of the membership entry at which the leader began to track the follower. The leader uses it to ignore
-        answers sent before the follower was removed and added again.
+        The same as the ``joined`` field of :class:`Append`.
     """
 
     term: int
@@ -288,8 +287,7 @@ class Installed(Message):
     offset : int
         How many bytes of the snapshot the follower has stored, counted from the start.
     joined : int
-        The ``joined`` index that the leader sent. The leader uses it to ignore answers sent before the follower was
-        removed and added again.
+        A copy of the ``joined`` field of the leader's message. See :class:`Append`.
     """
 
     term: int
@@ -307,7 +305,7 @@ class TimeoutNow(Message):
     term : int
         The leader's term.
     round : int
-        The last heartbeat round whose leases the leader has given up.
+        The leader's latest heartbeat round. The leader no longer relies on leases granted up to this round.
     """
 
     term: int
@@ -316,7 +314,7 @@ class TimeoutNow(Message):
 
 @dataclass(frozen=True, slots=True)
 class RequestRead(Message):
-    """Asks which index the follower must have applied before its pending reads can be served (§6.4).
+    """Asks the leader for a read index (§6.4). The follower serves its reads once it has applied that index.
 
     Attributes
     ----------
@@ -334,7 +332,7 @@ class RequestRead(Message):
 class Read(Message):
     """The answer to :class:`RequestRead`.
 
-    Sent once a quorum has confirmed that the leader still led when it received the request.
+    The leader first checks with a quorum that it was still the leader when the request arrived.
 
     Attributes
     ----------
@@ -369,7 +367,7 @@ class Stored(Message):
 
 @dataclass(frozen=True, slots=True)
 class Superseded(Message):
-    """A member's message to itself: the checkpoint that replaces this snapshot is durable.
+    """A member's message to itself: a newer snapshot is durably recorded, so this snapshot can be deleted.
 
     Attributes
     ----------

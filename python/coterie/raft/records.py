@@ -108,8 +108,7 @@ class Checkpoint(Record):
     base : Position
         The entry that precedes the retained log.
     membership : tuple
-        The membership in effect at ``base``, preceded by the index of the entry that set it (0 if there is no such
-        entry).
+        A pair: the index of the last membership entry up to ``base`` (0 if there is none), and that membership.
     entries : tuple of Run
         The retained entries of the log.
 

@@ -79,13 +79,13 @@ class Propose(Request):
 
 @dataclass(frozen=True, slots=True)
 class Read(Request):
-    """Ask for the read index: the entry that must be applied before a read sees every acknowledged write.
+    """Ask for the read index. Once the entry at that index is applied, a read sees every acknowledged write.
 
     Attributes
     ----------
     lease : bool
-        Whether a valid lease is enough to confirm the leader. Leases must be enabled in the whole cluster. Without a
-        valid lease, a round of heartbeats confirms the leader.
+        Whether a leader that holds a valid lease may answer at once. Leases must be enabled in the whole cluster.
+        Otherwise the leader first checks, with a round of heartbeats, that it still leads.
     deadline : float
         The time at which the caller gives up.
     """
