@@ -233,11 +233,8 @@ class Rows:
             firsts = steps.spaced(range(len(self._ranges) + 1), max(count, 2))
             bounds = [*(start for start, _ in self._ranges), self._ranges[-1][1]]
             self._cuts = [(first, bounds[first : end + 1]) for first, end in pairwise(firsts)]
-            parts = [
-                ([(range(cuts[0], cuts[-1]), *map(range, array.shape[1:])) for array in self._arrays], None)
-                for _, cuts in self._cuts
-            ]
-            self._pieces = cluster.tasks(list(map(node, self._arrays)), engine, "rows", parts)
+            ranges = [range(cuts[0], cuts[-1]) for _, cuts in self._cuts]
+            self._pieces = cluster.row_tasks(list(map(node, self._arrays)), engine, ranges)
             if self._keeps and not engine.is_local:
                 self._pieces = engine.start(self._pieces)
         name, dtypes = name.strip("_") or "pass", [array.dtype for array in self._arrays]

@@ -168,3 +168,15 @@ def test_a_lazy_write_runs_on_the_engine_that_it_was_given(tmp_path) -> None:
 def test_an_empty_chunk_does_not_affect_minima_and_maxima(dtype: str) -> None:
     values = np.arange(12).astype(dtype)
     assert da.from_array(values, ((5, 0, 7),)).min().compute() == values.min()
+
+
+@pytest.mark.parametrize("has_unknown_blocks", [False, True])
+def test_a_nested_computation_runs_once(has_unknown_blocks: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.undo()  # so that a small expression is computed in this process
+    runs = []
+    x = block_calls.whole(lambda: runs.append(1) or np.arange(3), "compute", [], ((1, 1, 1),), int)
+    block_calls.function_of(x).is_nested = True
+    if has_unknown_blocks:
+        x = x.map_blocks(np.copy, chunks=((np.nan,) * 3,), dtype=int)
+    assert x.compute(engine=InProcess()).tolist() == [0, 1, 2]
+    assert len(runs) == 1

@@ -17,9 +17,7 @@ from coterie._engine.graph import Engine, Handle, Source, Task
 from coterie._pool.progress import Watcher
 from coterie.array._core import chunking
 from coterie.array._core.cluster import indices as ix, programs, steps
-from coterie.array._core.cluster.indices import Selection
 from coterie.array._core.cluster.plan import Plan, UnpicklableError
-from coterie.array._core.cluster.programs import Finish
 from coterie.array._core.cluster.steps import Step, Steps
 from coterie.array._core.expressions import (
     Block,
@@ -48,6 +46,10 @@ PULLED = 1 << 26
 _ANY_SIZE = 8
 # A task handles up to `_JOINED` pieces, as long as each worker still gets `_TASKS_PER_WORKER` tasks.
 _TASKS_PER_WORKER, _JOINED = 32, 32
+# Takes a future's value and its promised shape, and returns the elements.
+_Check = Callable[[object, tuple[int, ...]], NDArray]
+# Takes a block's index and its input blocks, and returns its elements.
+_OnBlock = Callable[[Block, list[NDArray]], object]
 
 
 def _persisted(
@@ -69,9 +71,8 @@ def _fetch_region(
     result = np.empty(ix.lengths(wanted), dtype)
     for position in product(*map(ix.blocks, grid, wanted)):
         box = steps.box_at(grid, position)
-        both = tuple(
-            range(max(a.start, b.start), min(a.stop, b.stop)) for a, b in zip(box, wanted, strict=True)
-        )
+        axes = zip(box, region, strict=True)
+        both = tuple(range(max(held.start, start), min(held.stop, end)) for held, (start, end) in axes)
         part = Task("split", programs.part, home.pieces[position], 0, ix.within(box, both))
         ix.take(result, ix.within(wanted, both))[...] = home.engine.run([part])[0][0]
     return result
@@ -84,16 +85,16 @@ def compute(
     recorded, results = _recorded(nodes, engine)
     if any(one.stays_here for one in functions_in(recorded)):
         return _partly_here(recorded, results, engine, progress)
-    is_small = all(step.size < FEW for step in steps.parsed(recorded)[0])
-    if is_small and not functions_in(recorded):
-        return array_compute(nodes, 0)
-    try:
-        started = _start(recorded, results, engine, progress)
-    except UnpicklableError:
-        if is_small:
-            return array_compute(nodes, 0)
-        raise
-    return [_fetched(engine, *one) for one in started]
+    parsed, rebuilt = steps.parsed(recorded)
+    is_small = all(step.size < FEW for step in parsed)
+    if not is_small or functions_in(recorded):
+        try:
+            return [_fetched(engine, *one) for one in _start(recorded, results, engine, progress)]
+        except UnpicklableError:
+            if not is_small:
+                raise
+    # Unlike `nodes`, the rebuilt expressions do not run the nested computations again.
+    return array_compute([rebuilt[slot] for slot in results], 0)
 
 
 def persist(nodes: Sequence[ArrayNode], engine: Engine, progress: bool | Watcher = False) -> list[ArrayNode]:
@@ -108,10 +109,6 @@ def persist(nodes: Sequence[ArrayNode], engine: Engine, progress: bool | Watcher
         else ArrayNode.memory(np.empty(step.shape, step.dtype))
         for step, handles in _start(recorded, results, engine, progress)
     ]
-
-
-# Takes a future's value and its promised shape, and returns the elements.
-_Check = Callable[[object, tuple[int, ...]], NDArray]
 
 
 def of_futures(futures: Sequence[Future], grid: steps.Grid, dtype: DType, check: _Check) -> ArrayNode:
@@ -133,8 +130,8 @@ def chunk_tasks(
 ) -> dict[Hashable, Task] | None:
     """Return a task for each Dask key; None if computing the expressions needs work in this process.
 
-    `arrays` has the name, the chunks and the dtype for each expression. With `may_write`, the workers can write to
-    every target.
+    `arrays` has the name, the chunks and the dtype for each expression. `may_write` says that the workers can write to
+    all targets, even to those that normally only this process writes.
     """
     recorded, results = flattened(nodes)
     if any(one.is_nested or (one.stays_here and not may_write) for one in functions_in(recorded)):
@@ -157,27 +154,19 @@ def _as_chunk(dtype: DType, arrays: list[NDArray]) -> NDArray:
     return arrays[0].view(dtype)
 
 
-def tasks(
-    nodes: Sequence[ArrayNode],
-    engine: Engine,
-    name: str,
-    parts: Sequence[tuple[Sequence[Selection], Finish | None]],
-) -> list[Task]:
-    """Return a task for each part.
-
-    A part consists of one selection per expression, and a function that takes the list of the selected elements.
-    """
+def row_tasks(nodes: Sequence[ArrayNode], engine: Engine, ranges: Sequence[range]) -> list[Task]:
+    """Return a task for each range of rows. The task's value is a list with those rows of each expression."""
     expressions = Steps(*_recorded(nodes, engine), engine.size)
-    plan = Plan(expressions)
-    made = [
-        plan.task(name, list(zip(expressions.results, one, strict=True)), finish) for one, finish in parts
-    ]
+    plan, made = Plan(expressions), list[Task]()
+    for rows in ranges:
+        parts = [(step, (rows, *ix.everything(step.shape[1:]))) for step in expressions.results]
+        made.append(plan.task("rows", parts))
     plan.finish()
     return made
 
 
 def each_block(
-    function: Callable[[Block, list[NDArray]], object],
+    function: _OnBlock,
     name: str,
     inputs: Sequence[tuple[ArrayNode, Sequence[BlockSpan]]],
     dtypes: Sequence[DType],
@@ -185,15 +174,14 @@ def each_block(
     engine: Engine,
 ) -> list[tuple[Block, NDArray]]:
     """Call a function for each block on the workers, and return its results, whose sizes are not known in advance."""
-    nodes = [one for one, _ in inputs]
-    shapes = [step.shape for step in Steps(*_recorded(nodes, engine), 1).results]
-    blocks = list(product(*map(range, counts)))
-    parts = []
-    for block in blocks:
-        along = functools.partial(_read_by, block)
-        read = [tuple(map(along, spans, shape)) for (_, spans), shape in zip(inputs, shapes, strict=True)]
-        parts.append((read, functools.partial(_on_block, function, block, dtypes)))
-    return list(zip(blocks, engine.run(tasks(nodes, engine, name, parts)), strict=True))
+    expressions = Steps(*_recorded([node for node, _ in inputs], engine), engine.size)
+    plan, made = Plan(expressions), dict[Block, Task]()
+    for block in product(*map(range, counts)):
+        along, sources = functools.partial(_read_by, block), zip(expressions.results, inputs, strict=True)
+        parts = [(step, tuple(map(along, spans, step.shape))) for step, (_, spans) in sources]
+        made[block] = plan.task(name, parts, functools.partial(_on_block, function, block, dtypes))
+    plan.finish()
+    return list(zip(made, engine.run(list(made.values())), strict=True))
 
 
 def _read_by(block: Block, span: BlockSpan, length: int) -> range:
@@ -201,12 +189,7 @@ def _read_by(block: Block, span: BlockSpan, length: int) -> range:
     return range(*span[1][block[span[0]]]) if span else range(length)
 
 
-def _on_block(
-    function: Callable[[Block, list[NDArray]], object],
-    block: Block,
-    dtypes: Sequence[DType],
-    arrays: list[NDArray],
-) -> NDArray:
+def _on_block(function: _OnBlock, block: Block, dtypes: Sequence[DType], arrays: list[NDArray]) -> NDArray:
     typed = [array.view(dtype) for array, dtype in zip(arrays, dtypes, strict=True)]
     return np.asarray(function(block, typed))
 
