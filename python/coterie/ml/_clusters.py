@@ -17,15 +17,11 @@ from coterie.ml._rows import Rows
 
 # The size in bytes of the sample from which the initial centers are found.
 _SAMPLE = 1 << 23
-# Lists with the sampled rows of each block and with their weights, if any; and the moments of all rows.
+# A sample, and the moments of all rows. The sample is a list of row blocks and, with weights, a list of weight blocks.
 _Sample = tuple[tuple[list[NDArray], ...], Moments]
 
 
-class KMeans(
-    OnChunks,
-    cluster.KMeans,  # type: ignore[misc]
-    blockwise=("predict", "transform"),
-):
+class KMeans(OnChunks, cluster.KMeans, blockwise=("predict", "transform")):  # type: ignore[misc]
     """:class:`sklearn.cluster.KMeans` for data of any size.
 
     For chunked arrays, scikit-learn finds the initial centers with k-means++ on a random sample of a few
@@ -141,8 +137,7 @@ def _members(
     x, distances = _compared(x, middle, centers)
     # Cluster membership is a matrix of zeros and ones, so one matrix product gives the sums of all clusters.
     members = (distances == distances.min(axis=0)).astype(float)
-    weights = members.sum(axis=1)
-    if weights.sum() != len(x):  # a row that is equally near to two centers belongs to the first
+    if members.sum() != len(x):  # a row that is equally near to two centers belongs to the first
         members = (distances.argmin(axis=0) == np.arange(len(centers))[:, None]).astype(float)
     if weight is not None:
         members *= weight

@@ -15,11 +15,7 @@ from coterie.ml._estimator import OnChunks
 from coterie.ml._moments import joined_factors, triangle
 
 
-class PCA(
-    OnChunks,
-    decomposition.PCA,  # type: ignore[misc]
-    blockwise=("transform", "inverse_transform", "score_samples"),
-):
+class PCA(OnChunks, decomposition.PCA, blockwise=("transform", "inverse_transform", "score_samples")):  # type: ignore[misc]
     """:class:`sklearn.decomposition.PCA` for data of any size.
 
     `fit` takes one pass over the data, and a second pass if some columns are almost linearly dependent. With more
@@ -53,11 +49,9 @@ class PCA(
     def fit(self, X: Any, y: Any = None) -> Self:
         """Fit the model; see :class:`sklearn.decomposition.PCA`."""
         wanted = self.n_components
-        if self._does_not_support(
-            X,
-            svd_solver=("auto", "full", "covariance_eigh"),
-            n_components=(None, 0.95, 10) if wanted == "mle" else (wanted,),
-        ):
+        # Every value but "mle" is supported. For "mle", the error message lists these examples.
+        counts = (None, 0.95, 10) if wanted == "mle" else (wanted,)
+        if self._does_not_support(X, svd_solver=("auto", "full", "covariance_eigh"), n_components=counts):
             return super().fit(X, y)  # type: ignore[no-any-return]
         X, _, _ = self._checked(X)
         count, width = X.shape

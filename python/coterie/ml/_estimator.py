@@ -127,9 +127,8 @@ class OnChunks:
             X, y = validated if isinstance(validated, tuple) else (validated, None)
             weight = None if sample_weight is None else _check_sample_weight(sample_weight, X, dtype=X.dtype)
             return X, y, weight
-        X, y, sample_weight = with_known_rows(
-            *(one if one is None else asarray(one) for one in (X, y, sample_weight))
-        )
+        arrays = (one if one is None else asarray(one) for one in (X, y, sample_weight))
+        X, y, sample_weight = with_known_rows(*arrays)
         X = self._floats(X, reset, None if y is None else np.zeros(1))
         if sample_weight is not None and sample_weight.ndim == 0:
             sample_weight = broadcast_to(sample_weight, (len(X),))
@@ -166,8 +165,7 @@ class OnChunks:
         """Return a copy that a later `fit` does not change. It has no pool, so it can be pickled for a worker."""
         frozen = copy.copy(self)
         frozen.engine = None
-        # Drop lazy attributes, such as the labels of all rows. Predictions do not need them, and pickling would compute
-        # them.
+        # Drop lazy attributes, such as `labels_`. Predictions do not need them, and pickling would compute them.
         for name in [name for name, value in vars(frozen).items() if isinstance(value, Array)]:
             delattr(frozen, name)
         return frozen
@@ -219,13 +217,12 @@ def _constructor(parent: Callable[..., None], removed: list[inspect.Parameter]) 
 
 
 def _without_labels(method: _Method) -> _Method:
-    """Pass a method the chunked arrays inside xarray arguments, because scikit-learn would load these arguments."""
+    """Wrap a method to replace xarray arguments by their chunked arrays, which scikit-learn would otherwise load."""
 
     @functools.wraps(method)
     def call(self: OnChunks, *args: object, **settings: object) -> object:
-        return method(
-            self, *map(unlabelled, args), **{name: unlabelled(one) for name, one in settings.items()}
-        )
+        settings = {name: unlabelled(one) for name, one in settings.items()}
+        return method(self, *map(unlabelled, args), **settings)
 
     return call
 
@@ -252,8 +249,7 @@ def _blockwise(method: _Method) -> _Method:
         whole = X.rechunk({1: -1})
         shape = {"drop_axis": 1} if example.ndim == 1 else {"chunks": (X.chunks[0], (example.shape[1],))}
         result = whole.map_blocks(block, dtype=example.dtype, **shape)
-        # The result remembers a cluster but not a pool, because a pool may be closed by the time the result is
-        # computed.
+        # Compute the result on the model's cluster by default, but not on its pool, which may be closed by then.
         is_cluster = self.engine is not None and not isinstance(self.engine, Pool)
         if is_cluster and not is_unresolved(result):
             function_of(result).home = Home(self.engine)

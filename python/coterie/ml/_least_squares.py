@@ -15,11 +15,7 @@ from coterie.ml._estimator import OnChunks, is_chunked
 from coterie.ml._moments import Moments, spread, triangle
 
 
-class LinearRegression(
-    OnChunks,
-    linear_model.LinearRegression,  # type: ignore[misc]
-    blockwise=("predict",),
-):
+class LinearRegression(OnChunks, linear_model.LinearRegression, blockwise=("predict",)):  # type: ignore[misc]
     """:class:`sklearn.linear_model.LinearRegression` for data of any size.
 
     `fit` takes one pass over the data, and a second pass if some columns are almost linearly dependent.
@@ -54,9 +50,7 @@ class LinearRegression(
             mean, factor = triangle(rows, width, self.fit_intercept)
             self._check_finite(factor, rows, "X", "y", "sample_weight")
         # Least squares on the small triangular factor has the same solution as on all rows.
-        coef, _, self.rank_, self.singular_ = linalg.lstsq(
-            factor[:, :width], factor[:, width:], cond=self.tol
-        )
+        coef, _, self.rank_, self.singular_ = linalg.lstsq(*np.hsplit(factor, [width]), cond=self.tol)
         # The coefficients are for centered columns, so the plane passes through the means.
         intercept = (mean[width:] - mean[:width] @ coef).astype(X.dtype)
         is_single = y.ndim == 1

@@ -162,13 +162,10 @@ class LogisticRegression(
         """Return the best coefficients, as one row per output with the intercept last."""
         outputs = 1 if len(self.classes_) == 2 else len(self.classes_)
         is_newton = self.solver_ == "newton-cholesky"
-        is_free = np.ones((outputs, width + 1), bool)
-        is_free[:, -1] = self.fit_intercept
-        penalty = np.zeros((outputs, width + 1))
+        is_free = np.tile([True] * width + [bool(self.fit_intercept)], (outputs, 1))
         # The loss is a mean here, so the penalty is divided by the total weight, too. The intercept is not penalized.
-        penalty[:, :-1] = self._strength() / total
-        penalty, kept = penalty[is_free], np.flatnonzero(is_free)
-        coef = np.zeros((outputs, width + 1))
+        penalty = np.tile([self._strength() / total] * width + [0.0], (outputs, 1))[is_free]
+        coef, kept = np.zeros(is_free.shape), np.flatnonzero(is_free)
         if self.warm_start and hasattr(self, "coef_"):
             coef[:, :-1], coef[:, -1] = self.coef_, self.intercept_
         # SciPy asks for the loss and the Hessian in separate calls. Without a cache, each would read the data.
@@ -178,9 +175,8 @@ class LogisticRegression(
             """Return the loss, its gradient and its Hessian, which one pass over the data gives."""
             if free.tobytes() not in latest:
                 coef[is_free] = free
-                loss, gradient, *hessians = rows.total(
-                    _loss, coef, classes, scale, is_newton, least=4 * width * is_newton
-                )
+                least = 4 * width if is_newton else 1
+                loss, gradient, *hessians = rows.total(_loss, coef, classes, scale, is_newton, least=least)
                 self._check_finite(loss, rows, "X", "y", "sample_weight")
                 loss = loss / total + penalty @ free**2 / 2
                 gradient = gradient[is_free] / total + penalty * free
@@ -190,9 +186,7 @@ class LogisticRegression(
             return latest[free.tobytes()]
 
         # The L-BFGS options are scikit-learn's, so that both stop at the same point.
-        options = (
-            {"max_trust_radius": np.inf} if is_newton else {"maxls": 50, "ftol": 64 * np.finfo(float).eps}
-        )
+        extra = {"max_trust_radius": np.inf} if is_newton else {"maxls": 50, "ftol": 64 * np.finfo(float).eps}
         self.loss_curve_ = []
         solution = optimize.minimize(
             lambda free: evaluate(free)[:2],
@@ -200,7 +194,7 @@ class LogisticRegression(
             method="trust-exact" if is_newton else "L-BFGS-B",
             jac=True,
             hess=(lambda free: evaluate(free)[2]) if is_newton else None,
-            options={"gtol": self.tol, "maxiter": self.max_iter, **options},
+            options={"gtol": self.tol, "maxiter": self.max_iter, **extra},
             callback=lambda intermediate_result: self.loss_curve_.append(float(intermediate_result.fun)),
         )
         self.n_iter_ = np.array([solution.nit], np.int32)
@@ -259,8 +253,7 @@ def _loss(
 ) -> tuple[Any, ...]:
     """Return a block's loss, its gradient with respect to `coef` and, for Newton's method, its Hessian."""
     if classes is not None:
-        # Chunked labels are converted to class indices block by block, so the labels of all rows are never in memory at
-        # once.
+        # Convert chunked labels to class indices block by block, so that they are never all in memory.
         codes = codes == classes[1] if len(classes) == 2 else np.searchsorted(classes, codes)
     if is_newton:  # Newton steps need more precision than float32 has
         x = x.astype(float, copy=False)

@@ -103,22 +103,9 @@ def add(one: Any, other: Any) -> Any:
 class Rows:
     """The rows of several arrays of the same length, in blocks that are read together.
 
-    Parameters
-    ----------
-    *arrays : Array, numpy.ndarray or None
-        The arrays. Where an array is None, functions get None instead of a block.
-    engine : str, distributed.Client or Pool, optional
-        Where the functions run, as for :func:`coterie.array.compute`.
-    memory_limit : int or str, optional
-        As for :func:`coterie.array.compute`.
-    keeps : bool, default False
-        Whether there may be several passes. Rows from files or functions then stay in memory, if they fit. On a
-        cluster, all rows stay on the workers.
-
-    Attributes
-    ----------
-    order : numpy.ndarray or None
-        The row indices in the order in which the rows are read, or None if the rows are not reordered.
+    Where an array is None, functions get None instead of a block. `engine` and `memory_limit` are as for
+    :func:`coterie.array.compute`. `keeps` says that there may be several passes. Rows from files or functions then stay
+    in memory, if they fit. On a cluster, all rows stay on the workers.
     """
 
     def __init__(
@@ -141,6 +128,7 @@ class Rows:
         lengths = [len(array) for array in self._arrays]
         if len(set(lengths)) > 1:
             raise ValueError(f"Found input variables with inconsistent numbers of samples: {lengths}")
+        #: The row indices in the order in which the rows are read, or None if the rows are not reordered.
         self.order = stored_order(self._arrays[0])
         if self.order is not None:
             self._arrays = [array[self.order] for array in self._arrays]
@@ -152,8 +140,7 @@ class Rows:
         block = min(_BLOCK, limit // 8)
         self._ranges = list(pairwise(_cuts(self._arrays, max(int(block // self._bytes), 1))))
         size = sum(array.nbytes for array in self._arrays)
-        # A pass over few rows takes less time than starting threads, so small arrays are computed once and kept in
-        # memory.
+        # Compute small arrays once and keep them, because a pass over them takes less time than starting threads.
         is_small = engine is None and size < block
         self._held = [np.asarray(array) for array in compute(*self._arrays)] if is_small else None
         room = _free_memory() if memory_limit is None else limit
@@ -181,26 +168,16 @@ class Rows:
     def each(self, function: Callable[[Array], Array]) -> Array:
         """Compute a value for each row of the first array now. Large results are stored in a temporary file."""
         with inside(spills=True):
-            values = from_array(
-                function(self.arrays[0]).compute(engine=self._engine, memory_limit=self._limit)
-            )
-        return values if self.order is None else values[np.argsort(self.order)]
+            values = function(self.arrays[0]).compute(engine=self._engine, memory_limit=self._limit)
+        return from_array(values) if self.order is None else from_array(values)[np.argsort(self.order)]
 
     def total(
         self, function: Callable[..., _T], *state: object, merge: _Merge[_T] = add, least: int = 1
     ) -> _T:
         """Call ``function(*blocks, *state)`` for all blocks, and join the results in the order of the rows.
 
-        Parameters
-        ----------
-        function : callable
-            The function to call. It must not modify the blocks or keep references to them.
-        *state : object
-            The function's other arguments.
-        merge : callable, default `add`
-            Joins the results of two neighboring blocks, and may modify these results in place.
-        least : int, default 1
-            The number of rows below which a block is not divided further.
+        `function` must not modify the blocks or keep references to them. `merge` joins the results of two neighboring
+        blocks, and may modify these results in place. A block is not divided into parts of fewer than `least` rows.
         """
         step = max(_IN_CACHE // self._bytes, least, 1)
         call = functools.partial(_in_steps, function, merge, state, self._is_given, step)
@@ -243,10 +220,8 @@ class Rows:
             for (first, cuts), piece in zip(self._cuts, self._pieces, strict=True)
         ]
         while len(tasks) > plan.FAN:
-            starts = range(0, len(tasks), plan.FAN)
-            tasks = [
-                Task(f"merge {name}", _merged_trees, tasks[start : start + plan.FAN]) for start in starts
-            ]
+            groups = [tasks[start : start + plan.FAN] for start in range(0, len(tasks), plan.FAN)]
+            tasks = [Task(f"merge {name}", _merged_trees, group) for group in groups]
         tree: _MergeTree[_T] = _merged_trees(engine.run(tasks))
         return tree.total()
 
@@ -278,9 +253,8 @@ def _cuts(arrays: Sequence[Array], size: int) -> list[int]:
     Chunks that come from a file or a function are never split, so that no chunk is computed twice. Short chunks are
     joined.
     """
-    for array in arrays:
-        if _has_calls(array):
-            return sorted({*chunking.cuts(chunking.joined(array.chunks[:1], size)[0])})
+    if (array := next(filter(_has_calls, arrays), None)) is not None:
+        return sorted({*chunking.cuts(chunking.joined(array.chunks[:1], size)[0])})
     return chunking.cuts(chunking.uniform(len(arrays[0]), size))
 
 
@@ -312,9 +286,7 @@ def _on_worker(
 ) -> _MergeTree[_T]:
     """Process the blocks of a piece; `first` is the index of its first block."""
     tree = _MergeTree(merge)
-    typed = [
-        np.require(array, requirements="A").view(dtype) for array, dtype in zip(arrays, dtypes, strict=True)
-    ]
+    typed = [np.require(one, requirements="A").view(dtype) for one, dtype in zip(arrays, dtypes, strict=True)]
     with one_thread:
         for number, (start, end) in enumerate(pairwise(cuts), first):
             tree.add(number, call([array[start:end] for array in typed]))

@@ -53,10 +53,8 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
         if self._does_not_support(X):
             return super().partial_fit(X, y, sample_weight)  # type: ignore[no-any-return]
         is_first = not hasattr(self, "n_samples_seen_")
-        X, _, sample_weight = self._checked(
-            X, None, sample_weight, reset=is_first, ensure_all_finite="allow-nan"
-        )
-        with self._rows(X, sample_weight) as rows:
+        X, _, weights = self._checked(X, None, sample_weight, reset=is_first, ensure_all_finite="allow-nan")
+        with self._rows(X, weights) as rows:
             moments = rows.total(spread)
             # `spread()` ignores nan, so a sum of squares that is not finite suggests an infinite element.
             self._check_finite(moments.squares, rows, "X", "sample_weight", allow_nan=True)
@@ -68,7 +66,7 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
             else:
                 moments = moments._replace(weight=seen + moments.weight)
         count, mean, squares = moments
-        is_whole = np.all(count == np.floor(count)) and sample_weight is None
+        is_whole = np.all(count == np.floor(count)) and weights is None
         seen = count.astype(np.int64) if is_whole else count
         # As in scikit-learn, this is one number unless missing elements make the columns differ.
         self.n_samples_seen_ = seen[0] if np.ptp(seen) == 0 else seen

@@ -48,9 +48,7 @@ def train_test_split(
     ((80, 2), (20, 2))
     """
     settings = {"test_size": test_size, "train_size": train_size, "random_state": random_state}
-    settings |= {"shuffle": shuffle, "stratify": stratify}
-    if isinstance(stratify, Array):
-        settings["stratify"] = np.asarray(stratify)
+    settings |= {"shuffle": shuffle, "stratify": np.asarray(stratify) if is_chunked(stratify) else stratify}
     inputs = with_known_rows(*arrays)
     if not is_chunked(*inputs):
         return list(model_selection.train_test_split(*inputs, **settings))
@@ -91,17 +89,15 @@ def accuracy_score(
     """
     if not is_chunked(y_true, y_pred):
         return float(metrics.accuracy_score(y_true, y_pred, normalize=normalize, sample_weight=sample_weight))
-    # A column of labels counts as a vector, as in scikit-learn.
     *inputs, sample_weight = with_known_rows(asarray(y_true), asarray(y_pred), sample_weight)
-    inputs = [one[:, 0] if one.shape[1:] == (1,) else one for one in inputs]
-    if inputs[0].shape != inputs[1].shape:
-        raise ValueError(
-            f"y_true and y_pred must have the same shape, not {inputs[0].shape} and {inputs[1].shape}"
-        )
-    if (order := stored_order(inputs[1])) is not None:
-        inputs = [one[order] for one in inputs]
+    # A column of labels counts as a vector, as in scikit-learn.
+    true, pred = (one[:, 0] if one.shape[1:] == (1,) else one for one in inputs)
+    if true.shape != pred.shape:
+        raise ValueError(f"y_true and y_pred must have the same shape, not {true.shape} and {pred.shape}")
+    if (order := stored_order(pred)) is not None:
+        true, pred = true[order], pred[order]
         sample_weight = None if sample_weight is None else asarray(sample_weight)[order]
-    right = asarray(inputs[0] == inputs[1])
+    right = asarray(true == pred)
     if normalize:
         return float(average(right, weights=sample_weight))
     return float((right if sample_weight is None else right * sample_weight).sum())
