@@ -15,7 +15,7 @@ from coterie.array._core.expressions import Block, BlockFunction, Call, Region, 
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.sources import Reader
 from coterie.array._core.threads import inside, this_thread
-from coterie.array._core.types import Chunks, DType, DTypeLike, NDArray, Span
+from coterie.array._core.types import Chunks, DType, DTypeLike, Function, NDArray, Span
 from coterie.exceptions import InternalError
 
 #: Computes one block of a result from the block's index, its region, and the input blocks.
@@ -26,7 +26,7 @@ Inputs = Sequence[tuple[Array, Sequence[Span]]]
 _Operands = Sequence[tuple[Array, Sequence[Hashable]]]
 
 
-def _computing(function: Callable[..., object], *arguments: object) -> NDArray:
+def _computing(function: Function, *arguments: object) -> NDArray:
     """Call a function on behalf of the engine, marking this thread as computing during the call."""
     before, this_thread.is_computing = this_thread.is_computing, True
     try:
@@ -100,7 +100,7 @@ def on_blocks(
 ) -> Array:
     """Return an array that a function computes block by block; `cuts` are the blocks' bounds along each axis.
 
-    Unless the function `borrows` its inputs, it may change or keep them. The result has a single chunk by default.
+    `borrows` promises that the function neither changes nor keeps its inputs. The result has one chunk by default.
     """
     shape, dtype = [cut[-1] for cut in cuts], np.dtype(dtype)
     nodes = [(node(array), spans) for array, spans in inputs]
@@ -110,7 +110,7 @@ def on_blocks(
 
 
 def elementwise(
-    function: Callable[..., object], name: str, arrays: Sequence[Array], shape: Sequence[int], dtype: DType
+    function: Function, name: str, arrays: Sequence[Array], shape: Sequence[int], dtype: DType
 ) -> ArrayNode:
     """Return an expression that calls an elementwise function.
 
@@ -126,18 +126,15 @@ def elementwise(
         return np.broadcast_to(result, given[0].shape).astype(dtype, copy=False)
 
     if any(array.ndim > len(shape) for array in arrays):
-        raise ValueError(
-            f"{name}: cannot broadcast {[array.shape for array in arrays]} to shape {tuple(shape)}"
-        )
+        shapes = [array.shape for array in arrays]
+        raise ValueError(f"{name}: cannot broadcast {shapes} to shape {tuple(shape)}")
     inputs = [(node(array).broadcast(shape), list(range(len(shape)))) for array in arrays]
-    cuts = [[0, length] for length in shape]
-    return ArrayNode.call(
-        BlockFunction(call), name, inputs, shape, dtype.str, cuts, elastic=True, borrows=True
-    )
+    wrapped, cuts = BlockFunction(call), [[0, length] for length in shape]
+    return ArrayNode.call(wrapped, name, inputs, shape, dtype.str, cuts, elastic=True, borrows=True)
 
 
 def whole(
-    function: Callable[..., object],
+    function: Function,
     name: str,
     arrays: Sequence[Array],
     chunks: Chunks,
@@ -160,11 +157,11 @@ def whole(
     return on_blocks(apply, name, inputs, cuts, dtype, chunks, borrows=not overwrites)
 
 
-PIECE = 1 << 19  # the number of elements in a piece, summed over all arrays
+PIECE = 1 << 19  # about how many elements one call of a function gets, in all of its inputs together
 
 
 def in_pieces(
-    function: Callable[..., object],
+    function: Function,
     name: str,
     arrays: Sequence[Array],
     letters: Sequence[Sequence[Hashable]],
@@ -175,9 +172,9 @@ def in_pieces(
 ) -> Array:
     """Return an array that a function computes on pieces of arrays, so that they need not be in memory.
 
-    Letters say which axes correspond; None stands for an axis that each call needs whole. The arrays are cut along
-    the axis with the most chunks, or else along their longest one. If the result lacks that axis, the results of
-    the pieces are combined by the reduction that `joining` names.
+    As in `einsum`, `letters` and `output` label the axes. None marks an axis that each call needs whole. The arrays
+    are cut along the axis with the most chunks, or else along their longest one. If the result lacks that axis, the
+    results of the pieces are combined by the reduction that `joining` names.
     """
     dtype, operands = np.dtype(dtype), list(zip(arrays, letters, strict=True))
     lengths: dict[Hashable, int] = {
@@ -212,10 +209,8 @@ def in_pieces(
     # For each array: its index in `inputs`, and whether that input is transposed.
     sources: list[tuple[int, bool]] = []
     for array, axes in operands:
-        spans = [
-            (cut_axis, pieces) if one == longest and length > 1 else None
-            for one, length in zip(axes, array.shape, strict=True)
-        ]
+        labeled = zip(axes, array.shape, strict=True)
+        spans = [(cut_axis, pieces) if one == longest and length > 1 else None for one, length in labeled]
         # Reuse an input that is the same array or its transpose, so that `x.T @ x` reads `x` only once.
         views = [(array, spans, False), (array.T, spans[::-1], True)]
         known = [
@@ -293,7 +288,7 @@ def block_cuts(array: Array, whole_axes: Sequence[int] = ()) -> list[list[int]]:
 
 
 def long_cuts(array: Array, axis: int, least: int, end: int) -> list[list[int]]:
-    """Return :func:`block_cuts` for blocks whose length along an axis is at least `least`, and that stop at `end`."""
+    """Like :func:`block_cuts`, but blocks start at least `least` apart along `axis`, and the last stops at `end`."""
     cuts, starts = block_cuts(array), [0]
     for cut in cuts[axis]:
         if cut - starts[-1] >= least and cut < end:
@@ -307,7 +302,7 @@ def long_cuts(array: Array, axis: int, least: int, end: int) -> list[list[int]]:
 
 
 def along(
-    function: Callable[..., object],
+    function: Function,
     name: str,
     array: Array,
     axes: Sequence[int],

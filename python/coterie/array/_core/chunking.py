@@ -1,10 +1,11 @@
-"""Chunks: how an array is divided for its users. The engine computes in tiles of its own."""
+"""Chunks: the division of an array that users see. The engine ignores them, and computes in its own tiles."""
 
 from __future__ import annotations
 
 import math
+import operator
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import accumulate, pairwise
+from itertools import accumulate, pairwise, takewhile
 from numbers import Integral, Number, Real
 from typing import Any
 
@@ -47,12 +48,8 @@ def normalize(
         return ()
     if type(chunks) is int:
         chunks = (chunks,) * len(shape)
-    if (
-        type(chunks) is tuple
-        and {*map(type, chunks)} == {int}
-        and len(chunks) == len(shape)
-        and min(chunks) > 0
-    ):
+    is_tuple_of_ints = type(chunks) is tuple and {*map(type, chunks)} == {int}
+    if is_tuple_of_ints and len(chunks) == len(shape) and min(chunks) > 0:
         # The usual case, one positive length for each axis, takes this fast path.
         _check_known(shape)
         return tuple(map(uniform, shape, chunks))
@@ -72,7 +69,7 @@ def normalize(
                 f"chunk sizes cannot be chosen automatically for dtype {dtype}; give the number of elements"
             )
         _check_known(shape)
-        specs = _fill(specs, shape, dtype, amounts.pop() if amounts else auto_size(), previous)
+        _fill(specs, shape, dtype, amounts.pop() if amounts else auto_size(), previous)
     return tuple(_divided(spec, length) for spec, length in zip(specs, shape, strict=True))
 
 
@@ -121,39 +118,30 @@ def _specs_by_axis(chunks: Any, ndim: int) -> list[Any]:
     return specs
 
 
-def _fill(
-    specs: list[Any], shape: Sequence[int], dtype: DType, target: int, previous: Chunks | None
-) -> list[Any]:
+def _fill(specs: list[Any], shape: Sequence[int], dtype: DType, target: int, previous: Chunks | None) -> None:
     """Replace each string in `specs`, such as "auto", by a length, so that a chunk has about `target` bytes.
 
     All "auto" axes get the same length or, with `previous`, the same multiple of their median chunk in `previous`.
     """
-    specs = list(specs)
     free = [axis for axis, spec in enumerate(specs) if isinstance(spec, str)]
-    fixed = math.prod(
-        max(spec) if isinstance(spec, Iterable) else spec for spec in specs if not isinstance(spec, str)
-    )
+    given = (spec for spec in specs if not isinstance(spec, str))
+    fixed = math.prod(max(spec) if isinstance(spec, Iterable) else spec for spec in given)
+    elements = max(target, 1) / max(dtype.itemsize, 1)
     steps = {axis: 1 if previous is None else max(int(np.median(previous[axis])), 1) for axis in free}
     while free:
-        room = (
-            max(target, 1) / max(dtype.itemsize, 1) / max(fixed, 1) / math.prod(steps[axis] for axis in free)
-        )
-        times = room ** (1 / len(free))
+        times = (elements / max(fixed, 1) / math.prod(steps[axis] for axis in free)) ** (1 / len(free))
         # An axis that is shorter than its target chunk length becomes one chunk. The next round divides the
         # remaining size budget among the other axes.
         short = [axis for axis in free if shape[axis] < times * steps[axis]]
         for axis in short or free:
-            step = steps[axis]
-            specs[axis] = (
-                shape[axis] if short else max(int(times) * step if times >= 1 else int(times * step), 1)
-            )
+            length = int(times) * steps[axis] if times >= 1 else int(times * steps[axis])
+            specs[axis] = shape[axis] if short else max(length, 1)
             fixed *= max(specs[axis], 1)
         free = [axis for axis in free if axis not in short] if short else []
-    return specs
 
 
 def common(candidates: Iterable[Shape]) -> Shape:
-    """Return the coarsest chunks that can be merged to form each candidate's chunks."""
+    """Return chunks that have a boundary wherever any of the candidates has one."""
     different = set(candidates)
     divided = {chunks for chunks in different if len(chunks) > 1}
     # If only one candidate has several chunks, use it. This needs no sums, so it also works for unknown lengths.
@@ -221,28 +209,22 @@ def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunk
     chunks as before. If leading axes are merged into one axis and `merges` is false, each of their rows keeps its
     chunks.
     """
-    old = [sum(parts) for parts in chunks]
-    new = list(shape)
+    old, new = list(map(sum, chunks)), list(shape)
     lost = len(old) - len(new)
     if not merges and all(old) and 0 < lost < len(old) and old[lost + 1 :] == new[1:]:
         return (chunks[lost] * math.prod(old[:lost]), *chunks[lost + 1 :])
-    first = 0
-    while first < min(len(old), len(new)) and old[first] == new[first]:
-        first += 1
-    last = 0
-    while last < min(len(old), len(new)) - first and old[-1 - last] == new[-1 - last]:
-        last += 1
-    ahead, behind = chunks[:first], chunks[len(chunks) - last :]
+    # Count the leading and the trailing axes that keep their length.
+    first = sum(takewhile(bool, map(operator.eq, old, new)))
+    last = sum(takewhile(bool, map(operator.eq, reversed(old[first:]), reversed(new[first:]))))
     middle = new[first : len(new) - last]
-    if not middle:
-        return (*ahead, *behind)
     # In general the old chunks are not rectangular in the new shape, so only the number of chunks is kept.
     blocks = math.prod(len(parts) for parts in chunks[first : len(chunks) - last])
     # The first axis that has more than one element is divided.
     divided = next((axis for axis, length in enumerate(middle) if length > 1), 0)
     parts: list[tuple[int, ...]] = [(length,) for length in middle]
-    parts[divided] = uniform(middle[divided], max(-(-middle[divided] // blocks), 1))
-    return (*ahead, *parts, *behind)
+    if middle:
+        parts[divided] = uniform(middle[divided], max(-(-middle[divided] // blocks), 1))
+    return (*chunks[:first], *parts, *chunks[len(chunks) - last :])
 
 
 def stored_chunks(thing: object) -> Shape | None:

@@ -33,7 +33,7 @@ def num_workers() -> int | None:
 
 @functools.cache
 def _import_if_configured() -> None:
-    """Import Dask only if it may find settings outside of the program, because the import is slow."""
+    """Import Dask if environment variables or configuration files may hold its settings. The import is slow."""
     directories = "/etc/dask", f"{sys.prefix}/etc/dask", os.path.expanduser("~/.config/dask")  # noqa: PTH111 - unlike `Path.expanduser`, this never raises
     if any(name.startswith("DASK_") for name in os.environ) or any(map(os.path.isdir, directories)):
         with contextlib.suppress(ImportError):
@@ -49,12 +49,7 @@ def progress_bars() -> Iterator[Callable[[int, int | None], None] | None]:
         yield None
         return
     # The bars count tasks, so each percent is reported as one task.
-    state: dict[str, Sequence[int]] = {
-        "finished": range(0),
-        "ready": range(100),
-        "waiting": (),
-        "running": (),
-    }
+    state = {"finished": range(0), "ready": range(100), "waiting": range(0), "running": range(0)}
 
     def call(position: int, *args: object) -> None:
         for bar in bars:

@@ -2,7 +2,7 @@
 
 Routines are written for ordinary arrays, and pass any other array to `dispatch`. Most routines do so through `@like`:
 
-    an argument has a mask     the function's rule in `MASK_RULES` takes it apart; without a rule, it is refused
+    an argument has a mask     the function's rule in `MASK_RULES` handles it; without a rule, it is refused
     the elements are objects   NumPy's function is called on whole arrays (`AwaitsElements`)
     a length is unknown        the routine is called again when the lengths are known (`AwaitsLengths`)
 
@@ -22,9 +22,10 @@ from coterie.array._core.base import arrays_in, is_unresolved
 from coterie.array._core.inference import call_on_ones, describe
 from coterie.array._core.masks import is_masked, refuse_mask
 from coterie.array._core.selection import before_selection
+from coterie.array._core.types import Function
 from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths
 
-_F = TypeVar("_F", bound=Callable[..., object])
+_F = TypeVar("_F", bound=Function)
 
 # Maps each NumPy function to the function in this package that implements it.
 IMPLEMENTATIONS: dict[object, Callable[..., Any]] = {}
@@ -33,7 +34,7 @@ IMPLEMENTATIONS: dict[object, Callable[..., Any]] = {}
 MASK_RULES: dict[object, Callable[..., Any]] = {}
 
 
-def like(numpy_function: Callable[..., object], elementwise: bool = False) -> Callable[[_F], _F]:
+def like(numpy_function: Function, elementwise: bool = False) -> Callable[[_F], _F]:
     """Register a function as the implementation of a NumPy function, and pass it only ordinary arrays."""
 
     def decorate(function: _F) -> _F:
@@ -50,7 +51,7 @@ def like(numpy_function: Callable[..., object], elementwise: bool = False) -> Ca
     return decorate
 
 
-def register_by_name(functions: Mapping[str, Callable[..., object]]) -> None:
+def register_by_name(functions: Mapping[str, Function]) -> None:
     """Register functions as the implementations of the top-level `numpy` functions of the same name, except ufuncs."""
     for name, own in functions.items():
         function = vars(np).get(name)
@@ -58,7 +59,7 @@ def register_by_name(functions: Mapping[str, Callable[..., object]]) -> None:
             IMPLEMENTATIONS.setdefault(function, own)
 
 
-def dispatch(function: Callable[..., object], *args: object, **kwargs: object) -> Any:
+def dispatch(function: Function, *args: object, **kwargs: object) -> Any:
     """Apply a function, usually one of NumPy's, to arrays of which some are unresolved."""
     arrays, own = arrays_in([args, kwargs]), IMPLEMENTATIONS.get(function, function)
     if any(map(is_masked, arrays)):
@@ -72,7 +73,7 @@ def dispatch(function: Callable[..., object], *args: object, **kwargs: object) -
     return describe(AwaitsElements(function, args, kwargs), own, args, kwargs, typed)
 
 
-def push_down(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
+def push_down(function: Function, args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
     """Apply an elementwise function to the arrays inside masked arrays or selections; return None if that is not possible."""
     if any(map(is_masked, arrays_in([args, kwargs]))):
         return MASK_RULES[np.ufunc](function, args, kwargs)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
 from typing import TYPE_CHECKING, NoReturn
 
 if TYPE_CHECKING:
@@ -15,29 +16,27 @@ if TYPE_CHECKING:
 alive: weakref.WeakSet[Home] = weakref.WeakSet()
 
 
+@dataclass(eq=False)
 class Home:
     """The engine on which an array is computed by default, in any form that ``engine=`` accepts."""
 
-    def __init__(self, engine: object) -> None:
-        self.engine = engine
+    engine: object
+
+    def __post_init__(self) -> None:
         alive.add(self)
 
     def __reduce__(self) -> tuple[object, ...]:
         return type(None), ()  # unpickles as None, because a worker has no use for a home
 
 
+@dataclass(eq=False)
 class Persisted(Home):
     """The pieces of an array that a cluster holds, by their positions in the array's grid."""
 
     engine: Engine
-
-    def __init__(
-        self, engine: Engine, pieces: Mapping[tuple[int, ...], Source], futures: Sequence[Future] = ()
-    ) -> None:
-        super().__init__(engine)
-        self.pieces = pieces
-        #: The futures of Dask that hold the elements, if Dask's client has computed them.
-        self.futures = futures
+    pieces: Mapping[tuple[int, ...], Source]
+    #: The futures of Dask that hold the elements, if Dask's client has computed them.
+    futures: Sequence[Future]
 
     def __reduce__(self) -> NoReturn:
         raise TypeError("an array that was persisted on a cluster cannot be pickled; compute it first")

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import functools
 import math
-from collections.abc import Callable, Mapping
 from typing import Any
 
 import numpy as np
@@ -17,7 +16,7 @@ from coterie._coterie import ArrayNode
 from coterie.array._core import running
 from coterie.array._core.base import Array, arrays_in, from_node, is_unresolved, map_arrays
 from coterie.array._core.resolver import Unresolved
-from coterie.array._core.types import DType
+from coterie.array._core.types import DType, Function
 from coterie.array._core.unresolved import Part, promise
 
 # Trial values for an unknown length. Length 0 reveals that the length of `x[:10]` depends on that of `x`, and
@@ -27,16 +26,12 @@ _LENGTHS = (5040, 0, 1, 2520)
 
 
 def describe(
-    unresolved: Unresolved,
-    function: Callable[..., object],
-    args: object,
-    kwargs: Mapping[str, object],
-    typed: object = None,
+    unresolved: Unresolved, function: Function, args: object, kwargs: object, typed: object = None
 ) -> Any:
     """Return an unresolved array, or several, with the dtype and the known lengths of a function's result.
 
-    The function is called with examples of its arguments. If the call is one that NumPy has to compute, the dtypes are
-    taken from `typed`, and the examples are arrays of integers.
+    The function is called with examples of its arguments. If there are arrays of objects, the examples hold integers
+    instead, and the dtypes are taken from `typed`, which is the result of `call_on_ones`.
     """
     arrays = arrays_in([args, kwargs])
     # An unknown length may have to match a known length of another argument, so the known lengths are tried, too.
@@ -72,7 +67,7 @@ def _example(array: Array, length: int, is_object: bool) -> Array:
     return from_node(element.broadcast([sum(parts) for parts in chunks]), chunks, dtype)
 
 
-def call_on_ones(function: Callable[..., object], args: object, kwargs: object, dtype: DType) -> object:
+def call_on_ones(function: Function, args: object, kwargs: object, dtype: DType) -> object:
     """Call a function with small arrays of ones, to find the dtype of its result if there are objects."""
     given, named = map_arrays(lambda array: np.ones((3,) * array.ndim, array.dtype), [args, kwargs])
     try:
@@ -86,13 +81,10 @@ def _promised(examples: list[Any], unresolved: Unresolved, typed: Any) -> object
     """Return an unresolved array, or several, with everything that the examples have in common."""
     first = examples[0]
     if isinstance(first, (tuple, list)):
-        several = isinstance(typed, (tuple, list))
-        return (list if isinstance(first, list) else tuple)(
-            _promised(
-                [one[index] for one in examples], Part(unresolved, index), typed[index] if several else typed
-            )
-            for index in range(len(first))
-        )
+        typed = typed if isinstance(typed, (tuple, list)) else [typed] * len(first)
+        indices = range(len(first))
+        items = [_promised([one[at] for one in examples], Part(unresolved, at), typed[at]) for at in indices]
+        return items if isinstance(first, list) else tuple(items)
     if first is None:
         return None
     # Some functions return fewer axes for short arrays.

@@ -26,12 +26,12 @@ class Objects(Unresolved):
 
 
 def distinct(array: NDArray) -> NDArray:
-    """Return an array with length 1 along its broadcast axes."""
+    """Undo broadcasting: return a view with length 1 along each axis that repeats the same elements."""
     return array[(*(slice(None) if stride else slice(1) for stride in array.strides), ...)]
 
 
 def needs_copy(thing: object) -> bool:
-    """Whether an operand is memory that its owner may change later. A mapped file may be too large to copy."""
+    """Whether to copy an operand because its owner may change it later. Mapped files are exempt: they may be huge."""
     return isinstance(thing, np.ndarray) and getattr(thing, "filename", None) is None
 
 

@@ -44,7 +44,7 @@ def in_two_passes(
     run = calls.whole(passes.narrow, f"{name} bounds", [sampled], (), np.int64)
     counted = calls.on_blocks(passes.count, f"{name} count", [(array, spans), (run, [])], grid, np.int64)
     finish = functools.partial(passes.finish, list(map(sum, chunks)), dtype)
-    # On a cluster, the planner replaces all these steps with its own tasks, which read the first input of `counted`.
+    # On a cluster, the planner replaces these steps with its own tasks. It finds `array` as `counted`'s first input.
     result = calls.whole(finish, name, [counted], chunks, dtype)
     function = calls.function_of(result)
     function.ranks, function.has_passes = ranks, True

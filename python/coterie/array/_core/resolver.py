@@ -18,7 +18,7 @@ class Unresolved:
     """How to compute an array for which the engine has no expression yet."""
 
     def __init__(self, *inputs: object) -> None:
-        # Copies, so that later assignments to the caller's arrays do not change this one.
+        # Copy the inputs, so that later assignments to the caller's arrays do not change this one.
         self.inputs = map_arrays(lambda array: array.copy(), inputs)
         self.needs = [one for one in map(unresolved_of, arrays_in(self.inputs)) if one is not None]
         for one in self.needs:
@@ -28,7 +28,7 @@ class Unresolved:
         """Raise an error if another `Unresolved` cannot be computed from this one."""
 
     def step(self, resolver: Resolver) -> object:
-        """Return the array, which may be unresolved in turn; `resolver` knows the arrays that this one needs."""
+        """Return the array, which may be unresolved in turn. `resolver` has already resolved this step's inputs."""
         raise NotImplementedError
 
 
@@ -67,9 +67,7 @@ class Resolver:
         # All uses are counted before the first array is resolved, or a shared input would be dropped too soon.
         for step in filter(None, steps):
             self._expect(step)
-        resolved = [
-            one if step is None else self.resolve(step) for one, step in zip(arrays, steps, strict=True)
-        ]
+        resolved = [self.resolve(step) if step else one for one, step in zip(arrays, steps, strict=True)]
         return [self._take(one) if isinstance(one, Array) else one for one in resolved]
 
     def _expect(self, unresolved: Unresolved) -> None:
@@ -94,8 +92,7 @@ class Resolver:
             if top in self._resolved:
                 stack.pop()
                 continue
-            missing = [one for one in top.needs if one not in self._resolved]
-            if missing:
+            if missing := [one for one in top.needs if one not in self._resolved]:
                 stack += missing
                 continue
             # A step may return another unresolved array. The step then stays on the stack until that array is
@@ -131,10 +128,8 @@ class Resolver:
             return array
         resolved: Array = self._resolved[unresolved]
         # The promised lengths must be right, because an expression such as `x / len(x)` may already have used them.
-        if array.ndim == resolved.ndim and any(
-            length != real and not math.isnan(length)
-            for length, real in zip(array.shape, resolved.shape, strict=True)
-        ):
+        pairs = zip(array.shape, resolved.shape, strict=False)
+        if array.ndim == resolved.ndim and any(old != new and not math.isnan(old) for old, new in pairs):
             raise ValueError(
                 f"an array turned out to have the shape {resolved.shape}, not {array.shape}; if it is from bincount(), "
                 "minlength= has to be greater than each element, or left out"

@@ -194,7 +194,7 @@ def _results(args: Sequence[object], run: _Run, settings: _Settings) -> tuple[An
     """Replace the arrays among the arguments by their elements; `run` computes expressions."""
     # Compute elements and masks together, because a mask is usually derived from the elements.
     arrays = _without_masks([one for one in args if isinstance(one, Array)])
-    # Unresolved arrays come first, since the engine has to know all shapes before it plans the computation.
+    # Resolve the arrays first, because the engine has to know all shapes before it plans the computation.
     resolved = _resolver(settings).resolve_all(arrays) if is_unresolved(arrays) else arrays
     blocks = iter(run([node(one) for one in resolved if isinstance(one, Array)]))
     elements = (calls.as_numpy(next(blocks), x.dtype) if isinstance(x, Array) else x for x in resolved)
@@ -294,7 +294,7 @@ def persist(*args: object, **settings: Any) -> tuple[Any, ...]:
         # Do not persist on a local pool. It has no memory of its own, and may be closed before the arrays are used.
         if (engine := cluster_for(arrays, settings)) is not None:
             resolved: _Settings = settings | {"engine": engine, "scheduler": None}
-            compute(**resolved)  # checks the other settings
+            compute(**resolved)  # with no arrays, this only validates the other settings
             with choice.scheduling(engine, settings):
                 return _persist_remotely(arrays, engine, settings.get("progress", False))
         return _in_memory(arrays, settings)
@@ -339,24 +339,18 @@ def explain(array: Array) -> str:
 
 
 def _folded(text: str) -> str:
-    """Merge the equal results of a pass, and equal consecutive passes, as in ``2-13. 12 times: …``."""
+    """Shorten the text of `explain` by counting repeated results and repeated passes, as in ``2-13. 12 times: …``."""
 
     def results(match: re.Match[str]) -> str:
         counts = collections.Counter(match[0].split(", "))
         return ", ".join(name if times == 1 else f"{name} {times} times" for name, times in counts.items())
 
-    text = re.sub(
-        r"(?<=computes )(the|an) [a-z ]+(, (the|an) [a-z ]+){2,}(?=$|[,;])", results, text, flags=re.MULTILINE
-    )
+    text = re.sub(r"(?m)(?<=computes )(the|an) [a-z ]+(, (the|an) [a-z ]+){2,}(?=$|[,;])", results, text)
     lines = []
-    for (*_, description), group in itertools.groupby(
-        text.split("\n"), lambda line: line.partition(". ")[1:]
-    ):
+    for (*_, what), group in itertools.groupby(text.split("\n"), lambda line: line.partition(". ")[1:]):
         same = list(group)
         first, last = (line.partition(". ")[0] for line in (same[0], same[-1]))
-        lines += (
-            [f"{first}-{last}. {len(same)} times: {description}"] if same[1:] and first.isdigit() else same
-        )
+        lines += [f"{first}-{last}. {len(same)} times: {what}"] if same[1:] and first.isdigit() else same
     return "\n".join(lines)
 
 

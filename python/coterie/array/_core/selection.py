@@ -13,7 +13,7 @@ from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, arrays_in, from_node, is_same, is_unresolved, map_arrays
 from coterie.array._core.calls import node
 from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
-from coterie.array._core.types import Chunks, NDArray, Shape
+from coterie.array._core.types import Chunks, NDArray
 from coterie.array._core.unresolved import promise
 
 
@@ -54,13 +54,8 @@ def _selected_remotely(values: Array, mask: Array, resolver: Resolver) -> Array:
     chunk_cuts = chunking.cuts(mask.chunks[0])
     cuts = sorted({*chunk_cuts, *node(values).cuts(0, max(calls.PIECE * len(values) // values.size, 1))})
     pieces = list(itertools.pairwise(cuts))
-    counted = calls.on_blocks(
-        lambda _block, _region, flags: np.count_nonzero(flags[0]),
-        "count",
-        [(mask, [(0, pieces)])],
-        [list(range(len(cuts)))],
-        np.int64,
-    )
+    inputs, grid = [(mask, [(0, pieces)])], [list(range(len(cuts)))]
+    counted = calls.on_blocks(lambda _, __, flags: np.count_nonzero(flags[0]), "count", inputs, grid, int)
     counts = resolver.compute(counted)
     before = np.concatenate([[0], np.cumsum(counts)])
     chunks = tuple(np.diff(before[np.searchsorted(cuts, chunk_cuts)]).tolist()), *values.chunks[1:]
@@ -86,7 +81,7 @@ def before_selection(
 ) -> object:
     """Apply an elementwise function before the selection, if its arrays share one mask; otherwise return None.
 
-    This way, a reduction of the result needs no copy of the selected elements.
+    For example, `f(x[mask])` becomes `f(x)[mask]`. A reduction of that needs no copy of the selected elements.
     """
     arrays = arrays_in([args, kwargs])
     selections = list(filter(None, map(selection_of, arrays)))
@@ -104,13 +99,8 @@ def before_selection(
     values = function(*args, **kwargs)
     if is_unresolved(values):
         return None
-    return _filtered(values, mask, next(array for array in arrays if array.ndim == ndim).chunks[0])
-
-
-def _filtered(values: Array | tuple[Array, ...], mask: Array, lengths: Shape) -> object:
-    if isinstance(values, tuple):
-        return tuple(_filtered(one, mask, lengths) for one in values)
-    return apply_mask(values, mask, (lengths, *values.chunks[1:]))
+    lengths = next(array for array in arrays if array.ndim == ndim).chunks[0]
+    return map_arrays(lambda result: apply_mask(result, mask, (lengths, *result.chunks[1:])), values)
 
 
 def apply_mask(values: Array, mask: Array, chunks: Chunks) -> Array:

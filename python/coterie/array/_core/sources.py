@@ -75,7 +75,7 @@ def takes(function: Any, name: str) -> bool:
 def dtype_of(source: Any) -> DType:
     """Return the dtype of the elements that reading from an object gives.
 
-    Only netCDF4's variables declare another dtype. An empty slice shows the real one without reading the file.
+    This differs from the declared dtype only for netCDF4's variables. An empty slice shows it without reading the file.
     """
     # netCDF4 gives `str` as the dtype of strings of any length, which it reads as objects.
     declared = np.dtype(source.dtype) if source.dtype is not str else np.dtype(object)
@@ -98,44 +98,31 @@ def dtype_of(source: Any) -> DType:
 
 @dataclass(eq=False)
 class Reader:
-    """Reads parts of an object as NumPy arrays of one dtype.
-
-    Parameters
-    ----------
-    source : object
-        The object to read from, which has a shape and elements.
-    dtype : dtype
-        The type of the elements that are returned.
-    lock : bool or lock
-        The lock that a thread holds while it reads: True stands for the lock that all files share.
-    getitem : callable, optional
-        Reads a part: ``getitem(source, slices)``. If it has the parameters `asarray` and `lock`, it gets them, and
-        takes the lock itself.
-    asarray : bool, optional
-        Whether to convert each part to a NumPy array; False refuses anything else.
-    """
+    """Reads parts of `source`, an object with a shape and elements, as NumPy arrays of one dtype."""
 
     source: Any
     dtype: DType
+    #: The lock that a thread holds while it reads. True stands for the lock that all files share.
     lock: object
+    #: Reads a part: ``getitem(source, slices)``. If it has the parameters `asarray` and `lock`, it gets both, and
+    #: acquires the lock itself.
     getitem: Callable[..., Any] | None
+    #: If False, a part that is not a NumPy array is refused. Otherwise it is converted.
     asarray: bool | None
 
     def __reduce__(self) -> tuple[object, ...]:
         return Reader, (Portable(self.source), self.dtype, Portable(self.lock), self.getitem, self.asarray)
 
     def __call__(self, region: tuple[tuple[int, int], ...]) -> NDArray:
-        """Read the part between the two indices along each axis."""
+        """Read a region, which has a start and an end along each axis."""
         part = tuple(slice(start, end) for start, end in region)
         lock = library_lock if self.lock is True else self.lock
         more = {}
         if takes(self.getitem, "asarray") and takes(self.getitem, "lock"):
             # `getitem` acquires the lock itself, and could wait forever if this thread held it already.
             more, lock = {"asarray": self.asarray is not False, "lock": lock}, None
-        source, needed = (
-            with_lock(self.source) if self.getitem is None else (self.source, lock_of(self.source))
-        )
-        with holding(lock), needed:
+        source, own = with_lock(self.source) if self.getitem is None else (self.source, lock_of(self.source))
+        with holding(lock), own:  # the user's lock, and then the one that the source's library needs
             block = source[part] if self.getitem is None else self.getitem(source, part, **more)
             if self.asarray is False and not isinstance(block, np.ndarray):
                 raise TypeError(

@@ -21,7 +21,7 @@ _HDF5_MODULES = ("h5netcdf", "h5py", "netCDF4", "tables")
 _XARRAY_HDF5_MODULES = ("xarray.backends.netCDF4_", "xarray.backends.h5netcdf_")
 _XARRAY_NETCDF_MODULES = (*_XARRAY_HDF5_MODULES, "xarray.backends.scipy_")
 
-#: The number of threads that read from an object store. They mostly wait.
+#: The number of threads that read from an object store. It may exceed the CPU count, because they mostly wait.
 REMOTE_THREADS = 16
 # Small chunks are read together up to this many bytes, because each read takes a fraction of a millisecond.
 _SHORT_READ = 1 << 20
@@ -53,18 +53,16 @@ def unwrapped(source: object) -> Any:
 def lock_of(thing: object) -> AbstractContextManager[object]:
     """Return the lock that a thread has to hold while it reads from an object, or writes to it."""
     inner = _layers(thing)[-1]
-    if is_from(inner, "xarray.backends"):  # all but the netCDF backends are thread-safe
-        is_locked = is_from(inner, *_XARRAY_NETCDF_MODULES)
-    else:
-        is_locked = is_from(inner, "xarray", *_HDF5_MODULES)
-    return library_lock if is_locked else nullcontext()
+    # Of xarray's backends, all but those for netCDF are thread-safe.
+    unsafe = _XARRAY_NETCDF_MODULES if is_from(inner, "xarray.backends") else ("xarray", *_HDF5_MODULES)
+    return library_lock if is_from(inner, *unsafe) else nullcontext()
 
 
 def with_lock(source: object) -> tuple[Any, AbstractContextManager[object]]:
     """Return an object that reads a source, and the lock that a thread has to hold meanwhile.
 
-    xarray's netCDF variables are copied, and in the copy only the backend's read takes the lock. This lets several
-    threads unpack values at the same time.
+    For a netCDF variable of xarray, the object is a copy that acquires the lock itself, and only while it reads the
+    file. Several threads can then decode values at the same time.
     """
     *wrappers, inner = _layers(source)
     if not wrappers or not is_from(inner, *_XARRAY_NETCDF_MODULES):
@@ -157,10 +155,8 @@ def read_cuts(source: object, chunks: Chunks, itemsize: int) -> list[list[int]]:
         stored = (1,) * len(shape)  # the stored chunks are unknown, but the source is too large for one read
     parts, units = list(chunks), stored or ()
     for axis, unit in enumerate(units):
-        row = itemsize * math.prod(
-            max(*parts[other], units[other]) for other in range(len(shape)) if other != axis
-        )
-        length = min(max(parts[axis]), _LONG_READ // row)
+        row = math.prod(max(*parts[other], units[other]) for other in range(len(shape)) if other != axis)
+        length = min(max(parts[axis]), _LONG_READ // (row * itemsize))
         if length < max(parts[axis]) or any(cut % unit for cut in chunking.cuts(parts[axis])[:-1]):
             parts[axis] = chunking.uniform(shape[axis], max(length // unit, 1) * unit)
     return [chunking.cuts(one) for one in chunking.joined(tuple(parts), _SHORT_READ // itemsize)]

@@ -21,15 +21,7 @@ import numpy as np
 from coterie._coterie import ArrayBlock, ArrayNode, array_replace
 from coterie.array._core import calls
 from coterie.array._core.base import Array, from_node, state_of
-from coterie.array._core.expressions import (
-    Block,
-    BlockFunction,
-    Fold,
-    Map,
-    Region,
-    functions_in,
-    operations_of,
-)
+from coterie.array._core.expressions import Block, BlockFunction, Call, Fold, Map, Region, operations_of
 from coterie.array._core.threads import inside
 from coterie.array._core.types import DType, NDArray
 
@@ -129,8 +121,6 @@ def is_traceable(function: object) -> bool:
 
 # With more operations than this, NumPy's loops over whole blocks are almost as fast as the traced expression.
 _STEPS = 1000
-
-
 # The expression for a kind of block, and the placeholders for its inputs.
 _Trace = tuple[ArrayNode, list[ArrayNode]]
 
@@ -159,8 +149,7 @@ class Traced(BlockFunction):
     def __call__(self, block: Block, region: Region, blocks: list[ArrayBlock]) -> NDArray | ArrayNode:
         arrays = [calls.as_numpy(one, kind) for one, kind in zip(blocks, self.dtypes, strict=True)]
         shape = tuple(end - start for start, end in region)
-        traced = self.trace(block, shape, [one.shape for one in arrays])
-        if traced is None:
+        if (traced := self.trace(block, shape, [one.shape for one in arrays])) is None:
             # The function may change its arguments, which are the caller's memory here.
             return self.call(block, region, [one.copy() for one in arrays])
         expression, placeholders = traced
@@ -199,10 +188,10 @@ class Traced(BlockFunction):
         if (expression := state_of(result).node) is None:
             return None
         operations = operations_of(expression)
-        # Use the trace only if it has a loop, or the result would share an input block's memory. It must also
-        # have no calls: if the engine has to call NumPy anyway, one call of the whole function is faster.
+        # The trace needs a loop, because its result would otherwise share an input block's memory. It must have
+        # no calls: if the engine has to call NumPy anyway, one call of the whole function is faster.
         has_loop = any(isinstance(one, (Map, Fold)) for one in operations)
-        has_call = any(one is not _PLACEHOLDER for one in functions_in(operations))
+        has_call = any(isinstance(one, Call) and one.function is not _PLACEHOLDER for one in operations)
         return (expression, inputs) if has_loop and not has_call and len(operations) <= _STEPS else None
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Literal, SupportsIndex, TypeAlias
 
 import numpy as np
@@ -22,9 +22,11 @@ else:
 # A NumPy array of any shape and dtype.
 NDArray: TypeAlias = np.ndarray[Any, Any]
 DType: TypeAlias = np.dtype[Any]
+# A function of NumPy, of this package or of a user.
+Function: TypeAlias = Callable[..., object]
 
-# The lengths of an array's axes, or of the chunks along one axis. Each is an int, or nan while it is unknown. The
-# type is `Any`, as `int | float` would make every caller rule out nan. For known lengths, use `tuple[int, ...]`.
+# The lengths of an array's axes, or of the chunks along one axis. Each is an int, or nan while it is unknown. The type
+# is `Any`, because `int | float` would force every caller to test for nan. For known lengths, use `tuple[int, ...]`.
 Shape: TypeAlias = tuple[Any, ...]
 # The lengths of the chunks along each axis.
 Chunks: TypeAlias = tuple[Shape, ...]

@@ -12,7 +12,7 @@ import numpy as np
 
 from coterie.array._core.base import Array, arrays_in, new_array
 from coterie.array._core.resolver import Resolver, Unresolved, unresolved_of
-from coterie.array._core.types import ChunksLike, DTypeLike, NDArray, Shape
+from coterie.array._core.types import ChunksLike, DTypeLike, Function, NDArray, Shape
 
 
 class AwaitsLengths(Unresolved):
@@ -22,11 +22,7 @@ class AwaitsLengths(Unresolved):
     """
 
     def __init__(
-        self,
-        function: Callable[..., object],
-        args: Sequence[object],
-        kwargs: Mapping[str, object],
-        values: object = None,
+        self, function: Function, args: Sequence[object], kwargs: Mapping[str, object], values: object = None
     ) -> None:
         super().__init__(tuple(args), kwargs, values)
         self._function = function
@@ -38,17 +34,11 @@ class AwaitsLengths(Unresolved):
         return self._function(*args, **kwargs)
 
 
-class AwaitsElements(Unresolved):
+class AwaitsElements(AwaitsLengths):
     """A call of a function on whole NumPy arrays, made when the elements of its arguments are known."""
 
-    def __init__(
-        self, function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]
-    ) -> None:
-        super().__init__(tuple(args), kwargs)
-        self._function = function
-
     def step(self, resolver: Resolver) -> Array | list[Array]:
-        args, kwargs = resolver.compute(resolver.known(self.inputs))
+        args, kwargs, _ = resolver.compute(resolver.known(self.inputs))
         with np.errstate(all="ignore"):  # the engine's own loops do not warn either
             result = self._function(*args, **kwargs)
         if isinstance(result, (tuple, list)):
@@ -57,7 +47,7 @@ class AwaitsElements(Unresolved):
 
 
 class AwaitsBlocks(Unresolved):
-    """A function that computes an array block by block, and returns its elements and the chunks that they had."""
+    """A function that computes an array block by block. It returns the elements, and the blocks' lengths as chunks."""
 
     def __init__(self, function: Callable[[], tuple[NDArray, ChunksLike]]) -> None:
         super().__init__()

@@ -53,7 +53,7 @@ def moved(indices: Indices, start: int, step: int = 1) -> Indices:
 
 
 def between(indices: Indices, start: int, end: int) -> tuple[int, int]:
-    """Return the start and end positions of the indices that are at least `start` and less than `end`."""
+    """Return the bounds of the slice of `indices` whose values are at least `start` and less than `end`."""
     return bisect_left(indices, start), bisect_left(indices, end)
 
 

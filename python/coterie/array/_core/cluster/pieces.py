@@ -171,16 +171,11 @@ class Writer:
             if self._overlaps and ((starts[later] <= start) & (stops[later] >= stop)).all(axis=1).any():
                 continue  # a later assignment has overwritten this part
             (origin, _), part = operation.parts[number], self._step.inputs[number]
-            ends = [
-                ix.between(one, start, start + length)
-                for one, start, length in zip(selection, origin, part.shape, strict=True)
-            ]
+            ends = list(map(ix.between, selection, origin, self._ends[number].tolist()))
             if all(first < end for first, end in ends):
-                inner = [
-                    ix.moved(one[first:end], -start)
-                    for one, (first, end), start in zip(selection, ends, origin, strict=True)
-                ]
-                parts.append(([first for first, _ in ends], self._ask(part, job, tuple(inner))))
+                axes = zip(selection, ends, origin, strict=True)
+                inner = tuple(ix.moved(one[first:end], -offset) for one, (first, end), offset in axes)
+                parts.append(([first for first, _ in ends], self._ask(part, job, inner)))
         return Assemble(parts, ix.lengths(selection))
 
     def _scan(self, scan: Scan, job: Job, selection: Selection) -> View:
@@ -220,7 +215,7 @@ class Writer:
 
 
 def computed(step: Step, selection: Selection) -> Selection:
-    """Return the elements that have to be computed or read to get a selection."""
+    """Widen a selection to the elements that a step has to compute for it, such as whole blocks of a call."""
     operation = step.operation
     if isinstance(operation, Scan):
         axis = operation.axis

@@ -35,7 +35,7 @@ FAN = 32
 # A size threshold in bytes. A smaller piece is sent whole to each task that needs part of it. A function is
 # copied into each task if all the copies together do not exceed this size.
 SMALL = 1 << 18
-# The most bytes that a worker is expected to keep. Above this limit, a source is read again instead.
+# The most bytes that a worker is expected to hold. A source that needs more is read again instead of kept.
 _HELD = 2 << 30
 # A step gets tasks of its own if the requesting tasks need more than this many separate parts of it, on average.
 _PARTS = 16
@@ -125,8 +125,7 @@ class Plan:
                 "Compute on this machine, or let the function open files and connections itself"
             ) from error
         size = size_of(parcel)
-        # Avoid a shared input if there are few tasks, because Dask would run all of them on the worker that holds that
-        # input.
+        # With few tasks, avoid a shared input, because Dask would run them all on the worker that holds the input.
         is_few = size <= SMALL and tasks <= 2 * self._steps.workers
         return parcel if is_few or size * tasks <= SMALL else Shared(parcel)
 
@@ -158,10 +157,9 @@ class Plan:
         if not (step.is_source or isinstance(operation, (Fold, Scan)) or is_large_memory):
             return False
         done = [computed(step, request.selection) for request in requests]
-        hull = math.prod(
-            max(int(one[axis][-1]) for one in done) + 1 - min(int(one[axis][0]) for one in done)
-            for axis in range(len(step.shape))
-        )
+        # Compare the computed elements with the smallest box that contains them all.
+        axes = zip(*done, strict=True)
+        hull = math.prod(int(max(one[-1] for one in axis) - min(one[0] for one in axis)) + 1 for axis in axes)
         repeats = sum(map(ix.volume, done)) / hull
         fits = hull * step.itemsize <= _HELD * self._steps.workers
         return repeats > (1.25 if fits else 3.5)
@@ -192,11 +190,10 @@ class Plan:
         for position, users in uses.items():
             needed = functools.reduce(ix.joined, [inner for _, _, _, inner in users])
             source, number, held = piece(position, needed)
-            self.held[source] += ix.volume(held) * step.itemsize
-            is_large = ix.volume(held) * step.itemsize > SMALL
+            self.held[source] += (size := ix.volume(held) * step.itemsize)
             for (parts, _), job, start, inner in users:
                 self.held[job.task] += ix.volume(inner) * step.itemsize
-                if is_large and 2 * ix.volume(inner) < ix.volume(held):
+                if size > SMALL and 2 * ix.volume(inner) < ix.volume(held):
                     # The split task runs on the worker that holds the piece, so that only the part is transferred.
                     part = Task("split", programs.part, source, number, ix.within(held, inner))
                     parts.append((start, job.input(part), 0, ix.everything(ix.lengths(inner))))
@@ -204,9 +201,7 @@ class Plan:
                     parts.append((start, job.input(source), number, ix.within(held, inner)))
 
     def _shuffled(self, step: Step, requests: list[Request]) -> list[Request]:
-        """Insert shuffle stages between the requests and a step's pieces.
-
-        Stages are added until no task reads many pieces that many other tasks also read.
+        """Insert shuffle stages if many tasks would each read many of a step's pieces. Return the new requests.
 
         Each stage uses a grid that is intermediate between the step's grid and the requests, so the number of parts
         grows as n log n instead of quadratically.
@@ -218,7 +213,7 @@ class Plan:
             if len(wide) <= FAN or max(counts) >= widest:
                 return requests
             widest = max(counts)
-            share = 1 / math.ceil(math.log(max(counts), FAN))
+            share = 1 / math.ceil(math.log(widest, FAN))
             grid = []
             for axis, cuts in enumerate(step.grid):
                 bounds = sorted({0, cuts[-1], *(int(one.selection[axis][0]) for one in wide)})
@@ -226,7 +221,7 @@ class Plan:
                 grid.append(steps.spaced(max(bounds, cuts, key=len), parts))
             before = [ix.volume(tuple(map(ix.blocks, grid, one.selection))) for one in wide]
             # An extra stage gains nothing if all tasks read everything, or read scattered rows.
-            if 2 * max(before) > max(counts) or 4 * steps.count(grid) < steps.count(step.grid):
+            if 2 * max(before) > widest or 4 * steps.count(grid) < steps.count(step.grid):
                 return requests
             narrow = [one for one, count in zip(requests, counts, strict=True) if count <= FAN]
             requests = narrow + self._stage(step, wide, grid, "rechunk")
@@ -261,9 +256,7 @@ class Plan:
             selection = with_reduced(fold, kept, box)
             # Independent reductions share their tasks, so that a common input is read only once.
             key = step.height, tuple(values.shape), tuple((int(one[0]), int(one[-1])) for one in selection)
-            if key not in self._reductions:
-                self._reductions[key] = Job(step.name)
-            job = self._reductions[key]
+            job = self._reductions[key] = self._reductions.get(key) or Job(step.name)
             folds = self._folds(step, name, job, selection)
             outputs = [job.output(job.write(step, Fold(slot, one, reduced))) for slot, one in folds]
             where = slice(outputs[0], outputs[-1] + 1)
@@ -276,7 +269,7 @@ class Plan:
         return _Piece(states[0][0], 0, kept)
 
     def _folds(self, step: Step, name: str, job: Job, selection: Selection) -> list[tuple[int, str]]:
-        """Return the input and the name of each reduction that makes up the state of a piece."""
+        """Return the input slot and the name of each reduction whose result is needed to merge a piece with others."""
         (values,), shape = step.inputs, ix.lengths(selection)
         slot = self._ask(values, job, selection)
         if name != "skip_deviations":

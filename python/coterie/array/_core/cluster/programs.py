@@ -13,7 +13,7 @@ import numpy as np
 from coterie._coterie import ArrayBlock, ArrayNode, array_compute
 from coterie._engine.tasks import Parcel, opened
 from coterie.array._core import portable, stored
-from coterie.array._core.cluster.indices import Selection, listed, take
+from coterie.array._core.cluster.indices import Selection, take
 from coterie.array._core.expressions import Block, BlockFunction, Call, Operation, Region
 from coterie.array._core.types import NDArray, Span
 
@@ -90,8 +90,9 @@ class Program:
             match instruction := _INSTRUCTIONS[name](*fields):
                 case Sent(elements, shape):
                     nodes[slot] = _memory(elements).broadcast(shape)
-                case Gathered():
-                    nodes[slot] = _gathered(instruction, inputs)
+                case Gathered(parts, shape):
+                    pieces = [(start, _memory(take(inputs[one][at], box))) for start, one, at, box in parts]
+                    nodes[slot] = pieces[0][1] if len(pieces) == 1 else ArrayNode.assemble(pieces, shape)
                 case Elastic(pickled) | Blocks(pickled):
                     function, label, cuts = opened(inputs[pickled] if isinstance(pickled, int) else pickled)
                     is_remote |= hasattr(function, "is_remote")
@@ -128,14 +129,6 @@ def total(
 def _memory(array: NDArray) -> ArrayNode:
     # The engine's loops need aligned elements, which a received buffer may not have.
     return ArrayNode.memory(np.require(array, requirements="A"))
-
-
-def _gathered(instruction: Gathered, inputs: Sequence[list[NDArray]]) -> ArrayNode:
-    pieces = [
-        (origin, _memory(take(inputs[number][position], selection)))
-        for origin, number, position, selection in instruction.parts
-    ]
-    return pieces[0][1] if len(pieces) == 1 else ArrayNode.assemble(pieces, instruction.shape)
 
 
 def _call(instruction: Elastic | Blocks, function: BlockFunction, name: str, cuts: list[list[int]]) -> Call:
@@ -187,12 +180,10 @@ def state(
     if name == "deviations":
         return [*arrays, np.asarray(float(np.prod([len(selection[axis]) for axis in axes])))]
     if name.startswith("where"):
-        # Convert the index, which is a C-order position within the piece's reduced axes, to a position within the whole
-        # array's reduced axes.
+        # The index is a flat position along the reduced axes. Make it relative to the whole array instead of the piece.
         inner = np.unravel_index(arrays[0].ravel(), [len(selection[axis]) for axis in axes])
-        index: int | NDArray = 0
-        for axis, one in zip(axes, inner, strict=True):
-            index = index * shape[axis] + selection[axis][0] + listed(one)
+        outer = [selection[axis][0] + one for axis, one in zip(axes, inner, strict=True)]
+        index = np.ravel_multi_index(outer, [shape[axis] for axis in axes])
         return [np.reshape(index, arrays[0].shape), arrays[1]]
     return arrays
 

@@ -218,8 +218,7 @@ def _start(
 ) -> list[tuple[Step, list[Handle]]]:
     """Compute the pieces of each result, and leave them on the workers.
 
-    If each worker has many tasks, and those tasks only reduce or store their input, each task handles several pieces at
-    once.
+    If each worker would get many tasks that only reduce or store their input, each task handles several pieces.
     """
     usual = Steps(recorded, results, engine.size)
     most = max((step.work for step in usual.all), default=0) / usual.workers / _TASKS_PER_WORKER

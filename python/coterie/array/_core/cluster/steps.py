@@ -11,7 +11,7 @@ import math
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import chain, pairwise, product
+from itertools import chain, compress, pairwise, product
 
 import numpy as np
 
@@ -63,9 +63,9 @@ class Step:
     name: str
     number: int = 0
     grid: Grid = field(default_factory=list)
-    #: `work` is the number of bytes that tasks process to compute all elements. `stored` is how many of those bytes
-    #: come from a file or a function.
+    #: The number of bytes that tasks process to compute all elements.
     work: float = 0
+    #: How many of those bytes come from a file or a function.
     stored: float = 0
     #: The length of the longest chain of reductions across pieces that ends at this step.
     height: int = 0
@@ -82,10 +82,9 @@ class Step:
     @property
     def merges(self) -> bool:
         """Whether this is a reduction across pieces."""
-        return isinstance(self.operation, Fold) and any(
-            flag and len(cuts) > 2
-            for flag, cuts in zip(self.operation.reduced, self.inputs[0].grid, strict=True)
-        )
+        if not isinstance(self.operation, Fold):
+            return False
+        return any(len(cuts) > 2 for cuts in compress(self.inputs[0].grid, self.operation.reduced))
 
     @property
     def streams(self) -> bool:
@@ -183,17 +182,15 @@ class Steps:
 
     def _carries(self, step: Step, scan: Scan) -> Step:
         """Add the steps that give the running total at the end of each piece, from which the next piece continues."""
-        (values,), axis = step.inputs, scan.axis
+        (values,), axis, name, dtype = step.inputs, scan.axis, step.name, step.dtype
         cuts = list(values.grid)
         spans: list[Span] = list(range(len(cuts)))
         spans[axis], cuts[axis] = (axis, list(pairwise(cuts[axis]))), list(range(len(cuts[axis])))
         shape = [one[-1] for one in cuts]
         function = BlockFunction(functools.partial(programs.total, scan.name, axis))
-        call = Call(
-            function, step.name, [(0, spans)], shape, step.dtype, cuts, is_elastic=False, borrows=True
-        )
-        totals = self._add(Step(call, [values], shape, step.dtype, step.name))
-        carries = Step(scan, [totals], shape, step.dtype, step.name, len(self.all))
+        call = Call(function, name, [(0, spans)], shape, dtype, cuts, is_elastic=False, borrows=True)
+        totals = self._add(Step(call, [values], shape, dtype, name))
+        carries = Step(scan, [totals], shape, dtype, name, len(self.all))
         carries.grid = [[0, shape[axis]] if one == axis else cuts[one] for one in range(len(cuts))]
         carries.height, carries.work = totals.height, carries.size * carries.itemsize
         self.all.append(carries)
@@ -248,7 +245,7 @@ def parsed(operations: Sequence[Operation]) -> tuple[list[Step], list[ArrayNode]
         nodes.append(node := operation.build(nodes))
         inputs = [steps[slot] for slot in inputs_of(operation)]
         name, shape = _name_and_shape(operation, inputs)
-        # Use the input's name instead, because these names would be uninformative on a dashboard.
+        # A view, a reshape or a cast takes its input's name, which tells more on a dashboard.
         name = inputs[0].name if name in ("view", "reshape", "cast") and inputs else name
         steps.append(Step(operation, inputs, shape, node.kind, name, len(steps), node=node))
     return steps, nodes
@@ -279,9 +276,8 @@ def _followed(step: Step, source: Step) -> Grid:
                     cuts[axis[0]].update(_viewed(axis, old))
         case Reshape():
             for (before, *_), (after, *_) in groups(source.shape, step.shape):
-                cuts[after].update(
-                    cut * step.shape[after] // source.shape[before] for cut in source.grid[before]
-                )
+                old_length, new_length = source.shape[before], step.shape[after]
+                cuts[after].update(cut * new_length // old_length for cut in source.grid[before])
         case Call(is_elastic=False) as call:
             _, spans = call.inputs[step.inputs.index(source)]
             for span, old in zip(spans, source.grid, strict=True):
@@ -292,9 +288,7 @@ def _followed(step: Step, source: Step) -> Grid:
             return [one for one, flag in zip(source.grid, reduced, strict=True) if not flag]
         case _:
             return list(source.grid)
-    return [
-        sorted(cut for cut in one if 0 <= cut <= length) for one, length in zip(cuts, step.shape, strict=True)
-    ]
+    return [sorted(cut for cut in one if 0 <= cut <= end) for one, end in zip(cuts, step.shape, strict=True)]
 
 
 def _spanned(
