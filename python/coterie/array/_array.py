@@ -6,6 +6,7 @@ import math
 import operator
 import pickle
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from importlib import import_module
 from types import MethodType, ModuleType
 from typing import Any, ClassVar, SupportsIndex, TypeVar
 
@@ -17,9 +18,9 @@ from coterie.array._core import base, chunking, earlier, running
 from coterie.array._core.earlier import also_accepts
 from coterie.array._core.masks import has_mask, is_masked
 from coterie.array._core.resolver import boxed
-from coterie.array._core.types import ArrayLike, ChunksLike, DTypeLike, NDArray, Shape
+from coterie.array._core.types import ArrayLike, ChunksLike, DTypeLike, Function, NDArray, Shape
 from coterie.array._interop import dask, picture, protocols, xarray_hooks
-from coterie.array._interop.dask import from_graph as _from_graph
+from coterie.array._interop.dask import from_dask
 from coterie.array._io import files, storing
 from coterie.array._routines import (
     blocks,
@@ -46,8 +47,7 @@ def _operator(name: str, ufunc: np.ufunc, is_reflected: bool = False) -> _Operat
     """Return the method for a binary operator that applies a ufunc. If reflected, the array is the right operand."""
 
     def method(self: Array, other: object) -> Any:
-        # Returning NotImplemented makes Python try the other operand's method, so xarray and pandas objects keep their
-        # labels.
+        # NotImplemented makes Python try the other operand's method, so xarray and pandas objects keep their labels.
         if not elementwise.is_operand(other):
             return NotImplemented
         operands = (other, self) if is_reflected else (self, other)
@@ -65,7 +65,7 @@ def _operators(name: str, ufunc: np.ufunc) -> tuple[_Operator, _Operator]:
 class _InstallsHooks:
     """A method that installs the xarray hooks when it is looked up on an instance. NumPy looks on the class."""
 
-    def __init__(self, method: Callable[..., object]) -> None:
+    def __init__(self, method: Function) -> None:
         self._method = method
 
     def __get__(self, array: Array | None, owner: type | None = None) -> Callable[..., Any]:
@@ -113,11 +113,11 @@ class Array(base.BaseArray):
         meta: object = None,
         shape: object = None,
     ) -> None:
-        if isinstance(dask, tuple):  # Release 0.2 passed the engine's expression as the first argument.
+        if isinstance(dask, tuple):  # a call in the form of release 0.2: see `earlier.constructor`
             node, unresolved = dask
             built = base.new_array(node, chunks, dtype, unresolved)
         else:
-            built = _from_graph(dask, name, chunks, dtype, meta, shape)
+            built = from_dask(import_module("dask.array").Array(dask, name, chunks, dtype, meta, shape))
         self.chunks, self.dtype, self._state = built.chunks, built.dtype, base.State(None, None)
         base.assign(self, built)
 
@@ -278,11 +278,7 @@ class Array(base.BaseArray):
 
     @_InstallsHooks
     def __array_function__(
-        self,
-        function: Callable[..., object],
-        types: Iterable[type],
-        args: Sequence[object],
-        kwargs: Mapping[str, object],
+        self, function: Function, types: Iterable[type], args: Sequence[object], kwargs: Mapping[str, object]
     ) -> object:
         return protocols.function(function, types, args, kwargs)
 
@@ -633,13 +629,9 @@ class Array(base.BaseArray):
             chunks = tuple(map(given.get, range(self.ndim)))
         # Replace None with the axis's current chunks here, because `normalize` would read it as a single chunk.
         if isinstance(chunks, (tuple, list)) and len(chunks) == self.ndim:
-            chunks = tuple(
-                parts if wish is None else wish for wish, parts in zip(chunks, self.chunks, strict=True)
-            )
+            chunks = tuple(old if new is None else new for new, old in zip(chunks, self.chunks, strict=True))
         new_chunks = chunking.normalize(chunks, self.shape, self.dtype, self.chunks)
-        if balance:
-            new_chunks = tuple(map(chunking.balanced, new_chunks))
-        return base.with_chunks(self, new_chunks)
+        return base.with_chunks(self, tuple(map(chunking.balanced, new_chunks)) if balance else new_chunks)
 
     @also_accepts(earlier.map_blocks)
     def map_blocks(self, func: Callable[..., object], *args: object, **settings: Any) -> Array:

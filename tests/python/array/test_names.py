@@ -13,7 +13,7 @@ from numpy.testing.overrides import get_overridable_numpy_array_functions
 
 import coterie.array as da
 from coterie.array._core import calls
-from coterie.array._interop import signatures
+from coterie.array._interop import protocols
 
 A = np.random.default_rng(1).normal(size=(23, 17)).round(2)
 B = np.random.default_rng(2).integers(-5, 6, size=(23, 17))
@@ -159,4 +159,4 @@ def test_each_function_that_numpy_passes_on_has_a_signature() -> None:
         each for each in get_overridable_numpy_array_functions() if each.__module__.startswith("numpy")
     ]
     assert {np.where, np.concatenate, np.dot} <= {*functions}
-    assert all(isinstance(signatures.signature(each), inspect.Signature) for each in functions)
+    assert all(isinstance(protocols.signature(each), inspect.Signature) for each in functions)

@@ -26,7 +26,7 @@ import numpy as np
 from coterie._engine import layers
 from coterie._engine.scope import default_client, has_default_client, is_future, is_instance
 from coterie.array._core import calls, chunking, running
-from coterie.array._core.base import Array, from_node, is_same, is_unresolved, map_arrays, state_of
+from coterie.array._core.base import Array, from_node, is_same, is_unresolved, state_of
 from coterie.array._core.expressions import Block, Call, Fold, Operation, Scan, operations_of
 from coterie.array._core.homes import Persisted
 from coterie.array._core.masks import is_masked, parts_of
@@ -71,11 +71,6 @@ def array_expr_enabled() -> bool:
     False
     """
     return False
-
-
-def from_graph(*args: object) -> Array:
-    """Return an array for the arguments of ``dask.array.Array``: a graph of tasks, its name, and the chunks."""
-    return from_dask(import_module("dask.array").Array(*args))
 
 
 def from_dask(x: Any) -> Array:
@@ -232,9 +227,6 @@ def _is_shared(operation: Operation, ndim: int) -> bool:
     return isinstance(operation, Scan)
 
 
-_TAKEN_OVER = "Dask takes over this operation, as for flox and xarray.map_blocks, and reads its input here"
-
-
 def to_dask_array(x: Array) -> Any:
     """Return an array of Dask with the same chunks, each of which is a task.
 
@@ -242,7 +234,8 @@ def to_dask_array(x: Array) -> Any:
     For other special cases, see "Converting from and to Dask" in the manual's page on array compatibility.
     """
     if math.isnan(x.size) or not _is_with_default_client(x):
-        running.warn_of_pull([x], _TAKEN_OVER, {})
+        reason = "Dask takes over this operation, as for flox and xarray.map_blocks, and reads its input here"
+        running.warn_of_pull([x], reason, {})
     if math.isnan(x.size):
         value = import_module("dask").delayed(x.copy().compute)()
         return import_module("dask.array").from_delayed(value, x.shape, meta=_meta(x))
@@ -260,11 +253,6 @@ def _of_tasks(x: Array) -> object:
 def is_array_class(kind: type) -> bool:
     """Whether a class is that of Dask's arrays."""
     return kind.__name__ == "Array" and kind.__module__.startswith("dask.array")
-
-
-def as_dask(things: object) -> Any:
-    """Convert the arrays among arguments to Dask's."""
-    return map_arrays(to_dask_array, things)
 
 
 def to_dask_dataframe(x: Array, columns: object = None, index: object = None, meta: object = None) -> Any:
@@ -371,7 +359,7 @@ def stand_in(x: Array) -> object:
 
 
 def _is_with_default_client(x: Array) -> bool:
-    """Whether an array has persisted inputs, and all are on the cluster where Dask computes by default."""
+    """Whether an array has persisted inputs, all of which are on the cluster of Dask's default client."""
     addresses = {home.engine.address for home in _persisted([x])}
     return len(addresses) == 1 and has_default_client(*addresses)
 
@@ -437,15 +425,10 @@ def _shares_reads(x: Array) -> bool:
     inputs = (pair for one in operations_of(node) if isinstance(one, Call) for pair in one.inputs)
     spans = (span for _, own in inputs for span in own)
     neighbors = (pair for span in spans if isinstance(span, tuple) for pair in pairwise(span[1]))
-    if any(
-        start < next_start < end or next_start < end < next_end
-        for (start, end), (next_start, next_end) in neighbors
-    ):
+    if any(start < start2 < end or start2 < end < end2 for (start, end), (start2, end2) in neighbors):
         return True
-    pieces = math.prod(
-        len({*cuts, *chunking.cuts(parts)}) - 1 for cuts, parts in zip(grid, x.chunks, strict=True)
-    )
-    return pieces > 2 * math.prod(len(cuts) - 1 for cuts in grid)
+    pieces = [len({*cuts, *chunking.cuts(parts)}) - 1 for cuts, parts in zip(grid, x.chunks, strict=True)]
+    return math.prod(pieces) > 2 * math.prod(len(cuts) - 1 for cuts in grid)
 
 
 def tasks(x: Array) -> Any:

@@ -40,7 +40,7 @@ class _Needs:
         self.dependents: dict[Hashable, Counter[Hashable]] = defaultdict(Counter)
 
     def shared(self, source: Source) -> dict[Hashable, int]:
-        """Return the most downstream tasks that a source shares with other sources, and how many sources need each."""
+        """Return the tasks whose results a source has to share with other sources, and how many sources need each."""
         with self.lock:
             for one in list(self.new):
                 self.new.discard(one)
@@ -53,7 +53,7 @@ class _Needs:
             return {
                 key: count
                 for key in source.inputs
-                # Skip a task if equally many sources need each of its dependents, whose results are kept instead.
+                # If all of a task's dependents are needed by as many sources, share the dependents' results instead.
                 if (count := self.counts[key]) > 1
                 and any(self.counts[dependent] < count for dependent in self.dependents.get(key, ()))
             }

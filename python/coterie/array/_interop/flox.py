@@ -1,8 +1,8 @@
 """xarray's reductions of groups, which it passes to flox.
 
-flox would compute these reductions with Dask's scheduler, outside of any memory limit. Instead, if there are few
-groups, each is reduced by xarray's own reduction, which streams. If there are many, a single operation applies flox to
-blocks of whole groups.
+flox would compute these reductions with Dask's scheduler, outside of any memory limit, so this module replaces it. With
+few groups, xarray's own reduction is applied to each group, which needs little memory. With many groups, a single
+operation applies flox to blocks of whole groups.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from xarray.core import duck_array_ops
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, state_of
 from coterie.array._core.expressions import Block, Region, View, last_operation
-from coterie.array._core.types import NDArray, Span
+from coterie.array._core.types import Function, NDArray, Span
 from coterie.array._routines import creation, shapes
 from coterie.array._routines.groups import group_runs
 
@@ -30,7 +30,7 @@ FEW_GROUPS = 400  # enough for the days of a year
 reduction: contextvars.ContextVar[dict[str, Any]] = contextvars.ContextVar("reduction")
 
 
-def groupby_reduce(flox_reduce: Callable[..., object], x: object, /, *by: NDArray, **settings: Any) -> object:
+def groupby_reduce(flox_reduce: Function, x: object, /, *by: NDArray, **settings: Any) -> object:
     """Stand in for flox's `groupby_reduce` in xarray. Each label in `by` is a group index, or -1."""
     arguments = reduction.get(None)
     is_in_memory = all(isinstance(one, np.ndarray) for one in by)
@@ -39,9 +39,8 @@ def groupby_reduce(flox_reduce: Callable[..., object], x: object, /, *by: NDArra
     counts = [len(groups) for groups in settings["expected_groups"]]
     has_group = functools.reduce(np.logical_and, (one >= 0 for one in by))
     codes = np.full(has_group.shape, -1)
-    present, codes[has_group] = np.unique(
-        np.ravel_multi_index(by, counts, "clip")[has_group], return_inverse=True
-    )
+    labels = np.ravel_multi_index(by, counts, "clip")[has_group]
+    present, codes[has_group] = np.unique(labels, return_inverse=True)
     # The only axis along which the labels differ, if there is one.
     axis = int(np.argmax(codes.shape)) - codes.ndim if max(codes.shape) == codes.size else None
     # Use flox only for real numbers. It treats NaT as a number, and differs from xarray on complex numbers and text.
@@ -101,10 +100,8 @@ def _in_blocks(reduce: Callable[..., Any], x: Array, codes: NDArray, axis: int |
         firsts, ranges = runs
         spans[axis] = (len(added) + kept, ranges)
         longest = _take(x, axis, range(np.diff(ranges).max()))
-    inputs: calls.Inputs = [
-        (x, [*range(len(added), len(added) + kept), *spans]),
-        (creation.from_array(codes), spans),
-    ]
+    kept_spans = range(len(added), len(added) + kept)
+    inputs: calls.Inputs = [(x, [*kept_spans, *spans]), (creation.from_array(codes), spans)]
     kept_cuts = calls.block_cuts(longest, range(kept, x.ndim))[:kept]
     cuts = [*([0, one] for one in added), *kept_cuts, [*firsts, count]]
     chunks = [*zip(added), *x.chunks[:kept], chunking.uniform(count, math.ceil(count / len(firsts)))]

@@ -61,20 +61,17 @@ DASK_OPTIONS = frozenset(
 def drawn(passes: str, filename: str | None, kind: str | None) -> Any:
     """Draw the lines that describe a computation as boxes, one below the other; return the image."""
     path = None if filename is None else Path(filename)
-    ending = (path.suffix[1:] if path else "") or "svg"
-    if (kind or ending) != "svg":
-        raise ValueError(
-            f"images can be written as svg, not as {kind or ending}; choose a name like 'passes.svg'"
-        )
+    kind = kind or (path.suffix[1:] if path else "")
+    if kind not in ("", "svg"):
+        raise ValueError(f"images can be written as svg, not as {kind}; choose a name like 'passes.svg'")
     lines, row_height = passes.splitlines(), 26
     width = max((8 * len(line) + 20 for line in lines), default=0)
     parts = []
     for row, line in enumerate(lines):
         top = 1 + row * 2 * row_height
         if row:
-            parts.append(
-                f'<path d="M30 {top - row_height}v{row_height - 2}m-4 -6l4 6l4 -6" fill="none" stroke="#8a5a1f"/>'
-            )
+            arrow = f"M30 {top - row_height}v{row_height - 2}m-4 -6l4 6l4 -6"
+            parts.append(f'<path d="{arrow}" fill="none" stroke="#8a5a1f"/>')
         parts.append(
             f'<rect x="1" y="{top}" width="{8 * len(line) + 16}" height="{row_height}" rx="4" fill="#f2d9b8"/>'
             f'<text x="9" y="{top + 18}" font-family="monospace" font-size="13">{escape(line)}</text>'

@@ -1,5 +1,6 @@
 """NumPy's own functions on chunked arrays: `__array_ufunc__` and `__array_function__`."""
 
+# ruff: noqa: ARG005 - the lambdas in `_COMPILED` only declare parameters
 from __future__ import annotations
 
 import functools
@@ -14,15 +15,14 @@ from coterie.array._core import calls, running
 from coterie.array._core.base import Array, assign, is_unresolved, map_arrays
 from coterie.array._core.dispatch import IMPLEMENTATIONS, dispatch
 from coterie.array._core.threads import this_thread
-from coterie.array._core.types import ArrayLike, Casting, DTypeLike, NDArray
+from coterie.array._core.types import ArrayLike, Casting, DTypeLike, Function, NDArray
 from coterie.array._interop import dask
-from coterie.array._interop.signatures import signature
 from coterie.array._routines import creation, elementwise, gufuncs, indexing, products, reductions
 from coterie.array._routines.arguments import axes_of, write
 
 # ── Ufuncs ───────────────────────────────────────────────────────────────────────────────────────────────────────────
 
-_REDUCTIONS: dict[tuple[str, str], Callable[..., object]] = {
+_REDUCTIONS: dict[tuple[str, str], Function] = {
     ("add", "reduce"): reductions.sum,
     ("multiply", "reduce"): reductions.prod,
     ("maximum", "reduce"): reductions.max,
@@ -90,9 +90,7 @@ def _converted(
         signature=None if dtype is None else (*(None,) * ufunc.nin, *(np.dtype(dtype),) * ufunc.nout),
         casting=casting,
     )
-    return tuple(
-        elementwise.astype(elementwise.asarray(one), kind) for one, kind in zip(arrays, wanted, strict=False)
-    )
+    return tuple(map(elementwise.astype, map(elementwise.asarray, arrays), wanted))
 
 
 def _put(result: Array, target: Any, where: ArrayLike = True, casting: Casting = "same_kind") -> object:
@@ -107,7 +105,7 @@ def _put(result: Array, target: Any, where: ArrayLike = True, casting: Casting =
                 f"cannot cast from {result.dtype} to {target.dtype} according to the rule {casting!r}"
             )
         result = elementwise.where(elementwise.astype(elementwise.asarray(where), bool), result, old)
-        casting = "unsafe"  # the old elements may have made the type wider
+        casting = "unsafe"  # the cast is checked above; mixing in the old elements may have widened the dtype
     return result if target is None else write(target, result, casting, stretches=True)
 
 
@@ -160,6 +158,47 @@ _ABOUT_TYPES = frozenset({np.can_cast, np.common_type, np.iscomplexobj, np.isrea
 # Arguments that do not change the values of a result.
 _HINTS = frozenset({"order", "overwrite_input", "subok"})
 
+# The parameters of NumPy's compiled functions, which have no signature before NumPy 2.4.
+_COMPILED: dict[str, Callable[..., None]] = {
+    "bincount": lambda x, /, weights=None, minlength=0: None,
+    "busday_count": lambda begindates, enddates, weekmask="1111100", holidays=(), busdaycal=None, out=None: (
+        None
+    ),
+    "busday_offset": lambda dates, offsets, roll="raise", weekmask="1111100", holidays=None, busdaycal=None, out=None: (
+        None
+    ),
+    "can_cast": lambda from_, to, casting="safe": None,
+    "concatenate": lambda arrays, /, axis=0, out=None, *, dtype=None, casting="same_kind": None,
+    "copyto": lambda dst, src, casting="same_kind", where=True: None,
+    "datetime_as_string": lambda arr, unit=None, timezone="naive", casting="same_kind": None,
+    "dot": lambda a, b, out=None: None,
+    "empty_like": lambda prototype, /, dtype=None, order="K", subok=True, shape=None, *, device=None: None,
+    "fromstring": lambda string, dtype=float, count=-1, *, sep, like=None: None,
+    "inner": lambda a, b, /: None,
+    "is_busday": lambda dates, weekmask="1111100", holidays=None, busdaycal=None, out=None: None,
+    "lexsort": lambda keys, axis=-1: None,
+    "may_share_memory": lambda a, b, /, max_work=0: None,
+    "min_scalar_type": lambda a, /: None,
+    "packbits": lambda a, /, axis=None, bitorder="big": None,
+    "putmask": lambda a, /, mask, values: None,
+    "ravel_multi_index": lambda multi_index, dims, mode="raise", order="C": None,
+    "result_type": lambda *arrays_and_dtypes: None,
+    "shares_memory": lambda a, b, /, max_work=-1: None,
+    "unpackbits": lambda a, /, axis=None, count=None, bitorder="big": None,
+    "unravel_index": lambda indices, shape, order="C": None,
+    "vdot": lambda a, b, /: None,
+    "where": lambda condition, x=None, y=None, /: None,
+}
+
+
+@functools.cache
+def signature(function: Function) -> inspect.Signature:
+    """Return the signature of one of NumPy's functions, or of ours."""
+    try:
+        return inspect.signature(function)
+    except ValueError:
+        return inspect.signature(_COMPILED[function.__name__])
+
 
 def _size(a: Array, axis: int | None = None) -> object:
     return a.size if axis is None else a.shape[axis]
@@ -208,7 +247,7 @@ def _svd(a: Array, full_matrices: bool = True, compute_uv: bool = True, hermitia
 
 # The functions of `numpy.linalg` that are lazy for Dask's arrays, with NumPy's arguments and meanings. One that returns
 # NotImplemented leaves the call to NumPy's version, which gets the computed arrays.
-_LINALG: dict[object, Callable[..., object]] = {
+_LINALG: dict[object, Function] = {
     np.linalg.cholesky: _cholesky,
     np.linalg.inv: linalg.inv,
     np.linalg.lstsq: _lstsq,
@@ -230,10 +269,7 @@ _OWN: dict[object, Callable[..., Any]] = {
 
 
 def function(
-    function: Callable[..., object],
-    types: Iterable[type],
-    args: Sequence[object],
-    kwargs: Mapping[str, object],
+    function: Function, types: Iterable[type], args: Sequence[object], kwargs: Mapping[str, object]
 ) -> object:
     """Call a NumPy function on chunked arrays, as `__array_function__` has to.
 
@@ -243,7 +279,8 @@ def function(
     # If another library's array is among the arguments, call Dask, or let NumPy try that library next.
     if not all(issubclass(one, (Array, np.ndarray)) for one in types):
         is_dask = all(issubclass(one, (Array, np.ndarray)) or dask.is_array_class(one) for one in types)
-        return function(*dask.as_dask(args), **dask.as_dask(kwargs)) if is_dask else NotImplemented
+        convert = functools.partial(map_arrays, dask.to_dask_array)
+        return function(*convert(args), **convert(kwargs)) if is_dask else NotImplemented
     given = signature(function).bind(*args, **kwargs)
     if function in _CHANGING:
         _change(function, given.args, given.kwargs)
@@ -258,8 +295,7 @@ def function(
     is_passed_on = this_thread.is_computing and not this_thread.deep
     is_unsupported = function in _LINALG and is_unresolved((args, kwargs))
     ours = None if is_passed_on or is_unsupported else _OWN.get(function) or IMPLEMENTATIONS.get(function)
-    call = None if ours is None else _translated(given, ours)
-    result = NotImplemented if call is None else call()
+    result = NotImplemented if ours is None else _call_ours(given, ours)
     if result is NotImplemented:
         result = _computed(function, given.args, given.kwargs)
     if out is None:
@@ -269,8 +305,8 @@ def function(
     return write(out, elementwise.asarray(result), "unsafe" if is_reduction else "same_kind")
 
 
-def _translated(given: inspect.BoundArguments, ours: Callable[..., object]) -> Callable[[], Any] | None:
-    """Map the arguments of NumPy's function to a call of ours; return None if ours lacks one of them.
+def _call_ours(given: inspect.BoundArguments, ours: Callable[..., Any]) -> Any:
+    """Call our function with the arguments that NumPy's was given; return NotImplemented if ours lacks one of them.
 
     Both functions may have the same arguments in another order, or with other defaults.
     """
@@ -294,12 +330,12 @@ def _translated(given: inspect.BoundArguments, ours: Callable[..., object]) -> C
             named[name] = value
     if not any(one.kind is one.VAR_KEYWORD for one in known.values()):
         if named.keys() - known.keys() - _HINTS:
-            return None
+            return NotImplemented
         named = {name: value for name, value in named.items() if name in known}
-    return functools.partial(ours, *args, **named)
+    return ours(*args, **named)
 
 
-def _computed(function: Callable[..., object], args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
+def _computed(function: Function, args: Sequence[object], kwargs: Mapping[str, object]) -> Any:
     """Call a NumPy function on computed arrays.
 
     The function must not change the arrays, because the changes would be lost.
@@ -331,7 +367,7 @@ def _writeable(result: Any) -> object:
     return type(result)(map(_writeable, result)) if type(result) in (list, tuple) else result
 
 
-def _change(function: Callable[..., object], args: Sequence[Any], kwargs: Mapping[str, object]) -> None:
+def _change(function: Function, args: Sequence[Any], kwargs: Mapping[str, object]) -> None:
     """Let a NumPy function change its first argument, which may be a chunked array."""
     target, *others = args
     # The function works on a copy, so that an error leaves the target unchanged.

@@ -153,9 +153,8 @@ class ChunkManager(ChunkManagerEntrypoint[Any]):
         dtype: DTypeLike | None = None,
         keepdims: bool = False,
     ) -> da.Array:
-        return da.reduction(
-            arr, func, aggregate_func or combine_func or func, axis=axis, dtype=dtype, keepdims=keepdims
-        )
+        aggregate = aggregate_func or combine_func or func
+        return da.reduction(arr, func, aggregate, axis=axis, dtype=dtype, keepdims=keepdims)
 
     def scan(
         self,

@@ -29,7 +29,7 @@ from coterie.array._io import locations
 # The first and the last release of xarray with which this module was tested, as year and month.
 TESTED = (2025, 6), (2026, 12)
 
-# The arguments of xarray's own reductions of groups.
+# The arguments that xarray's own reductions of groups take. Any other argument is meant for flox.
 _OF_XARRAY = {"ddof", "dim", "fill_value", "func", "keep_attrs", "min_count", "numeric_only", "q", "skipna"}
 _Function = Callable[..., Any]
 
@@ -104,10 +104,9 @@ def _chunk_manager(choose: _Function, /, *arrays: Any) -> object:
     Dask's manager also accepts our arrays, and xarray raises an error if two managers match.
     """
     chunked = [one for one in arrays if isinstance(one, Array) or dask.is_array_class(type(one))]
-    largest = max(
-        chunked, key=lambda one: (one.size if one.size >= 0 else np.inf, isinstance(one, Array)), default=None
-    )
-    if isinstance(largest, Array):
+    # An unknown size, which is nan, counts as the largest. In a tie, our array wins.
+    sizes = [(one.size if one.size >= 0 else np.inf, isinstance(one, Array)) for one in chunked]
+    if sizes and max(sizes)[1]:
         return sys.modules["xarray.namedarray.parallelcompat"].guess_chunkmanager("coterie")
     return choose(*[one for one in arrays if not isinstance(one, Array)])
 
@@ -191,13 +190,11 @@ def _windows(
 
 def _loaded(function: _Function, /, array: object, *args: object, **settings: object) -> object:
     """Load the array, because older xarray passes it to Dask, which fails in `ffill` and misreads missing dates."""
-    if isinstance(array, Array):
-        message = (
-            "ffill, bfill and .dt load the whole variable; to keep it lazy: pip install 'xarray>=2026.7'"
-        )
-        warnings.warn(message, stacklevel=1)
-        array = array.compute()
-    return function(array, *args, **settings)
+    if not isinstance(array, Array):
+        return function(array, *args, **settings)
+    message = "ffill, bfill and .dt load the whole variable; to keep it lazy: pip install 'xarray>=2026.7'"
+    warnings.warn(message, stacklevel=1)
+    return function(array.compute(), *args, **settings)
 
 
 def _write(write: _Function, /, *args: object, **settings: object) -> object:

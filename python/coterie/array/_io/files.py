@@ -110,6 +110,7 @@ def to_zarr(
     shape = known_shape(arr)
     names = kwargs.keys() & {"engine", "scheduler", "progress", "memory_limit"}
     settings = {name: kwargs.pop(name) for name in names}
+    settings |= {"compute": compute, "return_stored": return_stored}
     if isinstance(url, zarr.Array):
         if kwargs or component is not None:
             raise ValueError(f"{min(kwargs, default='component')}= is for a new array, but this one exists")
@@ -117,12 +118,12 @@ def to_zarr(
         raise ValueError("region= needs an existing zarr.Array instead of a name")
     elif mode not in ("a", "w", "w-"):
         raise ValueError(f"mode must be 'a', 'w' or 'w-' to create an array, not {mode!r}")
+    elif not hasattr(zarr, "create_array"):
+        raise ImportError(
+            f"to_zarr needs zarr 3 to create an array, and this is zarr {zarr.__version__}. "
+            "Upgrade it (pip install 'zarr>=3'), or create the array with zarr.open_array and pass that"
+        )
     else:
-        if not hasattr(zarr, "create_array"):
-            raise ImportError(
-                f"to_zarr needs zarr 3 to create an array, and this is zarr {zarr.__version__}. "
-                "Upgrade it (pip install 'zarr>=3'), or create the array with zarr.open_array and pass that"
-            )
         # An empty axis has a chunk of length 0, but Zarr's chunks need at least one element.
         chunks = tuple(max(length, 1) for length in arr.chunksize)
         kwargs = {"dtype": arr.dtype, "chunks": chunks, "overwrite": mode == "w", **kwargs}
@@ -132,9 +133,7 @@ def to_zarr(
             _name(url), name=component, shape=shape, storage_options=storage_options, **kwargs
         )
     # No lock is needed, as store() gives each stored chunk a single writer.
-    return storing.store(
-        arr, url, lock=False, regions=region, compute=compute, return_stored=return_stored, **settings
-    )
+    return storing.store(arr, url, lock=False, regions=region, **settings)
 
 
 def to_hdf5(
@@ -168,15 +167,9 @@ def to_hdf5(
     if not isinstance(data, dict) or not all(isinstance(x, Array) for x in data.values()):
         raise ValueError("to_hdf5() needs a path and an array, or a dictionary {path: array}")
     with h5py.File(_name(filename), "a") as file:
-        targets = [
-            file.require_dataset(
-                path,
-                known_shape(x),
-                x.dtype,
-                # h5py refuses chunks for a scalar, and chunks of length 0.
-                chunks=(x.chunksize if x.ndim and x.size else None) if chunks is True else chunks,
-                **kwargs,
-            )
-            for path, x in data.items()
-        ]
+        targets = []
+        for path, x in data.items():
+            # h5py refuses chunks for a scalar, and chunks of length 0.
+            stored = (x.chunksize if x.ndim and x.size else None) if chunks is True else chunks
+            targets.append(file.require_dataset(path, known_shape(x), x.dtype, chunks=stored, **kwargs))
         storing.store(list(data.values()), targets)

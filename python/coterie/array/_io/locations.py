@@ -25,7 +25,7 @@ _LOCAL = "LocalFileSystem"
 
 
 class _Location(NamedTuple):
-    space: Hashable  # a kind of file system, or a store that has no name
+    space: Hashable  # the kind of file system or, for a store without a path, a key that identifies the store
     path: str
 
     def joined(self, inner: str | None) -> _Location:

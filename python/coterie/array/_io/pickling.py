@@ -60,11 +60,8 @@ def _program(node: ArrayNode) -> Program:
     for slot, operation in enumerate(operations_of(node)):
         if isinstance(operation, Call) and operation.function.stays_here:
             raise pickle.PicklingError
-        if isinstance(operation, Memory):
-            elements = np.asarray(operation.elements)
-            program.add(slot, slot, Sent(distinct(elements), list(elements.shape)))
-        else:
-            program.add(slot, slot, operation)
+        array = np.asarray(operation.elements) if isinstance(operation, Memory) else None
+        program.add(slot, slot, operation if array is None else Sent(distinct(array), list(array.shape)))
         program.results = [slot]
     return program
 

@@ -93,7 +93,7 @@ def store(
         raise ValueError(f"there are {len(sources)} sources, but {len(each_region)} regions")
     held = threading.Lock() if lock is True else lock
     parts = [_region(*one) for one in zip(sources, targets, each_region, strict=True)]
-    # With compute=False, `in_two_steps` runs later. The copies hide later assignments to the sources from it.
+    # With compute=False, `in_two_steps` runs later. Copy the sources, so that assignments until then have no effect.
     copies = [source.copy() for source in sources]
 
     # Chunks are written in any order. If a target is also an input, a chunk could be overwritten before it is read.
@@ -182,7 +182,7 @@ def _layout(thing: object) -> object:
 
 
 def _stays(steps: Sequence[Operation], first: int, shape: tuple[int, ...]) -> bool:
-    """Whether each element of step `first` is needed only for the same position, or chunk, of the last step."""
+    """Whether each element of step `first` affects only the same element, or the same chunk, of the last step."""
     # Each step comes after its inputs, so one pass finds all steps that depend on step `first`.
     needing = {first}
     for slot, step in enumerate(steps):
@@ -212,9 +212,8 @@ def _region(source: Array, target: object, region: Any) -> _Region:
     if shape is None:
         # The target has no shape, so the region is taken to be as large as the source.
         lengths = iter(source.shape)
-        if any(
-            isinstance(one, slice) and min(one.start or 0, one.stop or 0, one.step or 1) < 0 for one in parts
-        ):
+        slices = [one for one in parts if isinstance(one, slice)]
+        if any(min(one.start or 0, one.stop or 0, one.step or 1) < 0 for one in slices):
             raise ValueError(
                 f"a target without a shape needs a region without negative indices, not {region}"
             )
@@ -278,9 +277,7 @@ def _by_stored_chunks(source: Array, target: object, region: _Region) -> Array:
     stored = chunking.stored_chunks(target)
     if stored is None or not all(isinstance(size, Integral) and int(size) > 0 for size in stored):
         return source
-    written = [
-        (indices, size) for indices, size in zip(region, stored, strict=True) if not isinstance(indices, int)
-    ]
+    written = [(one, size) for one, size in zip(region, stored, strict=True) if not isinstance(one, int)]
     chunks = []
     for parts, (indices, size) in zip(source.chunks, written, strict=True):
         cuts = chunking.cuts(parts)
@@ -387,9 +384,8 @@ def to_npy_stack(dirname: str | os.PathLike[str], x: Array, axis: int = 0) -> No
     directory = Path(dirname)
     directory.mkdir(parents=True, exist_ok=True)
     x = x.rechunk(tuple(parts if one == axis else -1 for one, parts in enumerate(x.chunks)))
-    # The name and the content of this file are dask's.
-    with (directory / "info").open("wb") as file:
-        pickle.dump({"chunks": x.chunks, "dtype": x.dtype, "axis": axis}, file)
+    # Dask defines the name and the content of this file.
+    (directory / "info").write_bytes(pickle.dumps({"chunks": x.chunks, "dtype": x.dtype, "axis": axis}))
     letters = tuple(range(x.ndim))
 
     def write(block: Block, blocks: list[NDArray]) -> object:
@@ -415,13 +411,10 @@ def from_npy_stack(dirname: str | os.PathLike[str], mmap_mode: Any = "r") -> Arr
     with (directory / "info").open("rb") as file:
         info = _InfoUnpickler(file).load()
     chunks, axis, dtype = info["chunks"], info["axis"], info["dtype"]
-    parts = [
-        creation.from_array(
-            np.load(directory / f"{number}.npy", mmap_mode=mmap_mode),
-            tuple((length,) if one == axis else lengths for one, lengths in enumerate(chunks)),
-        )
-        for number, length in enumerate(chunks[axis])
-    ]
+    parts = []
+    for number, length in enumerate(chunks[axis]):
+        own = tuple((length,) if one == axis else lengths for one, lengths in enumerate(chunks))
+        parts.append(creation.from_array(np.load(directory / f"{number}.npy", mmap_mode=mmap_mode), own))
     return shapes.concatenate(parts, axis) if parts else creation.from_array(np.empty((0,), dtype))
 
 
