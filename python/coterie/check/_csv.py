@@ -12,6 +12,8 @@ from decimal import Decimal
 from coterie.check._formats import COLUMNS, DEFAULTS, REQUIRED, Record
 from coterie.exceptions import ConfigError
 
+Parsers = dict[str, Callable[[str], object]]
+
 OUTCOMES = ("ok", "fail", "unknown")
 NUMBER = re.compile(r"[+-]?\d+(?:([.,])\d+)?(?:[eE][+-]?\d+)?")
 DATE = re.compile(r"(\d{1,2})\.(\d{1,2})\.(\d{4})(?:\s+(\d{1,2}:\d{2}(?::\d{2}(?:[.,]\d+)?)?))?")
@@ -28,12 +30,7 @@ def read(text: str) -> Iterator[tuple[str, Record]]:
     """Yield each record of a table with its location. Unknown columns and rows above the header are ignored."""
     rows, columns = _table(text)
     times = _Times()
-    reads: dict[str, Callable[[str], object]] = {
-        "start": times.read,
-        "end": times.read,
-        "operation": str,
-        "outcome": _outcome,
-    }
+    parsers: Parsers = {"start": times.read, "end": times.read, "operation": str, "outcome": _outcome}
     for line, cells in rows:
         if not any(cell.strip() for cell in cells):
             continue
@@ -46,7 +43,7 @@ def read(text: str) -> Iterator[tuple[str, Record]]:
             if not cell and name in REQUIRED:
                 raise ConfigError(f"line {line}, column {name!r}: the cell is empty")
             try:
-                record[name] = reads.get(name, _value)(cell) if cell else DEFAULTS.get(name)
+                record[name] = parsers.get(name, _value)(cell) if cell else DEFAULTS.get(name)
                 if name == "end":
                     _check_seconds(cell, record)
             except ValueError as error:
@@ -65,8 +62,7 @@ def _table(text: str) -> tuple[Iterator[tuple[int, list[str]]], dict[str, int]]:
         for _, cells in rows:
             names = [cell.strip().casefold() for cell in cells]
             if set(REQUIRED) <= set(names):
-                twice = [name for name in COLUMNS if names.count(name) > 1]
-                if twice:
+                if twice := [name for name in COLUMNS if names.count(name) > 1]:
                     raise ConfigError(f"the table has two columns {twice[0]!r}")
                 return rows, {name: names.index(name) for name in COLUMNS if name in names}
     raise ConfigError(
@@ -81,8 +77,7 @@ def _outcome(cell: str) -> str:
 
 
 def _value(cell: str) -> object:
-    # Only whole numbers are converted. Other numbers stay text, because values such as 1e3 and 1000 may be meant as
-    # different strings.
+    # Convert only whole numbers. Other numbers stay text, because 1e3 and 1000 may be meant as different values.
     if whole := WHOLE.fullmatch(cell):
         return int(whole[1])
     if cell.casefold() in TRUE | FALSE:
@@ -107,8 +102,8 @@ class _Times:
     """Parses the times of one table, which must all use the same number format."""
 
     def __init__(self) -> None:
-        # The first example of each number form. The keys are "," and "." (the mark used), "whole" (no mark),
-        # "thousands" (the mark may be a thousands separator) and "decimal" (it cannot be one).
+        # The first cell of each form. The forms are "whole" (as in 12), "thousands" (1,200, which is ambiguous) and
+        # "decimal" (1,2). The keys "," and "." hold the first cell that contains this mark.
         self.seen: dict[str, str] = {}
 
     def read(self, cell: str) -> Decimal | datetime:

@@ -73,7 +73,7 @@ def columns_of_rows(rows: Iterable[object], operation: type) -> Columns:
 
 
 def _wrong_names(names: Collection[str], kind: str, whole: str) -> str | None:
-    """Return the first problem with these names of fields or columns; None if there is none."""
+    """Describe the first unknown or missing name, if any. The names are of a `kind`, "field" or "column"."""
     problems = [f"{name!r} is not a {kind} of {whole}" for name in names if name not in COLUMNS]
     problems += [f"the {kind} {name!r} is missing" for name in REQUIRED if name not in names]
     return f"{problems[0]}; the {kind}s are {', '.join(COLUMNS)}" if problems else None
@@ -132,7 +132,7 @@ def _is_missing(value: object) -> bool:
 
 def without_empty_cells(columns: Columns) -> Columns:
     """In a table of strings, as `csv.DictReader` reads it, replace empty cells by the default values."""
-    # If the times are not strings, the table has types, and an empty string is a real value.
+    # If the times are not strings, the table was not read as plain text, so an empty string is a real value.
     if not any(isinstance(time, str) for time in columns["start"]):
         return columns
     return {
@@ -175,11 +175,8 @@ def to_json(columns: Columns) -> str:
     """Return one JSON object per line, without the fields that have their default value."""
     lines = []
     for number, row in enumerate(zip(*columns.values(), strict=True)):
-        record = {
-            name: value
-            for name, value in zip(columns, row, strict=True)
-            if name not in DEFAULTS or value != DEFAULTS[name]
-        }
+        fields = zip(columns, row, strict=True)
+        record = {name: value for name, value in fields if name not in DEFAULTS or value != DEFAULTS[name]}
         try:
             # NaN and Infinity are not JSON, and other programs could not read them.
             lines.append(json.dumps(record, default=_encoded, allow_nan=False))

@@ -6,16 +6,14 @@ import json
 import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, replace
 from fractions import Fraction
-from typing import Any
+from typing import Any, NamedTuple
 
 from coterie.check._formats import Record, lines_of
 from coterie.exceptions import ConfigError
 
 
-@dataclass(frozen=True)
-class Event:
+class Event(NamedTuple):
     """One event of a log: the call of an operation by a process, or its completion."""
 
     # The line number in the text.
@@ -31,9 +29,8 @@ class Event:
 
 def read(text: str, independent: bool | None) -> Sequence[Record]:
     """Return the operations of a log. Their times are line numbers, increased where events share a line."""
-    events = [
-        event for event in _events(text) if isinstance(event.process, int)
-    ]  # skip Jepsen's fault injector
+    # Skip the events of Jepsen's fault injector, whose process is a name instead of a number.
+    events = [event for event in _events(text) if isinstance(event.process, int)]
     if independent or (independent is None and _is_independent(events)):
         events = [_of_key(event) for event in events]
     return _operations(events)
@@ -44,23 +41,16 @@ def _operations(events: Sequence[Event]) -> Sequence[Record]:
     pending: dict[object, dict[str, object]] = {}
     time = 0
     for event in events:
-        # Events on one line must keep their order, or their operations would overlap.
+        # Give events on the same line increasing times. With equal times, their operations would count as overlapping.
         time = max(event.line, time + 1)
         process = event.process
         if event.kind == "invoke":
             if process in pending:
                 raise ConfigError(f"line {event.line}: process {process} has not finished its last operation")
-            # The outcome stays unknown unless the log has a completion, which is missing if the log ends early.
-            record = {
-                "process": process,
-                "operation": event.operation,
-                "value": event.value,
-                "start": time,
-                "outcome": "unknown",
-                "key": event.key,
-            }
-            records.append(record)
-            pending[process] = record
+            call = {"process": process, "operation": event.operation, "value": event.value, "key": event.key}
+            # The outcome stays unknown if the log ends before the operation's completion.
+            pending[process] = {**call, "start": time, "outcome": "unknown"}
+            records.append(pending[process])
         elif process not in pending:
             raise ConfigError(f"line {event.line}: process {process} ends an operation that it has not begun")
         else:
@@ -99,15 +89,11 @@ def _is_independent(events: Sequence[Event]) -> bool:
     calls = [event for event in events if event.kind == "invoke"]
     if any(event.key is not None or not _is_pair(event.value) for event in calls):
         return False
-    reads = [event for event in calls if event.operation in _READS]
-    swaps = [event for event in calls if event.operation == "cas"]
+    reads = [event.value[1] for event in calls if event.operation in _READS]
+    swaps = [event.value[1] for event in calls if event.operation == "cas"]
     # Pairs alone prove nothing, because the value of a swap is always a pair. Only a read of [key nil] shows that the
     # values have keys.
-    return (
-        bool(reads)
-        and all(event.value[1] is None for event in reads)
-        and all(_is_pair(event.value[1]) for event in swaps)
-    )
+    return bool(reads) and all(value is None for value in reads) and all(map(_is_pair, swaps))
 
 
 def _is_pair(value: object) -> bool:
@@ -116,7 +102,7 @@ def _is_pair(value: object) -> bool:
 
 def _of_key(event: Event) -> Event:
     if _is_pair(event.value):
-        return replace(event, key=event.value[0], value=event.value[1])
+        return event._replace(key=event.value[0], value=event.value[1])
     if event.kind == "invoke":
         raise ConfigError(f"line {event.line}: {event.value!r} is not a pair [key value]")
     # A completion with an error may have a value that is not a pair. The operation already has the key from its
@@ -187,14 +173,7 @@ _TOKEN = re.compile(
 )
 _CLOSING = {"[": "]", "(": ")", "{": "}", "#{": "}"}
 _WORDS = {"nil": None, "true": True, "false": False}
-_CHARACTERS = {
-    "newline": "\n",
-    "return": "\r",
-    "space": " ",
-    "tab": "\t",
-    "formfeed": "\f",
-    "backspace": "\b",
-}
+_ESCAPES = {"newline": "\n", "return": "\r", "space": " ", "tab": "\t", "formfeed": "\f", "backspace": "\b"}
 _INTEGER, _DECIMAL = re.compile(r"[+-]?\d+N?"), re.compile(r"[+-]?\d+(?:\.\d*)?(?:[eE][+-]?\d+)?M?")
 _RATIO = re.compile(r"[+-]?\d+/\d+")
 
@@ -205,8 +184,7 @@ class _MapWithLine(dict[str, object]):
     line = 0
 
 
-@dataclass
-class _Open:
+class _Open(NamedTuple):
     """A list, set or map that is not closed yet; or a tag, whose value comes next."""
 
     token: str
@@ -268,7 +246,7 @@ def _scalar(kind: str | None, token: str, line: int) -> object:
     if kind == "atom":
         return _atom(token)
     if kind == "character":
-        return _CHARACTERS.get(token[1:], token[1:])
+        return _ESCAPES.get(token[1:], token[1:])
     try:
         # EDN escapes as JSON does, but allows line breaks in a string.
         return json.loads(token, strict=False)

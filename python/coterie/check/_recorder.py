@@ -1,11 +1,11 @@
 """The recorder of a system's operations."""
 
+# ruff: noqa: SLF001 - a `Recording` writes to the private state of its `Recorder`
 from __future__ import annotations
 
 import threading
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, field
 from typing import Any, Literal, Self, final
 
 from coterie.check._formats import COLUMNS
@@ -22,17 +22,6 @@ def _copied(value: Any) -> object:
     return bytes(value) if type(value) is bytearray else value
 
 
-@dataclass
-class _Shared:
-    """The state that a recorder shares with its recordings."""
-
-    clock: Callable[[], object]
-    failures: tuple[type[BaseException], ...]
-    lock: threading.Lock = field(default_factory=threading.Lock)
-    #: Each row has the fields of `Operation`, in the same order.
-    rows: list[dict[str, object]] = field(default_factory=list)
-
-
 @final
 class Recording:
     """An operation in progress, with methods that record its outcome. :meth:`Recorder.operation` returns it.
@@ -47,8 +36,8 @@ class Recording:
     1
     """
 
-    def __init__(self, shared: _Shared, row: dict[str, object]) -> None:
-        self._shared, self._row = shared, row
+    def __init__(self, recorder: Recorder, row: dict[str, object]) -> None:
+        self._recorder, self._row = recorder, row
         self._state: Literal["new", "open", "ended"] = "new"
 
     def ok(self, result: object = None) -> None:
@@ -74,11 +63,11 @@ class Recording:
             problem = "has already ended" if self._state == "ended" else "has not begun"
             raise StoppedError(f"this operation {problem}")
         self._state = "ended"
-        # Copy before reading the clock, so that no change to the result after the end time is recorded.
+        # Copy the result before reading the clock, so that the copy has no changes from after the end time.
         result = _copied(result)
-        now = self._shared.clock()
+        now = self._recorder._clock()
         # Update the row under the lock, so that `history` never sees an outcome without its result and its end.
-        with self._shared.lock:
+        with self._recorder._lock:
             self._row.update(result=result, outcome=outcome, end=None if outcome == "unknown" else now)
 
     def begin(self) -> Self:
@@ -89,10 +78,10 @@ class Recording:
         if self._state != "new":
             raise StoppedError("this operation has already begun; call recorder.operation() again")
         self._state = "open"
-        self._row.update(value=_copied(self._row["value"]), start=self._shared.clock())
+        self._row.update(value=_copied(self._row["value"]), start=self._recorder._clock())
         # Add the row before the client sends its request, because from then on the operation may take effect.
-        with self._shared.lock:
-            self._shared.rows.append(self._row)
+        with self._recorder._lock:
+            self._recorder._rows.append(self._row)
         return self
 
     def __exit__(self, kind: type[BaseException] | None, *_: object) -> None:
@@ -101,8 +90,8 @@ class Recording:
         if kind is None:
             self._end("ok")
         else:
-            # "unknown" is the safe choice: "fail" for an operation that took effect would give a false violation.
-            self._end("fail" if issubclass(kind, self._shared.failures) else "unknown")
+            # If in doubt, record "unknown". A wrong "fail" would make the checker report a false violation.
+            self._end("fail" if issubclass(kind, self._recorder._failures) else "unknown")
 
 
 class Recorder:
@@ -136,7 +125,9 @@ class Recorder:
         clock: Callable[[], object] = time.monotonic_ns,
         failures: tuple[type[BaseException], ...] = (),
     ) -> None:
-        self._shared = _Shared(clock, failures)
+        self._clock, self._failures, self._lock = clock, failures, threading.Lock()
+        # Each row has the fields of `Operation`, in the same order.
+        self._rows: list[dict[str, object]] = []
 
     def operation(
         self, process: object, operation: str, *, value: object = None, key: object = None
@@ -165,16 +156,16 @@ class Recorder:
         row: dict[str, object] = dict.fromkeys(COLUMNS)
         # The outcome is unknown until the operation ends.
         row.update(process=process, operation=operation, value=value, outcome="unknown", key=key)
-        return Recording(self._shared, row)
+        return Recording(self, row)
 
     def history(self) -> History:
         """Return the operations so far. Those that are still in progress have an unknown outcome."""
-        with self._shared.lock:
-            rows = [tuple(row.values()) for row in self._shared.rows]
+        with self._lock:
+            rows = [tuple(row.values()) for row in self._rows]
         return History(rows)
 
     def __len__(self) -> int:
-        return len(self._shared.rows)
+        return len(self._rows)
 
     def __repr__(self) -> str:
         return f"Recorder({len(self)} operations)"

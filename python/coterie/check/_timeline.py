@@ -3,16 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
 from html import escape
 from itertools import accumulate
+from typing import NamedTuple
 
+from coterie.check._formats import ranked
 from coterie.check._history import Operation
 
 
-@dataclass(frozen=True)
-class Bar:
-    """An operation as a bar in a lane. Columns are the ranks of all starts and ends in time."""
+class Bar(NamedTuple):
+    """An operation as a bar from column `first` to column `last`. Each start or end time has its own column."""
 
     operation: Operation
     role: str
@@ -45,32 +45,26 @@ def _short(value: object) -> str:
     return text if len(text) <= WORDS_MAX else f"{text[: WORDS_MAX - 1]}…"
 
 
-def bars(
-    operations: Sequence[Operation], roles: Sequence[str], times: Sequence[tuple[float, float | None]]
-) -> list[Bar]:
-    """Assign lanes and columns to operations, which are sorted by their starts. ``times`` are numbers."""
+def bars(operations: Sequence[Operation], roles: Sequence[str]) -> list[Bar]:
+    """Assign lanes and columns to operations, which are sorted by their starts."""
+    starts, ends = ranked([it.start for it in operations], [it.end for it in operations])
     # At equal times a start comes before an end, because such operations overlap.
-    marks = sorted({(start, 0) for start, _ in times} | {(end, 1) for _, end in times if end is not None})
+    marks = sorted({(start, 0) for start in starts} | {(end, 1) for end in ends if end is not None})
     column = {mark: index for index, mark in enumerate(marks)}
     laid_out = []
-    # For each process, the last occupied column in each of its lanes.
-    taken: dict[object, list[int]] = {operation.process: [] for operation in operations}
-    for operation, role, (start, end) in zip(operations, roles, times, strict=True):
+    # For each process, the last occupied column in each of its own lanes, which count from 0.
+    taken: dict[object, dict[int, int]] = {}
+    for operation, role, start, end in zip(operations, roles, starts, ends, strict=True):
         first = column[start, 0]
         last = None if end is None or role == "perhaps" else column[end, 1]
-        own = taken[operation.process]
-        until = len(marks) if last is None else last
+        own = taken.setdefault(operation.process, {})
         # Use the process's first free lane. An operation without an end occupies its lane forever.
-        row = next((row for row, busy in enumerate(own) if busy < first), len(own))
-        if row == len(own):
-            own.append(until)
-        own[row] = until
-        laid_out.append((operation, role, row, first, last))
-    lane_of = dict(zip(taken, accumulate(map(len, taken.values()), initial=0), strict=False))
-    return [
-        Bar(operation, role, lane_of[operation.process] + row, first, last)
-        for operation, role, row, first, last in laid_out
-    ]
+        lane = next((lane for lane, busy in own.items() if busy < first), len(own))
+        own[lane] = len(marks) if last is None else last
+        laid_out.append(Bar(operation, role, lane, first, last))
+    # In the picture, the lanes of each process come below those of the earlier processes.
+    above = dict(zip(taken, accumulate(map(len, taken.values()), initial=0), strict=False))
+    return [bar._replace(lane=above[bar.operation.process] + bar.lane) for bar in laid_out]
 
 
 # Okabe and Ito's colors, which color-blind readers can tell apart, for light and for dark pages.
@@ -97,7 +91,7 @@ LEFT_MIN, TOP, LANE, BAR, CHARACTER = 60, 14, 44, 20, 6.6
 COLUMN_MIN, COLUMN_MAX = 34.0, 220.0
 
 
-def svg(laid_out: Sequence[Bar], *, title: str, origin: object) -> str:
+def svg(laid_out: Sequence[Bar], title: str) -> str:
     """Return a self-contained SVG picture, without scripts, fonts or external references."""
     names, columns = _grid(laid_out)
     left = max(LEFT_MIN, 20 + int(CHARACTER * max(map(len, names), default=0)))
@@ -112,23 +106,24 @@ def svg(laid_out: Sequence[Bar], *, title: str, origin: object) -> str:
         y = TOP + LANE * lane + 28
         parts.append(f'<text x="8" y="{y + 4}">{escape(name)}</text>')
         parts.append(f'<line class="lane" x1="{left}" y1="{y}" x2="{width - 8}" y2="{y}"/>')
-    ticks: dict[float, str] = {}
+    ticks: dict[float, object] = {}
     for bar in laid_out:
         x, y = left + step * bar.first, TOP + LANE * bar.lane
         end = width - 10.0 if bar.last is None else left + step * bar.last
         # If an operation's end is unknown or does not matter, its bar extends to the right edge and has square corners.
         parts.append(
-            f"<g><title>{escape(hover(bar.operation, bar.role))}</title>"
+            f"<g><title>{escape(_tooltip(bar.operation, bar.role))}</title>"
             f'<rect class="{bar.role}" x="{x:.1f}" y="{y + 18}" width="{max(end - x, 4):.1f}" height="{BAR}" '
             f'rx="{0 if bar.last is None else 4}"/>'
             f'<text x="{x + 2:.1f}" y="{y + 13}">{escape(_label(bar))}</text></g>'
         )
-        ticks[x] = _time(bar.operation.start, origin)
-        if bar.last is not None and bar.operation.end is not None:
-            ticks[end] = _time(bar.operation.end, origin)
+        ticks[x] = bar.operation.start
+        if bar.last is not None:
+            ticks[end] = bar.operation.end
     y = TOP + LANE * len(names) + 14
     free = 0.0
-    for x, text in sorted(ticks.items()):
+    for x, time in sorted(ticks.items()):
+        text = _time(time, origin=laid_out[0].operation.start)
         # Skip a time label that would overlap the previous label.
         if x >= free:
             parts.append(f'<text class="time" x="{x:.1f}" y="{y}">{escape(text)}</text>')
@@ -159,7 +154,7 @@ def _step(laid_out: Sequence[Bar], columns: int) -> float:
     return min(step, COLUMN_MAX)
 
 
-def hover(operation: Operation, role: str) -> str:
+def _tooltip(operation: Operation, role: str) -> str:
     """Return the full description of an operation, for its tooltip."""
     until = "?" if operation.end is None else operation.end
     meaning = {

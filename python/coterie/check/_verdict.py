@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Iterable, Mapping, Sequence
 from html import escape
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, Self, TypeAlias, cast, final
+from typing import Any, Literal, Self, TypeAlias, cast, final
 
 from coterie import _coterie
 from coterie.check import _formats, _timeline
@@ -19,14 +19,6 @@ Role: TypeAlias = Literal["answered", "perhaps", "last"]
 
 # The greatest number of operations that the text of a verdict lists.
 SHOWN = 20
-
-
-class _Conflict(NamedTuple):
-    """The indexes and roles of the operations that no order explains."""
-
-    records: list[int]
-    roles: list[Role]
-    is_minimal: bool
 
 
 @final
@@ -82,7 +74,7 @@ class Verdict:
         self._history, self._chosen, self._limits = history, chosen, limits
         self.outcome, reason, self._part = heard
         self.reason = reason or ""
-        self._cached_conflict: _Conflict | None = None
+        self._cached_conflict: tuple[list[int], list[str], bool] | None = None
 
     def __bool__(self) -> bool:
         raise TypeError("a verdict has three values; ask for .is_linearizable, .is_violation or .is_unknown")
@@ -114,7 +106,8 @@ class Verdict:
         To find the conflict, the checker takes all operations up to the first impossible result. It then ignores each
         result that the contradiction does not need. So the conflict holds whatever the other operations did.
         """
-        return tuple(self._history[record] for record in self._conflict().records)
+        records, _, _ = self._conflict()
+        return tuple(self._history[record] for record in records)
 
     @property
     def roles(self) -> tuple[Role, ...]:
@@ -123,18 +116,17 @@ class Verdict:
         ``"answered"``: its result contributes to the conflict. ``"perhaps"``: it may have taken effect at any
         time after its start, or never. ``"last"``: no order explains its result in addition to the others.
         """
-        return tuple(self._conflict().roles)
+        _, roles, _ = self._conflict()
+        return tuple(cast("list[Role]", roles))
 
-    def _conflict(self) -> _Conflict:
-        if self._part is None:
-            return _Conflict([], [], is_minimal=True)
+    def _conflict(self) -> tuple[list[int], list[str], bool]:
+        """Return the indexes of the conflict's operations, their roles, and whether the conflict is minimal."""
         # Compute the conflict only on first use, because minimizing it takes further searches.
-        if self._cached_conflict is None:
+        if self._cached_conflict is None and self._part is not None:
             kind, settings, _ = self._chosen
             table = records_of(self._history).table
-            records, roles, is_minimal = table._conflict(self._part, kind, settings, *self._limits)  # noqa: SLF001 - a compiled method
-            self._cached_conflict = _Conflict(records, cast("list[Role]", roles), is_minimal)
-        return self._cached_conflict
+            self._cached_conflict = table._conflict(self._part, kind, settings, *self._limits)  # noqa: SLF001 - a compiled method
+        return self._cached_conflict or ([], [], True)
 
     def raise_for_violation(self) -> Self:
         """Raise :class:`coterie.InvariantViolated` if this is a violation; its `trace` is the conflict.
@@ -149,7 +141,7 @@ class Verdict:
         InvariantViolated
             No order explains the history.
         """
-        __tracebackhide__ = True  # pytest shows the line of the test
+        __tracebackhide__ = True  # hide this frame, so that pytest shows the test's line
         if self.is_violation:
             raise InvariantViolated(str(self), invariant="linearizability", trace=self.conflict)
         return self
@@ -165,10 +157,11 @@ class Verdict:
             return f"Linearizable: an order explains {whole} ({name}){free}."
         if self.is_unknown:
             return f"Unknown whether {count} operations are linearizable ({name}): {self.reason}."
-        return _explanation(self, name, count, is_minimal=self._conflict().is_minimal)
+        _, _, is_minimal = self._conflict()
+        return _explanation(self, name, count, is_minimal=is_minimal)
 
     def _all_overlap(self) -> bool:
-        """Return whether no operation ended before another one began, as if the times were too coarse."""
+        """Return whether all operations overlap each other, which suggests that the times are too coarse."""
         columns = records_of(self._history).columns
         starts, ends = _formats.ranked(columns["start"], columns["end"])
         last_start = max(starts)
@@ -181,7 +174,7 @@ class Verdict:
 
     def timeline(self) -> str:
         """Return the conflict as a text timeline, with a line for each process; empty without a violation."""
-        return _timeline.text(self._bars()) if self.is_violation else ""
+        return _timeline.text(_timeline.bars(self.conflict, self.roles))
 
     def to_svg(self, path: str | os.PathLike[str] | None = None) -> str:
         """Return the conflict as a self-contained SVG picture, for light and dark pages.
@@ -198,16 +191,10 @@ class Verdict:
             violation, the picture has only a title with the verdict.
         """
         title = str(self).splitlines()[0].rstrip(":")
-        starts = [operation.start for operation in self.conflict]
-        svg = _timeline.svg(self._bars(), title=title, origin=starts[0] if starts else None)
+        svg = _timeline.svg(_timeline.bars(self.conflict, self.roles), title)
         if path is not None:
             Path(path).write_text(svg, encoding="utf-8")
         return svg
-
-    def _bars(self) -> list[_timeline.Bar]:
-        operations = self.conflict
-        starts, ends = _formats.ranked([it.start for it in operations], [it.end for it in operations])
-        return _timeline.bars(operations, self.roles, list(zip(starts, ends, strict=True)))
 
     def _repr_html_(self) -> str:
         words = escape(str(self))
@@ -237,7 +224,7 @@ def _explanation(verdict: Verdict, name: str, count: int, *, is_minimal: bool) -
             f"  {number}. {operation.process}: {_timeline.describe(operation)}, from {operation.start} {until}{note}"
         )
     answered = [str(number) for number, role in enumerate(roles, start=1) if role == "answered"]
-    order = "" if is_long else _order(operations, roles)
+    order = "" if is_long else _order(_timeline.bars(operations, roles))
     if answered:
         results = "result" if len(answered) == 1 else "results"
         others = "all other results" if is_long else f"the {results} of {_listed(answered, ' and ')}"
@@ -250,21 +237,13 @@ def _explanation(verdict: Verdict, name: str, count: int, *, is_minimal: bool) -
     return "\n".join(lines)
 
 
-def _order(operations: Sequence[Operation], roles: Sequence[Role]) -> str:
+def _order(bars: Sequence[_timeline.Bar]) -> str:
     """Describe which operations ended before others began, omitting pairs that follow by transitivity."""
-    starts, ends = _formats.ranked([it.start for it in operations], [it.end for it in operations])
-    indexes = range(len(operations))
-
-    def precedes(one: int, two: int) -> bool:
-        # An operation with the role "perhaps" may take effect at any later time, so its end imposes no order.
-        return roles[one] != "perhaps" and ends[one] is not None and ends[one] < starts[two]
-
-    pairs = [
-        (one + 1, two + 1)
-        for one in indexes
-        for two in indexes
-        if precedes(one, two) and not any(precedes(one, other) and precedes(other, two) for other in indexes)
-    ]
+    # The bar of an operation that may take effect at any later time has no `last`, so it precedes no other bar.
+    ended = [(number, bar.last) for number, bar in enumerate(bars, 1) if bar.last is not None]
+    every = [(one, two) for one, last in ended for two, bar in enumerate(bars, 1) if last < bar.first]
+    implied = {(one, three) for one, two in every for middle, three in every if middle == two}
+    pairs = [pair for pair in every if pair not in implied]
     clauses = [
         f"{one} had ended before {two} began" if not index else f"{one} before {two}"
         for index, (one, two) in enumerate(pairs)
