@@ -532,7 +532,15 @@ class Swarm:
         """
         check_int("members", members, 1, 1024)
         horizon = horizon_of(self, seconds)
-        self._check(horizon)
+        if not (isfinite(horizon) and horizon >= 0 and isfinite(self.interval) and self.interval > 0):
+            raise ConfigError("a swarm needs a finite horizon, and an interval above 0")
+        for name, value in (("share", self.share), ("early", self.early or 0.0)):
+            if not 0 <= value <= 1:
+                raise ConfigError(f"{name} is {value!r}; it must be a number from 0 to 1")
+        if horizon / self.interval > _FAULTS_MAX:
+            raise ConfigError(
+                f"a horizon of {horizon} s and an interval of {self.interval} s give too many faults; at most {_FAULTS_MAX:,} are allowed"
+            )
         faults: Iterable[Fault] = _coterie.sim_swarm(
             seed_of(seed), self, members=members, start=start, horizon=horizon, everybody=everybody
         )
@@ -540,8 +548,8 @@ class Swarm:
 
     def _early(self, seed: int, members: int, horizon: float, start: float) -> Iterator[Fault]:
         """Draw the faults that begin at the first moment."""
-        # Hash the seed with the golden ratio, which spreads consecutive seeds evenly. Even a few seeds then
-        # include the right share of runs with early faults.
+        # Multiply the seed by the golden ratio, which spreads consecutive seeds evenly over 64 bits. So even in a test
+        # with few seeds, about the share `early` of the runs has early faults.
         if seed_of(seed * 0x9E37_79B9_7F4A_7C15) >= (self.early or 0.0) * 2**64:
             return
         # Invert the seed, so that these draws differ from those of the simulation and of the swarm's other faults.
@@ -568,17 +576,6 @@ class Swarm:
             # Crash slightly after the start, because a process that has not started has no state to lose.
             node, soon, length = 1 + random.below(members), random.unit() / 1000, self.length * random.unit()
             yield Crash(node=node, start=start + soon, length=length, key=random.word() | 1)
-
-    def _check(self, horizon: float) -> None:
-        if not (isfinite(horizon) and horizon >= 0 and isfinite(self.interval) and self.interval > 0):
-            raise ConfigError("a swarm needs a finite horizon, and an interval above 0")
-        for name, value in (("share", self.share), ("early", self.early or 0.0)):
-            if not 0 <= value <= 1:
-                raise ConfigError(f"{name} is {value!r}; it must be a number from 0 to 1")
-        if horizon / self.interval > _FAULTS_MAX:
-            raise ConfigError(
-                f"a horizon of {horizon} s and an interval of {self.interval} s give too many faults; at most {_FAULTS_MAX:,} are allowed"
-            )
 
 
 def horizon_of(swarm: Swarm, seconds: float) -> float:
@@ -615,6 +612,7 @@ def aimed(trace: Iterable[Row], seed: int) -> Fault | None:
 
 # The maximum number of faults of each kind: more than any run needs, and few enough to fit into memory.
 _FAULTS_MAX = 100_000
+_Plan = Faults | Swarm | Iterable[Fault] | None
 
 
 def _check_fault(fault: Fault, members: int) -> None:
@@ -633,14 +631,9 @@ def _check_fault(fault: Fault, members: int) -> None:
 
 
 def plan_of(
-    faults: Faults | Swarm | Iterable[Fault] | None,
-    seed: int,
-    members: int,
-    seconds: float,
-    start: float,
-    *,
-    everybody: bool,
+    faults: _Plan, seed: int, members: int, seconds: float, start: float, *, everybody: bool
 ) -> Faults:
+    """Return the checked plan for a run of `seconds` that begins at `start`. See `Swarm.draw`."""
     if faults is None:
         return Faults()
     if isinstance(faults, Swarm):

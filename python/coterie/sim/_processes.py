@@ -7,13 +7,10 @@ from typing import TYPE_CHECKING, Any, TypeVar, final
 
 from coterie import _coterie
 
-if TYPE_CHECKING:
-    from coterie.protocol import Effect, LinkName
-
 T = TypeVar("T")
 
-
 if TYPE_CHECKING:
+    from coterie.protocol import Effect, LinkName
 
     @final
     class Outbox:

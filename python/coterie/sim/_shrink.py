@@ -6,11 +6,11 @@ import math
 import re
 import traceback
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, fields
+from dataclasses import fields
 from time import monotonic
-from typing import Protocol, TypeAlias
+from typing import NamedTuple, Protocol, TypeAlias
 
 from coterie import _coterie
 from coterie.exceptions import InvariantViolated
@@ -68,8 +68,7 @@ def _type_and_line(error: BaseException) -> tuple[str, ...]:
     return (type(error).__qualname__, *(f"{frame.filename}:{frame.lineno}" for frame in innermost))
 
 
-@dataclass(frozen=True, slots=True)
-class Smallest:
+class Smallest(NamedTuple):
     """The smallest failing run that was found."""
 
     faults: Faults
@@ -90,7 +89,7 @@ def smallest(
 
     def fails(plan: Iterable[Fault], within: float) -> Simulation | None:
         world, raised = attempt(Faults(plan), within)
-        # Another kind of failure does not count, or shrinking could slip to a different bug.
+        # Ignore other kinds of failures, so that shrinking does not switch to a different bug.
         return world if raised is not None and kind_of(raised) == kind else None
 
     def trial(plan: Sequence[Fault], within: float) -> float | None:
@@ -108,9 +107,8 @@ def smallest(
 
     def time_of(plan: Sequence[Fault], within: float) -> float | None:
         world = fails(plan, within)
-        # A test's own check may fail only because the run was too short for any protocol to succeed. So such
-        # a failure counts only if two things hold: a full-length run with these faults fails too, and an
-        # equally short run without faults passes.
+        # An assertion of the test may fail merely because the run was cut short. So such a failure counts only if a
+        # full-length run with these faults fails too, and an equally short run without faults passes.
         if world and within < seconds and failure_of(world) is None:
             is_early = fails(plan, math.inf) is None or (len(plan) > 0 and fails((), within) is not None)
             return None if is_early else world.now
@@ -123,7 +121,7 @@ def smallest(
     plan, at, trials, exhausted = result
     world = fails(plan, at)
     if world and failure_of(world) is None:
-        # The test's own check found the failure, perhaps long after its cause. Find the earliest end time at
+        # An assertion of the test failed, perhaps long after the cause. Find the earliest end time at
         # which the run still fails, because the report shows only the last events.
         times = sorted({row.at for row in world.trace if row.at < at})
         with suppress(StopIteration):
@@ -135,10 +133,10 @@ def source(value: object) -> str:
     """Return Python code for a fault, a plan or a setting. The code needs ``from coterie import raft, sim``."""
     if isinstance(value, Faults):
         # Omit a fault's `key` if it has the default value, which is the fault's position in the plan.
-        plan = (_call(fault, {"key": position}) for position, fault in enumerate(value, 1))
+        plan = (_call(fault, key=position) for position, fault in enumerate(value, 1))
         return f"[{', '.join(plan)}]"
     if isinstance(value, Fault | Links | Clients):
-        return _call(value, {})
+        return _call(value)
     if callable(value):
         name = getattr(value, "__qualname__", type(value).__qualname__)
         if getattr(value, "__module__", None) == "coterie.raft":
@@ -148,12 +146,10 @@ def source(value: object) -> str:
     return repr(value)
 
 
-def _call(value: Fault | Links | Clients, defaults: Mapping[str, object]) -> str:
-    given = []
-    for field in fields(value):
-        content = getattr(value, field.name)
-        if content != defaults.get(field.name, field.default):
-            given.append(f"{field.name}={source(content)}")
+def _call(value: Fault | Links | Clients, **defaults: object) -> str:
+    """Return a call of the constructor, without the arguments that have their default value."""
+    usual = {field.name: field.default for field in fields(value)} | defaults
+    given = [f"{name}={source(it)}" for name in usual if (it := getattr(value, name)) != usual[name]]
     return f"sim.{type(value).__name__}({', '.join(given)})"
 
 

@@ -173,7 +173,7 @@ class Trace(Sequence[Row]):
             # A violation belongs to the last row, so the slice keeps it only if the slice includes that row.
             is_end = len(self) - 1 in range(len(self))[index]
             part = Trace(table, before=self._before, violation=self._violation if is_end else None)
-            # Earlier rows that describe a lasting state still apply at the beginning of the slice.
+            # Keep the crashes, roles and faults from before the slice, because a diagram starts from their state.
             verbs = self._columns["verb"][:first] if step > 0 else []
             lasting = [number for number, verb in enumerate(verbs) if verb in _LASTING]
             for name, values in self._columns.items():
@@ -189,11 +189,6 @@ class Trace(Sequence[Row]):
 
     def __repr__(self) -> str:
         return f"<Trace of {len(self)} rows>"
-
-
-def violation_of(trace: Trace) -> MarkedStep | None:
-    """Return the violation at the end of a trace, if there is one."""
-    return trace._violation  # noqa: SLF001 - the package's accessor for this private attribute
 
 
 class Diagram:
@@ -280,7 +275,7 @@ class Diagram:
             if node not in contents.nodes:
                 raise UnknownNodeError(f"there is no process {node} in this trace", node=node)
         start = contents.start if start is None else float(start)
-        mark = violation_of(trace)
+        mark = trace._violation  # noqa: SLF001 - private to this package
         if end is None:
             # Some invariants are checked only at intervals, so a violation can be later than the last row.
             end = contents.end if mark is None else max(contents.end, mark[1])

@@ -22,7 +22,7 @@ from coterie.sim._faults import Crash, Fault, Faults, Swarm, healed_at, plan_of,
 from coterie.sim._processes import Process
 from coterie.sim._rows import MarkedStep
 from coterie.sim._shrink import OUTSIDE, TimeIsUp, failure_of, kind_of, seconds_above, smallest, source
-from coterie.sim._trace import Diagram, Trace, violation_of
+from coterie.sim._trace import Diagram, Trace
 
 # The number of events in the diagram that a notebook shows for a simulation.
 _COMPACT = 60
@@ -82,8 +82,7 @@ class Script:
                 steps += [*wait, f"world.{method}({', '.join(map(source, arguments))})"]
         if not steps:
             return f"{build}.run({end!r})"
-        steps.append(f"world.run({end!r} - world.now)")
-        return "; ".join([f"world = {build}", *steps])
+        return "; ".join([f"world = {build}", *steps, f"world.run({end!r} - world.now)"])
 
 
 class World(_coterie.SimWorld):
@@ -187,7 +186,7 @@ class World(_coterie.SimWorld):
                 "membership cannot be combined with clients: with clients, all members begin as voters"
             )
         given = {"latency": latency, "sync": sync, "skew": skew}
-        # Heal all members if the voters can change, because a quorum chosen in advance may no longer be one.
+        # If the voters can change, a swarm must heal all members: a quorum chosen now may not be a quorum later.
         changes = clients is not None and "change" in clients.operations
         plan = plan_of(faults, seed_of(seed), members, 60.0, 0.0, everybody=changes)
         world = super().__new__(
@@ -238,13 +237,11 @@ class World(_coterie.SimWorld):
         seconds = _span(seconds)
         if faults is not None:
             self._plans += 1
-            # Mix the number of the call into the seed, so that no other call or seed gets the same plan.
+            # Mix the count of plans into the seed, so that each call of `run` draws a different plan.
             seed = seed_of(self.seed ^ self._plans * 0x9E37_79B9_7F4A_7C15)
             plan = plan_of(faults, seed, self.members, seconds, self.now, everybody=self._voters_change)
-            # Faults with equal keys would draw the same random numbers, so each plan has its own keys.
-            self._inject(
-                tuple(replace(fault, key=(fault.key + (self._plans << 48)) % (1 << 64)) for fault in plan)
-            )
+            # Faults with equal keys would draw the same random numbers, so give each plan its own range of keys.
+            self._inject(tuple(replace(it, key=(it.key + (self._plans << 48)) % (1 << 64)) for it in plan))
             self._expect_progress(healed_at(plan, self.members))
         self._advance(self.now + seconds)
 
@@ -284,8 +281,7 @@ class World(_coterie.SimWorld):
     def _advance(self, end: float) -> None:
         __tracebackhide__ = True  # hide this frame, so that pytest shows the test's line
         if end > self.now >= self._script.until:
-            # The simulation's time has ended. Most tests finish anyway, but a test that waits for a later time
-            # would loop forever.
+            # Shrinking has cut this run short. Stop a test that would otherwise wait forever for a later time.
             self._waits += 1
             if self._waits > _WAITS_MAX:
                 raise TimeIsUp
@@ -293,10 +289,8 @@ class World(_coterie.SimWorld):
         if self._violated is not None:
             raise self._violated
         # The compiled simulation knows nothing of the user's invariants, so it runs from one check to the next.
-        while self._script.invariants:
-            following = min(self._script.invariants, key=lambda invariant: invariant.due)
-            if following.due > end:
-                break
+        while due := [invariant for invariant in self._script.invariants if invariant.due <= end]:
+            following = min(due, key=lambda invariant: invariant.due)
             if following.due > self.now:
                 self._run(following.due)
             following.checks += 1
@@ -313,14 +307,12 @@ class World(_coterie.SimWorld):
             detail = "does not hold"
         except Exception as error:  # noqa: BLE001 - any exception is a violation
             cause, detail = error, f"{type(error).__name__}: {error}"
-        self._violation_mark = (self.steps, self.now, 0, f"{invariant.name}: {detail}")
+        trace, problem = self.trace, f"{invariant.name}: {detail}"
+        trace._violation = self._violation_mark = (self.steps, self.now, 0, problem)  # noqa: SLF001 - private to this package
         # Store the exception, so that the simulation stays at its failure even if the caller catches the exception.
+        message = f"seed {self.seed}, step {self.steps}, {self.now:.6f} s: {problem}"
         self._violated = InvariantViolated(
-            f"seed {self.seed}, step {self.steps}, {self.now:.6f} s: {invariant.name}: {detail}",
-            seed=self.seed,
-            step=self.steps,
-            invariant=invariant.name,
-            trace=_marked(self._trace, self._violation_mark),
+            message, seed=self.seed, step=self.steps, invariant=invariant.name, trace=trace
         )
         raise self._violated from cause
 
@@ -422,12 +414,11 @@ class World(_coterie.SimWorld):
             raise ConfigError(
                 f"the failure could not be repeated: {OUTSIDE}; coterie.sim.replay shows where the runs differ"
             )
+        faults, seconds, trials, exhausted = minimal
         # Recording is slow, so only the smallest run is recorded.
-        world, again = self._repeat(minimal.faults, minimal.seconds, record=True)
-        line = self._script.line(minimal.faults, minimal.seconds)
-        return Shrunk(
-            minimal.faults, minimal.seconds, again or failure, world, minimal.trials, minimal.exhausted, line
-        )
+        world, again = self._repeat(faults, seconds, record=True)
+        line = self._script.line(faults, seconds)
+        return Shrunk(faults, seconds, again or failure, world, trials, exhausted, line)
 
     def _repeat(
         self, faults: Faults, seconds: float, *, record: bool
@@ -438,10 +429,9 @@ class World(_coterie.SimWorld):
         world._script.invariants = [replace(invariant, checks=0) for invariant in script.invariants]
         try:
             for at, method, arguments in script.calls:
-                if at > seconds:
-                    break
-                world._advance(at)
-                getattr(world, method)(*arguments)
+                if at <= seconds:
+                    world._advance(at)
+                    getattr(world, method)(*arguments)
             world._advance(seconds)
         except InvariantViolated as failure:
             return world, failure
@@ -559,10 +549,9 @@ class World(_coterie.SimWorld):
     @property
     def trace(self) -> Trace:
         """The last events; all events if the simulation was created with ``record=True``."""
-        trace: Trace = self._trace
-        if self._violation_mark is None or violation_of(trace):
-            return trace
-        return _marked(trace, self._violation_mark)
+        trace: Trace = self._trace  # a new object each time
+        trace._violation = trace._violation or self._violation_mark  # noqa: SLF001 - private to this package
+        return trace
 
     def plot(
         self,
@@ -611,7 +600,7 @@ class World(_coterie.SimWorld):
             trace, now = self.trace, self.now
         except StoppedError:  # the simulation is running
             return title
-        # Only a recorded trace has "send" rows. It has about eight rows for each event that a diagram shows.
+        # A trace with "send" rows comes from `record=True`, and has about eight rows for each event that is drawn.
         count = _COMPACT * (8 if "send" in trace.columns()["verb"] else 1)
         return f"<div>{title}{trace[-count:].plot(end=now, events=_COMPACT)._repr_html_()}</div>"
 
@@ -690,10 +679,6 @@ class Shrunk:
 def script_of(world: World) -> Script:
     """Return the arguments of a simulation and the user's calls."""
     return world._script  # noqa: SLF001 - the package's accessor for this private attribute
-
-
-def _marked(trace: Trace, violation: MarkedStep) -> Trace:
-    return Trace(trace.columns(), before=trace.before.columns(), violation=violation)
 
 
 def replay(build: Callable[[], World], seconds: float) -> str:

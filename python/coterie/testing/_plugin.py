@@ -7,7 +7,6 @@ environment, so it must also work with old versions of pytest; `pytest.StashKey`
 from __future__ import annotations
 
 from collections.abc import Callable, Generator, Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
@@ -15,6 +14,7 @@ from weakref import WeakKeyDictionary
 import pytest
 
 from coterie.testing import _options
+from coterie.testing._options import Options
 
 if TYPE_CHECKING:
     from coterie.raft import Node
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
 # The simulations of each running test.
 _worlds: WeakKeyDictionary[object, list[World]] = WeakKeyDictionary()
 # The options of the enclosing pytest sessions.
-_before: list[_options.Options] = []
+_before: list[Options] = []
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -47,26 +47,17 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 
 def pytest_configure(config: pytest.Config) -> None:
     """Check the options, and store them where `coterie.testing` reads them."""
-    _before.append(_options.current)
-    given = config.getoption
-    seeds = given("--coterie-seeds")
+    before, root = _options.current, config.rootpath
+    _before.append(before)
+    names = "seed", "seeds", "shrink", "artefacts"
+    seed, seeds, shrink, artefacts = (config.getoption(f"--coterie-{name}") for name in names)
     if seeds is not None and seeds < 1:
         raise pytest.UsageError(f"--coterie-seeds {seeds}: a test needs at least one seed")
-    shrink = given("--coterie-shrink")
     # The negated comparison also refuses NaN.
     if shrink is not None and not shrink >= 0:
         raise pytest.UsageError(f"--coterie-shrink is {shrink}; it must be a number of seconds, 0 or more")
-    # Keep the other fields, because `coterie.testing.replay` sets its simulation before it starts this session.
-    _options.current = replace(
-        _options.current,
-        seed=given("--coterie-seed"),
-        seeds=seeds,
-        shrink=shrink,
-        artefacts=config.rootpath / Path(given("--coterie-artefacts")),
-        root=config.rootpath,
-        saved=[],
-        remarks=[],
-    )
+    # Keep `replay`, because `coterie.testing.replay` sets it before it starts this session.
+    _options.current = Options(seed, seeds, shrink, root / artefacts, root, before.test, before.replay)
 
 
 def pytest_unconfigure() -> None:
@@ -119,8 +110,7 @@ def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo[None]) ->
     if call.when == "call" and call.excinfo is not None and (worlds := _worlds.get(item)):
         from coterie.testing._runner import story_of  # noqa: PLC0415 - the fixture has loaded the extension
 
-        for story in filter(None, (story_of(world) for world in list(worlds))):
-            report.sections.append(("simulated world", story))
+        report.sections += [("simulated world", story) for story in map(story_of, list(worlds)) if story]
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:

@@ -16,7 +16,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Coroutine, Gene
 from dataclasses import dataclass, replace
 from math import inf
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, ClassVar
+from typing import TYPE_CHECKING, Any
 
 from coterie.exceptions import ConfigError
 from coterie.raft import Node
@@ -35,8 +35,6 @@ SHRINK = 30.0
 EVENTS = 16
 # The kinds of events that a report leaves out; the saved trace has them.
 MINOR = frozenset({"set", "cancel", "synced", "link"})
-
-
 # The fraction of simulations in which messages are lost, duplicated and delayed from the start. In the
 # others, faults begin later, so that they hit a protocol that is already running.
 EARLY = 0.5
@@ -141,7 +139,7 @@ def worlds(
         plan = replace(plan, horizon=horizon_of(plan, seconds), early=early)
     elif isinstance(plan, Iterator):
         plan = list(plan)  # the first simulation would exhaust the iterator
-    # The trace keeps all steps of a short simulation, because `aimed` chooses among them.
+    # Keep enough trace rows for all steps of a short simulation, because `aimed` picks one step as a fault's target.
     options = {"members": members, "faults": plan, "trace_rows": 2 * SHORT, **settings}
 
     def decorate(test: Callable[..., object]) -> Callable[..., None]:
@@ -244,22 +242,12 @@ def replay(
 class _SingleTest:
     """A pytest plugin that runs one test in this process, whatever the project's `addopts` select."""
 
-    # The options of pytest and pytest-xdist that choose tests, or run them in other processes.
-    NEUTRAL: ClassVar[dict[str, object]] = {
-        "keyword": "",
-        "markexpr": "",
-        "deselect": None,
-        "lf": False,
-        "failedfirst": False,
-        "stepwise": False,
-        "collectonly": False,
-        "numprocesses": None,
-        "dist": "no",
-        "tx": [],
-    }
-
     def pytest_cmdline_main(self, config: pytest.Config) -> None:
-        for name, value in self.NEUTRAL.items():
+        # Turn off the options of pytest that choose tests, and those of pytest-xdist that start other processes.
+        filters = {"keyword": "", "markexpr": "", "deselect": None}
+        modes = dict.fromkeys(["lf", "failedfirst", "stepwise", "collectonly"], False)
+        xdist: dict[str, object] = {"numprocesses": None, "dist": "no", "tx": []}
+        for name, value in {**filters, **modes, **xdist}.items():
             if hasattr(config.option, name):
                 setattr(config.option, name, value)
 
@@ -286,7 +274,7 @@ class _Test:
     seconds: float
     shrink: float
     body: Callable[[World], object]
-    # The first value other than None that the test returned. Pytest gets it, so that pytest can complain about it.
+    # The test's first return value other than None. It is passed on to pytest, which warns about such values.
     returned: object = None
 
     def run(self, seeds: range | tuple[int, ...]) -> None:
@@ -307,10 +295,6 @@ class _Test:
                 world, raised = self.attempt(seed, Faults([*world.faults, fault]))
             sent += world.statistics["sent"]
             disturbed += world.statistics["disturbed"]
-            if raised is not None and _is_timeout(raised):
-                # The timer of pytest-timeout fires only once, so running this simulation again might never end.
-                raised.add_note(f"seed {seed}, step {world.steps}; not run again, because it took too long")
-                raise raised
             if raised is not None:
                 self.explain(seed, world, raised, f"simulation {number} of {len(seeds)}")
         if sent and not disturbed and self.settings["faults"]:
@@ -350,7 +334,7 @@ class _Test:
             # The run was cut short for shrinking, and has not failed by then.
             return world, None
         except _NotRunError:
-            # A mistake in the test's definition, which no seed or shrinking would explain.
+            # The test is defined wrongly, whatever the seed, so there is no failure to shrink.
             raise
         except BaseException as error:
             # `pytest.fail` raises a failure that is not an `Exception`. Skips and Ctrl-C propagate.
@@ -374,6 +358,11 @@ class _Test:
 
     def explain(self, seed: int, world: World, raised: BaseException, whole: str) -> None:
         """Shrink a failure, save it, and raise it with a note that explains it."""
+        frames = traceback.walk_tb(raised.__traceback__)
+        if any(frame.f_globals.get("__name__") == "pytest_timeout" for frame, _ in frames):
+            # The timer of pytest-timeout fires only once, so running this simulation again might never end.
+            raised.add_note(f"seed {seed}, step {world.steps}; not run again, because it took too long")
+            raise raised
         timeout = self.shrink if _options.current.shrink is None else _options.current.shrink
         plan, length, kind = script_of(world).plan, world.now, kind_of(raised)
         minimal = None
@@ -402,8 +391,8 @@ class _Test:
             lines.append(f"{counts['disturbed']} of {counts['sent']} messages were affected by a fault")
         lines += _events(small)
         rest = f"seed={seed}, faults={source(least)}"
-        # Add the end time only if the simulation itself found the failure. A test's own check might fail
-        # merely because the replay ends early.
+        # Limit the replay's time only if an invariant was violated. An assertion of the test could keep failing after
+        # the bug is fixed, merely because the replay ends early.
         if failure_of(small) is not None:
             rest += f", seconds={seconds_above(until)!r}"
         here = _options.shown(_options.current.test)
@@ -423,21 +412,13 @@ def _from_root() -> str:
     return f"{os.path.relpath(path, _options.current.root)}{separator}{rest}" if path else ""
 
 
-def _is_timeout(raised: BaseException) -> bool:
-    """Return whether pytest-timeout has ended the test."""
-    frames = traceback.walk_tb(raised.__traceback__)
-    return any(frame.f_globals.get("__name__") == "pytest_timeout" for frame, _ in frames)
-
-
 def _events(world: World) -> list[str]:
     """Return the lines of a report that list the last events of a failed simulation."""
     rows = [row for row in world.trace if row.verb not in MINOR]
     last = rows[-EVENTS:]
     before = [row for row in rows[:-EVENTS] if row.verb in {"lost", "crash"}][-EVENTS:]
-    earlier = (
-        ["the last lost messages and crashes before:", *(f"  {row}" for row in before)] if before else []
-    )
-    return [*earlier, f"the last {len(last)} events:", *(f"  {row}" for row in last), *_sent_early(world)]
+    lines = ["the last lost messages and crashes before:", *(f"  {row}" for row in before)] if before else []
+    return [*lines, f"the last {len(last)} events:", *(f"  {row}" for row in last), *_sent_early(world)]
 
 
 def _sent_early(world: World) -> list[str]:
@@ -456,7 +437,7 @@ def _sent_early(world: World) -> list[str]:
         elif row.verb == "crash" and row.node in early:
             lines = ["the process sent this before its records were on disk, and then crashed:"]
             lines += [f"  {early.pop(row.node)}", "  `out.promise` waits for the records"]
-    # Omit this hint for built-in Raft nodes. They send a message before a sync only if a crash cannot make it invalid.
+    # Omit this hint if all members are built-in Raft nodes, which send before a sync only when that is safe.
     return lines if any(isinstance(node, Process) for node in world.nodes.values()) else []
 
 

@@ -36,6 +36,7 @@ class Axis:
         widths = [float(gap) if linear else 0.7 + log1p(gap / typical) for gap in gaps]
         scale = (right - left) / sum(widths) if widths else 0.0
         self.positions = list(accumulate((width * scale for width in widths), initial=left))
+        # The axis counts as stretched if the time per pixel varies by more than a factor of three.
         paces = [gap / width for gap, width in zip(gaps, widths, strict=True)]
         self.is_stretched = not linear and bool(paces) and max(paces) > 3 * min(paces)
 

@@ -105,5 +105,5 @@ def most_informative(
         # The last digits of a logarithm may differ between platforms, and must not change the picture.
         return round(value, 6)
 
-    # Break ties in favor of later events. The chosen events are then adjacent, and show a whole exchange.
+    # Among events of equal weight, take the latest ones. They are adjacent, so they show a whole exchange.
     return set(sorted(range(len(items)), key=lambda index: (-weight(index), -index))[:events])

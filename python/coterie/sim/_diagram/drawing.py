@@ -19,8 +19,7 @@ LEFT, RIGHT, TOP, ROW = 40, 22, 30, 64
 #: Half the height of a band.
 HALF = 28
 WIDTH_MIN, WIDTH_MAX = 620, 1600
-#: The number of colors for terms, used in turn. All colors are from Okabe and Ito's palette, for
-#: color-blind readers.
+#: The number of colors for terms, used in turn. They are from Okabe and Ito's palette for color-blind readers.
 COLOURS = 4
 #: Control characters other than tabs and line breaks, surrogates, and the two non-characters that XML excludes.
 FORBIDDEN = re.compile(r"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f-\x9f\ud800-\udfff\ufffe\uffff]")

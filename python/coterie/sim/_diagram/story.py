@@ -143,7 +143,7 @@ class Story:
         self._roles: dict[int, Part] = {}
         self._faults: list[Band] = []
         self._healed: set[int] = set()
-        # The keys begin with (sender, receiver, text). Those of `_received` end with the time of sending.
+        # Messages by (sender, receiver, text). A key in `_received` also has the time of sending.
         self._in_flight: defaultdict[tuple[int, int, str], deque[Message]] = defaultdict(deque)
         self._received: set[tuple[int, int, str, float]] = set()
 
@@ -177,7 +177,7 @@ class Story:
             message.again = node != peer and key in self._received and not was_in_flight
             self._received.add(key)
         elif row.verb == "lost":
-            # The row belongs to the process that lost the message. Only a row of the receiver has `sent`.
+            # `node` is the process at which the message was lost: the receiver if `sent` is set, else the sender.
             sender, receiver = (node, peer) if row.sent is None else (peer, node)
             # Strip the reason for the loss, so that the text matches that of the message's "send" row.
             self._land(row, sender, receiver, "lost", LOSS_REASON.sub("", row.text))
@@ -197,7 +197,11 @@ class Story:
         elif row.verb == "start" and node is not None:
             self._start(row, node, at, is_shown=is_shown)
         elif row.verb == "crash" and node is not None:
-            self._crash(row, node, at, is_shown=is_shown)
+            self._end_role(node, at)
+            self._end_life(node, at, is_shown=is_shown)
+            self._start_count[node] = int(row.fingerprint, 16)
+            if is_shown:
+                self.moments.append(Moment("crash", node, row.at, row.text, self._index))
         elif row.verb == "begin":
             self._begin(replace(fault(row.text, self.nodes), start=at, place=self._index))
         # The rows for the beginning and the end of a fault have the same text.
@@ -215,13 +219,6 @@ class Story:
         if is_shown and (count > 1 or not begins):
             kind = "start" if begins else "stays down"
             self.moments.append(Moment(kind, node, row.at, row.text, self._index))
-
-    def _crash(self, row: Row, node: int, at: float, *, is_shown: bool) -> None:
-        self._end_role(node, at)
-        self._start_count[node] = int(row.fingerprint, 16)
-        self._end_life(node, at, is_shown=is_shown)
-        if is_shown:
-            self.moments.append(Moment("crash", node, row.at, row.text, self._index))
 
     def _end_life(self, node: int, at: float, *, is_shown: bool) -> None:
         # A process with no earlier start or crash was up from the beginning.
