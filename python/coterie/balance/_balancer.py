@@ -10,18 +10,7 @@ import warnings
 import weakref
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from dataclasses import dataclass
-from typing import (
-    TYPE_CHECKING,
-    Any,
-    Generic,
-    Literal,
-    Protocol,
-    Self,
-    SupportsFloat,
-    TypeAlias,
-    TypeGuard,
-    TypeVar,
-)
+from typing import TYPE_CHECKING, Any, Generic, Literal, Protocol, Self, SupportsFloat, TypeAlias, TypeVar
 
 from coterie import _coterie
 from coterie._base.types import Key, Weights, checked_weight, weighed
@@ -448,16 +437,13 @@ def layers(balancer: Balancer[Backend] | None) -> Iterator[Balancer[Backend]]:
 def follow(balancer: Balancer[Backend], source: object, taken: Iterable[Backend] | None = None) -> None:
     """If `source` is a service, make the balancer follow its changes, and keep the service alive.
 
-    `taken` is as in `Service.feed`.
+    `taken` lists the balancer's backends that came from the service; by default all of them.
     """
-    if _is_service(source):
-        source.feed(balancer, taken)
-        balancer._source = source  # noqa: SLF001 - the package's setter for this private attribute
+    if hasattr(source, "feed"):
+        service: BackendSource = source  # type: ignore[assignment]  # only services have `feed`
+        service.feed(balancer, taken)
+        balancer._source = service  # noqa: SLF001 - the package's setter for this private attribute
         _following.add(balancer)
-
-
-def _is_service(source: object) -> TypeGuard[BackendSource]:
-    return hasattr(source, "feed")
 
 
 def resume(balancer: Balancer[Backend]) -> None:

@@ -242,7 +242,7 @@ def _refusal(require: Mapping[str, object], labels: Labels | None) -> str | None
         if callable(wanted):
             if not wanted(value):
                 return f"label {name!r} is {value!r}, which its rule refuses"
-        # A string is a collection too, but `in` would accept any part of it.
+        # Compare a string as a whole, because `in` would accept any substring.
         elif isinstance(wanted, Collection) and not isinstance(wanted, (str, bytes, Mapping)):
             if value not in wanted:
                 return f"label {name!r} is {value!r}, not one of {sorted(map(repr, wanted))}"

@@ -25,8 +25,9 @@ from coterie._base.exports import public
 from coterie.balance._balancer import BackendStats, Balancer, service_of
 from coterie.balance._routes import (
     Backends,
+    Ip,
     Route,
-    Upstream,
+    Upstreams,
     as_route,
     check_count,
     check_text,
@@ -35,6 +36,8 @@ from coterie.balance._routes import (
     upstreams,
 )
 from coterie.exceptions import ConfigError, StoppedError
+
+_Path = str | os.PathLike[str]
 
 # The default of `buffer_max`.
 _BUFFER_MAX = 100 * 2**20
@@ -86,16 +89,16 @@ class _Settings:
     tcp: bool
     timeout: float
     connect_timeout: float
+    queue_timeout: float
     connections: int
     requests: int | None
-    queue_timeout: float
     buffer_max: int | None
     trusted_proxies: list[tuple[str, int]] | None
     sticky: str | None
     certificate: tuple[str, str] | None
     authorities: list[str]
-    server_name: str | None
     needs_authorities: bool
+    server_name: str | None
     backend_alpn: str | None
     proxy_protocol: bool
     send_proxy_protocol: int | None
@@ -108,17 +111,14 @@ class _Settings:
                 raise ConfigError(f"{name}: {span!r} is not a positive number of seconds")
         check_count("connections", self.connections)
         check_count("requests", self.requests)
-        if self.buffer_max is not None and not (
-            isinstance(self.buffer_max, int) and 0 < self.buffer_max < 2**63
-        ):
-            raise ConfigError(f"buffer_max: {self.buffer_max!r} is not a positive number of bytes")
-        check_text(
-            "backend_alpn", self.backend_alpn, r"[!-+\--~]{1,255}", "the name of one protocol, such as h2"
-        )
+        size, alpn = self.buffer_max, self.backend_alpn
+        if size is not None and not (isinstance(size, int) and 0 < size < 2**63):
+            raise ConfigError(f"buffer_max: {size!r} is not a positive number of bytes")
+        check_text("backend_alpn", alpn, r"[!-+\--~]{1,255}", "the name of one protocol, such as h2")
         check_text("server_name", self.server_name, r"[\w-]+(\.[\w-]+)*", "a host name, such as example.com")
         forms = "cookie:NAME, header:NAME or set-cookie:NAME"
         check_text("sticky", self.sticky, r"(cookie|header|set-cookie):[\w!#$%&'*+.^`|~-]+", forms)
-        if self.backend_alpn is not None and not self.tcp:
+        if alpn is not None and not self.tcp:
             raise ConfigError("backend_alpn: it needs `tcp`")
         if self.send_proxy_protocol is not None and not (self.send_proxy_protocol in (1, 2) and self.tcp):
             raise ConfigError("send_proxy_protocol: it must be 1 or 2, and needs `tcp`")
@@ -277,25 +277,15 @@ class Proxy(_coterie.Proxy):
             raise ConfigError("buffer_max: it needs `buffer_requests`")
         if timeout is None or timeout == math.inf:
             timeout = _FOREVER if timeout else 3600.0 if tcp else 60.0
-        settings = _Settings(
-            bool(tcp),
-            timeout,
-            connect_timeout,
-            connections,
-            requests,
-            queue_timeout,
-            _BUFFER_MAX if buffer_requests and buffer_max is None else buffer_max,
-            None if trusted_proxies is None else _networks(trusted_proxies),
-            sticky,
-            _certificate(certificate, key),
-            _system_authorities() if authorities is None else [os.fspath(authorities)],
-            server_name,
-            authorities is not None,
-            backend_alpn,
-            bool(proxy_protocol),
-            send_proxy_protocol,
-            None if access_log is None else os.fspath(access_log),
-        )
+        if buffer_requests and buffer_max is None:
+            buffer_max = _BUFFER_MAX
+        limits = timeout, connect_timeout, queue_timeout, connections, requests, buffer_max
+        networks = None if trusted_proxies is None else _networks(trusted_proxies)
+        files = _certificate(certificate, key)
+        tls = files, _authorities(authorities), authorities is not None, server_name, backend_alpn
+        log = None if access_log is None else os.fspath(access_log)
+        protocols = bool(proxy_protocol), send_proxy_protocol
+        settings = _Settings(bool(tcp), *limits, networks, sticky, *tls, *protocols, log)
         counts = {"check_failures": check_failures, "check_successes": check_successes}
         checks = Route((), check=check, check_host=check_host, check_status=check_status, **counts)
         routed = _upstreams(balancer, routes, checks, settings)
@@ -310,10 +300,8 @@ class Proxy(_coterie.Proxy):
         self._keep(routed)
         return self
 
-    def _keep(self, routed: dict[str | None, Upstream]) -> None:
-        self.routes = MappingProxyType(
-            {name: each.balancer for name, each in routed.items() if name is not None}
-        )
+    def _keep(self, routed: Upstreams) -> None:
+        self.routes = MappingProxyType({name: each.balancer for name, each in routed.items() if name})
         self.balancer = routed[None].balancer
 
     @property
@@ -422,7 +410,7 @@ class Proxy(_coterie.Proxy):
         """Return whether a closing proxy has a request to wait for."""
         # Check for new connections first. In the other order, a request that begins between the checks would be missed.
         expects_request = time.monotonic() < closing_since + _FIRST_REQUEST_WAIT and self._has_newcomers()
-        # Without counters the proxy is closed already, or belongs to the parent process.
+        # `_counters` returns None if the proxy is closed or belongs to the parent process. Then `stats` is outdated.
         return bool(self.stats().requests_open and self._counters()) or expects_request
 
     def __enter__(self) -> Self:
@@ -443,13 +431,13 @@ def stop_accepting(proxy: Proxy) -> Callable[[], bool]:
 
 def _upstreams(
     default: Backends, routes: Mapping[str, Backends] | None, checks: Route, settings: _Settings
-) -> dict[str | None, Upstream]:
+) -> Upstreams:
     _refuse_for_tcp(settings.tcp, routes=routes, check=as_route(default).check or checks.check)
     is_keyed = settings.sticky is not None and not settings.sticky.startswith("set-cookie:")
     return upstreams(default, routes or {}, checks, is_keyed=is_keyed)
 
 
-def _listed(routed: Mapping[str | None, Upstream], updates: Mapping[int, list[str]]) -> set[str]:
+def _listed(routed: Upstreams, updates: Mapping[int, list[str]]) -> set[str]:
     """Return all backends that are not from a service. `updates` has new lists for some balancers, by their `id`."""
     balancers = (each.balancer for each in routed.values() if service_of(each.balancer) is None)
     return {backend for each in balancers for backend in updates.get(id(each), each.backends)}
@@ -461,16 +449,16 @@ def _refuse_for_tcp(tcp: bool, /, **settings: object) -> None:
             raise ConfigError(f"{name}: it needs HTTP, not `tcp`")
 
 
-def _certificate(
-    certificate: str | os.PathLike[str] | None, key: str | os.PathLike[str] | None
-) -> tuple[str, str] | None:
+def _certificate(certificate: _Path | None, key: _Path | None) -> tuple[str, str] | None:
     if (certificate is None) != (key is None):
         raise ConfigError("`certificate` and `key` must be given together")
     return None if certificate is None or key is None else (os.fspath(certificate), os.fspath(key))
 
 
-def _system_authorities() -> list[str]:
-    """Return the file and the directories from which OpenSSL loads certificate authorities."""
+def _authorities(given: _Path | None) -> list[str]:
+    """Return the files and directories with certificate authorities: the given one, or else those of OpenSSL."""
+    if given is not None:
+        return [os.fspath(given)]
     paths = ssl.get_default_verify_paths()
     directories = os.environ.get(paths.openssl_capath_env, paths.openssl_capath).split(os.pathsep)
     return [*filter(None, [paths.cafile]), *filter(os.path.isdir, directories)]
@@ -478,9 +466,7 @@ def _system_authorities() -> list[str]:
 
 def _networks(proxies: Iterable[str]) -> list[tuple[str, int]]:
     try:
-        networks = [
-            ipaddress.ip_network(each) for each in ([proxies] if isinstance(proxies, str) else proxies)
-        ]
+        networks = [*map(ipaddress.ip_network, [proxies] if isinstance(proxies, str) else proxies)]
     except ValueError as error:
         raise ConfigError(
             f"trusted_proxies: {error}; name addresses, or networks such as 10.0.0.0/8"
@@ -488,9 +474,7 @@ def _networks(proxies: Iterable[str]) -> list[tuple[str, int]]:
     return [(str(network.network_address), network.prefixlen) for network in networks]
 
 
-def _listener(
-    listen: str, settings: _Settings
-) -> tuple[ipaddress.IPv4Address | ipaddress.IPv6Address, int, bool]:
+def _listener(listen: str, settings: _Settings) -> tuple[Ip, int, bool]:
     """Return the IP address and the port of a listener, and whether it is exempt from TLS."""
     parts = re.fullmatch(r"(?:(https?)://)?\[?(.*?)\]?:([0-9]{1,5})", str(listen))
     if parts is None or int(parts[3]) >= 1 << 16:

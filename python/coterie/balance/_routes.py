@@ -68,6 +68,7 @@ class Route:
         check_count("check_successes", self.check_successes)
 
 
+Ip: TypeAlias = IPv4Address | IPv6Address
 Backends: TypeAlias = Balancer[str] | Iterable[str] | Route
 #: The names of the settings of a health check.
 CHECK_SETTINGS = tuple(field.name for field in dataclasses.fields(Route)[1:])
@@ -82,13 +83,14 @@ class Upstream(NamedTuple):
     check: tuple[str, str | None, int | None, int, int] | None
 
 
+#: The routes by name, followed by the default route under the key None.
+Upstreams: TypeAlias = dict[str | None, Upstream]
+
+
 def upstreams(
     default: Backends, routes: Mapping[str, Backends], checks: Route, *, is_keyed: bool
-) -> dict[str | None, Upstream]:
-    """Return the routes by name, followed by the default route under the key None.
-
-    `checks` has the proxy's default settings for health checks.
-    """
+) -> Upstreams:
+    """Check the routes, and give each a balancer. `checks` has the proxy's default settings for health checks."""
     names: dict[tuple[str, str], str] = {}
     for route in routes:
         parts = _ROUTE.fullmatch(route) if isinstance(route, str) and route else None
@@ -103,15 +105,12 @@ def upstreams(
         route = as_route(backends)
         return Upstream(host, prefix, _balancer(route.backends, is_keyed=is_keyed), _check(route, checks))
 
-    result: dict[str | None, Upstream] = {
-        name: upstream(*parts, routes[name]) for parts, name in names.items()
-    }
+    result: Upstreams = {name: upstream(*parts, routes[name]) for parts, name in names.items()}
     result[None] = upstream("", "", default)
     if not any(each.check for each in result.values()):
         _check(checks, checks)  # raises if the proxy has settings for a check, but no route has a check
-    if is_keyed and not any(
-        isinstance(one, Hashed) for each in result.values() for one in layers(each.balancer)
-    ):
+    balancers = (layer for each in result.values() for layer in layers(each.balancer))
+    if is_keyed and not any(isinstance(balancer, Hashed) for balancer in balancers):
         raise ConfigError("sticky: only a Hashed balancer uses it; pass one, or a list of addresses")
     return result
 
@@ -190,9 +189,7 @@ def checked_backend(backend: object) -> str:
     return str(backend)
 
 
-def resolved(
-    backends: Iterable[str], present: Container[str]
-) -> Iterator[tuple[str, list[IPv4Address | IPv6Address]]]:
+def resolved(backends: Iterable[str], present: Container[str]) -> Iterator[tuple[str, list[Ip]]]:
     """Yield each backend with its IP addresses. A failed lookup is an error unless the backend is already `present`."""
     for backend in backends:
         try:

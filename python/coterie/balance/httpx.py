@@ -163,16 +163,15 @@ class AsyncTransport(httpx.AsyncBaseTransport):
 
 
 def _attempts(settings: Settings[httpx.Request], request: httpx.Request) -> Attempts:
+    has_whole_body = isinstance(request.stream, httpx.ByteStream)
     try:
-        return Attempts(
-            settings, request, request.method, has_whole_body=isinstance(request.stream, httpx.ByteStream)
-        )
+        return Attempts(settings, request, request.method, has_whole_body=has_whole_body)
     except NoBackendError as error:
         raise httpx.ConnectError(str(error), request=request) from error
 
 
 def _retry_after(error: httpx.TransportError, request: httpx.Request, attempts: Attempts) -> bool:
-    # Most errors have no request attached yet, so reading `request` raises.
+    # `error.request` raises a `RuntimeError` if no request is attached to the error yet, as is usual.
     with contextlib.suppress(RuntimeError):
         # Do not retry an error of another request, such as a download that supplies this request's body.
         if error.request is not request:

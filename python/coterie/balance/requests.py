@@ -106,9 +106,8 @@ class Adapter(HTTPAdapter):
                     raise  # a proxy error says nothing about the backend
                 except (requests.ConnectionError, requests.Timeout) as error:
                     is_unsent = _attempt.is_connecting or isinstance(error, requests.ConnectTimeout)
-                    if not (is_unsent or has_whole_body) and _is_from_body(error):
-                        raise
-                    if not attempts.retry_after_error(is_unsent=is_unsent):
+                    is_from_body = not (is_unsent or has_whole_body) and _is_from_body(error)
+                    if is_from_body or not attempts.retry_after_error(is_unsent=is_unsent):
                         raise
                 else:
                     if not attempts.retry_after_status(response.status_code):

@@ -31,6 +31,7 @@ if TYPE_CHECKING:
 
 
 Node = TypeVar("Node", bound=Hashable)
+_Kind = TypeVar("_Kind", bound="Ring[Any]")
 Keys: TypeAlias = "Iterable[Key] | npt.NDArray[np.integer[Any] | np.str_ | np.bytes_]"
 Names: TypeAlias = Callable[[Node], str] | Mapping[Node, str]
 
@@ -135,11 +136,7 @@ class Ring(_coterie.Ring, Generic[Node]):
 
     @classmethod
     def _build(
-        cls,
-        nodes: Iterable[Node] | Mapping[Node, float],
-        weights: Weights[Node] | None,
-        name: Names[Node],
-        **settings: object,
+        cls, nodes: Iterable[Node], weights: Weights[Node] | None, name: Names[Node], **settings: object
     ) -> Self:
         if cls._kind() == "Ring":
             raise TypeError(f"{cls.__name__} is a base class; build one of its subclasses")
@@ -164,27 +161,9 @@ class Ring(_coterie.Ring, Generic[Node]):
         if "capacity" in settings and settings["capacity"] is None:
             settings["capacity"] = max(16, 2 * len(names))
         placed = [node for node, _ in pairs]
-        self = cls._place(placed, names, [weight for _, weight in pairs], settings, name)
+        self = _restore(cls, placed, names, [weight for _, weight in pairs], settings, name)
         if hasattr(nodes, "feed"):
             self._source = nodes, placed
-        return self
-
-    @classmethod
-    def _place(
-        cls,
-        nodes: list[Node],
-        names: list[str],
-        weights: list[float],
-        settings: dict[str, object],
-        name: Callable[[Node], str],
-        memory: tuple[list[int], list[int], list[int]] | None = None,
-        origin: Ring[Node] | None = None,
-    ) -> Self:
-        kind = {"kind": cls._kind(), **settings}
-        self = _coterie.Ring.__new__(cls, nodes, names, weights, kind, memory, origin)
-        self._settings = settings
-        self._name = name
-        self._source = None if origin is None else origin._source  # noqa: SLF001 - another object of this class
         return self
 
     @classmethod
@@ -279,7 +258,7 @@ class Ring(_coterie.Ring, Generic[Node]):
 
     def copy(self) -> Self:
         """Return an independent copy of the ring, with the same placement."""
-        copied = self._place([], [], [], self._settings, self._name, origin=self)
+        copied = _restore(type(self), [], [], [], self._settings, self._name, origin=self)
         # A subclass without `__slots__` may have attributes of its own.
         if hasattr(self, "__dict__"):
             copied.__dict__.update(self.__dict__)
@@ -288,7 +267,7 @@ class Ring(_coterie.Ring, Generic[Node]):
     __copy__ = copy
 
     def __reduce__(self) -> tuple[object, ...]:
-        # `memory` holds what nodes and weights do not: the removals of an `Anchor`, and the loads of a `BoundedLoad`.
+        # `memory` is the remaining state: the earlier removals of an `Anchor`, and the loads of a `BoundedLoad`.
         nodes, names, weights, memory = self._state()
         arguments = (type(self), nodes, names, weights, self._settings, self._name, memory)
         return _restore, arguments, getattr(self, "__dict__", None) or None
@@ -315,24 +294,30 @@ class Ring(_coterie.Ring, Generic[Node]):
         except ConfigError:
             names = []
         for name in names:
-            # Different objects may have the same name, such as the number 1 and the string "1", so compare the
-            # nodes too.
+            # Compare the nodes too, because different objects, such as 1 and "1", may have the same name.
             if (present := self._find(name)) is not None and present[0] == node:
                 return name
         raise UnknownNodeError(f"{node!r} is not on the ring", node=node)
 
 
 def _restore(
-    cls: type[Ring[Node]],
+    cls: type[_Kind],
     nodes: list[Node],
     names: list[str],
     weights: list[float],
     settings: dict[str, object],
     name: Callable[[Node], str],
-    memory: tuple[list[int], list[int], list[int]],
-) -> Ring[Node]:
-    # Pickles refer to this function by name, so its module, its name and its parameters have to stay.
-    return cls._place(nodes, names, weights, settings, name, memory)
+    memory: tuple[list[int], list[int], list[int]] | None = None,
+    origin: _Kind | None = None,
+) -> _Kind:
+    """Create a ring from its checked state, or as a copy of `origin`."""
+    # Pickles refer to this function by name, so its module, its name and the order of its parameters have to stay.
+    self = _coterie.Ring.__new__(
+        cls, nodes, names, weights, {"kind": cls._kind(), **settings}, memory, origin
+    )
+    self._settings, self._name = settings, name
+    self._source = None if origin is None else origin._source  # noqa: SLF001 - another object of this class
+    return self
 
 
 def _name_of(node: Node, name: Callable[[Node], str]) -> str:
@@ -355,7 +340,7 @@ def _look_up(names: Mapping[Node, str], node: Node) -> str:
 
 
 def _without_addresses(node: object, name: str) -> str:
-    # A node that is a string is the same in every process, whatever it looks like.
+    # Leave a string node unchanged: it is the same in every process, even if it looks like a memory address.
     return name if isinstance(node, str) else _MEMORY_ADDRESS.sub("", name)
 
 
