@@ -178,9 +178,9 @@ class Ledger(Group):
         # A sequence number distinguishes equal entries.
         self._count += 1
         height = self._members.append(index + 1, self._count, entry)
-        # Comparing the last blocks is cheap, and the whole chains are compared only if those differ.
+        # For speed, compare the whole chains only if their last blocks differ.
         if len({self._members.last(index + 1) for index in self._honest()}) > 1:
-            _ = self.blocks  # raises if the chains conflict, but not if some nodes only lag behind
+            _ = self.blocks  # fails if the chains conflict, but not if some nodes only lag behind
         if height is None:
             raise UnknownOutcomeError(
                 f"{entry!r} is not final, because too few nodes run and are honest; restart those that have "
@@ -367,10 +367,8 @@ class Ledger(Group):
                 )
                 colour = f"hsl({int(block.hash[:4], 16) % 360},60%,80%)"
                 title = escape("\n".join([f"height {block.height}", block.hash, *block.entries]))
-                shapes.append(
-                    f'<g><title>{title}</title><rect x="{x}" y="{y}" width="{wide - 20}" height="48" rx="4" '
-                    f'fill="{colour}"/>{texts}</g>'
-                )
+                box = f'<rect x="{x}" y="{y}" width="{wide - 20}" height="48" rx="4" fill="{colour}"/>'
+                shapes.append(f"<g><title>{title}</title>{box}{texts}</g>")
         return "".join([*shapes, "</svg>"])
 
     def __repr__(self) -> str:

@@ -355,7 +355,7 @@ class DistributedSystem:
         for index, node in enumerate(self.nodes):
             if not node.running:
                 group.crash(index)
-        # The vote count has chosen the value. Paxos then makes a majority agree on it.
+        # Counting the votes has picked the winner. Run Paxos, so that a majority of the nodes accepts it.
         decided = group.propose(winner)
         for node in running:
             node.votes = [node.votes[0], *votes] if node.voted else votes
@@ -469,8 +469,8 @@ class _Copies:
         """Start a view of the running nodes. The primary is chosen from the previous view, so it has the data."""
         nodes = self._system.nodes
         view = [member for member, node in enumerate(nodes, 1) if node.running]
-        # A node that was stopped may have missed writes, so it cannot become the primary. In the first view any node
-        # can, because nothing was written yet.
+        # Only members of the previous view can become the primary, because other nodes may have missed writes.
+        # Before the first view nothing was written, so any running node qualifies.
         able = [member for member in self._view or view if member in view]
         if not able:
             raise UnavailableError("no node that is running has the data")

@@ -174,9 +174,8 @@ class Acceptor:
     --------
     >>> from coterie import textbook
     >>> acceptors = [textbook.Acceptor(), textbook.Acceptor(), textbook.Acceptor()]
-    >>> textbook.paxos([textbook.Proposer("blue"), textbook.Proposer("green")], acceptors) == acceptors[
-    ...     2
-    ... ].value
+    >>> chosen = textbook.paxos([textbook.Proposer("blue"), textbook.Proposer("green")], acceptors)
+    >>> chosen == acceptors[2].value
     True
     """
 

@@ -14,7 +14,7 @@ __all__ = ["Follower", "Leader", "Observer", "Raft", "raft"]
 
 # Time limit of each call in simulated seconds. A cluster without faults needs less.
 TIMEOUT = 30.0
-# The given roles "leader" and "follower" both just mean a voter, because an election decides who leads.
+# A node's initial role "leader" or "follower" only makes it a voter, because an election decides who leads.
 VOTERS, OBSERVERS = frozenset({"leader", "follower", "voter"}), frozenset({"observer", "learner"})
 
 

@@ -192,8 +192,8 @@ class RaftFollower(_Machines):
 
     def process(self, request: Iterable[Sent]) -> None:
         """Receive the leader's messages."""
-        # A follower refuses to vote while it has a leader. Advance the clock by a second, after which a follower
-        # considers a silent leader lost.
+        # A follower refuses to vote while it has a leader. So advance the clock by a second, which is long enough for
+        # the followers to give up on a silent leader.
         self._now += 1.0
         self._receive(request)
 
