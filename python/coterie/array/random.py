@@ -275,7 +275,7 @@ class Generator:
         # The multivariate distributions draw a vector for each element. The vectors form the last axis, and are as
         # long as the parameter `colors` or `pvals`.
         if name.startswith("multi"):
-            parameters = tuple(np.asarray(one)[()] for one in parameters)
+            parameters = tuple(np.asarray(one).copy()[()] for one in parameters)
             inner, shape = (len(parameters[0 if name.endswith("hypergeometric") else 1]),), _shape(size)
         else:
             parameters = tuple(asarray(one) if np.ndim(one) else one for one in parameters)

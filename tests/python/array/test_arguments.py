@@ -365,6 +365,50 @@ def test_a_later_assignment_does_not_affect_a_function_on_blocks_of_unknown_leng
     assert doubled.compute().tolist() == [0, 2, 4, 6, 8]
 
 
+@pytest.mark.parametrize(
+    "draw",
+    [
+        lambda given: da.random.default_rng(0).multinomial(5, given, size=3),
+        lambda given: da.random.default_rng(0).multivariate_hypergeometric(given, 1, size=3),
+    ],
+)
+def test_a_later_change_of_its_parameters_does_not_affect_a_distribution(draw: Callable[..., Any]) -> None:
+    given = np.array([1, 0])
+    drawn = draw(given)
+    given[:] = 0, 1
+    assert drawn.compute().any(axis=0).tolist() == [True, False]
+
+
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda x, v: da.map_blocks(np.add, x, v),
+        lambda x, v: da.map_blocks(np.add, v, x),
+        lambda x, v: da.map_blocks(np.add, da.ma.masked_less(x, 0), v),
+        lambda x, v: da.map_blocks(np.add, x.astype(object), v, dtype=object),
+        lambda x, v: da.map_blocks(np.add, x[0], v[v > 0]),
+        lambda x, v: da.blockwise(np.add, "ij", x, "ij", v, "j", align_arrays=False),
+        lambda x, v: da.map_overlap(np.add, x, v, depth=1, align_arrays=False),
+    ],
+)
+def test_arrays_with_different_numbers_of_blocks_are_refused(call: Callable[..., Any]) -> None:
+    with pytest.raises(ValueError, match="has 4 blocks along its axis 0, but the result has 5"):
+        call(da.ones((23, 17), chunks=(5, 4)), da.ones(17, chunks=5))
+
+
+def test_an_axis_of_length_one_is_broadcast_even_if_it_has_an_empty_chunk() -> None:
+    x, one = da.ones(17, chunks=5), da.ones(1, chunks=((0, 1),))
+    assert da.blockwise(np.add, "i", x, "i", one, "i").sum().compute() == 34
+    assert da.apply_gufunc(np.add, "(),()->()", x, one).sum().compute() == 34
+    assert da.map_overlap(np.add, x, one, depth=0).sum().compute() == 34
+
+
+@pytest.mark.parametrize("arrays", [[], [[]], [[1], []]])
+def test_block_refuses_empty_lists(arrays: list[Any]) -> None:
+    with pytest.raises(ValueError, match="does not accept empty lists"):
+        da.block(arrays)
+
+
 def test_ufuncs_of_numpy_arrays_are_numpys() -> None:
     assert isinstance(da.sqrt(2.0), np.float64)
     assert isinstance(da.add(A, 1), np.ndarray)

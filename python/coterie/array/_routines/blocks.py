@@ -37,6 +37,7 @@ Letters = Sequence[Hashable]
 Pairs = Sequence[tuple[Any, Letters | None]]
 #: The keyword arguments of a function on blocks.
 _Named = Mapping[str, object]
+_Chunks = Sequence[Shape]
 
 
 @dataclass(frozen=True)
@@ -196,8 +197,9 @@ def aligned(array: Array, letters: Letters | None, lengths: Mapping[Any, Shape])
     """Return an array with the chunks of its letters; an argument without letters is returned unchanged."""
     if letters is None:
         return array
-    axes = zip(letters, array.chunks, strict=True)
-    return array.rechunk(tuple(parts if sum(parts) == 1 else lengths[letter] for letter, parts in axes))
+    axes = zip(array.chunks, (lengths[letter] for letter in letters), strict=True)
+    # An axis of length one is broadcast, which needs a single chunk.
+    return array.rechunk(tuple((1,) if sum(old) == 1 and old != new else new for old, new in axes))
 
 
 def _adjusted(parts: Shape, change: object) -> Shape:
@@ -244,6 +246,8 @@ def call_blocks(
         home=home,
     )
     chunked = [(array, letters) for array, letters in pairs if letters is not None]
+    # Do this first, so that the numbers of blocks are checked for masked and unresolved inputs too.
+    spans = [_spans(array, letters, out_ind, chunks) for array, letters in chunked]
     # The engine does not support masks. Input masks are passed as separate arrays, and the output mask is returned as a
     # field of a structured array, so that the function still runs only once for each block.
     if dtype.names == MASKED or _any_has_mask([array for array, _ in chunked]):
@@ -256,10 +260,8 @@ def call_blocks(
         call_with = functools.partial(call_with, dtype=dtype, kwargs=kwargs)
         compute = functools.partial(_after_inputs, function, pairs, call_with)
         return promise(AwaitsBlocks(compute), chunks, dtype)
-    inputs: list[tuple[ArrayNode, Sequence[BlockSpan]]] = [
-        (node(array.array if isinstance(array, Blocks) else array), _spans(array, letters, out_ind))
-        for array, letters in chunked
-    ]
+    sources = [array.array if isinstance(array, Blocks) else array for array, _ in chunked]
+    inputs = list(zip(map(node, sources), spans, strict=True))
     lists = [
         None if letters is None else _list_cuts(arg, letters, out_ind) if as_lists else []
         for arg, letters in pairs
@@ -362,14 +364,20 @@ def _completed(parts: Shape, length: int) -> tuple[int, ...]:
     return tuple(next(shares) if math.isnan(part) else part for part in parts)
 
 
-def _spans(array: Array | Blocks, letters: Letters, out_ind: Letters) -> list[BlockSpan]:
+def _spans(array: Array | Blocks, letters: Letters, out_ind: Letters, chunks: _Chunks) -> list[BlockSpan]:
     """Return, for each axis of an input, the part that each block of the result gets; None is the whole axis."""
     spans: list[BlockSpan] = [None] * array.ndim
     for axis, (letter, parts) in enumerate(zip(letters, array.chunks, strict=True)):
         # An axis with a single chunk is broadcast: every block of the result gets that chunk.
         if letter in out_ind and len(parts) != 1:
+            along = list(out_ind).index(letter)
+            if len(parts) != len(chunks[along]):
+                raise ValueError(
+                    f"an array has {len(parts)} blocks along its axis {axis}, but the result has "
+                    f"{len(chunks[along])}; rechunk the arrays so that their chunks match"
+                )
             ranges = array.ranges[axis] if isinstance(array, Blocks) else pairwise(chunking.cuts(parts))
-            spans[axis] = list(out_ind).index(letter), list(ranges)
+            spans[axis] = along, list(ranges)
     return spans
 
 

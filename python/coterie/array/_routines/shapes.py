@@ -618,7 +618,7 @@ def block(arrays: object, allow_unknown_chunksizes: bool = False) -> Array:  # n
         return 1 + max(depths, default=0)
 
     def ndim(thing: object) -> int:
-        return max(map(ndim, thing)) if isinstance(thing, list) else asarray(thing).ndim
+        return max(map(ndim, thing), default=0) if isinstance(thing, list) else asarray(thing).ndim
 
     def joined(thing: object, level: int) -> Array:
         if not isinstance(thing, list):
