@@ -99,9 +99,7 @@ def unify_chunks(*args: Any, warn: bool = True) -> tuple[dict[Any, tuple[int, ..
     >>> chunks, y.chunks
     ({'i': (3, 1, 1)}, ((3, 1, 1),))
     """
-    pairs = [
-        (one if letters is None else asarray(one), letters)
-        for one, letters in zip(args[::2], args[1::2], strict=True)
-    ]
+    given = zip(args[::2], args[1::2], strict=True)
+    pairs = [(one if letters is None else asarray(one), letters) for one, letters in given]
     lengths = lengths_of(pairs, align=True)
     return lengths, [aligned(one, letters, lengths) for one, letters in pairs]

@@ -24,10 +24,10 @@ import numpy as np
 
 from coterie._coterie import ArrayNode
 from coterie.array._core import calls, chunking, earlier
-from coterie.array._core.base import Array, from_node, known_shape, with_chunks
+from coterie.array._core.base import Array, arrays_in, from_node, known_shape, with_chunks
 from coterie.array._core.expressions import Region
 from coterie.array._core.types import ArrayLike, ChunksLike, DType, DTypeLike, NDArray, ShapeLike
-from coterie.array._routines.arguments import as_shape, key_along
+from coterie.array._routines.arguments import as_shape, key_along, template_of
 from coterie.array._routines.elementwise import asarray, astype, broadcast
 
 __all__ = [
@@ -86,9 +86,7 @@ _OPTIONS: dict[str, dict[str, object]] = {
     "multivariate_hypergeometric": {"method": "marginals"},
 }
 # The distributions of whole numbers.
-_WHOLE = frozenset(
-    {"binomial", "geometric", "hypergeometric", "logseries", "negative_binomial", "poisson", "zipf"}
-)
+_WHOLE = {"binomial", "geometric", "hypergeometric", "logseries", "negative_binomial", "poisson", "zipf"}
 # The number of elements in a block that NumPy draws at a time.
 _BLOCK = 1 << 17
 # The shape to draw. With None, it is the broadcast shape of the parameters.
@@ -271,7 +269,6 @@ class Generator:
         default = np.int64 if name in _WHOLE or name.startswith("multi") else np.float64
         dtype = cast("DTypeLike", options.get("dtype", default))
         inner: tuple[int, ...] = ()
-        arrays: list[Array] = []
         # The multivariate distributions draw a vector for each element. The vectors form the last axis, and are as
         # long as the parameter `colors` or `pvals`.
         if name.startswith("multi"):
@@ -279,8 +276,8 @@ class Generator:
             inner, shape = (len(parameters[0 if name.endswith("hypergeometric") else 1]),), _shape(size)
         else:
             parameters = tuple(asarray(one) if np.ndim(one) else one for one in parameters)
-            arrays = [one for one in parameters if isinstance(one, Array)]
             shape = _shape(size, *parameters)
+        arrays, with_blocks = arrays_in(parameters), template_of(parameters)
         if not arrays:
             # This raises NumPy's errors for the parameters now, and not when the array is computed.
             getattr(np.random.default_rng(0), name)(*parameters, size=1, **options)
@@ -295,9 +292,7 @@ class Generator:
 
         def fill(block: tuple[int, ...], region: Region, blocks: list[NDArray]) -> NDArray:
             lengths = [end - start for start, end in region[: len(shape)]]
-            remaining = iter(blocks)
-            given = [next(remaining) if isinstance(one, Array) else one for one in parameters]
-            return getattr(self._numpy(block, draw), name)(*given, size=lengths, **options)
+            return getattr(self._numpy(block, draw), name)(*with_blocks(blocks), size=lengths, **options)
 
         cuts += [[0, length] for length in inner]
         inputs = [(broadcast(array, shape), list(range(len(shape)))) for array in arrays]
@@ -314,9 +309,8 @@ def _distribution(name: str, text: str) -> Callable[..., Array]:
     defaults: dict[str, object] = {one: float(value) if value else Parameter.empty for one, _, value in parts}
     count = len(defaults)
     defaults |= {"size": None, "chunks": "auto", **_OPTIONS.get(name, {})}
-    signature = Signature(
-        [Parameter(one, Parameter.POSITIONAL_OR_KEYWORD, default=value) for one, value in defaults.items()]
-    )
+    kind = Parameter.POSITIONAL_OR_KEYWORD
+    signature = Signature([Parameter(one, kind, default=value) for one, value in defaults.items()])
 
     def draw(self: Generator, *args: object, **named: object) -> Array:
         try:
@@ -330,8 +324,7 @@ def _distribution(name: str, text: str) -> Callable[..., Array]:
     draw.__name__ = name
     draw.__qualname__ = f"Generator.{name}"
     draw.__doc__ = f"""Draw from the distribution of :meth:`numpy.random.Generator.{name}`."""
-    me = Parameter("self", Parameter.POSITIONAL_OR_KEYWORD)
-    draw.__signature__ = signature.replace(parameters=[me, *signature.parameters.values()])  # type: ignore[attr-defined]
+    draw.__signature__ = Signature([Parameter("self", kind), *signature.parameters.values()])  # type: ignore[attr-defined]
     return draw
 
 

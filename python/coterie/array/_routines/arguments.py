@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from numbers import Integral
 from typing import Any, SupportsIndex, TypeAlias, TypedDict, TypeVar
 
 import numpy as np
 
-from coterie.array._core.base import Array, assign, known_shape
+from coterie.array._core.base import Array, assign, known_shape, map_arrays
 from coterie.array._core.types import ArrayLike, Axes, Casting, NDArray, Shape, Span
 from coterie.array._routines import elementwise
 
@@ -75,6 +75,24 @@ def spans_along(x: Array, axis: int, ranges: list[tuple[int, int]]) -> list[Span
 def of_block(by_axis: Sequence[Sequence[_Part]], block: Sequence[int]) -> tuple[_Part, ...]:
     """Pick a block's entry for each axis. For example, ``of_block(chunks, block)`` is the shape of the block."""
     return tuple(entries[index] for entries, index in zip(by_axis, block, strict=True))
+
+
+class _Gap:
+    """A placeholder for an array that :func:`template_of` has taken out."""
+
+
+def template_of(thing: object) -> Callable[[Sequence[object]], Any]:
+    """Return a function that rebuilds `thing`, with the given values in place of its chunked arrays.
+
+    The function holds no reference to those arrays, so it can be sent to workers: pickling an array would compute it.
+    """
+    template = map_arrays(lambda _: _Gap(), thing)
+
+    def filled(values: Sequence[object]) -> Any:
+        remaining = iter(values)
+        return map_arrays(lambda _: next(remaining), template, _Gap)
+
+    return filled
 
 
 def check_split(split_every: SplitEvery) -> None:

@@ -7,8 +7,7 @@ import math
 import operator
 import sys
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, replace
-from itertools import count, pairwise
+from itertools import pairwise
 from typing import Any, SupportsIndex
 
 import numpy as np
@@ -26,7 +25,7 @@ from coterie.array._core.threads import inside
 from coterie.array._core.types import ArrayLike, Chunks, DType, DTypeLike, NDArray, Shape
 from coterie.array._core.unresolved import AwaitsBlocks, promise
 from coterie.array._routines import elementwise, shapes
-from coterie.array._routines.arguments import axis_of, of_block
+from coterie.array._routines.arguments import axis_of, of_block, template_of
 from coterie.array._routines.masking import data_of, make, mask_of
 
 __all__ = ["apply_along_axis", "apply_over_axes", "blockwise", "map_blocks"]
@@ -38,33 +37,28 @@ Pairs = Sequence[tuple[Any, Letters | None]]
 #: The keyword arguments of a function on blocks.
 _Named = Mapping[str, object]
 _Chunks = Sequence[Shape]
+_Function = Callable[..., Any]
+# The keyword arguments of `map_blocks` itself.
+_SETTINGS = ("name", "token", "dtype", "chunks", "drop_axis", "new_axis", "enforce_ndim", "meta")
 
 
-@dataclass(frozen=True)
 class Blocks:
-    """An array that is passed to a function in blocks that may overlap, instead of in its chunks."""
+    """An array that is passed to a function in blocks that may overlap, instead of in its chunks.
 
-    array: Array
-    ranges: tuple[tuple[tuple[int, int], ...], ...]  # the start and end of each block, for each axis
+    `ranges` has the start and the end of each block along each axis, and `chunks` has the lengths of those blocks.
+    """
 
-    @property
-    def chunks(self) -> Chunks:
-        """The lengths of the blocks."""
-        return tuple(tuple(end - start for start, end in parts) for parts in self.ranges)
-
-    @property
-    def ndim(self) -> int:
-        """The number of axes."""
-        return len(self.ranges)
-
-    @property
-    def dtype(self) -> DType:
-        """The type of the elements."""
-        return self.array.dtype
+    def __init__(self, array: Array, ranges: Sequence[Sequence[tuple[int, int]]]) -> None:
+        self.array, self.ranges, self.ndim, self.dtype = array, ranges, array.ndim, array.dtype
+        self.chunks = tuple(tuple(end - start for start, end in parts) for parts in ranges)
 
 
-def _infer(func: Callable[..., object], args: Sequence[object], kwargs: _Named, name: str) -> DType:
-    """Find out the dtype of a function's result by calling it with arrays of one element."""
+def _result_dtype(
+    name: str, func: _Function, args: Sequence[object], kwargs: _Named, dtype: DTypeLike | None, meta: Any
+) -> DType:
+    """Return the dtype of a function's blocks: from `dtype`, from `meta`, or else from a trial call."""
+    if dtype is not None or meta is not None:
+        return promised(meta.dtype if dtype is None else dtype, [meta, *args])
     try:
         result = _trial(func, args, kwargs)
     except Exception as error:
@@ -161,9 +155,7 @@ def blockwise(
     if align_arrays:
         pairs = [(aligned(arg, letters, lengths), letters) for arg, letters in pairs]
     chunks = [_adjusted(lengths[letter], (adjust_chunks or {}).get(letter)) for letter in out_ind]
-    given = [arg for arg, _ in pairs]
-    dtype = meta.dtype if dtype is None and meta is not None else dtype
-    kind = _infer(func, given, kwargs, "blockwise") if dtype is None else promised(dtype, [meta, *given])
+    kind = _result_dtype("blockwise", func, [arg for arg, _ in pairs], kwargs, dtype, meta)
 
     def call(_block: Block, blocks: list[object], /, **named: object) -> object:
         return func(*blocks, **named)
@@ -180,17 +172,16 @@ def lengths_of(pairs: Pairs, align: bool) -> dict[Any, Shape]:
                 raise ValueError(f"{letters!r} names {len(letters)} axes, but the array has {array.ndim}")
             for letter, parts in zip(letters, array.chunks, strict=True):
                 met.setdefault(letter, []).append(parts)
-    if align:
-        for letter, candidates in met.items():
-            # Ignore length 1, which is broadcast. Skip the check if a length is still unknown.
-            totals = [sum(parts) for parts in candidates]
-            if len({*totals} - {1}) > 1 and not any(map(math.isnan, totals)):
-                raise ValueError(f"axis {letter!r} has different lengths in arrays: {totals}")
-        return {
-            letter: chunking.common([parts for parts in candidates if sum(parts) != 1] or candidates)
-            for letter, candidates in met.items()
-        }
-    return {letter: max(candidates, key=len) for letter, candidates in met.items()}
+    if not align:
+        return {letter: max(candidates, key=len) for letter, candidates in met.items()}
+    lengths: dict[Hashable, Shape] = {}
+    for letter, candidates in met.items():
+        # Ignore length 1, which is broadcast. Skip the check if a length is still unknown.
+        totals = [sum(parts) for parts in candidates]
+        if len({*totals} - {1}) > 1 and not any(map(math.isnan, totals)):
+            raise ValueError(f"axis {letter!r} has different lengths in arrays: {totals}")
+        lengths[letter] = chunking.common([parts for parts in candidates if sum(parts) != 1] or candidates)
+    return lengths
 
 
 def aligned(array: Array, letters: Letters | None, lengths: Mapping[Any, Shape]) -> Array:
@@ -203,17 +194,17 @@ def aligned(array: Array, letters: Letters | None, lengths: Mapping[Any, Shape])
 
 
 def _adjusted(parts: Shape, change: object) -> Shape:
+    """Return the lengths of the blocks along an axis, after applying an entry of `adjust_chunks` or `chunks`."""
     if change is None:
         return parts
     if callable(change):
         return tuple(map(change, parts))
-    if isinstance(change, (tuple, list)):
-        if len(change) != len(parts):
-            raise ValueError(
-                f"an axis has {len(parts)} blocks, but {len(change)} lengths were given for them: {change}"
-            )
-        return tuple(change)
-    return (change,) * len(parts)
+    new = tuple(change) if isinstance(change, (tuple, list)) else (change,) * len(parts)
+    if len(new) != len(parts):
+        raise ValueError(
+            f"an axis has {len(parts)} blocks, but {len(new)} lengths were given for them: {change}"
+        )
+    return new
 
 
 def call_blocks(
@@ -234,34 +225,25 @@ def call_blocks(
 
     The arguments without letters and the `kwargs` are passed unchanged to each call. Arrays in them are passed whole,
     as NumPy arrays. If `function` only calls a user's function, pass that as `traced`: it may become a loop of the
-    engine. `stays_here` and `home` are the fields of `BlockFunction`.
+    engine. `stays_here` and `home` say where the calls run; see `BlockFunction`.
     """
-    call_with = functools.partial(
-        call_blocks,
-        name=name,
-        out_ind=out_ind,
-        chunks=chunks,
-        as_lists=as_lists,
-        stays_here=stays_here,
-        home=home,
-    )
     chunked = [(array, letters) for array, letters in pairs if letters is not None]
     # Do this first, so that the numbers of blocks are checked for masked and unresolved inputs too.
     spans = [_spans(array, letters, out_ind, chunks) for array, letters in chunked]
+    # Inputs that the engine cannot represent are converted below, and then passed to this function again.
+    again = functools.partial(call_blocks, name=name, out_ind=out_ind, chunks=chunks, as_lists=as_lists)
+    again = functools.partial(again, dtype=dtype, stays_here=stays_here, home=home)
     # The engine does not support masks. Input masks are passed as separate arrays, and the output mask is returned as a
     # field of a structured array, so that the function still runs only once for each block.
     if dtype.names == MASKED or _any_has_mask([array for array, _ in chunked]):
         on_parts, parts, record = _without_masks(function, pairs, dtype)
-        result = call_with(on_parts, pairs=parts, dtype=record, kwargs=kwargs)
+        result = again(on_parts, pairs=parts, dtype=record, kwargs=kwargs)
         return make(result["data"], result["mask"]) if dtype.names == MASKED else result
     if any(is_unresolved(array) for array, _ in chunked):
         # Copy the arrays, because later assignments to the caller's arrays must not change the result.
         pairs, kwargs = map_arrays(lambda array: array.copy(), [pairs, kwargs])
-        call_with = functools.partial(call_with, dtype=dtype, kwargs=kwargs)
-        compute = functools.partial(_after_inputs, function, pairs, call_with)
+        compute = functools.partial(_after_inputs, function, pairs, functools.partial(again, kwargs=kwargs))
         return promise(AwaitsBlocks(compute), chunks, dtype)
-    sources = [array.array if isinstance(array, Blocks) else array for array, _ in chunked]
-    inputs = list(zip(map(node, sources), spans, strict=True))
     lists = [
         None if letters is None else _list_cuts(arg, letters, out_ind) if as_lists else []
         for arg, letters in pairs
@@ -269,15 +251,14 @@ def call_blocks(
     # Arrays among the other arguments become inputs too, so that they are computed once, not once per block. They
     # must follow the inputs that have letters, because `call` relies on that order.
     constants = [[arg if letters is None else None for arg, letters in pairs], kwargs or {}]
-    whole, positions = arrays_in(constants), count(len(inputs))
-    inputs += [(node(array), [None] * array.ndim) for array in whole]
-    dtypes = [array.dtype for array, _ in chunked] + [array.dtype for array in whole]
-    # `call` may be sent to workers, so it gets placeholders instead of these arrays: pickling would compute them.
-    plain = map_arrays(lambda _: _Input(next(positions)), constants)
+    whole, with_whole, first_whole = arrays_in(constants), template_of(constants), len(chunked)
+    arrays = [array.array if isinstance(array, Blocks) else array for array, _ in chunked] + whole
+    spans += [[None] * array.ndim for array in whole]
+    inputs, dtypes = list(zip(map(node, arrays), spans, strict=True)), [array.dtype for array in arrays]
 
     def call(block: Block, blocks: Sequence[NDArray | Array]) -> object:
         remaining = iter(blocks)
-        others, named = map_arrays(lambda one: blocks[one.position], plain, _Input)
+        others, named = with_whole(blocks[first_whole:])
         given = [
             other if cuts is None else _listed(next(remaining), cuts)
             for cuts, other in zip(lists, others, strict=True)
@@ -311,19 +292,17 @@ def call_blocks(
     return from_node(expression, list(chunks), dtype)
 
 
-def _after_inputs(
-    function: Callable[..., object], pairs: Pairs, call_with: Callable[..., Array]
-) -> tuple[NDArray, Chunks]:
+def _after_inputs(function: _Function, pairs: Pairs, again: Callable[..., Array]) -> tuple[NDArray, Chunks]:
     """Call a function on blocks of inputs that the engine cannot represent: of unknown length, or of objects.
 
-    `call_with` is `call_blocks` with all arguments but the function and the pairs.
+    `again` is `call_blocks` with all arguments bound, except the function and the pairs.
     """
     known = list(pairs)
     objects: dict[int, NDArray] = {}
     for position, (array, letters) in enumerate(pairs):
         if letters is None or not is_unresolved(array):
             continue
-        # Work on a copy: `count()` stores the lengths in its argument, but they may differ in a later computation.
+        # Count a copy, because `count()` stores the lengths in its argument, and a later computation may find others.
         counted = array.copy()
         if selection_of(array):
             running.count(counted)
@@ -346,7 +325,7 @@ def _after_inputs(
         return function(block, blocks, **named)
 
     # No input is unresolved any more, so `call_blocks` does not come back to this function.
-    result = call_with(call, pairs=known)
+    result = again(call, pairs=known)
     running.count(result)
     return np.asarray(result), result.chunks
 
@@ -389,7 +368,7 @@ REMEDY = (
 
 
 def fitting(block: Any, shape: tuple[int, ...], name: str, remedy: str = REMEDY) -> NDArray:
-    """Return a function's result for a block in its promised shape, which may differ by axes of length one."""
+    """Reshape a block that a function returned to the declared shape. Only axes of length one may differ."""
     # A traced function returns a lazy array, which must not be computed.
     block = block if isinstance(block, Array) else np.asanyarray(block)
     if block.shape == shape:
@@ -399,13 +378,6 @@ def fitting(block: Any, shape: tuple[int, ...], name: str, remedy: str = REMEDY)
             f"{name} gave an array of shape {block.shape} for a block that should have the shape {shape}; {remedy}"
         )
     return block.reshape(shape)
-
-
-@dataclass(frozen=True)
-class _Input:
-    """A placeholder for an array among a function's arguments. It holds the array's index in the engine's inputs."""
-
-    position: int
 
 
 def _list_cuts(array: Array, letters: Letters, out_ind: Letters) -> list[tuple[int, list[int]]]:
@@ -457,9 +429,8 @@ def _collected(
         joined: NDArray = np.block(results.tolist())
         # Only fixed-width text needs the check in `exact`, because `astype` would silently truncate it.
         is_text = dtype.kind in "SU" and not calls.is_open(dtype)
-        return exact(joined, dtype, name) if is_text else joined.astype(dtype, copy=False), _chunks_of(
-            results
-        )
+        joined = exact(joined, dtype, name) if is_text else joined.astype(dtype, copy=False)
+        return joined, _chunks_of(results)
 
     return promise(AwaitsBlocks(compute), chunks, dtype)
 
@@ -518,8 +489,8 @@ def map_blocks(
     >>> da.arange(6, chunks=3).map_blocks(lambda block: block - block.mean()).compute()
     array([-1.,  0.,  1., -1.,  0.,  1.])
     """
-    # Convert Dask arrays among the arguments, so that they are passed block by block too.
     args, kwargs = _fetched((args, kwargs))
+    # Convert Dask arrays among the arguments, so that they are passed block by block too.
     args = tuple(
         elementwise.asarray(arg).rechunk(arg.chunks) if type(arg).__module__ == "dask.array.core" else arg
         for arg in args
@@ -540,49 +511,33 @@ def _fetched(arguments: object) -> Any:
 class Plan:
     """How :func:`map_blocks` calls a function, and which blocks result. Takes the same arguments as `map_blocks`."""
 
-    def __init__(
-        self,
-        func: Callable[..., Any],
-        /,
-        *args: Any,
-        name: object = None,  # noqa: ARG002 - dask's parameter
-        token: object = None,  # noqa: ARG002 - dask's parameter
-        dtype: DTypeLike | None = None,
-        chunks: Sequence[object] | None = None,
-        drop_axis: ArrayLike | None = None,
-        new_axis: ArrayLike | None = None,
-        enforce_ndim: bool = False,
-        meta: Any = None,
-        **kwargs: object,
-    ) -> None:
+    def __init__(self, func: _Function, /, *args: Any, **kwargs: Any) -> None:
         if not callable(func):
             raise TypeError(
                 f"the first argument must be the function, as in map_blocks(function, x), not {type(func).__name__}"
             )
-        self.func, self.kwargs, self.enforce_ndim, self.name = func, kwargs, enforce_ndim, name_of(func)
+        # Remove the settings of `map_blocks`. The remaining keyword arguments are for the function.
+        settings = {key: kwargs.pop(key, None) for key in _SETTINGS}
+        chunks, drop_axis, new_axis = settings["chunks"], settings["drop_axis"], settings["new_axis"]
+        self.func, self.kwargs, self.name = func, kwargs, name_of(func)
+        self.enforce_ndim = settings["enforce_ndim"]
         # As in Dask, a function asks for `block_id` or `block_info` by having a parameter of that name. The trial call
         # passes None for them.
         self._extra = {key: None for key in ("block_id", "block_info") if takes(func, key)}
-        # Letters number the axes from the end, because arrays with different numbers of axes are aligned at their last
-        # axis.
+        # The letter of an axis is its number counted from the end, because broadcasting aligns the last axes.
         self.pairs = [
             (arg, tuple(range(arg.ndim))[::-1] if isinstance(arg, (Array, Blocks)) else None) for arg in args
         ]
-        self._chunks_by_position = {
-            position: arg.chunks for position, (arg, letters) in enumerate(self.pairs) if letters is not None
-        }
-        ndim = max(map(len, self._chunks_by_position.values()), default=0)
-        dtype = meta.dtype if dtype is None and meta is not None else dtype
+        self._input_chunks = {i: arg.chunks for i, arg in enumerate(args) if isinstance(arg, (Array, Blocks))}
+        lengths = lengths_of(self.pairs, align=False)
+        ndim = len(lengths)
         named = self._extra | kwargs
-        self.dtype = (
-            _infer(func, args, named, "map_blocks") if dtype is None else promised(dtype, [meta, *args])
-        )
+        self.dtype = _result_dtype("map_blocks", func, args, named, settings["dtype"], settings["meta"])
         dropped, made = _axes(drop_axis), _axes(new_axis)
         if any(not -ndim <= axis < ndim for axis in dropped):
             raise ValueError(f"drop_axis={drop_axis!s} is out of range for {ndim} axes")
         dropped = [axis % ndim for axis in dropped]
         self.letters = [ndim - 1 - axis for axis in range(ndim) if axis not in dropped]
-        lengths = lengths_of(self.pairs, align=False)
         # As in Dask, extra entries in `chunks=` stand for new leading axes.
         if new_axis is None and chunks is not None and len(self.letters) < len(chunks):
             made = list(range(len(chunks) - len(self.letters)))
@@ -629,12 +584,10 @@ class Plan:
         """Return Dask's `block_info`: the block's position in each argument and, under the key None, in the result."""
         location = dict(zip(self.letters, block, strict=True))
         info: dict[int | None, dict[str, object]] = {}
-        for position, chunks in self._chunks_by_position.items():
+        for position, chunks in self._input_chunks.items():
+            # Along a dropped axis, the function gets all chunks as a single block.
             letters = range(len(chunks))[::-1]
-            parts = [
-                one if letter in location else (sum(one),)
-                for one, letter in zip(chunks, letters, strict=True)
-            ]
+            parts = [chunks[-1 - one] if one in location else (sum(chunks[-1 - one]),) for one in letters]
             at = [location[letter] if len(one) > 1 else 0 for one, letter in zip(parts, letters, strict=True)]
             info[position] = _position(parts, at)
         shape = of_block(self.chunks, block)
@@ -716,17 +669,13 @@ def apply_over_axes(func: Callable[..., Any], a: ArrayLike, axes: ArrayLike) -> 
     for axis in np.atleast_1d(axes):
         one = axis_of(axis, reduced.ndim)
         result = func(reduced, one)
-        if result.ndim == reduced.ndim - 1:
-            result = shapes.expand_dims(result, one)
-        if result.ndim != reduced.ndim:
+        if result.ndim not in (reduced.ndim, reduced.ndim - 1):
             raise ValueError("function is not returning an array of the correct shape")
-        reduced = result
+        reduced = result if result.ndim == reduced.ndim else shapes.expand_dims(result, one)
     return reduced
 
 
-def _without_masks(
-    function: Callable[..., Any], pairs: Pairs, dtype: DType
-) -> tuple[Callable[..., object], list[tuple[object, Letters | None]], DType]:
+def _without_masks(function: _Function, pairs: Pairs, dtype: DType) -> tuple[_Function, Pairs, DType]:
     """Turn a call on masked chunks into a call on plain arrays; return its function, inputs and dtype.
 
     Each chunk of elements is joined with its mask before `function` is called. A masked result is returned as a
@@ -735,18 +684,17 @@ def _without_masks(
     returns_mask = dtype.names == MASKED
     record = np.dtype([("data", dtype[0]), ("mask", bool)]) if returns_mask else dtype
     inputs: list[tuple[object, Letters | None]] = []
-    joint: list[bool] = []
+    joint: list[bool] = []  # for each argument, whether it became two inputs: its elements and its mask
     for one, letters in pairs:
         held = one.array if isinstance(one, Blocks) else one
         joint.append(letters is not None and is_masked(held))
         parts = [data_of(held), mask_of(held)] if joint[-1] else [held]
-        inputs += [(replace(one, array=part) if isinstance(one, Blocks) else part, letters) for part in parts]
+        inputs += [(Blocks(part, one.ranges) if isinstance(one, Blocks) else part, letters) for part in parts]
 
     def call(block: Block, blocks: list[object], /, **named: object) -> object:
         given = iter(blocks)
-        result = function(
-            block, [_joined(next(given), next(given)) if both else next(given) for both in joint], **named
-        )
+        blocks = [_joined(next(given), next(given)) if both else next(given) for both in joint]
+        result = function(block, blocks, **named)
         if not returns_mask:
             return result
         records = np.empty(np.shape(result), record)

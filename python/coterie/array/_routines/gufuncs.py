@@ -52,10 +52,9 @@ def _core_sizes(arrays: list[Array], inner: list[_Names]) -> dict[str, int]:
     return sizes
 
 
-def _trial(func: Callable[..., object], arrays: list[Array], inner: list[_Names]) -> object:
+def _trial(func: Callable[..., object], arrays: list[Array], loops: list[int]) -> object:
     """Call a function for one item, to find the dtypes of its results."""
-    # Core axes have their real lengths, since the function may depend on them.
-    loops = [array.ndim - len(names) for array, names in zip(arrays, inner, strict=True)]
+    # The leading `loops` axes get length one. Core axes keep their lengths, since the function may depend on them.
     small = [np.ones((1,) * n + array.shape[n:], array.dtype) for array, n in zip(arrays, loops, strict=True)]
     try:
         with np.errstate(all="ignore"):
@@ -68,13 +67,10 @@ def _trial(func: Callable[..., object], arrays: list[Array], inner: list[_Names]
 
 
 def _vectorized(func: Callable[..., object], signature: str, dtypes: list[DType]) -> Callable[..., Any]:
-    """Vectorize a function that takes one item.
-
-    With a signature, plain `np.vectorize` would truncate strings to one character.
-    """
-    loop = np.vectorize(
-        func, signature=signature, otypes=[object if one.kind in "SU" else one for one in dtypes]
-    )
+    """Vectorize a function that takes one item."""
+    # Collect strings as objects, because with a signature `np.vectorize` would truncate them to one character.
+    otypes = [object if one.kind in "SU" else one for one in dtypes]
+    loop = np.vectorize(func, signature=signature, otypes=otypes)
 
     def call(*blocks: NDArray) -> object:
         outputs = loop(*blocks)
@@ -201,24 +197,18 @@ def apply_gufunc(
         for arg, core_axes in zip(args, input_axes, strict=True)
     ]
     sizes = _core_sizes(arrays, inner)
-    if output_dtypes is None:
+    counts = [array.ndim - len(names) for array, names in zip(arrays, inner, strict=True)]  # of loop axes
+    given: Any = output_dtypes if meta is None else meta
+    if given is None:
         called: Callable[..., object] = functools.partial(func, **kwargs)
-        called = np.vectorize(called, signature=signature) if vectorize else called
-        example = _trial(called, arrays, inner) if meta is None else meta
-        if isinstance(example, (list, tuple)):
-            output_dtypes = [np.asarray(one).dtype for one in example]
-        else:
-            output_dtypes = np.asarray(example).dtype
-    single = not isinstance(output_dtypes, (list, tuple))
-    dtypes = [np.dtype(one) for one in ([output_dtypes] if single else output_dtypes)]
-    if len(dtypes) != len(outputs) or (single and several):
+        given = _trial(np.vectorize(called, signature=signature) if vectorize else called, arrays, counts)
+    each = given if isinstance(given, (list, tuple)) else [given]  # dtypes, or else examples of the results
+    dtypes = [np.asarray(one).dtype if output_dtypes is None else np.dtype(one) for one in each]
+    if len(dtypes) != len(outputs) or (several and each is not given):
         raise ValueError(f"{signature!r} has {len(outputs)} results, but there are dtypes for {len(dtypes)}")
-    loops = max((array.ndim - len(names) for array, names in zip(arrays, inner, strict=True)), default=0)
-    pairs: list[tuple[Array, tuple[int | str, ...]]] = [
-        # Loop axes are numbered from the last one, where broadcasting aligns them. Core axes use their names.
-        (array, (*range(array.ndim - len(names))[::-1], *names))
-        for array, names in zip(arrays, inner, strict=True)
-    ]
+    loops = max(counts, default=0)
+    # Loop axes are numbered from the last one, where broadcasting aligns them. Core axes use their names.
+    pairs = [(x, (*range(n)[::-1], *names)) for x, n, names in zip(arrays, counts, inner, strict=True)]
     # Each core axis becomes a single chunk. Rechunking costs nothing here, so `allow_rechunk` is not needed.
     lengths = lengths_of(pairs, align=True)
     lengths.update({name: (size,) for name, size in sizes.items()})
@@ -237,25 +227,22 @@ def apply_gufunc(
     ]
     # Set the output sizes only after aligning the inputs, because an output may resize an axis that an input also has.
     lengths |= {name: (size,) for name, size in (output_sizes or {}).items()}
+    if missing := [name for names in outputs for name in names if name not in lengths]:
+        raise ValueError(f"output_sizes= must have the length of the new axis {missing[0]!r}")
+    out_inds = [(*range(loops)[::-1], *names) for names in outputs]
+    chunks = [[lengths[letter] for letter in out_ind] for out_ind in out_inds]
 
-    def call(
-        number: int, chunks: list[Shape], block: Block, blocks: list[NDArray], /, **named: object
-    ) -> object:
+    def call(number: int, block: Block, blocks: list[NDArray], /, **named: object) -> object:
         # Bind the keyword arguments first, or np.vectorize() would loop over them, too.
         called: Callable[..., Any] = functools.partial(func, **named)
         result = (_vectorized(called, signature, dtypes) if vectorize else called)(*blocks)
-        return fitting(result[number] if several else result, of_block(chunks, block), label, _REMEDY)
+        return fitting(result[number] if several else result, of_block(chunks[number], block), label, _REMEDY)
 
     results = []
     # A call of the engine has a single result, so the function runs once for each output.
-    for number, (names, core_axes, dtype) in enumerate(zip(outputs, output_axes, dtypes, strict=True)):
-        if missing := [name for name in names if name not in lengths]:
-            raise ValueError(f"output_sizes= must have the length of the new axis {missing[0]!r}")
-        letters = (*range(loops)[::-1], *names)
-        chunks = [lengths[letter] for letter in letters]
-        one = call_blocks(
-            functools.partial(call, number, chunks), label, inputs, letters, chunks, dtype, kwargs=kwargs
-        )
+    for number, (out_ind, core_axes, dtype) in enumerate(zip(out_inds, output_axes, dtypes, strict=True)):
+        function = functools.partial(call, number)
+        one = call_blocks(function, label, inputs, out_ind, chunks[number], dtype, kwargs=kwargs)
         one = one.rechunk({loops - 1 - loop: parts for loop, parts in loop_chunks.items()}) if is_cut else one
         if keepdims:
             one = one[(..., *(None,) * len(core_axes))]

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import math
 import operator
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from itertools import pairwise
 from numbers import Integral
 from typing import Any
@@ -24,7 +24,7 @@ from coterie.array._core.selection import apply_mask, selection_of
 from coterie.array._core.types import ArrayLike, ChunksLike, NDArray, ViewAxis
 from coterie.array._core.unresolved import AwaitsElements, AwaitsLengths, Part, promise
 from coterie.array._routines import creation, elementwise
-from coterie.array._routines.arguments import axes_of, key_along
+from coterie.array._routines.arguments import axes_of, key_along, template_of
 from coterie.array._routines.shapes import atleast_1d, moveaxis, stack, view_of, with_axis
 
 __all__ = [
@@ -36,7 +36,7 @@ __all__ = [
 def _each_axis(key: object, ndim: int) -> list[Any]:
     """Return the parts of an index, with the ellipsis written out as slices; None stands for a new axis."""
     parts: list[Any] = list(key) if isinstance(key, tuple) else [key]
-    # Arrays are copied, as the caller may change them before they are used.
+    # Copy index arrays and lists, because the caller may change them before the result is computed.
     parts = [
         # An empty list would become an array of floats, which is not a valid index.
         np.array(part, np.intp if type(part) in (list, tuple, range) and not part else None)
@@ -45,9 +45,7 @@ def _each_axis(key: object, ndim: int) -> list[Any]:
         else part
         for part in parts
     ]
-    used = sum(
-        part.ndim if _is_mask(part) else 1 for part in parts if part is not None and part is not Ellipsis
-    )
+    used = sum(part.ndim if _is_mask(part) else 1 for part in parts if part is not None and part is not ...)
     if used > ndim:
         raise IndexError(f"too many indices for array: array is {ndim}-dimensional, but {used} were indexed")
     ellipses = [position for position, part in enumerate(parts) if part is Ellipsis]
@@ -96,12 +94,11 @@ def _checked_index(part: Any, axis: int, length: int) -> int:
 
 
 def _checked_indices(part: NDArray, axis: int, length: int) -> NDArray:
-    if part.dtype.kind not in "iu" and part.size:
-        raise IndexError(f"arrays used as indices must be of integer (or boolean) type, and not {part.dtype}")
     if not part.size:
         return np.empty(part.shape, np.int64)
-    wrong = part[(part < -length) | (part >= length)]
-    if wrong.size:
+    if part.dtype.kind not in "iu":
+        raise IndexError(f"arrays used as indices must be of integer (or boolean) type, and not {part.dtype}")
+    if (wrong := part[(part < -length) | (part >= length)]).size:
         raise IndexError(f"index {wrong.flat[0]} is out of bounds for axis {axis} with size {length}")
     # Convert before adding `length`, which may not fit the dtype of the indices.
     indices = part.astype(np.int64)
@@ -151,17 +148,16 @@ def _get_parts(x: Array, parts: list[Any]) -> Array:
 def _field(x: Array, key: Any) -> Array:
     """Select one field of a structured array, or several fields if `key` is a list of names."""
     one = np.zeros(1, x.dtype)[key]  # raises NumPy's error if there is no such field
-    inner = [(length,) for length in one.shape[1:]]
+    chunks = (*x.chunks, *((length,) for length in one.shape[1:]))
     if x.dtype.hasobject:
-        unresolved = AwaitsElements(operator.getitem, [x, key], {})
-        return promise(unresolved, (*x.chunks, *inner), one.dtype)
+        return promise(AwaitsElements(operator.getitem, [x, key], {}), chunks, one.dtype)
     if is_unresolved(x):
         pushed = push_down(_field, [x], {"key": key})
         return dispatch(operator.getitem, x, key) if pushed is None else pushed
     read = operator.itemgetter(key)
-    if inner:
+    if one.ndim > 1:
         # A field that is itself an array adds axes, so reading it is not elementwise.
-        return calls.whole(read, f"x[{key!r}]", [x], (*x.chunks, *inner), one.dtype)
+        return calls.whole(read, f"x[{key!r}]", [x], chunks, one.dtype)
     return elementwise.mapped(read, f"x[{key!r}]", [x], one.dtype)
 
 
@@ -179,20 +175,6 @@ def _elements(x: NDArray, parts: list[Any]) -> NDArray:
     return np.asarray(x)[(*parts, ...)]
 
 
-def _with_indices(parts: list[object]) -> Callable[[Sequence[NDArray]], tuple[Any, ...]]:
-    """Return a function that replaces the lazy arrays in an index by their values.
-
-    The function holds no reference to the lazy arrays.
-    """
-    known = [(isinstance(part, Array), None if isinstance(part, Array) else part) for part in parts]
-
-    def filled(indices: Sequence[NDArray]) -> tuple[Any, ...]:
-        remaining = iter(indices)
-        return tuple(next(remaining) if is_lazy else part for is_lazy, part in known)
-
-    return filled
-
-
 def _get_lazy(x: Array, parts: list[Any]) -> Array:
     """Return the elements that an index selects if the array or the index is not known yet."""
     selection = selection_of(x)
@@ -208,25 +190,18 @@ def _get_lazy(x: Array, parts: list[Any]) -> Array:
             values = get(selection.values, tuple(parts))
             return apply_mask(values, selection.mask, (x.chunks[0], *values.chunks[1:]))
     elif not has_mask and not is_unresolved([x, parts]):
+        name, arrays = "x[places]", [x, *(parts[position] for position in lazy)]
         if len(parts) == x.ndim == 1 and x.size <= calls.PIECE and parts[0].ndim:
             # `x` is short, so each block of indices gets all of `x`. The indices then need not all be in memory.
-            key, letters = parts[0], range(parts[0].ndim)
-            return calls.in_pieces(
-                operator.getitem, "x[places]", [x, key], [[None], letters], letters, key.chunks, x.dtype
-            )
-
-        filled = _with_indices(parts)
-
-        def pick(block: NDArray, *indices: NDArray) -> NDArray:
-            return block[filled(indices)]
-
-        arrays = [x, *(parts[position] for position in lazy)]
+            key, axes = parts[0], range(parts[0].ndim)
+            return calls.in_pieces(operator.getitem, name, arrays, [[None], axes], axes, key.chunks, x.dtype)
+        filled = template_of(tuple(parts))
         chunks = list(_same_shape(x, *parts).chunks)
         if sum(map(_is_advanced, parts)) == 1:
             # With a single index array, the result's axes that come from that array keep its chunks.
             chunks[lazy[0] : lazy[0] + arrays[1].ndim] = arrays[1].chunks
         # Lazy indices may point anywhere, so NumPy gets the whole array.
-        return calls.whole(pick, "x[places]", arrays, tuple(chunks), x.dtype)
+        return calls.whole(lambda x, *indices: x[filled(indices)], name, arrays, tuple(chunks), x.dtype)
     # Compute the index arrays first, so that only the selected elements of `x` need to be computed.
     selected = AwaitsLengths(lambda x, parts: get(x, tuple(parts)), [x], {}, values=parts)
     return describe(selected, _same_shape, [x, *_placeholders(parts)], {})
@@ -256,7 +231,7 @@ def _check_mask(x: Array, mask: Array) -> None:
 
 
 def _placeholders(parts: list[Any]) -> list[Any]:
-    """Return an index that gives the same shape, with each mask replaced by placeholders for its index arrays."""
+    """Return an index that is only good for finding the result's shape: each mask becomes dummy index arrays."""
     key: list[Any] = []
     for part in parts:
         if _is_mask(part):
@@ -364,16 +339,13 @@ def _without_masks(parts: list[Any], x: Array) -> list[Any]:
     plain: list[Any] = []
     axis = 0
     for part in parts:
-        if isinstance(part, np.ndarray) and part.dtype == bool:
-            if part.shape != x.shape[axis : axis + part.ndim]:
-                raise IndexError(
-                    f"boolean index of shape {part.shape} did not match axes {axis} and on of an array of shape {x.shape}"
-                )
-            plain += part.nonzero()
-            axis += part.ndim
-        else:
-            plain.append(part)
-            axis += part is not None
+        is_mask = _is_mask(part)
+        if is_mask and part.shape != x.shape[axis : axis + part.ndim]:
+            raise IndexError(
+                f"boolean index of shape {part.shape} did not match axes {axis} and on of an array of shape {x.shape}"
+            )
+        plain += part.nonzero() if is_mask else [part]
+        axis += part.ndim if is_mask else part is not None
     return plain
 
 
@@ -392,7 +364,7 @@ class Points:
         if is_unresolved(self._array) or any(isinstance(part, Array) for part in parts):
             call = AwaitsLengths(lambda x, parts: Points(x)[tuple(parts)], [self._array], {}, values=parts)
             return describe(call, _same_shape, [self._array, *_placeholders(parts)], {"advanced_first": True})
-        parts = [np.asarray(part) if isinstance(part, (list, Integral)) else part for part in parts]
+        parts = [np.asarray(part) if isinstance(part, Integral) else part for part in parts]
         if not any(isinstance(part, np.ndarray) for part in parts):
             raise IndexError(
                 "vindex needs an array of indices for at least one axis; use x[...] if all are slices"
@@ -405,16 +377,8 @@ class Blocks:
 
     def __init__(self, array: Array) -> None:
         self._array = array
-
-    @property
-    def shape(self) -> tuple[int, ...]:
-        """The number of chunks along each axis."""
-        return self._array.numblocks
-
-    @property
-    def size(self) -> int:
-        """The number of chunks."""
-        return self._array.npartitions
+        #: The number of chunks along each axis, and in total.
+        self.shape, self.size = array.numblocks, array.npartitions
 
     def ravel(self) -> list[Array]:
         """Return each chunk as an array."""
@@ -474,8 +438,7 @@ def put(x: Array, key: object, value: object) -> Array:
         tables = [part for part in plain if isinstance(part, np.ndarray) and part.ndim]
         if not tables or (len(tables) == 1 and tables[0].ndim == 1):
             return _overlaid(x, plain, value)
-
-    filled = _with_indices(parts)
+    filled = template_of(tuple(parts))
 
     def assign(block: NDArray, value: NDArray, *indices: NDArray) -> NDArray:
         return _assigned(block, value, filled(indices))
@@ -488,10 +451,10 @@ def _put_field(x: Array, key: Any, value: object) -> Array:
     value = elementwise.asarray(value)
     if is_unresolved([x, value]):
         return promise(AwaitsLengths(_assigned, [x, value, key], {}), x.chunks, x.dtype)
-    assign = functools.partial(_assigned, key=key)
+    assign, name = functools.partial(_assigned, key=key), f"x[{key!r}] = value"
     if np.zeros(1, x.dtype)[key].ndim > 1:
-        return calls.whole(assign, f"x[{key!r}] = value", [x, value], x.chunks, x.dtype)
-    return elementwise.updated(assign, f"x[{key!r}] = value", x, value)
+        return calls.whole(assign, name, [x, value], x.chunks, x.dtype)
+    return elementwise.updated(assign, name, x, value)
 
 
 def _put_masked(x: Array, mask: Array, value: Array) -> Array | None:
@@ -511,14 +474,12 @@ def _put_masked(x: Array, mask: Array, value: Array) -> Array | None:
         value = chosen.values.reshape(x.shape)
     elif value.ndim or is_unresolved(value):
         return None
-    mask = mask[(..., *(None,) * (x.ndim - mask.ndim))]
-    return _replaced(mask, value, x)
+    return _replaced(mask[(..., *(None,) * (x.ndim - mask.ndim))], value, x)
 
 
 def _replaced(mask: Array, value: Array, x: Array) -> Array:
-    chosen = elementwise.where(mask, value, x)
     # where() returns native byte order, but `x` must keep its own.
-    return from_node(node(elementwise.astype(chosen, x.dtype)), x.chunks, x.dtype)
+    return from_node(node(elementwise.astype(elementwise.where(mask, value, x), x.dtype)), x.chunks, x.dtype)
 
 
 def _assigned(x: Any, value: Any, key: Any) -> Any:
@@ -529,7 +490,7 @@ def _assigned(x: Any, value: Any, key: Any) -> Any:
 
 def _overlaid(x: Array, parts: Sequence[Any], value: Array) -> Array:
     """Replace elements at an integer or a slice for each axis; one axis may have an index array instead."""
-    chosen: list[Any] = []
+    chosen: list[Any] = []  # for each axis, the indices of the replaced elements
     indexed = [part for part in parts if part is not None]
     for axis, (part, length) in enumerate(zip(indexed, x.shape, strict=True)):
         if isinstance(part, slice):
@@ -543,10 +504,8 @@ def _overlaid(x: Array, parts: Sequence[Any], value: Array) -> Array:
     # NumPy accepts a value with additional leading axes of length one.
     while value.ndim > len(wanted) and value.shape[0] == 1:
         value = value[0]
-    try:
-        fits = np.broadcast_shapes(value.shape, wanted) == wanted
-    except ValueError:
-        fits = False
+    lengths = zip(reversed(value.shape), reversed(wanted), strict=False)
+    fits = value.ndim <= len(wanted) and all(old in (1, new) for old, new in lengths)
     # If a list selects nothing, NumPy accepts a value with any number of empty rows.
     if not fits and not (wanted == value.shape[-1:] == (0,) and any(map(np.ndim, parts))):
         raise ValueError(f"could not broadcast input array from shape {value.shape} into shape {wanted}")
@@ -558,8 +517,7 @@ def _overlaid(x: Array, parts: Sequence[Any], value: Array) -> Array:
         layers = [([0] * x.ndim, node(x)), ([indices.start for indices in chosen], box)]
         return from_node(ArrayNode.assemble(layers, list(x.shape)), x.chunks, x.dtype)
     # For each element of `x`, find the element of `value` that replaces it. Also build a mask of the replaced elements.
-    axes = []
-    masks = []
+    axes, masks = [], []
     for axis, (indices, length) in enumerate(zip(chosen, x.shape, strict=True)):
         sources = np.full(length, -1)
         # If an index is repeated, its last value wins, as in NumPy.
@@ -765,11 +723,8 @@ def unravel_index(indices: ArrayLike, shape: Any, order: Any = "C") -> tuple[Arr
     """
     x = elementwise.asarray(indices)
     axes = len(np.unravel_index(np.zeros(0 if np.size(shape) else (), x.dtype), shape, order))
-
-    def find(axis: int) -> Callable[[NDArray], NDArray]:
-        return lambda block: np.unravel_index(block, shape, order)[axis]
-
-    return tuple(elementwise.mapped(find(axis), "unravel_index", [x], np.int64) for axis in range(axes))
+    finders = [lambda block, axis=axis: np.unravel_index(block, shape, order)[axis] for axis in range(axes)]
+    return tuple(elementwise.mapped(find, "unravel_index", [x], np.int64) for find in finders)
 
 
 @like(np.ravel_multi_index)

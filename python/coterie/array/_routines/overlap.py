@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from itertools import pairwise
+from itertools import pairwise, zip_longest
 from numbers import Integral
 from typing import Any, NamedTuple
 
@@ -43,11 +43,11 @@ def _for_each_axis(thing: object, ndim: int, default: object) -> list[Any]:
         for axis in thing:
             axis_of(axis, ndim)
         return [thing.get(axis, thing.get(axis - ndim, default)) for axis in range(ndim)]
-    if isinstance(thing, (tuple, list)):
-        if len(thing) != ndim:
-            raise ValueError(f"{thing} has values for {len(thing)} axes, but the array has {ndim}")
-        return list(thing)
-    return [default if thing is None else thing] * ndim
+    if not isinstance(thing, (tuple, list)):
+        return [default if thing is None else thing] * ndim
+    if len(thing) != ndim:
+        raise ValueError(f"{thing} has values for {len(thing)} axes, but the array has {ndim}")
+    return list(thing)
 
 
 _REMEDY = f"trim=False is for a function that removes the added elements itself; {REMEDY}"
@@ -107,20 +107,13 @@ def map_overlap(
         )
     arrays = [elementwise.asarray(arg) for arg in args]
     depths, boundaries = (one if isinstance(one, list) else [one] * len(arrays) for one in (depth, boundary))
-    borders = [
-        borders_of(deep, edge, array.ndim)
-        for array, deep, edge in zip(arrays, depths, boundaries, strict=True)
-    ]
+    borders = [borders_of(*settings, x.ndim) for x, *settings in zip(arrays, depths, boundaries, strict=True)]
     arrays = _aligned(arrays, borders, align_arrays, allow_rechunk)
     plan = Plan(func, *map(_widened, arrays, borders), **kwargs)
-    # Letters number the axes from the end. Results are trimmed by the borders of the first array that has the most
-    # axes.
+    # Results are trimmed by the borders of the first array that has the most axes. Letters count axes from the end.
     most = max(range(len(arrays)), key=lambda index: arrays[index].ndim)
-    edges = {
-        letter: edge
-        for letter, edge in enumerate(reversed(borders[most]))
-        if (edge.before or edge.after) and letter in plan.letters
-    }
+    edges = dict(enumerate(reversed(borders[most])))
+    edges = {one: edge for one, edge in edges.items() if (edge.before or edge.after) and one in plan.letters}
     if not trim:
         # Without trimming, the function may return the extended blocks or trim them itself. The engine needs the block
         # lengths in advance, so a trial call finds them, unless `chunks=` gives them.
@@ -174,10 +167,9 @@ def _aligned(
     arrays: Sequence[Array], borders: Sequence[list[Border]], align: bool, allow_rechunk: bool
 ) -> list[Array]:
     """Return the arrays with chunks that match, and that are at least as long as the overlap."""
-    deepest: dict[int, int] = {}
-    for several in borders:
-        for letter, border in enumerate(reversed(several)):
-            deepest[letter] = max(deepest.get(letter, 0), border.before, border.after)
+    # The largest depth of any array along each axis, counted from the last axis.
+    depths = ([max(one.before, one.after) for one in reversed(several)] for several in borders)
+    deepest = [max(each) for each in zip_longest(*depths, fillvalue=0)]
     letters = [tuple(range(array.ndim))[::-1] for array in arrays]
     if align and len(arrays) > 1:
         common = lengths_of(list(zip(arrays, letters, strict=True)), align=True)
@@ -186,10 +178,8 @@ def _aligned(
     for array, each in zip(arrays, letters, strict=True):
         known_shape(array)
         chunks = tuple(
-            parts
             # An axis of length one is broadcast, and may be shorter than the overlap.
-            if sum(parts) == 1 and deepest[letter] and len(arrays) > 1
-            else _long_enough(parts, deepest[letter])
+            parts if sum(parts) == 1 and len(arrays) > 1 else _long_enough(parts, deepest[letter])
             for letter, parts in zip(each, array.chunks, strict=True)
         )
         if chunks != array.chunks and not allow_rechunk:
@@ -212,7 +202,7 @@ def _widened(array: Array, borders: Sequence[Border]) -> Blocks:
             widened = _padded(widened, axis, before, after, edge) if before or after else widened
             # The padding has moved all elements by `before`, so the extended block starts at `a`.
             ranges.append(tuple((a, b + before + after) for a, b in parts))
-    return Blocks(widened, tuple(ranges))
+    return Blocks(widened, ranges)
 
 
 def _long_enough(parts: tuple[int, ...], depth: int) -> tuple[int, ...]:
@@ -222,22 +212,15 @@ def _long_enough(parts: tuple[int, ...], depth: int) -> tuple[int, ...]:
     """
     if min(parts) >= depth:
         return parts
-    lengths: list[int] = []
-    was_long = False  # whether the previous chunk can lend elements, or absorb a short chunk
-    for length in parts:
-        if lengths and lengths[-1] < depth:
+    lengths = [parts[0]]
+    for previous, length in pairwise(parts):
+        follows_long = length < depth <= previous
+        if follows_long and lengths[-1] + length > 2 * depth:
+            lengths[-1:] = [lengths[-1] + length - depth, depth]
+        elif follows_long or lengths[-1] < depth:
             lengths[-1] += length
-            was_long = length >= depth
-        elif length < depth and was_long:
-            lent = depth - length
-            if lengths[-1] - lent > depth:
-                lengths[-1:] = [lengths[-1] - lent, depth]
-            else:
-                lengths[-1] += length
-            was_long = False
         else:
             lengths.append(length)
-            was_long = length >= depth
     if len(lengths) > 1 and lengths[-1] < depth:
         lengths[-2:] = [lengths[-2] + lengths[-1]]
     if lengths[0] < depth:
