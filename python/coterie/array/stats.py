@@ -20,8 +20,7 @@ import numpy as np
 from scipy import special  # type: ignore[import-untyped]
 
 from coterie.array._core import running
-from coterie.array._core.base import Array, is_unresolved
-from coterie.array._core.dispatch import dispatch
+from coterie.array._core.base import Array
 from coterie.array._core.masks import unmasked
 from coterie.array._core.types import ArrayLike, Axes, DType
 from coterie.array._routines import elementwise, reductions
@@ -68,7 +67,7 @@ class _Sample:
         self._keepdims = keepdims
         self.x = a.astype(float, casting="same_kind")
         if nan_policy == "raise":
-            self.x = _checked(self.x, self.x == self.x, "The input contains nan values")
+            self.x = reductions.checked(self.x, self.x == self.x, "The input contains nan values")
         # Only nan differs from itself.
         self._kept = self.x == self.x if nan_policy == "omit" else True
         self.count = self.sum(np.ones_like(self.x))
@@ -95,8 +94,13 @@ class _Sample:
         return TestResult(self.result(statistic, *others), self.result(pvalue, *others))
 
 
-def _checked(x: Array, good: Array, message: str) -> Array:
-    return dispatch(_checked, x, good, message) if is_unresolved(x) else reductions.checked(x, good, message)
+def _pvalue(statistic: Array, cdf: Callable[[Array], Array], alternative: str) -> Array:
+    """Return the p-value of a statistic whose distribution is symmetric and has the CDF `cdf`."""
+    if alternative == "two-sided":
+        return 2 * cdf(-abs(statistic))
+    if alternative not in ("less", "greater"):
+        raise ValueError(f"alternative must be 'two-sided', 'less' or 'greater', not {alternative!r}")
+    return cdf(statistic if alternative == "less" else -statistic)
 
 
 def _samples(samples: Sequence[ArrayLike], axis: Axes, nan_policy: str, keepdims: bool) -> list[_Sample]:
@@ -104,15 +108,6 @@ def _samples(samples: Sequence[ArrayLike], axis: Axes, nan_policy: str, keepdims
     arrays = [asarray(one) for one in samples]
     ndim = max(one.ndim for one in arrays)
     return [_Sample(one[(None,) * (ndim - one.ndim)], axis, nan_policy, keepdims) for one in arrays]
-
-
-def _pvalue(statistic: Array, cdf: Callable[[Array], Array], alternative: str) -> Array:
-    """Return the p-value of a statistic whose distribution is symmetric and has the CDF `cdf`."""
-    if alternative not in ("two-sided", "less", "greater"):
-        raise ValueError(f"alternative must be 'two-sided', 'less' or 'greater', not {alternative!r}")
-    if alternative == "two-sided":
-        return 2 * cdf(-abs(statistic))
-    return cdf(statistic if alternative == "less" else -statistic)
 
 
 # ── Moments ──────────────────────────────────────────────────────────────────────────────────────────────────────────
@@ -202,12 +197,8 @@ def _kurtosis_score(sample: _Sample) -> Array:
     n = where(sample.count < 5, np.nan, sample.count)
     variance = 24 * n * (n - 2) * (n - 3) / ((n + 1) ** 2 * (n + 3) * (n + 5))
     x = (sample.standardized(4) - 3 * (n - 1) / (n + 1)) / variance**0.5
-    root = (
-        6
-        * (n**2 - 5 * n + 2)
-        / ((n + 7) * (n + 9))
-        * (6 * (n + 3) * (n + 5) / (n * (n - 2) * (n - 3))) ** 0.5
-    )
+    factor = 6 * (n**2 - 5 * n + 2) / ((n + 7) * (n + 9))
+    root = factor * (6 * (n + 3) * (n + 5) / (n * (n - 2) * (n - 3))) ** 0.5
     a = 6 + 8 / root * (2 / root + (1 + 4 / root**2) ** 0.5)
     return (1 - 2 / (9 * a) - np.cbrt((1 - 2 / a) / (1 + x * (2 / (a - 4)) ** 0.5))) / (2 / (9 * a)) ** 0.5
 
@@ -303,10 +294,7 @@ def ttest_rel(
     np.float64(1.0)
     """
     # Convert integers to floats first, because their differences could wrap around.
-    a, b = (
-        one if one.dtype.kind == "f" else one.astype(float, casting="same_kind")
-        for one in map(asarray, (a, b))
-    )
+    a, b = (x if x.dtype.kind == "f" else x.astype(float, casting="same_kind") for x in map(asarray, (a, b)))
     return ttest_1samp(a - b, 0, axis, nan_policy, alternative, keepdims=keepdims)
 
 
@@ -328,9 +316,8 @@ def ttest_ind(
     one, other = both = _samples([a, b], axis, nan_policy, keepdims)
     if equal_var:
         degrees = one.count + other.count - 2
-        variance = (
-            sum(each.moment(2) * each.count for each in both) / degrees * (1 / one.count + 1 / other.count)
-        )
+        pooled = sum(each.moment(2) * each.count for each in both) / degrees
+        variance = pooled * (1 / one.count + 1 / other.count)
     else:
         parts = [each.moment(2) / (each.count - 1) for each in both]
         variance = sum(parts)

@@ -29,14 +29,14 @@ def _related(
     if ddof is not None and ddof != int(ddof):
         raise ValueError("ddof must be integer")
     rows = [one[None] if one.ndim < 2 else one if rowvar else one.T for one in arrays]
-    count = sum(one.shape[0] for one in rows)
+    count, observations = sum(one.shape[0] for one in rows), rows[0].shape[1]
     kind = np.result_type(*(one.dtype for one in arrays), float) if dtype is None else np.dtype(dtype)
     names = [name for name in ("fweights", "aweights") if settings.get(name) is not None]
     weights = [asarray(settings.pop(name)) for name in names]
     for name, one in zip(names, weights, strict=True):
-        if one.shape != rows[0].shape[1:]:
+        if one.shape != (observations,):
             raise RuntimeError(
-                f"{name} needs a weight for each of {rows[0].shape[1]} observations, not {one.shape}"
+                f"{name} needs a weight for each of {observations} observations, not {one.shape}"
             )
     # NumPy's function would need all observations in memory, so use a mean and a product, which work piece by piece.
     if not names and any(map(ranking.is_large, rows)):
@@ -50,8 +50,7 @@ def _related(
             # Clip as NumPy does, because rounding may push a coefficient just beyond 1.
             matrix = matrix if kind.kind == "c" else matrix.clip(-1, 1)
         return matrix if count > 1 else matrix[0, 0]
-
-    given = len(rows)
+    given = len(rows)  # `relate` may be pickled, so it must not refer to the arrays
 
     def relate(*blocks: NDArray) -> NDArray:
         return function(*blocks[:given], **settings, **dict(zip(names, blocks[given:], strict=True)))
@@ -78,9 +77,8 @@ def cov(
     array([[0.5, 1. ],
            [1. , 2. ]])
     """
-    return _related(
-        np.cov, m, y, rowvar, bias=bias, ddof=ddof, fweights=fweights, aweights=aweights, dtype=dtype
-    )
+    weights = {"fweights": fweights, "aweights": aweights}
+    return _related(np.cov, m, y, rowvar, bias=bias, ddof=ddof, dtype=dtype, **weights)
 
 
 @like(np.corrcoef)

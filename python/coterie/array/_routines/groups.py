@@ -14,6 +14,7 @@ from coterie.array._core.expressions import Region
 from coterie.array._core.masks import unmasked
 from coterie.array._core.types import ArrayLike, NDArray, Span
 from coterie.array._routines import creation, elementwise, indexing, reductions, shapes
+from coterie.array._routines.elementwise import apply, astype
 
 __all__ = ["groupby_reduce"]
 
@@ -129,10 +130,10 @@ class _Groups:
         name, is_inexact = self._func.removeprefix("nan"), x.dtype.kind in "fc"
         if x.dtype.kind in "mM":
             return self._of_times(name, x)
-        numbers = None
+        numbers = None  # if nan is skipped, a mask of the other elements
         if is_inexact and (name != self._func or name == "count"):
-            numbers = ~elementwise.apply(np.isnan, x)
-            sizes = self._fold("sum", elementwise.astype(numbers, np.int64))
+            numbers = ~apply(np.isnan, x)
+            sizes = self._fold("sum", astype(numbers, np.int64))
         else:
             sizes = creation.from_array(np.bincount(self._codes[self._codes >= 0], minlength=self._count))
         if name == "count":
@@ -143,36 +144,30 @@ class _Groups:
                 # Sum the squared deviations, because a difference of two large sums would lose precision.
                 # Elements without a group use the mean of group 0 as a placeholder, and `_fold()` ignores them.
                 deviations = x - indexing.take(result, np.maximum(self._codes, 0), -1)
-                squares = self._fold("sum", elementwise.astype(abs(deviations) ** 2, float), numbers)
-                result = squares / elementwise.apply(np.maximum, sizes - ddof, 0)
-            result = elementwise.apply(np.sqrt, result) if name == "std" else result
-            return elementwise.astype(result, x.dtype) if x.dtype.kind == "f" else result
+                squares = self._fold("sum", astype(abs(deviations) ** 2, float), numbers)
+                result = squares / apply(np.maximum, sizes - ddof, 0)
+            result = apply(np.sqrt, result) if name == "std" else result
+            return astype(result, x.dtype) if x.dtype.kind == "f" else result
         if name in ("sum", "prod"):
-            x = elementwise.astype(x, reductions.sum_dtype(x.dtype))
-        result = self._fold(name, elementwise.astype(x, bool) if name in ("any", "all") else x, numbers)
-        # An empty group gets nan. It would otherwise get the identity, which is the greatest or least value of the
-        # dtype.
-        if name in ("min", "max") and (
-            numbers is not None or not np.isin(range(self._count), self._codes).all()
-        ):
-            return elementwise.where(sizes > 0, result, math.nan)
-        return result
+            x = astype(x, reductions.sum_dtype(x.dtype))
+        result = self._fold(name, astype(x, bool) if name in ("any", "all") else x, numbers)
+        if name not in ("min", "max") or (numbers is None and np.isin(range(self._count), self._codes).all()):
+            return result
+        # An empty group gets nan instead of the identity, which is the greatest or least value of the dtype.
+        return elementwise.where(sizes > 0, result, math.nan)
 
     def _of_times(self, name: str, x: Array) -> Array:
         """Reduce dates or durations as 64-bit integers."""
         dtype = x.dtype.newbyteorder("=")
-        ticks, known = elementwise.astype(x, np.int64), ~elementwise.apply(np.isnat, x)
-        sizes = self._fold("sum", elementwise.astype(known, np.int64))
+        ticks, known = astype(x, np.int64), ~apply(np.isnat, x)
+        sizes = self._fold("sum", astype(known, np.int64))
         if name == "count":
             return sizes
         reduced = self._fold("min" if name == "mean" else name, ticks, known)
-        if (
-            name == "mean"
-        ):  # average the offsets from the minimum, because floats would round the dates themselves
-            deviations = ticks - indexing.take(reduced, np.maximum(self._codes, 0), -1)
-            reduced += elementwise.astype(
-                self._mean(deviations, elementwise.apply(np.maximum, sizes, 1), known), np.int64
-            )
+        if name == "mean":
+            # Average the offsets from the minimum, because floats would round the dates themselves.
+            offsets = ticks - indexing.take(reduced, np.maximum(self._codes, 0), -1)
+            reduced += astype(self._mean(offsets, apply(np.maximum, sizes, 1), known), np.int64)
         is_time = sizes >= (0 if name == "sum" else 1)
         if name == self._func:
             is_time &= self._fold("all", known)
@@ -180,8 +175,7 @@ class _Groups:
         return elementwise.view(elementwise.where(is_time, reduced, np.iinfo(np.int64).min), dtype)
 
     def _mean(self, x: Array, sizes: Array, numbers: Array | None) -> Array:
-        wide = np.result_type(x.dtype, float)
-        return self._fold("sum", elementwise.astype(x, wide), numbers) / sizes
+        return self._fold("sum", astype(x, np.result_type(x.dtype, float)), numbers) / sizes
 
     def _fold(self, name: str, x: Array, numbers: Array | None = None) -> Array:
         ufunc, neutral = _FOLDS[name]
@@ -209,7 +203,7 @@ class _Groups:
         label, leading = f"{self._func} of groups", list(range(x.ndim - 1))
         chunks, codes = (*x.chunks[:-1], (self._count,)), creation.from_array(self._codes)
         cuts, runs = calls.block_cuts(x), group_runs(x, -1, self._codes)
-        # Prefer blocks that hold whole groups, unless such blocks would be too long. Otherwise each piece has to return
+        # Use blocks that hold whole groups, unless they would be too long. With other blocks, each one has to return
         # a total for every group, which is slow if there are many short groups.
         if runs and np.diff(runs[1]).max() <= 4 * np.diff(cuts[-1]).max():
             cuts[-1], span = [*runs[0], self._count], (x.ndim - 1, runs[1])

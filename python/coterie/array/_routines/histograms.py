@@ -50,24 +50,21 @@ def bincount(
         raise ValueError(f"weights has the shape {arrays[-1].shape}, but x has {x.shape}")
     unresolved: Unresolved = AwaitsElements(np.bincount, arrays, {"minlength": minlength})
     if ranking.is_large(x):
-
-        def counts(arrays: list[Array], size: int) -> Array:
-            return _summed(functools.partial(_counts, size), "bincount", arrays, (size,), dtype)
-
         # The counts of the pieces can be added only if they all have the same length. The first pass tries `minlength`,
         # and finds the greatest element. A second pass is needed if that element does not fit.
         def count(arrays: list[Array], first: list[NDArray]) -> Array:
-            greatest, first_counts = first
-            size = int(greatest) + 1
-            return asarray(first_counts) if size <= minlength else counts(arrays, size)
+            greatest, counts = first
+            return asarray(counts) if int(greatest) < minlength else _counts(arrays, int(greatest) + 1, dtype)
 
-        first = [x.max(), counts(arrays, minlength) if minlength else None]
+        first = [x.max(), _counts(arrays, minlength, dtype) if minlength else None]
         unresolved = AwaitsLengths(count, [arrays], {}, first)
     return promise(unresolved, [(minlength or np.nan,)], dtype)
 
 
-def _counts(size: int, x: NDArray, weights: NDArray | None = None) -> NDArray:
-    return np.bincount(x, weights, size)[:size]
+def _counts(arrays: list[Array], size: int, dtype: DType) -> Array:
+    """Count the integers below `size` piece by piece. `arrays` holds the integers, and perhaps their weights."""
+    count = functools.partial(np.bincount, minlength=size)
+    return _summed(lambda *blocks: count(*blocks)[:size], "bincount", arrays, (size,), dtype)
 
 
 def histogram(
@@ -147,10 +144,8 @@ def _histogram_between(
     a: Array, bins: Any, limits: Any, weights: Array | None, density: bool
 ) -> tuple[Array, Array]:
     """Return a lazy histogram with lazy edges."""
-    settings = {"weights": weights, "density": density}
-    call = AwaitsLengths(
-        lambda a, values, **named: histogram(a, *values, **named), [a], settings, [bins, limits]
-    )
+    named = {"weights": weights, "density": density}
+    call = AwaitsLengths(lambda a, edges, **named: histogram(a, *edges, **named), [a], named, [bins, limits])
     shape = _shape(bins)
     if len(shape) > 1:
         raise ValueError("`bins` must be 1d, when an array")
@@ -173,26 +168,22 @@ def _limits(arrays: Sequence[Array]) -> list[tuple[float, float]]:
     if any(array.size == 0 for array in arrays):
         # This is NumPy's range for no elements.
         return [(0, 1)] * len(arrays)
-    extremes = compute(*(array.min() for array in arrays), *(array.max() for array in arrays))
-    return list(zip(extremes[: len(arrays)], extremes[len(arrays) :], strict=True))
+    return list(compute(*((array.min(), array.max()) for array in arrays)))
 
 
 def _summed(
     function: Callable[..., NDArray], name: str, arrays: Sequence[Array], shape: tuple[int, ...], dtype: DType
 ) -> Array:
     """Return the sum of a function's results for pieces of arrays, which are cut along their first axis."""
-    if is_unresolved(arrays):
-        unresolved: Unresolved = AwaitsLengths(
-            lambda *known: _summed(function, name, known, shape, dtype), arrays, {}
-        )
-        if any(array.dtype.hasobject for array in arrays):
-            unresolved = AwaitsElements(function, arrays, {})
-        return promise(unresolved, [(length,) for length in shape], dtype)
-    length = arrays[0].shape[0]
-    if any(array.shape[0] != length for array in arrays):
-        raise ValueError(f"{name}: the arrays have different lengths: {[array.shape[0] for array in arrays]}")
-    letters = [["row", *(None,) * (one.ndim - 1)] for one in arrays]
     chunks = tuple((size,) for size in shape)
+    if is_unresolved(arrays):
+        if any(array.dtype.hasobject for array in arrays):
+            return promise(AwaitsElements(function, arrays, {}), chunks, dtype)
+        again = AwaitsLengths(lambda *known: _summed(function, name, known, shape, dtype), arrays, {})
+        return promise(again, chunks, dtype)
+    if len(set(lengths := [array.shape[0] for array in arrays])) > 1:
+        raise ValueError(f"{name}: the arrays have different lengths: {lengths}")
+    letters = [["row", *(None,) * (one.ndim - 1)] for one in arrays]
     return calls.in_pieces(function, name, arrays, letters, [], chunks, dtype)
 
 

@@ -122,16 +122,10 @@ def _scanned(function: object, routine: _Routine, x: Array, *args: object, **kwa
 
 
 def _reduced(
-    function: object,
-    routine: _Routine,
-    x: Array,
-    axis: Axes = None,
-    keepdims: bool = False,
-    where: ArrayLike | None = None,
-    **settings: Any,
+    function: object, routine: _Routine, x: Array, axis: Axes, keepdims: bool, **settings: Any
 ) -> Array:
     """Reduce the unmasked elements. A result is masked if no elements remain, or too few for a variance."""
-    kept = ~mask_of(x) if where is None else ~mask_of(x) & where
+    kept = ~mask_of(x) & settings.pop("where") if "where" in settings else ~mask_of(x)
     if function in _EXTREMES:
         if x.dtype.kind not in "biuf":
             raise refuse_mask(function)

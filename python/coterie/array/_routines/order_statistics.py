@@ -9,9 +9,8 @@ from typing import Any, cast
 
 import numpy as np
 
-from coterie._coterie import ArrayNode
 from coterie.array._core import calls
-from coterie.array._core.base import Array, from_node
+from coterie.array._core.base import Array, with_chunks
 from coterie.array._core.calls import node
 from coterie.array._core.dispatch import like
 from coterie.array._core.expressions import Block
@@ -54,7 +53,7 @@ def _ranked(
         dtype = np.dtype(float) if dtype.kind in "biu" and not reductions.count_along(a, axes) else dtype
         with np.errstate(all="ignore"):
             missing = np.array(np.nan).astype(dtype)
-        return from_node(ArrayNode.memory(missing).broadcast([sum(one) for one in chunks]), chunks, dtype)
+        return with_chunks(broadcast(asarray(missing), list(map(sum, chunks))), chunks)
     if 0 < len(axes) < a.ndim and len(q_shape) < 2 and weights is None:
         one, *others = sorted(axes)
 
@@ -64,8 +63,7 @@ def _ranked(
                 result = _without_nan(getattr(np, name.removeprefix("nan")), block, one, dtype, q, method)
             else:
                 result = function(block, axis=one, keepdims=True)
-            # The result must have as many axes as the block that `along()` passed, so the axis of `q` replaces the
-            # reduced axis.
+            # `calls.along` needs a result with as many axes as the block, so the axis of `q` replaces the reduced one.
             return np.moveaxis(result, 0, one).squeeze(one + 1) if q_shape else result
 
         # The results are stored along the first reduced axis, and the other reduced axes get length 1.
@@ -226,9 +224,8 @@ def _top(
     count = min(abs(k), block.shape[axis])
     if not count:
         return np.take(np.arange(0) if as_indices else block, np.arange(0), axis=axis)
-    cut = -count if k > 0 else count - 1
     # Partitioning takes linear time, and only the chosen elements are sorted.
-    order = np.argpartition(block, cut, axis=axis)
+    order = np.argpartition(block, -count if k > 0 else count - 1, axis=axis)
     order = np.take(order, range(-count, 0) if k > 0 else range(count), axis=axis)
     values = np.take_along_axis(block, order, axis)
     within = np.argsort(values, axis=axis)
@@ -244,23 +241,21 @@ def _along_top(a: Array, k: int, axis: int, as_indices: bool) -> Array:
     (one,) = axes_of(axis, a.ndim)
     length = min(abs(k), a.shape[one])
     # Work piece by piece only if `k` is small. Otherwise the best `k` of all pieces would be a large part of the array.
-    if a.ndim == 1 and ranking.is_large(a) and 0 < length < calls.PIECE // 4:
-        # The `k` greatest elements of the array are among the `k` greatest of its pieces.
-        cuts = node(a).cuts(0, calls.PIECE)
-        pieces = a.rechunk((tuple(end - start for start, end in pairwise(cuts)),))
-        settings = {"k": k, "axis": 0, "chunks": (tuple(min(length, part) for part in pieces.chunks[0]),)}
-        best = pieces.map_blocks(_top, dtype=a.dtype, **settings)
-        if not as_indices:
-            return calls.whole(lambda values: _top(values, k), name, [best], ((length,),), dtype)
+    if not (a.ndim == 1 and ranking.is_large(a) and 0 < length < calls.PIECE // 4):
+        return calls.along(lambda block: _top(block, k, one, as_indices), name, a, [one], [length], dtype)
+    # The `k` greatest elements of the array are among the `k` greatest of its pieces.
+    cuts = node(a).cuts(0, calls.PIECE)
+    pieces = a.rechunk((tuple(end - start for start, end in pairwise(cuts)),))
+    chunks = (tuple(min(length, part) for part in pieces.chunks[0]),)
+    best = pieces.map_blocks(_top, k, dtype=a.dtype, chunks=chunks)
+    if not as_indices:
+        return calls.whole(lambda values: _top(values, k), name, [best], ((length,),), dtype)
 
-        def best_indices(block: NDArray, block_id: Block, k: int, axis: int) -> NDArray:
-            return _top_indices(block, k, axis) + cuts[block_id[0]]
+    def best_indices(block: NDArray, block_id: Block) -> NDArray:
+        return _top_indices(block, k) + cuts[block_id[0]]
 
-        where = pieces.map_blocks(best_indices, dtype=dtype, **settings)
-        return calls.whole(
-            lambda values, where: where[_top_indices(values, k)], name, [best, where], ((length,),), dtype
-        )
-    return calls.along(lambda block: _top(block, k, one, as_indices), name, a, [one], [length], dtype)
+    both = [best, pieces.map_blocks(best_indices, dtype=dtype, chunks=chunks)]
+    return calls.whole(lambda values, where: where[_top_indices(values, k)], name, both, ((length,),), dtype)
 
 
 @like(_top)

@@ -36,9 +36,7 @@ METHODS: dict[str, Callable[[NDArray], NDArray] | None] = {
 }
 _SAMPLE = 1 << 18  # the size of the sample that estimates the values near a rank
 _SORTED = 1 << 21  # the maximum number of elements around a rank that the last round sorts
-_SAMPLED = (
-    1 / 6
-)  # the largest sampling fraction; above it, `in_two_passes` needs about as much memory as a copy
+_SAMPLED = 1 / 6  # the largest fraction to sample; above it, `in_two_passes` needs as much memory as a copy
 _LEAST = 1 << 10  # the minimum sample size; a smaller sample would hardly narrow the range around a rank
 _LONG_LINE = 1 << 10  # NumPy sorts shorter lines quickly on every CPU
 
@@ -51,12 +49,8 @@ def _pieces(array: NDArray, start: int = 0) -> Iterator[tuple[int, NDArray]]:
     row = array.size // len(array)
     step = calls.PIECE // row
     # If a single row is larger than a piece, divide each row.
-    if not step:
-        for number, one in enumerate(array):
-            yield from _pieces(one, start + number * row)
-        return
-    for first in range(0, len(array), step):
-        yield start + first * row, array[first : first + step]
+    for first in range(0, len(array), step or 1):
+        yield from _pieces(array[first : first + step] if step else array[first], start + first * row)
 
 
 def _fold(function: Callable[[NDArray, int], _T], merge: Callable[[_T, _T], _T], array: NDArray) -> _T:
@@ -230,9 +224,7 @@ def _count(span: _Span, low: float, high: float) -> float:
 def _share(count: float, spans: int) -> float:
     """Return the share of a span's `count` elements to keep: all of them, or a sample if there are many."""
     # Divide `_SORTED` and `_SAMPLE` among the spans, so that many quantiles need little more memory than one.
-    if count <= max(_SORTED / spans, 4 * _LEAST):
-        return 1
-    return max(_SAMPLE / spans, _LEAST) / count
+    return 1 if count <= max(_SORTED / spans, 4 * _LEAST) else max(_SAMPLE / spans, _LEAST) / count
 
 
 def _narrowed(span: _Span, rank: int) -> tuple[Any, Any]:
@@ -347,10 +339,8 @@ def _is_numpy_slow() -> bool:
         function(line)
         return time.thread_time() - start
 
-    numpy, engine = (
-        min(seconds(one, line) for line in samples.copy()) for one in (np.ndarray.sort, array_sort)
-    )
-    return numpy > 1.25 * engine
+    numpy = min(seconds(np.ndarray.sort, line) for line in samples.copy())
+    return numpy > 1.25 * min(seconds(array_sort, line) for line in samples)
 
 
 # ── Distinct elements ────────────────────────────────────────────────────────────────────────────────────────────────
@@ -384,13 +374,11 @@ def distinct(
     def merge(one: list[NDArray], other: list[NDArray]) -> list[NDArray]:
         if len(one[0]) + len(other[0]) > most:
             raise TooManyError
-        values, first, where = np.unique(
-            np.concatenate([one[0], other[0]]), return_index=True, return_inverse=True
-        )
+        both = np.concatenate([one[0], other[0]])
+        values, first, where = np.unique(both, return_index=True, return_inverse=True)
         merged = [values]
         if return_index:
-            # `one` is the earlier part of the array, and unique() returns first occurrences, so this is the
-            # least index.
+            # This is the least index, because `one` is the earlier part and unique() finds first occurrences.
             merged.append(np.concatenate([one[1], other[1]])[first])
         if return_counts:
             counts = np.zeros(len(values), np.int64)

@@ -10,7 +10,7 @@ import warnings
 from collections.abc import Callable
 from itertools import pairwise
 from numbers import Integral
-from typing import Any, Unpack
+from typing import Any, TypeAlias, Unpack
 
 import numpy as np
 
@@ -24,17 +24,8 @@ from coterie.array._core.selection import apply_mask, selection_of
 from coterie.array._core.sources import takes
 from coterie.array._core.types import ArrayLike, Axes, Chunks, DType, DTypeLike, NDArray
 from coterie.array._core.unresolved import AwaitsElements, promise
-from coterie.array._routines import blocks, creation, elementwise, masking, scans, shapes
-from coterie.array._routines.arguments import (
-    Options,
-    Out,
-    SplitEvery,
-    axes_of,
-    check_split,
-    key_along,
-    spans_along,
-    write,
-)
+from coterie.array._routines import arguments, blocks, creation, elementwise, masking, scans, shapes
+from coterie.array._routines.arguments import Options, Out, SplitEvery, axes_of, check_split, key_along, write
 from coterie.array._routines.elementwise import asarray, astype
 
 __all__ = [
@@ -46,6 +37,12 @@ __all__ = [
 
 # Distinct axes, counted from 0.
 _Axes = tuple[int, ...]
+# A function on NumPy arrays.
+_Function = Callable[..., NDArray]
+# A reduction of chunked arrays, called as ``core(x, axes, keepdims, **settings)``.
+_Core = Callable[..., Array]
+# A mask of the elements to reduce, or None for all.
+_Where: TypeAlias = Array | None
 
 
 def reduced_chunks(x: Array, axes: _Axes, keepdims: bool) -> Chunks:
@@ -63,20 +60,14 @@ _STRICT = (np.mean, np.var, np.std)
 
 
 @functools.cache
-def _options_of(core: Callable[..., Array]) -> frozenset[str]:
+def _options_of(core: _Core) -> frozenset[str]:
     return Options.__optional_keys__ & {*inspect.signature(core).parameters, "out", "split_every"}
 
 
 def _reduce(
-    numpy_function: Callable[..., NDArray],
-    core: Callable[..., Array],
-    a: ArrayLike,
-    axis: Axes,
-    keepdims: bool,
-    options: Options,
-    **own: Any,
+    function: _Function, core: _Core, a: ArrayLike, axis: Axes, keepdims: bool, options: Options, **own: Any
 ) -> Array:
-    """Reduce any array, with the arguments that all reductions share.
+    """Reduce any array as the NumPy `function` does, with the arguments that all reductions share.
 
     `core` reduces an array that the engine can represent, and its signature determines which options are supported.
     The `where` that `core` receives is already broadcast to the array's shape. For a masked array, `where` selects the
@@ -88,28 +79,28 @@ def _reduce(
         given = {name: value for name, value in options.items() if value is not None}
         if unknown := options.keys() - _options_of(core):
             raise TypeError(
-                f"{numpy_function.__name__}() got an unexpected keyword argument {builtins.min(unknown)!r}"
+                f"{function.__name__}() got an unexpected keyword argument {builtins.min(unknown)!r}"
             )
         check_split(given.pop("split_every", None))
         if given.get("where") is True:
             del given["where"]
     out = given.pop("out", None)
     x = asarray(a)
-    if x.ndim == 0 and isinstance(axis, Integral) and axis in (0, -1) and numpy_function not in _STRICT:
+    if x.ndim == 0 and isinstance(axis, Integral) and axis in (0, -1) and function not in _STRICT:
         axis = None
     axes = axes_of(axis, x.ndim)
     if x.dtype.hasobject:
         chunks = reduced_chunks(x, axes, keepdims)
-        result = _by_numpy(numpy_function, x, chunks, axis=axis, keepdims=keepdims, **own, **given)
+        result = _by_numpy(function, x, chunks, axis=axis, keepdims=keepdims, **own, **given)
     elif is_unresolved(x) or (given and is_unresolved(given)):
         fused = _before_selection(core, x, axes, keepdims, {**own, **given})
-        call = functools.partial(dispatch, numpy_function, x, axis=axis, keepdims=keepdims)
+        call = functools.partial(dispatch, function, x, axis=axis, keepdims=keepdims)
         result = call(**own, **given) if fused is None else fused
     else:
         if "where" in given:
             mask = astype(asarray(given["where"]), bool)
             given["where"] = from_node(node(elementwise.broadcast(mask, x.shape)), x.chunks, bool)
-        joined = None if given or keepdims else _over_windows(numpy_function, x, axes, **own)
+        joined = None if given or keepdims else _over_windows(function, x, axes, **own)
         result = core(x, axes, keepdims, **own, **given) if joined is None else joined
     return result if out is None else write(out, result, "unsafe")
 
@@ -126,7 +117,7 @@ _JOINING: dict[object, np.ufunc] = {
 
 
 def _over_windows(
-    function: Callable[..., NDArray], x: Array, axes: _Axes, dtype: DTypeLike | None = None, **_: object
+    function: _Function, x: Array, axes: _Axes, dtype: DTypeLike | None = None, **_: object
 ) -> Array | None:
     """Reduce sliding windows without building them; return None if `axes` are not the window axes of `x`."""
     source = state_of(x).windows
@@ -155,12 +146,11 @@ def _over_windows(
     return from_node(node(reduced), x.chunks[: reduced.ndim], reduced.dtype)
 
 
-def _windows_along(function: Callable[..., NDArray], x: Array, axis: int, length: int) -> Array:
+def _windows_along(function: _Function, x: Array, axis: int, length: int) -> Array:
     """Reduce the windows that slide along one axis."""
-    # Each block also reads the `length - 1` elements after it. To keep this overhead small, make blocks at least four
-    # windows long.
+    # Each block also reads the next `length - 1` elements. Blocks of at least four windows keep this overhead small.
     cuts = calls.long_cuts(x, axis, 4 * length, x.shape[axis] - length + 1)
-    spans = spans_along(x, axis, [(start, end + length - 1) for start, end in pairwise(cuts[axis])])
+    spans = arguments.spans_along(x, axis, [(start, end + length - 1) for start, end in pairwise(cuts[axis])])
     join = functools.partial(_joined, _JOINING[function], axis, length)
     return calls.on_blocks(join, f"{function.__name__} of windows", [(x, spans)], cuts, x.dtype)
 
@@ -187,7 +177,7 @@ def _joined(
 
 
 def _before_selection(
-    core: Callable[..., Array], x: Array, axes: _Axes, keepdims: bool, settings: dict[str, Any]
+    core: _Core, x: Array, axes: _Axes, keepdims: bool, settings: dict[str, Any]
 ) -> Array | None:
     """If `x` is ``y[mask]``, reduce `y` instead, so that the selected elements need no copy.
 
@@ -196,14 +186,13 @@ def _before_selection(
     selection = selection_of(x)
     if selection is None or is_unresolved([selection.values, selection.mask]):
         return None
-    chosen = settings.get("where")
-    if chosen is not None:
+    if (chosen := settings.get("where")) is not None:
         # If `where` was selected by the same mask as `x`, use its unfiltered values too.
         inner = selection_of(asarray(chosen))
         if inner is None or not is_same(inner.mask, selection.mask) or chosen.ndim != x.ndim:
             return None
         chosen = settings["where"] = elementwise.broadcast(inner.values, selection.values.shape)
-    # The masked axis is kept, so all rows can be reduced first, and the mask selects among the results.
+    # The mask selects along axis 0. If that axis is not reduced, reduce all rows, and select among the results.
     if 0 not in axes:
         result = core(selection.values, axes, keepdims, **settings)
         return apply_mask(result, selection.mask, reduced_chunks(x, axes, keepdims))
@@ -215,7 +204,7 @@ def _before_selection(
     return core(selection.values, axes, keepdims, **settings)
 
 
-def _by_numpy(function: Callable[..., NDArray], x: Array, chunks: Chunks, **settings: object) -> Array:
+def _by_numpy(function: _Function, x: Array, chunks: Chunks, **settings: object) -> Array:
     """Return an array for the call of a NumPy function on an array of objects."""
     # A trial call on one element gives the result's dtype. `keepdims` keeps the result an array, even of objects.
     probe = np.ones((1,) * x.ndim, x.dtype)
@@ -226,9 +215,7 @@ def _by_numpy(function: Callable[..., NDArray], x: Array, chunks: Chunks, **sett
     return promise(AwaitsElements(function, (x,), settings), chunks, dtype)
 
 
-def _fold(
-    x: Array, name: str, axes: _Axes, keepdims: bool, dtype: DTypeLike, numpy_function: Callable[..., NDArray]
-) -> Array:
+def _fold(x: Array, name: str, axes: _Axes, keepdims: bool, dtype: DTypeLike, function: _Function) -> Array:
     """Reduce in the engine, or block by block with NumPy if the engine does not support the dtype."""
     chunks = reduced_chunks(x, axes, keepdims)
     dtype = np.dtype(dtype)
@@ -243,8 +230,8 @@ def _fold(
     if expression is None:
         # Reduce each chunk, and then the results of the chunks. This is correct only for sums, products, minima and
         # maxima, so the other reductions call `_fold` only with dtypes that the engine supports.
-        name, first = numpy_function.__name__, functools.partial(numpy_function, axis=axes, keepdims=True)
-        last = functools.partial(numpy_function, axis=axes, keepdims=keepdims)
+        name, first = function.__name__, functools.partial(function, axis=axes, keepdims=True)
+        last = functools.partial(function, axis=axes, keepdims=keepdims)
         # Drop empty chunks, which have no minimum or maximum.
         x = x.rechunk({one: tuple(filter(None, x.chunks[one])) or (0,) for one in axes})
         return calls.whole(last, name, [_each_reduced(first, name, [x], axes)], chunks, dtype)
@@ -282,9 +269,8 @@ def sum_dtype(dtype: DType, wanted: DTypeLike | None = None) -> DType:
         np.add(np.empty(0, dtype), np.empty(0, dtype))  # raises NumPy's error: dates have no sum
     if wanted is not None:
         return np.dtype(wanted)
-    if dtype.kind in "bi" and dtype.itemsize < 8:
-        return np.dtype(np.int64)
-    return np.dtype(np.uint64) if dtype.kind == "u" and dtype.itemsize < 8 else dtype
+    is_narrow = dtype.kind in "biu" and dtype.itemsize < 8
+    return np.dtype(np.uint64 if dtype.kind == "u" else np.int64) if is_narrow else dtype
 
 
 # The types in which float16 and complex64 are summed.
@@ -305,10 +291,9 @@ def _total(
     x = _filled(x, where, ufunc.identity)
     # As in NumPy, dtype= converts the elements before they are combined, so each float is truncated.
     x = x if dtype is None else astype(x, kind)
-    if ufunc is np.add and x.dtype.char in _WIDER:
+    if ufunc is np.add and (wide := _WIDER.get(x.dtype.char)):
         # Sum in a wider type, because NumPy adds the rows of a block one by one without widening them. In float16,
         # for example, 2048 + 1 rounds to 2048.
-        wide = _WIDER[x.dtype.char]
         total = _fold(astype(x, wide), "sum", axes, keepdims, wide, np.sum)
         return _started(ufunc, astype(total, kind), initial)
     name, function = ("sum", np.sum) if ufunc is np.add else ("product", np.prod)
@@ -320,7 +305,7 @@ _prod = functools.partial(_total, np.multiply)
 
 
 def _mean(
-    x: Array, axes: _Axes, keepdims: bool = False, dtype: DTypeLike | None = None, where: Array | None = None
+    x: Array, axes: _Axes, keepdims: bool, dtype: DTypeLike | None = None, where: _Where = None
 ) -> Array:
     kind = np.dtype(dtype or (float if x.dtype.kind in "biu" else x.dtype))
     # Half and single precision are summed in double precision.
@@ -360,8 +345,8 @@ def _var(
         x = astype(x, np.result_type(x.dtype, float))
         middle = _mean(x, axes, keepdims=True, where=where) if mean is None else asarray(mean)
         squares = _sum(squared_magnitude(x - middle), axes, keepdims, where=where)
+    # Clamp the divisor at zero, as NumPy does, so that too few elements cannot give a negative variance.
     if where is None:
-        # Clamp the divisor at zero, as NumPy does, so that too few elements cannot give a negative variance.
         return astype(squares / builtins.max(count_along(x, axes) - ddof, 0), kind)
     return astype(squares / elementwise.apply(np.maximum, _sum(where, axes, keepdims) - ddof, 0), kind)
 
@@ -457,7 +442,7 @@ def std(
 
 
 @functools.cache
-def _root(core: Callable[..., Array]) -> Callable[..., Array]:
+def _root(core: _Core) -> _Core:
     @functools.wraps(core)
     def root(*args: object, **settings: object) -> Array:
         return elementwise.apply(np.sqrt, core(*args, **settings))
@@ -502,16 +487,11 @@ def limit_of(dtype: DType, sign: int) -> float:
 
 
 def _extreme(
-    function: Callable[..., NDArray],
-    combine: np.ufunc,
-    x: Array,
-    axes: _Axes,
-    keepdims: bool = False,
-    initial: object = None,
-    where: Array | None = None,
+    function: _Function, x: Array, axes: _Axes, keepdims: bool, initial: object = None, where: _Where = None
 ) -> Array:
     name, sign = ("minimum", 1) if function in (np.min, np.nanmin) else ("maximum", -1)
     skips_nan = function in (np.nanmin, np.nanmax)
+    combine: np.ufunc = (np.fmin if sign > 0 else np.fmax) if skips_nan else _JOINING[function]
     message = f"zero-size array to reduction operation {combine.__name__} which has no identity"
     # Excluded elements are usually replaced by `limit_of(dtype)`, but only real numbers have such a limit.
     if x.dtype.kind not in "biuf" and where is not None:
@@ -531,19 +511,21 @@ def _extreme(
     if count_along(x, axes) == 0:
         if initial is None:
             raise ValueError(message)
-        return _filled_like(x, axes, keepdims, initial)
+        return _filled_like(x, axes, keepdims, initial, x.dtype)
     fold = f"skip_{name}" if skips_nan and x.dtype.kind == "f" else name
     filled = x if where is None else _filled(x, where, limit_of(x.dtype, sign))
     result = _fold(filled, fold, axes, keepdims, x.dtype, function)
     if where is not None and initial is None:
-        # NumPy would require `initial=` with `where=`. We cannot, because `x[mask].min()` takes this path
-        # too. Raise an error only if the selection turns out to be empty when the array is computed.
+        # Unlike NumPy, do not require `initial=` with `where=`, because `x[mask].min()` takes this path too.
+        # Raise an error only if the selection turns out to be empty when the array is computed.
         return checked(result, _any(where, axes, keepdims), message)
     return _started(combine, result, initial)
 
 
 def checked(x: Array, good: Array, message: str) -> Array:
     """Return `x`, wrapped so that computing it raises ValueError if any element of `good` is false."""
+    if is_unresolved(x):
+        return dispatch(checked, x, good, message)
 
     def check(block: NDArray, good: NDArray) -> NDArray:
         if not np.all(good):
@@ -553,18 +535,14 @@ def checked(x: Array, good: Array, message: str) -> Array:
     return elementwise.updated(check, "check", x, good)
 
 
-def _filled_like(
-    x: Array, axes: _Axes, keepdims: bool, value: object, dtype: DTypeLike | None = None
-) -> Array:
+def _filled_like(x: Array, axes: _Axes, keepdims: bool, value: object, dtype: DTypeLike) -> Array:
     """Return the result of a reduction over no elements, which is filled with `value`."""
     chunks = reduced_chunks(x, axes, keepdims)
-    return creation.full([builtins.sum(parts) for parts in chunks], value, dtype or x.dtype, chunks)
+    return creation.full([builtins.sum(parts) for parts in chunks], value, dtype, chunks)
 
 
-_minimum = functools.partial(_extreme, np.min, np.minimum)
-_maximum = functools.partial(_extreme, np.max, np.maximum)
-_skip_minimum = functools.partial(_extreme, np.nanmin, np.fmin)
-_skip_maximum = functools.partial(_extreme, np.nanmax, np.fmax)
+_minimum, _skip_minimum = functools.partial(_extreme, np.min), functools.partial(_extreme, np.nanmin)
+_maximum, _skip_maximum = functools.partial(_extreme, np.max), functools.partial(_extreme, np.nanmax)
 
 
 def min(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
@@ -598,16 +576,15 @@ def ptp(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpa
     return _reduce(np.ptp, _ptp, a, axis, keepdims, options)
 
 
-def _any(x: Array, axes: _Axes, keepdims: bool = False, where: Array | None = None) -> Array:
+def _truth(function: _Function, x: Array, axes: _Axes, keepdims: bool, where: _Where = None) -> Array:
+    """Compute `np.all` as the minimum of booleans, or `np.any` as their maximum."""
+    name, neutral = ("minimum", True) if function is np.all else ("maximum", False)
     if not count_along(x, axes):
-        return _filled_like(x, axes, keepdims, False, bool)
-    return _fold(_filled(astype(x, bool), where, False), "maximum", axes, keepdims, bool, np.any)
+        return _filled_like(x, axes, keepdims, neutral, bool)
+    return _fold(_filled(astype(x, bool), where, neutral), name, axes, keepdims, bool, function)
 
 
-def _all(x: Array, axes: _Axes, keepdims: bool = False, where: Array | None = None) -> Array:
-    if not count_along(x, axes):
-        return _filled_like(x, axes, keepdims, True, bool)
-    return _fold(_filled(astype(x, bool), where, True), "minimum", axes, keepdims, bool, np.all)
+_any, _all = functools.partial(_truth, np.any), functools.partial(_truth, np.all)
 
 
 def any(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpack[Options]) -> Array:
@@ -629,7 +606,7 @@ def all(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options: Unpa
 
 
 def _index_of_extreme(
-    function: Callable[..., NDArray], x: Array, axes: _Axes, keepdims: bool = False, skips_nan: bool = False
+    function: _Function, x: Array, axes: _Axes, keepdims: bool = False, skips_nan: bool = False
 ) -> Array:
     if skips_nan and x.dtype.kind in "fc":
         numbers = ~elementwise.apply(np.isnan, x)
@@ -646,10 +623,8 @@ def _index_of_extreme(
     name = "where_minimum" if function is np.argmin else "where_maximum"
     if x.dtype.kind in "biuf" and x.dtype.isnative and x.dtype != np.float16:
         return _fold(x, name, axes, keepdims, np.int64, function)
-    # `_fold()` would reduce each chunk and then the chunks' results, which does not work for indices. So NumPy gets the
-    # whole array.
-    one = axes[0] if len(axes) == 1 else None
-    find = functools.partial(function, axis=one, keepdims=keepdims)
+    # NumPy gets the whole array, because `_fold()` would reduce the chunks' results again, which is wrong for indices.
+    find = functools.partial(function, axis=axes[0] if len(axes) == 1 else None, keepdims=keepdims)
     return calls.whole(find, name, [x], reduced_chunks(x, axes, keepdims), np.int64)
 
 
@@ -733,7 +708,7 @@ def average(
 
 
 @functools.cache
-def _without_nan(core: Callable[..., Array]) -> Callable[..., Array]:
+def _without_nan(core: _Core) -> _Core:
     """Return a reduction that excludes nan as it excludes the elements that `where` does not select."""
 
     @functools.wraps(core)
@@ -883,12 +858,7 @@ def nanargmax(a: ArrayLike, axis: Axes = None, keepdims: bool = False, **options
 
 
 def _scan(
-    a: ArrayLike,
-    axis: int | None,
-    dtype: DTypeLike | None,
-    out: Out,
-    method: str,
-    function: Callable[..., NDArray],
+    a: ArrayLike, axis: int | None, dtype: DTypeLike | None, out: Out, method: str, function: _Function
 ) -> Array:
     if method not in ("sequential", "blelloch"):
         raise ValueError(
@@ -898,7 +868,7 @@ def _scan(
     return result if out is None else write(out, result, "unsafe")
 
 
-def _scanned(x: Array, axis: int | None, dtype: DTypeLike | None, function: Callable[..., NDArray]) -> Array:
+def _scanned(x: Array, axis: int | None, dtype: DTypeLike | None, function: _Function) -> Array:
     if x.dtype.hasobject:
         chunks = x.chunks if axis is not None or x.ndim == 1 else ((x.size,),)
         return _by_numpy(function, x, chunks, axis=axis, dtype=dtype)
@@ -920,16 +890,13 @@ def _scanned(x: Array, axis: int | None, dtype: DTypeLike | None, function: Call
         scan = functools.partial(_scanned_block, axis, kind, wide, np.cumprod if neutral else np.cumsum)
         join = np.multiply if neutral else np.add
         return astype(scans.in_blocks(scan, join, function.__name__, x, axis, wide), kind)
-    expression = node(astype(astype(x, kind), wide)).scan(name, axis) if is_native else None
-    if expression is not None:
+    if is_native and (expression := node(astype(astype(x, kind), wide)).scan(name, axis)):
         return astype(from_node(expression, x.chunks, wide), kind)
     scan = functools.partial(function, axis=axis, dtype=kind)
     return calls.along(scan, function.__name__, x, [axis], [x.shape[axis]], kind)
 
 
-def _scanned_block(
-    axis: int, kind: DType, wide: DType, function: Callable[..., NDArray], block: NDArray
-) -> NDArray:
+def _scanned_block(axis: int, kind: DType, wide: DType, function: _Function, block: NDArray) -> NDArray:
     """Scan a NumPy array in the engine, whose loops are several times as fast as NumPy's across rows."""
     return _scanned(astype(asarray(block), kind), axis, wide, function).compute(scheduler="synchronous")
 
@@ -1017,7 +984,8 @@ def push(array: ArrayLike, n: int | None, axis: int) -> Array:
         return scans.in_blocks(fill, _last_present, "push", x, one, x.dtype)
     # Each block also reads the `n` elements before it.
     cuts = calls.long_cuts(x, one, 4 * n + 1, length)
-    spans = spans_along(x, one, [(builtins.max(start - n, 0), end) for start, end in pairwise(cuts[one])])
+    ranges = [(builtins.max(start - n, 0), end) for start, end in pairwise(cuts[one])]
+    spans = arguments.spans_along(x, one, ranges)
 
     def inner(_block: object, region: Region, blocks: list[NDArray]) -> NDArray:
         start, end = region[one]
@@ -1103,8 +1071,16 @@ def reduction(
         partial = _each_reduced(first, label, arrays, axes)
         result = calls.whole(last, label, [partial], reduced_chunks(x, axes, keepdims), dtype)
     else:
-        length = output_size if keepdims else None
-        result = _by_objects(first, last, label, arrays, axes, dtype, concatenate, length)
+        join = (np.ma if is_masked(x) else np).concatenate if concatenate else None
+
+        def aggregated(_block: object, boxes: list[NDArray]) -> object:
+            return last(_unboxed(boxes[0], tuple(sorted(axes)), join))
+
+        # Give each reduced axis a letter that the input lacks, so that each call gets all boxes along that axis.
+        kept = [("new", one) if one in axes else one for one in range(x.ndim) if keepdims or one not in axes]
+        chunks = [(output_size,) if isinstance(one, tuple) else x.chunks[one] for one in kept]
+        inputs = [(_each_boxed(first, label, arrays), range(x.ndim))]
+        result = blocks.call_blocks(aggregated, label, inputs, kept, chunks, blocks.promised(dtype, [x]))
     return result if out is None else write(out, result, "unsafe")
 
 
@@ -1122,44 +1098,22 @@ def _each_reduced(function: Callable[..., object], name: str, arrays: list[Array
     )
 
 
-def _by_objects(
-    first: Callable[..., object],
-    last: Callable[..., object],
-    name: str,
-    arrays: list[Array],
-    axes: _Axes,
-    dtype: DType,
-    concatenate: bool,
-    length: int | None,
-) -> Array:
-    """Reduce with functions that may return any object for a chunk. `length` is the length of kept axes."""
-    x = arrays[0]
-    # The functions may be sent to workers, so they must not hold the array.
-    counts, library = x.numblocks, np.ma if is_masked(x) else np
+def _each_boxed(function: Callable[..., object], name: str, arrays: list[Array]) -> Array:
+    """Apply a function to each chunk, and return an array that holds each result as a single object."""
+    letters, ones = range(arrays[0].ndim), [(1,) * count for count in arrays[0].numblocks]
 
     def boxed(_block: object, given: list[NDArray]) -> NDArray:
         # Assignment stores the result as one object, whereas np.array() would unpack a list or an array.
         box = np.empty(1, object)
-        box[0] = first(*given)
-        return box.reshape((1,) * len(counts))
+        box[0] = function(*given)
+        return box.reshape((1,) * len(letters))
 
-    def joined(things: Any, left: list[int]) -> Any:
-        if not left:
-            return things
-        parts = [joined(one, left[1:]) for one in things]
-        return library.concatenate(parts, left[0]) if concatenate else parts
+    return blocks.call_blocks(boxed, name, [(x, letters) for x in arrays], letters, ones, np.dtype(object))
 
-    def aggregated(_block: object, given: list[NDArray]) -> object:
-        return last(joined(given[0].reshape([counts[axis] for axis in sorted(axes)]).tolist(), sorted(axes)))
 
-    letters = list(range(x.ndim))
-    ones = [(1,) * count for count in x.numblocks]
-    boxes = blocks.call_blocks(
-        boxed, name, [(one, letters) for one in arrays], letters, ones, np.dtype(object)
-    )
-    # Give each reduced axis a letter that `boxes` lacks, so that each call gets all boxes along that axis.
-    kept = [
-        ("new", axis) if axis in axes else axis for axis in letters if axis not in axes or length is not None
-    ]
-    chunks = [(length,) if isinstance(one, tuple) else x.chunks[one] for one in kept]
-    return blocks.call_blocks(aggregated, name, [(boxes, letters)], kept, chunks, blocks.promised(dtype, [x]))
+def _unboxed(boxes: NDArray, axes: _Axes, join: _Function | None) -> object:
+    """Return the objects along `axes` in nested lists, one level for each axis; `join` concatenates each list."""
+    if not axes:
+        return boxes.item()
+    parts = [_unboxed(part, axes[1:], join) for part in np.split(boxes, boxes.shape[axes[0]], axes[0])]
+    return parts if join is None else join(parts, axes[0])

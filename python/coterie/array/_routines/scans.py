@@ -45,9 +45,8 @@ def in_blocks(scan: _Scan, join: _Join, name: str, x: Array, axis: int, dtype: D
     level, ranges, step = scanned, [(end - 1, end) for end in cuts[axis][1:]], 1
     while step < count:
         rows = [*cuts[:axis], list(range(len(ranges) + 1)), *cuts[axis + 1 :]]
-        level = calls.on_blocks(
-            total, f"totals of {name}", [(level, spans_along(x, axis, ranges))], rows, dtype
-        )
+        below = level, spans_along(x, axis, ranges)
+        level = calls.on_blocks(total, f"totals of {name}", [below], rows, dtype)
         ends = [block // step for block in range(count)]
         inputs.append((level, spans_along(x, axis, [(end - end % _FAN, end) for end in ends])))
         ranges, step = list(pairwise([*range(0, len(ranges), _FAN), len(ranges)])), step * _FAN

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import math
 from collections.abc import Sequence
@@ -62,10 +63,8 @@ def unique(
     shape = (ar.shape[along],) if along is not None else ar.shape if ndim == ar.ndim else (ar.size,)
     inverse = [(length,) for length in shape]
     others = [inverse if name == "return_inverse" else [unknown] for name in wanted if wanted[name]]
-    return (
-        promise(Part(call, 0), chunks, ar.dtype),
-        *(promise(Part(call, number), one, np.int64) for number, one in enumerate(others, 1)),
-    )
+    values = promise(Part(call, 0), chunks, ar.dtype)
+    return values, *(promise(Part(call, number), one, np.int64) for number, one in enumerate(others, 1))
 
 
 def _distinct_of_pieces(ar: Array, most: float = math.inf) -> Array:
@@ -113,16 +112,13 @@ class _Distinct(Unresolved):
         # Limit the number of distinct values, because merging needs several arrays with eight bytes for each.
         # Booleans and float16, which `ranking.sorts` rejects, have so few possible values that they need no limit.
         most = resolver.limit / 128 if ranking.sorts(ar.dtype) else math.inf
-        try:
+        with contextlib.suppress(ranking.TooManyError):
             if ranking.is_large(ar) and not (self._index or self._counts):
                 return [np.unique(_distinct_of_pieces(ar, most).compute())]
             if ranking.is_large(ar) and not self._index and running.engine_for([ar]) is not None:
                 return _counted_by_pieces(ar)
             return ranking.distinct(resolver.compute(ar), self._index, self._counts, most)
-        except ranking.TooManyError:
-            pass
-        # Call the fallback outside the `except` block, where the traceback would keep the pieces found so far in
-        # memory.
+        # Do not sort in an `except` block, whose traceback would keep the pieces found so far in memory.
         return self._by_sorting(resolver, ar.ravel())
 
     def _by_sorting(self, resolver: Resolver, flat: Array) -> list[Array]:
@@ -138,18 +134,15 @@ class _Distinct(Unresolved):
             # Initialize each index to `flat.size`. `first_indices` then lowers it to the value's first occurrence.
             first = creation.full(values.shape, flat.size, np.int64)
             arrays = [flat, values, first]
-            outputs.append(
-                calls.whole(ranking.first_indices, "unique", arrays, first.chunks, np.int64, overwrites=True)
-            )
+            first = calls.whole(ranking.first_indices, "unique", arrays, first.chunks, "i8", overwrites=True)
+            outputs.append(first)
         if self._counts:
             # A value's count is the distance from the start of its run to that of the next one.
             outputs.append(diff(creation.arange(flat.size)[is_first], append=flat.size))
         return outputs
 
 
-def _distinct(
-    ar: Array, return_index: bool, return_inverse: bool, return_counts: bool
-) -> Array | tuple[Array, ...]:
+def _distinct(ar: Array, return_index: bool, return_inverse: bool, return_counts: bool) -> object:
     """Return the distinct elements of a large array of numbers, within the memory limit."""
     call = _Distinct(ar, return_index, return_counts)
     dtypes = [ar.dtype, *(np.dtype(np.int64) for is_wanted in (return_index, return_counts) if is_wanted)]
@@ -184,9 +177,8 @@ def isin(
     >>> da.isin(da.arange(4), [1, 3]).compute()
     array([False,  True, False,  True])
     """
-    element = asarray(element)
+    element, tests = asarray(element), asarray(test_elements)
     find = functools.partial(np.isin, assume_unique=assume_unique, invert=invert, kind=kind)
-    tests = asarray(test_elements)
     letters = [range(element.ndim), [None] * tests.ndim]
     return calls.in_pieces(find, "isin", [element, tests], letters, range(element.ndim), element.chunks, bool)
 
