@@ -40,21 +40,18 @@ def __dir__() -> list[str]:
 _TO_HALF, _FROM_HALF = ("rfft", "ihfft"), ("irfft", "hfft")
 # For shorter lines of real numbers, the complex transform is as fast as the real one.
 _LONG_LINE = 64
+_Transform = Callable[..., NDArray]
+_Lengths = Mapping[int, int | None]
 
 
 def _transformed(
-    function: Callable[..., NDArray],
-    kind: str,
-    a: Array,
-    lengths: Mapping[int, int | None],
-    norm: str | None,
-    dtype: DTypeLike | None,
-    is_multi_axis: bool = False,
+    function: _Transform, kind: str, a: Array, lengths: _Lengths, norm: str | None, dtype: DTypeLike | None
 ) -> Array:
     """Transform along the axes that are the keys of `lengths`, after truncating or zero-padding them to its values.
 
-    `function` takes a single length and axis, or with `is_multi_axis` a sequence of each.
+    `function` has the signature of the NumPy function named `kind`, such as "rfft" or "rfftn".
     """
+    is_multi_axis, kind = kind.endswith(("2", "n")), kind.rstrip("2n")
     axes = tuple(lengths)
     points = [known_shape(a)[axis] if length is None else length for axis, length in lengths.items()]
     if kind in _FROM_HALF and lengths[axes[-1]] is None:
@@ -151,7 +148,7 @@ def fft_wrap(
             along: known_shape(a)[along] if n == -1 else n for along, n in zip(all_axes, lengths, strict=True)
         }
         if module is not np.fft:  # another module may have no functions for single axes
-            return _transformed(fft_func, one, a, points, norm, dtype, is_multi_axis=True)
+            return _transformed(fft_func, kind, a, points, norm, dtype)
         # As in NumPy, the real transform runs along the last axis. It is the first step of a forward transform, and the
         # last step of an inverse one.
         for along in all_axes if one == "irfft" else all_axes[::-1]:

@@ -20,15 +20,16 @@ import importlib.util
 import math
 from collections.abc import Callable, Sequence
 from itertools import pairwise
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import numpy as np
+from numpy.linalg import LinAlgError
 
 from coterie.array import random
 from coterie.array._core import calls, chunking
 from coterie.array._core.base import Array, is_unresolved, known_shape
 from coterie.array._core.dispatch import dispatch
-from coterie.array._core.types import ArrayLike, Axes, DTypeLike, NDArray
+from coterie.array._core.types import ArrayLike, Axes, DTypeLike, NDArray, Shape
 from coterie.array._routines import elementwise, factors, reductions
 from coterie.array._routines.arguments import axes_of
 from coterie.array._routines.array_api import matrix_transpose, vecdot
@@ -44,7 +45,8 @@ __all__ = [
     "solve_triangular", "svd", "svd_compressed", "svdvals", "tensordot", "trace", "tsqr", "vecdot", "vector_norm",
 ]  # fmt: skip
 
-_T = TypeVar("_T")
+# A function of NumPy's or SciPy's on matrices. It returns an array, or several.
+_Function = Callable[..., Any]
 # The number of elements in a piece of a tall matrix. A piece of this size stays in the cache while it is factorized.
 _PIECE = 1 << 17
 
@@ -78,18 +80,11 @@ def _matrix(a: ArrayLike, is_square: bool = False, several: bool = True) -> Arra
     """Convert a matrix to floats. A stack of matrices is accepted too, unless `several` is false."""
     a = elementwise.asarray(a)
     if a.ndim < 2 or (a.ndim > 2 and not several) or (is_square and known_shape(a)[-2] != a.shape[-1]):
-        raise np.linalg.LinAlgError(
-            f"a {'square ' * is_square}matrix is needed, not an array of shape {a.shape}"
-        )
+        raise LinAlgError(f"a {'square ' * is_square}matrix is needed, not an array of shape {a.shape}")
     return elementwise.as_inexact(a)
 
 
-def _results(
-    function: Callable[..., Sequence[ArrayLike]],
-    name: str,
-    arrays: Sequence[Array],
-    shapes: Sequence[tuple[int, ...]],
-) -> list[Array]:
+def _results(function: _Function, name: str, arrays: Sequence[Array], shapes: Sequence[Shape]) -> list[Array]:
     """Call a function once on whole matrices, and return its several results.
 
     A single input may be a stack of matrices, which is computed piece by piece. `shapes` has the shape of each
@@ -106,8 +101,7 @@ def _results(
         return np.concatenate([np.reshape(one, (*blocks[0].shape[:-2], 1, size)) for one, size in parts], -1)
 
     if batch:
-        (many,) = arrays
-        joined = calls.along(call, name, many, [many.ndim - 2, many.ndim - 1], [1, sum(sizes)], dtype)
+        joined = calls.along(call, name, arrays[0], [len(batch), len(batch) + 1], [1, sum(sizes)], dtype)
     else:
         joined = calls.whole(call, name, arrays, ((1,), (sum(sizes),)), dtype)
     return [
@@ -116,13 +110,11 @@ def _results(
     ]
 
 
-def _result(
-    function: Callable[..., ArrayLike], name: str, arrays: Sequence[Array], shape: tuple[int, ...]
-) -> Array:
+def _result(function: _Function, name: str, arrays: Sequence[Array], shape: Shape) -> Array:
     return _results(lambda *blocks: [function(*blocks)], name, arrays, [shape])[0]
 
 
-def _without_threads(function: Callable[..., _T], a: Array) -> Callable[..., _T]:
+def _without_threads(function: _Function, a: Array) -> _Function:
     """Make a factorization single-threaded if the matrix is small.
 
     Otherwise it would wake OpenBLAS's threads, which would then busy-wait while the engine runs its next pass.
@@ -141,13 +133,11 @@ def _lapack(name: str, *matrices: NDArray, **settings: object) -> list[NDArray]:
 
     *outputs, info = scipy.linalg.get_lapack_funcs(name, matrices)(*matrices, **settings)
     if info and name != "getrf":  # a singular matrix still has LU factors
-        raise np.linalg.LinAlgError(
-            "Matrix is not positive definite" if name[:2] == "po" else "Singular matrix"
-        )
+        raise LinAlgError("Matrix is not positive definite" if name[:2] == "po" else "Singular matrix")
     return outputs
 
 
-def _in_place(function: Callable[..., NDArray], name: str, *matrices: Array) -> Array:
+def _in_place(function: _Function, name: str, *matrices: Array) -> Array:
     """Call a function that overwrites its last matrix, and return that matrix."""
     # Use at least single precision, because LAPACK has no routines for float16.
     dtype = np.result_type(*(one.dtype for one in matrices), np.float32)
@@ -333,8 +323,7 @@ def svd_compressed(
     state = seed if hasattr(seed, "standard_normal") else random.default_rng(seed)
     space = matmul(a, state.standard_normal(size=(columns, size)).astype(a.real.dtype))
     for number in range(n_power_iter):
-        # Without orthogonalization, rounding errors would soon hide all vectors except that of the largest singular
-        # value.
+        # Without orthogonalization, rounding errors would soon hide all singular vectors except the first.
         if iterator == "QR" or (number and number % 4 == 0):
             space = qr(kept(space))[0]
             space = qr(kept(matmul(a.conj().T, space)))[0]
@@ -404,12 +393,7 @@ def solve(a: ArrayLike, b: ArrayLike, sym_pos: object = None, assume_a: str = "g
 
 
 def _solved(
-    function: Callable[..., NDArray],
-    name: str,
-    a: ArrayLike,
-    b: ArrayLike,
-    routine: str | None,
-    **flags: bool,
+    function: _Function, name: str, a: ArrayLike, b: ArrayLike, routine: str | None, **flags: bool
 ) -> Array:
     """Solve systems of equations with `function`, piece by piece; `b` may be a single vector.
 
@@ -497,7 +481,7 @@ def slogdet(a: ArrayLike) -> _SlogdetResult:
     return _SlogdetResult(sign, logarithm.real)
 
 
-def _of_triangle(function: Callable[..., _T], triangle: str) -> Callable[..., _T]:
+def _of_triangle(function: _Function, triangle: str) -> _Function:
     """Bind `UPLO`, which tells a NumPy function to read the lower or the upper triangle of symmetric matrices."""
     if triangle not in ("L", "U", "l", "u"):
         raise ValueError(f"UPLO must be 'L' or 'U', not {triangle!r}")
@@ -648,14 +632,14 @@ def matrix_power(x: ArrayLike, n: int, /) -> Array:
     _matrix(x, is_square=True)
     factor = inv(x) if n < 0 else x
     # Repeated squaring. The last square is never used, but costs nothing, as it is never computed.
-    power = None
+    powers = []
     for digit in reversed(f"{abs(n):b}"):
         if digit == "1":
-            power = factor if power is None else matmul(power, factor)
+            powers.append(factor)
         factor = matmul(factor, factor)
-    if power is None:
-        power = elementwise.broadcast(eye(x.shape[-1], dtype=x.dtype), x.shape)
-    return power.copy()
+    if not powers:
+        return elementwise.broadcast(eye(x.shape[-1], dtype=x.dtype), x.shape)
+    return functools.reduce(matmul, powers).copy()
 
 
 def cross(x1: ArrayLike, x2: ArrayLike, /, *, axis: int = -1) -> Array:
@@ -698,7 +682,6 @@ def vector_norm(
         return norm(x, ord, axis, keepdims)
     axes = axes_of(axis, x.ndim)
     others = [one for one in range(x.ndim) if one not in axes]
-    flat = x.transpose([*others, *axes])
-    flat = flat.reshape([*flat.shape[: len(others)], math.prod(flat.shape[len(others) :])])
-    norms = norm(flat, ord, -1)
+    shape = [*(x.shape[one] for one in others), math.prod(x.shape[one] for one in axes)]
+    norms = norm(x.transpose([*others, *axes]).reshape(shape), ord, -1)
     return norms.reshape([1 if one in axes else n for one, n in enumerate(x.shape)]) if keepdims else norms

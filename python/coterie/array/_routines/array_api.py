@@ -99,15 +99,13 @@ def _ordered(
     if math.isnan(x.size):
         return dispatch(_ordered, x, one, descending, stable, kind, as_indices)
     function: Callable[..., NDArray] = np.argsort if as_indices else np.sort
-    dtype = np.dtype(np.int64 if as_indices else x.dtype)
-    # Stability matters only for indices, so values can use the quick, unstable sort.
+    # Only the indices reveal the order of equal numbers, so values can use the quick, unstable sort.
     is_quick = not as_indices and ranking.sorts(x.dtype)
     if x.ndim == 1 and x.size > calls.PIECE and is_quick:
         # To sort floats in descending order, negate them. Reversing would put nan first, but NumPy puts it last.
         is_negated = descending and x.dtype.kind == "f"
-        ordered = calls.whole(
-            ranking.sort, "sort", [-x if is_negated else x], x.chunks, dtype, overwrites=True
-        )
+        keys = -x if is_negated else x
+        ordered = calls.whole(ranking.sort, "sort", [keys], x.chunks, x.dtype, overwrites=True)
         return -ordered if is_negated else ordered[::-1] if descending else ordered
 
     def order(block: NDArray) -> NDArray:
@@ -121,15 +119,15 @@ def _ordered(
             values = np.take_along_axis(block, ordered, one) if as_indices else ordered
             # Move nan back to the end. Complex values with nan only in the imaginary part come before the other nans,
             # and nan + nanj comes last.
-            rank = np.isnan(values)
-            if block.dtype.kind == "c":
-                rank = 2 * np.isnan(values.real) + np.isnan(values.imag)
+            is_complex = block.dtype.kind == "c"
+            rank = 2 * np.isnan(values.real) + np.isnan(values.imag) if is_complex else np.isnan(values)
             ordered = np.take_along_axis(ordered, np.argsort(rank, axis=one, stable=True), one)
         # The indices refer to the reversed line, so convert them back.
         return block.shape[one] - 1 - ordered if as_indices else ordered
 
     if x.dtype.hasobject:
         return dispatch(order, x)
+    dtype = np.dtype(np.int64 if as_indices else x.dtype)
     return calls.along(order, function.__name__, x, [one], [x.shape[one]], dtype)
 
 

@@ -237,12 +237,11 @@ def arange(
         raise TypeError("arange() requires stop to be specified.")
     if stop is None:
         start, stop = 0, start
-    start = 0 if start is None else start
-    step = 1 if step is None else step
+    start, step = 0 if start is None else start, 1 if step is None else step
     start, stop, step = _with_time_unit(dtype, start, stop, step)
     if isinstance(start, np.datetime64) and not isinstance(stop, (np.datetime64, str)):
         stop = start + stop  # as in NumPy, `stop` is then a duration
-    # Find the dtype from empty ranges at `start` and at `stop`.
+    # Let NumPy choose the dtype. Empty ranges at `start` and at `stop` give it without allocating any element.
     kind = np.result_type(*(np.arange(*(one, one, step), dtype=dtype).dtype for one in (start, stop)))
     if kind.kind in "mM":
         return _dates(start, stop, step, kind, chunks)
@@ -377,6 +376,7 @@ def tri(
 def _ordered(
     compare: np.ufunc, rows: int, columns: int | None, k: int, dtype: DTypeLike, chunks: ChunksLike
 ) -> Array:
+    """Return the matrix whose elements are ``compare(column, row + k)``."""
     shape = (int(rows), int(rows if columns is None else columns))
     normalized = chunking.normalize(chunks, shape, np.dtype(dtype))
     row, column = _count(shape[0], -1), _count(shape[1], -1)
@@ -419,10 +419,8 @@ def meshgrid(
     if indexing == "xy" and len(arrays) > 1:
         # The first coordinate, x, runs along the columns.
         order[:2] = [1, 0]
-    placed = [
-        array[tuple(slice(None) if axis == order[position] else None for axis in range(len(arrays)))]
-        for position, array in enumerate(arrays)
-    ]
+    keys = [tuple(slice(None) if axis == own else None for axis in range(len(arrays))) for own in order]
+    placed = [array[key] for array, key in zip(arrays, keys, strict=True)]
     if sparse or not arrays:
         return tuple(placed)
     shape = elementwise.shape_of(placed)
@@ -494,7 +492,7 @@ def from_array(
         raise ValueError("x is already a chunked array; use x.rechunk() to change its chunks")  # noqa: TRY004 - dask raises this type
     if isinstance(x, np.ma.MaskedArray):
         return from_numpy(x, chunks, copy)
-    if not (meta is None or isinstance(meta, (np.ndarray, np.generic))):
+    if not isinstance(meta, np.ndarray | np.generic | None):
         raise TypeError(
             f"meta= must be a NumPy array, not {type(meta).__name__}: chunks can only be NumPy arrays"
         )

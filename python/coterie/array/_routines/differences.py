@@ -56,14 +56,13 @@ def ediff1d(ary: ArrayLike, to_end: object = None, to_begin: object = None) -> A
     ary = asarray(ary).ravel()
     parts = [ary[1:] - ary[:-1]]
     for name, end in (("to_end", to_end), ("to_begin", to_begin)):
-        if end is None:
-            continue
-        end = asarray(end).ravel()  # noqa: PLW2901 - only converts it
-        if not np.can_cast(end.dtype, ary.dtype, "same_kind"):
-            raise TypeError(
-                f"dtype of `{name}` must be compatible with input `ary` under the `same_kind` rule"
-            )
-        parts.insert(len(parts) if name == "to_end" else 0, astype(end, ary.dtype))
+        if end is not None:
+            flat = asarray(end).ravel()
+            if not np.can_cast(flat.dtype, ary.dtype, "same_kind"):
+                raise TypeError(
+                    f"dtype of `{name}` must be compatible with input `ary` under the `same_kind` rule"
+                )
+            parts.insert(len(parts) if name == "to_end" else 0, astype(flat, ary.dtype))
     return concatenate(parts) if len(parts) > 1 else parts[0]
 
 
@@ -80,9 +79,8 @@ def gradient(f: ArrayLike, *varargs: ArrayLike, axis: Axes = None, edge_order: i
     spacing = list(varargs) * len(axes) if len(varargs) == 1 else list(varargs) or [1.0] * len(axes)
     if len(spacing) != len(axes):
         raise TypeError("invalid number of arguments")
-    # Compute chunked coordinates first. Otherwise NumPy would dispatch each block's `np.gradient` call back to this
-    # function.
-    spacing = [np.asarray(step) if isinstance(step, Array) else deepcopy(step) for step in spacing]
+    # Compute chunked coordinates now, or NumPy would dispatch each block's `np.gradient` call back to this function.
+    spacing = [np.array(one) if isinstance(one, Array) or np.ndim(one) else deepcopy(one) for one in spacing]
     gradients = [_slopes(f, step, one, edge_order, dtype) for one, step in zip(axes, spacing, strict=True)]
     return gradients[0] if len(gradients) == 1 else gradients
 
@@ -95,10 +93,8 @@ def _slopes(f: Array, step: Any, axis: int, edge_order: Any, dtype: DTypeLike) -
             "Shape of array too small to calculate a numerical gradient, "
             "at least (edge_order + 1) elements are required."
         )
-    if np.ndim(step):
-        step = np.array(step)
-        if step.shape != (length,):
-            raise ValueError(f"distances must be scalars, or match the length of the axis, {length}")
+    if np.shape(step) not in ((), (length,)):
+        raise ValueError(f"distances must be scalars, or match the length of the axis, {length}")
     cuts = calls.block_cuts(f)
     # Each block reads `halo` more elements on both sides. That is enough for the one-sided formula at the ends of the
     # axis, even if the block has only one element.

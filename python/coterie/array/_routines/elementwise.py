@@ -113,10 +113,7 @@ def apply(ufunc: np.ufunc, *operands: Any) -> Any:
         compare = operator.eq if ufunc is np.equal else operator.ne
         return mapped(compare, compare.__name__, list(map(asarray, operands)), bool)
     try:
-        arrays = [
-            one if isinstance(one, Array) else _scalar(one, kind)
-            for one, kind in zip(operands, resolved, strict=False)
-        ]
+        arrays = list(map(_as_operand, operands, resolved))
     except OverflowError:
         # NumPy allows an integer that does not fit the array's dtype, but only in comparisons.
         if ufunc.__name__ not in _COMPARISONS:
@@ -148,12 +145,12 @@ def _nodes(
         expression = ArrayNode.map(name, [node for node in nodes if node], list(shape))
         if expression is not None:
             return [expression]
-    return [
-        calls.elementwise(
-            ufunc if ufunc.nout == 1 else functools.partial(_one_of, ufunc, index), name, arrays, shape, kind
-        )
-        for index, kind in enumerate(resolved[ufunc.nin :])
-    ]
+
+    def output(index: int) -> Callable[..., object]:
+        return ufunc if ufunc.nout == 1 else lambda *blocks: ufunc(*blocks)[index]
+
+    kinds = resolved[ufunc.nin :]
+    return [calls.elementwise(output(index), name, arrays, shape, kind) for index, kind in enumerate(kinds)]
 
 
 def mapped(function: Callable[..., object], name: str, arrays: Sequence[Array], dtype: DTypeLike) -> Array:
@@ -177,12 +174,9 @@ def _unbounded(number: int) -> Array:
     return asarray(number if -(1 << 63) <= number < 1 << 64 else math.copysign(math.inf, number))
 
 
-def _one_of(ufunc: np.ufunc, index: int, *blocks: NDArray) -> NDArray:
-    return ufunc(*blocks)[index]
-
-
-def _scalar(value: object, dtype: DType) -> Array:
-    return from_node(ArrayNode.memory(np.asarray(value, dtype)), (), dtype)
+def _as_operand(one: object, dtype: DType) -> Array:
+    """Convert a number to an array of this dtype without axes. An array is returned unchanged."""
+    return one if isinstance(one, Array) else from_node(ArrayNode.memory(np.asarray(one, dtype)), (), dtype)
 
 
 def cast(array: Array, dtype: DType) -> ArrayNode | None:
@@ -222,8 +216,7 @@ def astype(array: Array, dtype: DTypeLike, casting: Casting = "unsafe") -> Array
         return promise(AwaitsElements(_method("astype"), [array, dtype], {}), array.chunks, dtype)
     if not dtype.itemsize:  # such as str: NumPy chooses the length
         dtype = np.zeros(1, array.dtype).astype(dtype).dtype
-    converted = cast(array, dtype)
-    if converted is None:
+    if (converted := cast(array, dtype)) is None:
         return mapped(lambda block: block.astype(dtype), "astype", [array], dtype)
     return from_node(converted, array.chunks, dtype)
 
@@ -273,12 +266,9 @@ def view(array: Array, dtype: DTypeLike) -> Array:
         raise ValueError(
             f"the last axis of an array of shape {array.shape} and {array.dtype} cannot be divided into {dtype}"
         )
-
-    def viewed(block: NDArray) -> NDArray:
-        return np.ascontiguousarray(block).view(dtype)
-
     # The bytes of neighbouring elements are regrouped, so a block needs whole lines of the last axis.
-    return calls.along(viewed, "view", array, [array.ndim - 1], [length], dtype)
+    last = array.ndim - 1
+    return calls.along(lambda x: np.ascontiguousarray(x).view(dtype), "view", array, [last], [length], dtype)
 
 
 @like(np.real, elementwise=True)
@@ -302,7 +292,7 @@ def imag(x: ArrayLike) -> Array:
     x = asarray(x)
     if x.dtype.kind == "c":
         return mapped(np.imag, "imag", [x], np.empty(0, x.dtype).real.dtype)
-    zero = _scalar(np.zeros((), x.dtype), x.dtype)
+    zero = _as_operand(np.zeros((), x.dtype), x.dtype)
     return from_node(node(zero).broadcast(list(x.shape)), x.chunks, x.dtype)
 
 
@@ -342,7 +332,7 @@ def where(condition: ArrayLike, x: object = None, y: object = None) -> Any:
         return asarray(condition).nonzero()
     if any(map(has_mask, (condition, x, y))):
         return MASK_RULES[np.where](np.where, where, condition, x, y)
-    # The unused operand can be dropped only if it has the same shape and dtype as the chosen one.
+    # A scalar condition picks one operand. The other can be dropped only if it affects neither shape nor dtype.
     is_alike = isinstance(x, Array) and isinstance(y, Array) and (x.shape, x.dtype) == (y.shape, y.dtype)
     if is_alike and np.isscalar(condition):
         return x if condition else y
@@ -357,8 +347,7 @@ def _either(condition: ArrayLike, x: object, y: object) -> Array:
     chunks = chunks_of([mask, *arrays], shape)
     yes, no = (astype(array, dtype) for array in arrays)
     expression = ArrayNode.select(node(mask), node(yes), node(no), list(shape))
-    if expression is None:
-        expression = calls.elementwise(np.where, "where", [mask, yes, no], shape, dtype)
+    expression = expression or calls.elementwise(np.where, "where", [mask, yes, no], shape, dtype)
     return from_node(expression, chunks, dtype)
 
 
@@ -372,10 +361,8 @@ def _of_one_type(things: Iterable[object]) -> tuple[list[Array], DType]:
     given = _operands(things)
     dtype = _common_dtype(given)
     # As in NumPy, a number that does not fit the dtype is truncated.
-    arrays = [
-        one if isinstance(one, Array) else _scalar(np.asarray(one).astype(dtype), dtype) for one in given
-    ]
-    return arrays, dtype
+    converted = (one if isinstance(one, Array) else np.asarray(one).astype(dtype) for one in given)
+    return [_as_operand(one, dtype) for one in converted], dtype
 
 
 @like(np.clip, elementwise=True)

@@ -34,8 +34,7 @@ def pad(array: ArrayLike, pad_width: Any, mode: Any = "constant", **kwargs: Any)
     array, kwargs = asarray(array), kwargs if callable(mode) else deepcopy(kwargs)
     if isinstance(pad_width, dict):
         given = {axis_of(axis, array.ndim): width for axis, width in pad_width.items()}
-        pad_width = [given.get(axis, 0) for axis in range(array.ndim)]
-        pad_width = [(one, one) if np.ndim(one) == 0 else one for one in pad_width]
+        pad_width = [np.broadcast_to(given.get(axis, 0), 2) for axis in range(array.ndim)]
     widths = np.broadcast_to(pad_width, (array.ndim, 2)).astype(int).tolist()
     if any(width < 0 for pair in widths for width in pair):
         raise ValueError("index can't contain negative values")
@@ -46,9 +45,7 @@ def pad(array: ArrayLike, pad_width: Any, mode: Any = "constant", **kwargs: Any)
     # Other modes and arguments need NumPy, which gets the whole array.
     if mode not in modes or kwargs.keys() - {"constant_values", "stat_length"}:
         whole = tuple((length + sum(pair),) for length, pair in zip(array.shape, widths, strict=True))
-        return calls.whole(
-            lambda block: np.pad(block, widths, mode, **kwargs), "pad", [array], whole, array.dtype
-        )
+        return calls.whole(lambda x: np.pad(x, widths, mode, **kwargs), "pad", [array], whole, array.dtype)
     constants = np.broadcast_to(kwargs.get("constant_values", 0), (array.ndim, 2))
     padded = array.copy()
     # Each axis pads the result of the earlier axes, which fills the corners as NumPy does.
@@ -59,9 +56,8 @@ def pad(array: ArrayLike, pad_width: Any, mode: Any = "constant", **kwargs: Any)
                 continue
             if mode in ("constant", "empty"):
                 chunks = [*padded.chunks[:axis], (width,), *padded.chunks[axis + 1 :]]
-                border = astype(
-                    full(list(map(sum, chunks)), constants[axis][side], chunks=chunks), array.dtype
-                )
+                shape = list(map(sum, chunks))
+                border = astype(full(shape, constants[axis][side], chunks=chunks), array.dtype)
             elif mode in _SUMMARIES:
                 length = np.broadcast_to(np.asarray(kwargs.get("stat_length")), (array.ndim, 2))[axis][side]
                 border = _summary(padded, axis, width, mode, length, side)

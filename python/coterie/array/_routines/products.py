@@ -7,6 +7,7 @@ import functools
 import os
 import string
 import threading
+from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
 from types import EllipsisType
 from typing import Any, TypeVar
@@ -33,11 +34,8 @@ _T = TypeVar("_T")
 def _openblas(paths: tuple[str, ...]) -> list[tuple[Callable[[], int], Callable[[int], None]]]:
     """Return the getter and setter of the thread count of each loaded OpenBLAS. NumPy and SciPy bring one each."""
     libraries = []
-    for path in paths:
-        if "openblas" not in path.rsplit("/", 1)[1]:
-            continue
-        # The library is already loaded, so this does not load a second copy.
-        library = ctypes.CDLL(path)
+    # The libraries are already loaded, so `CDLL` does not load second copies.
+    for library in (ctypes.CDLL(path) for path in paths if "openblas" in path.rsplit("/", 1)[1]):
         # In wheels, the symbols have the prefix `scipy_`. In builds with 64-bit integers, they have the suffix `64_`.
         for name in ("scipy_openblas_{}64_", "openblas_{}64_", "scipy_openblas_{}", "openblas_{}"):
             if hasattr(library, name.format("get_num_threads")):
@@ -103,10 +101,8 @@ def _is_stored(array: Array) -> bool:
     memory = last_operation(node(array)) if node(array).is_memory else None
     if not isinstance(memory, Memory):
         return False
-    strides = np.asarray(memory.elements).strides
-    return array.size <= calls.PIECE or all(
-        stride or length == 1 for stride, length in zip(strides, array.shape, strict=True)
-    )
+    axes = zip(np.asarray(memory.elements).strides, array.shape, strict=True)
+    return array.size <= calls.PIECE or all(stride or length == 1 for stride, length in axes)
 
 
 def _product(
@@ -198,9 +194,8 @@ def tensordot(lhs: ArrayLike, rhs: ArrayLike, axes: Any = 2) -> Array:
     lhs, rhs = asarray(lhs), asarray(rhs)
     if isinstance(axes, (int, np.integer)):
         axes = (range(lhs.ndim - axes, lhs.ndim), range(axes))
-    left, right = (
-        [axis_of(axis, x.ndim) for axis in as_tuple(one)] for x, one in zip((lhs, rhs), axes, strict=True)
-    )
+    first, second = map(as_tuple, axes)
+    left, right = [axis_of(one, lhs.ndim) for one in first], [axis_of(one, rhs.ndim) for one in second]
     if [lhs.shape[axis] for axis in left] != [rhs.shape[axis] for axis in right]:
         raise ValueError(f"shape-mismatch for sum: {lhs.shape} along {left}, and {rhs.shape} along {right}")
     chunks = [parts for axis, parts in enumerate(lhs.chunks) if axis not in left]
@@ -210,9 +205,8 @@ def tensordot(lhs: ArrayLike, rhs: ArrayLike, axes: Any = 2) -> Array:
         [("sum", right.index(axis)) if axis in right else ("right", axis) for axis in range(rhs.ndim)],
     ]
     output = [letter for axes in letters for letter in axes if letter[0] != "sum"]
-    return _product(
-        lambda a, b: np.tensordot(a, b, (left, right)), "tensordot", [lhs, rhs], letters, output, chunks
-    )
+    multiply = functools.partial(np.tensordot, axes=(left, right))
+    return _product(multiply, "tensordot", [lhs, rhs], letters, output, chunks)
 
 
 @like(np.einsum)
@@ -283,22 +277,14 @@ def _einsum_axes(subscripts: str, arrays: list[Array]) -> tuple[list[str], str, 
             f"einsum: {subscripts!r} has {len(terms)} terms, but {len(arrays)} arrays were given"
         )
     # The axes that "..." stands for get unused letters, counted from the last axis.
-    spare = [letter for letter in string.ascii_letters if letter not in subscripts]
-    most = 0
-    for position, (term, array) in enumerate(zip(terms, arrays, strict=True)):
-        if "..." in term:
-            count = array.ndim - len(term.replace("...", ""))
-            most = max(most, count)
-            terms[position] = term.replace("...", "".join(reversed(spare[:count])))
-    dots = "".join(reversed(spare[:most]))
-    if arrow:
-        output = output.replace("...", dots)
-    else:
-        # NumPy's implicit output has the broadcast axes, and then the letters that occur once, sorted.
-        letters = "".join(terms)
-        output = dots + "".join(
-            sorted(one for one in set(letters) if letters.count(one) == 1 and one not in dots)
-        )
+    spare = "".join(letter for letter in string.ascii_letters if letter not in subscripts)
+    pairs = zip(terms, arrays, strict=True)
+    covered = [spare[: x.ndim - len(term.replace("...", ""))] if "..." in term else "" for term, x in pairs]
+    terms = [term.replace("...", letters[::-1]) for term, letters in zip(terms, covered, strict=True)]
+    dots = max(covered, key=len)[::-1]
+    # NumPy's implicit output has the broadcast axes, and then the letters that occur once, sorted.
+    once = sorted(one for one, count in Counter("".join(terms)).items() if count == 1 and one not in dots)
+    output = output.replace("...", dots) if arrow else dots + "".join(once)
     try:
         chunks = lengths_of(list(zip(arrays, terms, strict=True)), align=True)
     except ValueError as error:

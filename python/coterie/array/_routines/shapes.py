@@ -85,9 +85,8 @@ def transpose(a: ArrayLike, axes: Iterable[Any] | None = None) -> Array:
     order = list(range(a.ndim))[::-1] if axes is None else [axis_of(axis, a.ndim) for axis in axes]
     if sorted(order) != list(range(a.ndim)):
         raise ValueError("axes don't match array")
-    return view_of(
-        a, [(order.index(axis), 0, 1) for axis in range(a.ndim)], [a.chunks[axis] for axis in order]
-    )
+    chunks = [a.chunks[axis] for axis in order]
+    return view_of(a, [(order.index(axis), 0, 1) for axis in range(a.ndim)], chunks)
 
 
 @like(np.swapaxes)
@@ -98,10 +97,8 @@ def swapaxes(a: ArrayLike, axis1: int, axis2: int) -> Array:
     (4, 3, 2)
     """
     a = asarray(a)
-    order = list(range(a.ndim))
     one, other = axis_of(axis1, a.ndim), axis_of(axis2, a.ndim)
-    order[one], order[other] = other, one
-    return transpose(a, order)
+    return transpose(a, [{one: other, other: one}.get(axis, axis) for axis in range(a.ndim)])
 
 
 @like(np.moveaxis)
@@ -168,7 +165,7 @@ def reshape(
     if order not in ("C", "A", "K"):
         raise ValueError(f"order must be one of 'C', 'F', 'A' and 'K', not {order!r}")
     if is_unresolved(x):
-        # Return a 1-D array as it is. If it is `y[mask]`, a reduction can then still read `y` instead of a copy.
+        # Flattening leaves a 1-D array unchanged, so that a reduction of `y[mask].ravel()` can still read `y` itself.
         return x.copy() if lengths == [-1] and x.ndim == 1 else dispatch(np.reshape, x, tuple(lengths))
     if lengths.count(-1) > 1:
         raise ValueError("can only specify one unknown dimension")
@@ -237,8 +234,7 @@ def reshape_blockwise(x: ArrayLike, shape: ShapeLike, chunks: Any = None) -> Arr
     elif chunks is None:
         raise TypeError("Need to specify chunks if expanding dimensions.")
     boxes = list(itertools.product(*chunks))
-    parts = list(itertools.product(*x.chunks))
-    if [math.prod(one) for one in parts] != [math.prod(one) for one in boxes]:
+    if list(map(math.prod, itertools.product(*x.chunks))) != list(map(math.prod, boxes)):
         raise ValueError(
             f"Chunk sizes do not match: the chunks of {x.chunks} have other sizes than those of {chunks}"
         )
@@ -431,10 +427,8 @@ def rot90(m: ArrayLike, k: int = 1, axes: Sequence[int] = (0, 1)) -> Array:
     first, second = (axis_of(axis, m.ndim) for axis in axes)
     if first == second:
         raise ValueError("Axes must be different.")
-    if k % 4 == 0:
-        return m.copy()
-    if k % 4 == 2:
-        return flip(m, (first, second))
+    if k % 2 == 0:
+        return flip(m, (first, second)) if k % 4 else m.copy()
     return flip(swapaxes(m, first, second), first) if k % 4 == 1 else swapaxes(flip(m, first), first, second)
 
 
@@ -459,12 +453,9 @@ def broadcast_to(
     new = len(lengths) - x.ndim
     if new < 0 or any(old not in (1, length) for old, length in zip(x.shape, lengths[new:], strict=True)):
         raise ValueError(f"cannot broadcast shape {x.shape} to shape {lengths}")
-    kept = [
-        parts if old != 1 else (length,)
-        for parts, old, length in zip(x.chunks, x.shape, lengths[new:], strict=True)
-    ]
-    added = [(length,) for length in lengths[:new]]
-    new_chunks = added + kept if chunks is None else chunking.normalize(chunks, lengths, x.dtype)
+    axes = zip(((1,),) * new + x.chunks, lengths, strict=True)
+    kept = [(length,) if sum(parts) == 1 else parts for parts, length in axes]
+    new_chunks = kept if chunks is None else chunking.normalize(chunks, lengths, x.dtype)
     return from_node(node(x).broadcast(list(lengths)), new_chunks, x.dtype)
 
 
@@ -548,10 +539,8 @@ def stack(
     if not arrays:
         raise ValueError("need at least one array to stack")
     # Unknown lengths are compared later, by concatenate().
-    if len({array.shape for array in arrays}) > 1 and not is_unresolved(arrays):
-        raise ValueError(
-            f"all input arrays must have the same shape, and not {[array.shape for array in arrays]}"
-        )
+    if len(set(shapes := [array.shape for array in arrays])) > 1 and not is_unresolved(arrays):
+        raise ValueError(f"all input arrays must have the same shape, and not {shapes}")
     axis = axis_of(axis, arrays[0].ndim + 1)
     arrays = [expand_dims(array, axis) for array in arrays]
     return concatenate(arrays, axis, allow_unknown_chunksizes, dtype=dtype, casting=casting)
@@ -617,20 +606,16 @@ def block(arrays: object, allow_unknown_chunksizes: bool = False) -> Array:  # n
             raise ValueError("List depths are mismatched: each array must be in equally many lists")
         return 1 + max(depths, default=0)
 
-    def ndim(thing: object) -> int:
-        return max(map(ndim, thing), default=0) if isinstance(thing, list) else asarray(thing).ndim
-
     def joined(thing: object, level: int) -> Array:
         if not isinstance(thing, list):
-            array = asarray(thing)
-            return array[(None,) * (axes - array.ndim)]
+            return asarray(thing)
         if not thing:
             raise ValueError("block() does not accept empty lists")
-        return concatenate([joined(one, level - 1) for one in thing], axes - level)
+        parts = [joined(one, level - 1) for one in thing]
+        ndim = max(level, *(part.ndim for part in parts))
+        return concatenate([part[(None,) * (ndim - part.ndim)] for part in parts], -level)
 
-    levels = depth(arrays)
-    axes = max(ndim(arrays), levels)
-    return joined(arrays, levels)
+    return joined(arrays, depth(arrays))
 
 
 def split(ary: ArrayLike, indices_or_sections: Any, axis: int = 0) -> list[Array]:
@@ -761,8 +746,7 @@ def roll(array: ArrayLike, shift: Any, axis: Axes = None) -> Array:
         rolled = axis_of(int(along), array.ndim)
         length = shape[rolled]
         # The element at `cut` comes to the front, and those before it go to the end.
-        cut = -int(one) % length if length else 0
-        if cut:
+        if cut := -int(one) % length if length else 0:
             parts = []
             for offset, start, end in ((0, cut, length), (length - cut, 0, cut)):
                 origin, size = [0] * len(shape), shape.copy()
@@ -770,8 +754,7 @@ def roll(array: ArrayLike, shift: Any, axis: Axes = None) -> Array:
                 origin[rolled], size[rolled], axes[rolled] = offset, end - start, (rolled, start, 1)
                 parts.append((origin, expression.view(size, axes)))
             expression = ArrayNode.assemble(parts, shape)
-    # Keep the original chunks. If they were split at the wrap-around point, repeated shifts would end with chunks of
-    # one element.
+    # Keep the original chunks. Splitting them at each `cut` would leave one-element chunks after many shifts.
     return from_node(expression, array.chunks, array.dtype)
 
 
@@ -791,13 +774,12 @@ def diagonal(a: ArrayLike, offset: int = 0, axis1: int = 0, axis2: int = 1) -> A
     row, column = axis_of(axis1, a.ndim), axis_of(axis2, a.ndim)
     if row == column:
         raise ValueError("axis1 and axis2 cannot be the same")
-    first = (max(-offset, 0), max(offset, 0))
-    length = max(min(a.shape[row] - first[0], a.shape[column] - first[1]), 0)
+    starts = {row: max(-offset, 0), column: max(offset, 0)}
+    length = max(min(a.shape[axis] - start for axis, start in starts.items()), 0)
     others = [axis for axis in range(a.ndim) if axis not in (row, column)]
     # Both input axes are mapped to the last axis of the result, which runs along the diagonal.
-    starts = dict(zip((row, column), first if length else (0, 0), strict=True))
     axes: list[ViewAxis] = [
-        (len(others), starts[axis], 1) if axis in starts else (others.index(axis), 0, 1)
+        (len(others), starts[axis] if length else 0, 1) if axis in starts else (others.index(axis), 0, 1)
         for axis in range(a.ndim)
     ]
     return view_of(a, axes, [*(a.chunks[axis] for axis in others), (length,)])

@@ -37,11 +37,9 @@ class Ufunc:
 
     def __init__(self, ufunc: np.ufunc) -> None:
         self._ufunc = ufunc
-        self.__name__ = self.__qualname__ = ufunc.__name__
+        name = self.__name__ = self.__qualname__ = ufunc.__name__
         ones = ", ".join(["da.ones(3, dtype=int)"] * ufunc.nin)
-        self.__doc__ = (
-            f"Apply :data:`numpy.{ufunc.__name__}` lazily.\n\n>>> lazy = da.{ufunc.__name__}({ones})"
-        )
+        self.__doc__ = f"Apply :data:`numpy.{name}` lazily.\n\n>>> lazy = da.{name}({ones})"
 
     def __call__(self, *args: Any, **settings: Any) -> Any:
         return self._ufunc(*args, **settings)  # which calls Array.__array_ufunc__
@@ -51,8 +49,7 @@ class Ufunc:
         return self._ufunc.outer(first, second, **settings)
 
     def __getattr__(self, name: str) -> Any:
-        # `copy` and `pickle` look up attributes before `_ufunc` is set. Without this check, the lookup would recurse
-        # forever.
+        # `copy` and `pickle` look up private attributes before `_ufunc` is set, which would recurse forever.
         if name.startswith("_"):
             raise AttributeError(name)
         return getattr(self._ufunc, name)

@@ -21,13 +21,7 @@ import numpy as np
 from coterie.array._core.base import Array as _Array
 from coterie.array._core.running import persist as _persist
 from coterie.array._core.types import ArrayLike, DTypeLike
-from coterie.array._routines import (
-    array_api as _array_api,
-    creation as _creation,
-    elementwise as _elementwise,
-    indexing as _indexing,
-    shapes as _shapes,
-)
+from coterie.array._routines import array_api, creation, elementwise, indexing, shapes
 from coterie.array.standard import linalg as linalg
 
 __all__ = [
@@ -72,7 +66,7 @@ def eye(
     >>> da.standard.eye(2, 3).shape
     (2, 3)
     """
-    return _creation.eye(n_rows, M=n_cols, k=k, dtype=float if dtype is None else dtype, device=device)
+    return creation.eye(n_rows, M=n_cols, k=k, dtype=float if dtype is None else dtype, device=device)
 
 
 def clip(x: ArrayLike, /, min: object = None, max: object = None) -> _Array:  # noqa: A002 - the standard's names
@@ -81,8 +75,8 @@ def clip(x: ArrayLike, /, min: object = None, max: object = None) -> _Array:  # 
     >>> da.standard.clip(da.arange(4, dtype="f4"), max=da.asarray(2.0)).compute()
     array([0., 1., 2., 2.], dtype=float32)
     """
-    x = _creation.asarray(x)
-    return _elementwise.clip(x, min, max).astype(x.dtype, casting="same_kind")
+    x = creation.asarray(x)
+    return elementwise.clip(x, min, max).astype(x.dtype, casting="same_kind")
 
 
 def meshgrid(*arrays: ArrayLike, indexing: str = "xy") -> list[_Array]:
@@ -90,7 +84,7 @@ def meshgrid(*arrays: ArrayLike, indexing: str = "xy") -> list[_Array]:
 
     >>> rows, columns = da.standard.meshgrid(da.arange(2), da.arange(3), indexing="ij")
     """
-    return list(_creation.meshgrid(*arrays, indexing=indexing))
+    return list(creation.meshgrid(*arrays, indexing=indexing))
 
 
 def broadcast_arrays(*arrays: ArrayLike) -> list[_Array]:
@@ -99,7 +93,7 @@ def broadcast_arrays(*arrays: ArrayLike) -> list[_Array]:
     >>> da.standard.broadcast_arrays(da.ones(1), da.ones(3))[0].shape
     (3,)
     """
-    return list(_shapes.broadcast_arrays(*arrays))
+    return list(shapes.broadcast_arrays(*arrays))
 
 
 def finfo(type: DTypeLike | _Array, /) -> types.SimpleNamespace:  # noqa: A002 - the standard's name
@@ -119,34 +113,34 @@ def nonzero(x: ArrayLike, /) -> tuple[_Array, ...]:
     >>> da.standard.nonzero(da.arange(3))[0].shape
     (2,)
     """
-    return _persist(*_indexing.nonzero(x))
+    return _persist(*indexing.nonzero(x))
 
 
-def unique_all(x: ArrayLike, /) -> _array_api.UniqueAll:
+def unique_all(x: ArrayLike, /) -> array_api.UniqueAll:
     """Compute the distinct elements, with their first indices, the inverse indices, and their counts.
 
     >>> da.standard.unique_all(da.ones(3)).counts.shape
     (1,)
     """
-    return _persist(_array_api.unique_all(x))[0]
+    return _persist(array_api.unique_all(x))[0]
 
 
-def unique_counts(x: ArrayLike, /) -> _array_api.UniqueCounts:
+def unique_counts(x: ArrayLike, /) -> array_api.UniqueCounts:
     """Compute the distinct elements and how often each occurs.
 
     >>> da.standard.unique_counts(da.ones(3)).counts.shape
     (1,)
     """
-    return _persist(_array_api.unique_counts(x))[0]
+    return _persist(array_api.unique_counts(x))[0]
 
 
-def unique_inverse(x: ArrayLike, /) -> _array_api.UniqueInverse:
+def unique_inverse(x: ArrayLike, /) -> array_api.UniqueInverse:
     """Compute the distinct elements, and for each element of `x` its index among them.
 
     >>> da.standard.unique_inverse(da.ones(3)).values.shape
     (1,)
     """
-    return _persist(_array_api.unique_inverse(x))[0]
+    return _persist(array_api.unique_inverse(x))[0]
 
 
 def unique_values(x: ArrayLike, /) -> _Array:
@@ -155,4 +149,4 @@ def unique_values(x: ArrayLike, /) -> _Array:
     >>> da.standard.unique_values(da.ones(3)).shape
     (1,)
     """
-    return _array_api.unique_values(x).persist()
+    return array_api.unique_values(x).persist()
