@@ -15,7 +15,7 @@ from typing import Any, Literal, Self, TypeAlias, TypeVar, Unpack
 
 from coterie._base.exports import import_on_use
 from coterie._base.sizes import parse_bytes
-from coterie.bag import _elements as each, _keys as keys, _parquet, _plans as plans, _writing
+from coterie.bag import _elements as each, _keys as keys, _parquet, _plans as plans, _tasks, _writing
 from coterie.bag._compression import check_compression
 from coterie.bag._elements import Function
 from coterie.bag._lazy import Item, Lazy, as_expression, as_tuple, compute, delayed_parts, expressions_of
@@ -185,7 +185,7 @@ class Bag(Lazy):
         """
         if not 0 <= prob <= 1:
             raise ValueError(f"prob must be between 0 and 1, not {prob}")
-        # The seeds are drawn now and not in the workers, so each computation has the same sample.
+        # Draw the seeds now and not in the workers, so that each computation gives the same sample.
         state = random_state if isinstance(random_state, random.Random) else random.Random(random_state)  # noqa: S311
         return type(self)(call(each.sampled, part, prob, state.getrandbits(64)) for part in self._expressions)
 
@@ -276,8 +276,7 @@ class Bag(Lazy):
         elements: tuple[object, ...] = ()
         tasks: dict[Task, Task] = {}
         with running(parts) as run:
-            # Compute one partition at a time, and read each lazily, so that taking a few elements of a large bag is
-            # cheap.
+            # Read the partitions one at a time and lazily, so that a few elements of a large bag cost little.
             for part in parts:
                 if len(elements) < k:
                     first = call(concrete, call(itertools.islice, part, k - len(elements)))
@@ -313,7 +312,7 @@ class Bag(Lazy):
 
     def _reduced(self, function: Function, aggregate: Function, split_every: SplitEvery = None) -> Item:
         """Like `reduction`, but pass the partition to `function` as an iterator."""
-        # An empty partition yields no result, so that a function such as `min()` does not fail on it. If all
+        # `each.reduced` skips an empty partition, so that a function such as `min()` does not fail on it. If all
         # partitions are empty, `function` is called once with no elements, to get its result or its error.
         parts = [call(each.reduced, function, part) for part in self._expressions]
         root = tree(parts, split_every, functools.partial(call, each.merged_results, aggregate))
@@ -665,13 +664,14 @@ def by_key(pairs: Bag, merge: keys.Merge, split_every: SplitEvery, npartitions: 
     if positive(npartitions, "npartitions") > 1:
         return shuffled(pairs, merge, npartitions)
     # A single partition needs no shuffle: the partitions' results are merged in a tree.
-    merged = functools.partial(call, keys.merged, merge)
-    return Bag([tree(expressions_of(pairs), split_every, merged)])
+    return Bag([tree(expressions_of(pairs), split_every, functools.partial(call, keys.merged, merge))])
 
 
 def shuffled(pairs: Bag, merge: keys.Merge, count: int) -> Bag:
     """Shuffle pairs into `count` partitions by key, and merge the values of each key."""
-    return Bag(plans.shuffle(expressions_of(pairs), merge, count))
+    senders = (call(keys.scatter, part, count=count) for part in expressions_of(pairs))
+    streams = pieces(call(_tasks.exchanged, *senders, is_packed=True), count)
+    return Bag(call(keys.gather, merge, stream) for stream in streams)
 
 
 def _given(value: object) -> tuple[object, ...]:

@@ -6,6 +6,7 @@ leave holes in the worker's heap instead.
 
 from __future__ import annotations
 
+import functools
 import itertools
 import math
 import operator
@@ -39,7 +40,7 @@ class Bundle(NamedTuple):
     data: bytes | memoryview
     #: The stream index of each pickle.
     streams: array[int]
-    #: Where each pickle starts, and where the last one ends.
+    #: The offset in `data` at which each pickle starts, followed by the length of `data`.
     offsets: array[int]
 
     def __reduce_ex__(self, protocol: SupportsIndex) -> tuple[object, ...]:
@@ -64,15 +65,12 @@ def bundle_of(pickles: Iterable[tuple[int, bytes | memoryview]]) -> Bundle:
 
 def checksum(value: object) -> int:
     """Return the checksum of a bundle or of a stored stream; 0 for anything else."""
-    result = 0
     buffers: Any = value if type(value) is Bundle else value.extents if type(value) is Stored else ()
-    for buffer in buffers:
-        result = zlib.crc32(buffer, result)
-    return result
+    return functools.reduce(lambda crc, buffer: zlib.crc32(buffer, crc), buffers, 0)
 
 
 def regrouped(cuts: list[int], bundles: list[Bundle], checksums: Sequence[int]) -> list[Bundle | list[int]]:
-    """Return one bundle for the streams between each pair of adjacent cuts, then a list of the bundle sizes."""
+    """Split the streams at the indices in `cuts`. Return a bundle for each range, followed by a list of their sizes."""
     if checksums and list(map(checksum, bundles)) != list(checksums):
         raise ChangedError
     parts = [collected(bundles, start, end) for start, end in itertools.pairwise(cuts)]

@@ -1,7 +1,7 @@
 """Bags on a cluster. Their tasks become a graph, and the stored results stay on the workers as pickles.
 
-The graph is interrupted after the senders of each shuffle. The sizes of the senders' bundles decide how the bundles are
-regrouped. Their checksums reveal a sender that gives different elements when it is recomputed.
+A shuffle interrupts the graph. Its senders (the tasks that divide the input partitions) run first, because the sizes of
+their bundles decide how to regroup them. Checksums reveal a sender that gives other elements when it is recomputed.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from coterie._engine import graph
 from coterie._pool.progress import Watcher
 from coterie.bag import _bundles as bundles, _csv, _elements as each, _tasks as tasks
 from coterie.bag._explained import operation
-from coterie.bag._local import Run
 from coterie.bag._plans import even_cuts
-from coterie.bag._tasks import Call, Expression, Held, Piece, Stored, Task, call, leaves, map_leaves
+from coterie.bag._running import Run
+from coterie.bag._tasks import Call, Expression, Held, Part, Piece, Stored, Task, call, leaves, map_leaves
 
 T = TypeVar("T")
 
@@ -38,6 +38,8 @@ _UNSHUFFLED = tasks.alone, each.accumulated
 
 # The elements that a task has skipped, and its warnings.
 Report = tuple[tasks.Skipped, list[str]]
+# A function that runs on a worker. It takes an expression, a memory budget, and the values of the expression's slots.
+_Worker = Callable[[Expression, int, list[object]], object]
 
 
 class _Column(NamedTuple):
@@ -51,13 +53,6 @@ class _Column(NamedTuple):
     #: Set only for bundles that come directly from the senders. Regrouped bundles need no checksums, because regrouping
     #: is deterministic.
     checksums: Sequence[int] = ()
-
-
-class _Work(NamedTuple):
-    """The input of a task on a worker, except for its dependencies."""
-
-    expression: Expression
-    budget: int
 
 
 class ClusterRun(Run):
@@ -76,9 +71,7 @@ class ClusterRun(Run):
         remote = list(filter(tasks.needs_workers, expressions))
 
         def begin() -> Iterator[object]:
-            handles = self._run(
-                [self._task(*task, _result) for task in self._named(remote)], waits=not one_by_one
-            )
+            handles = self._run(self._tasks(remote, _result), waits=not one_by_one)
             if one_by_one:
                 return self._fetched(handles, 1)
             return iter(list(self._fetched(handles, 16 * self._engine.size)))
@@ -109,11 +102,14 @@ class ClusterRun(Run):
 
         return list(map(Held, self._attempted(expressions, store)))
 
-    def fixed_tasks(self, parts: Sequence[Expression]) -> list[graph.Task]:
-        """Return one task per partition that lists its elements. The partitions must need no shuffle."""
-        self._finish(parts)
-        named = self._named([call(tasks.concrete, part) for part in parts])
-        return [self._task(name, expression, _elements) for name, expression in named]
+    @classmethod
+    def fixed_graph(cls, parts: Sequence[Expression]) -> list[graph.Task] | None:
+        """Return one task per partition that lists its elements, or None if a shuffle would interrupt the graph."""
+        if any(task.expression.function not in _UNSHUFFLED for step in tasks.steps(parts) for task in step):
+            return None
+        run = cls(cast("graph.Engine", None), TASK_MEMORY, progress=False)  # only shuffles use the engine
+        run._finish(parts)
+        return run._tasks([call(tasks.concrete, part) for part in parts], _elements)
 
     def failed(self, error: BaseException) -> None:
         # Drop references to values on the workers. A notebook keeps the last traceback, which would pin them.
@@ -125,17 +121,15 @@ class ClusterRun(Run):
     def _attempted(self, expressions: Sequence[Expression], last_step: Callable[[], T]) -> T:
         """Run the tasks that expressions need, and then a last step. Start over if the input of a shuffle changes."""
         # Allow restarts only in the first call. Later, the caller may already hold elements from the old shuffle.
-        restarts = 0 if self._names else _RESTARTS
-        while True:
+        for _ in range(0 if self._names else _RESTARTS):
             try:
                 self._finish(expressions)
                 return last_step()
             except bundles.ChangedError as error:
-                if not restarts:
-                    raise
-                restarts -= 1
                 self.failed(error)
                 self._names.clear()
+        self._finish(expressions)
+        return last_step()
 
     def _run(
         self, sources: Sequence[graph.Source], later: Iterable[Expression] = (), *, waits: bool = True
@@ -145,8 +139,8 @@ class ClusterRun(Run):
             needed = tasks.dependencies(later)
             self._done = {task: streams for task, streams in self._done.items() if task in needed}
         reports, self._reports = self._reports, []
-        # Keep these streams on the workers. A later graph would otherwise recompute them, with different elements if
-        # functions draw random numbers.
+        # Get a handle for each stream that is still needed. Otherwise a later graph would recompute the stream, with
+        # different elements if functions draw random numbers.
         kept = {leaf: None for leaf in leaves(itertools.chain(*self._done.values())) if type(leaf) is Held}
         with tasks.located():
             handles = self._engine.start([*reports, *(held.source for held in kept), *sources])
@@ -166,9 +160,8 @@ class ClusterRun(Run):
         """Add the tasks that expressions need to the graph, and run it up to the last shuffle."""
         steps = list(tasks.steps(expressions, self._done))
         while steps:
-            due = [
-                (task, one) for task in steps.pop() if task not in self._names for one in tasks.senders(task)
-            ]
+            new = [task for task in steps.pop() if task not in self._names]
+            due = [(task, one) for task in new for one in tasks.senders(task)]
             sent = defaultdict[Task, list[graph.Task]](list)
             for (task, _), (name, expression) in zip(due, self._named([one for _, one in due]), strict=True):
                 self._names[task] = name
@@ -190,7 +183,7 @@ class ClusterRun(Run):
             rows = []
             for sender, (handle, (size, checksum, inputs, report)) in zip(own, outcomes, strict=False):
                 # Senders must agree on their shared inputs, such as the bounds of a sort.
-                _, dependencies = sender.args
+                *_, dependencies = sender.args
                 if list(map(versions.setdefault, dependencies, inputs)) != inputs:
                     raise bundles.ChangedError
                 self._note(report)
@@ -212,12 +205,9 @@ class ClusterRun(Run):
                 name, ranges = f"{self._names[task]}-shuffle", min(math.ceil(sum(sizes) / limit), end - start)
                 width = min(max(bundles.fan_out(ranges), spread), end - start, bundles.FAN_OUT)
                 cuts = [start + cut for cut in even_cuts(end - start, width)]
-                parts = [
-                    graph.Task(
-                        name, bundles.regrouped, cuts, list(sources[run]), checksums[run], outputs=width + 1
-                    )
-                    for run in bundles.batched(sizes, min(limit, sum(sizes) / spread * 1.25))
-                ]
+                batches = bundles.batched(sizes, min(limit, sum(sizes) / spread * 1.25))
+                inputs = [(cuts, list(sources[batch]), checksums[batch]) for batch in batches]
+                parts = [graph.Task(name, bundles.regrouped, *args, outputs=width + 1) for args in inputs]
                 if width < ranges:
                     size_lists += [part[width] for part in parts]
                 for index, (first, last) in enumerate(itertools.pairwise(cuts)):
@@ -269,25 +259,26 @@ class ClusterRun(Run):
         names = [operation(expression, self._names) for expression in expressions]
         return list(zip(names, self._sharing(expressions), strict=True))
 
-    def _task(
-        self, name: str, expression: Expression, function: each.Function, outputs: int | None = None
-    ) -> graph.Task:
+    def _tasks(self, expressions: Sequence[Expression], function: _Worker) -> list[graph.Task]:
+        return [self._task(name, expression, function) for name, expression in self._named(expressions)]
+
+    def _task(self, name: str, part: Expression, function: _Worker, outputs: int | None = None) -> graph.Task:
         """Return a graph task that evaluates an expression with `function`, such as `_result` or `_reported`."""
         slots: dict[object, int] = {}
 
-        def slotted(part: Expression) -> Expression:
-            if type(part) is Stored:  # persisted on this machine, in a file that the workers cannot open
-                return Stored(None, list(part.pickles()))
-            source = part.source if type(part) is Held else part
+        def slotted(leaf: Expression) -> Expression:
+            if type(leaf) is Stored:  # persisted on this machine, in a file that the workers cannot open
+                return Stored(None, list(leaf.pickles()))
+            source = leaf.source if type(leaf) is Held else leaf
             is_input = isinstance(source, (graph.Source, graph.Shared))
-            return tasks.Slot(slots.setdefault(source, len(slots))) if is_input else part
+            return tasks.Slot(slots.setdefault(source, len(slots))) if is_input else leaf
 
-        work = _Work(map_leaves(slotted, self._bound(expression)), self._budget)
-        return graph.Task(name, function, work, list(slots), outputs=outputs)
+        expression = map_leaves(slotted, self._bound(part))
+        return graph.Task(name, function, expression, self._budget, list(slots), outputs=outputs)
 
     def _sharing(self, expressions: Sequence[Expression]) -> Sequence[Expression]:
         """Extract the arguments that several expressions share, so that they are pickled only once."""
-        # Arguments with the same users go into one pickle, so that an object inside several of them is not duplicated.
+        # Arguments of the same set of expressions go into one pickle, so that an object they share is not duplicated.
         groups = defaultdict[frozenset[int], list[object]](list)
         for leaf, users in tasks.common_leaves(expressions):
             if type(leaf) not in (Piece, Held, Stored, int, bool, type(None)):
@@ -299,17 +290,7 @@ class ClusterRun(Run):
                 self._arguments[addresses] = values, graph.Shared(values)
             _, shared = self._arguments[addresses]
             calls |= {address: call(operator.getitem, shared, at) for at, address in enumerate(addresses)}
-        if not calls:
-            return expressions
-        return [map_leaves(lambda leaf: calls.get(id(leaf), leaf), expression) for expression in expressions]
-
-
-def fixed_graph(parts: Sequence[Expression]) -> list[graph.Task] | None:
-    """Return one task per partition that lists its elements, or None if a shuffle would interrupt the graph."""
-    if any(task.expression.function not in _UNSHUFFLED for step in tasks.steps(parts) for task in step):
-        return None
-    run = ClusterRun(cast("graph.Engine", None), TASK_MEMORY, progress=False)  # only shuffles use the engine
-    return run.fixed_tasks(parts)
+        return tasks.replaced(expressions, calls) if calls else expressions
 
 
 def _streams_of(name: str, column: _Column) -> list[Call]:
@@ -336,40 +317,38 @@ def _may_report(expression: Expression) -> bool:
 # Functions that run on the workers
 
 
-def _reported(work: _Work, inputs: list[object]) -> list[Any]:
-    """Return the streams of an expression, and then a report."""
+def _reported(expression: Expression, budget: int, inputs: list[object]) -> list[Any]:
+    """Evaluate an expression. Return its stored streams, followed by a `Report`."""
     warnings: list[str] = []
-    extents, skipped = tasks.work(inputs, None, work.budget, call(tasks.store, work.expression), warnings)
+    extents, skipped = tasks.work(inputs, None, budget, call(tasks.store, expression), warnings)
     # Copy to `bytes`, because a stream that was passed on unchanged may be a view into a whole bundle.
     return [*(Stored(None, list(map(bytes, stream))) for stream in extents), (skipped, warnings)]
 
 
-def _single(work: _Work, inputs: list[object]) -> object:
-    return _reported(work, inputs)[0]
+def _single(expression: Expression, budget: int, inputs: list[object]) -> object:
+    return _reported(expression, budget, inputs)[0]
 
 
-def _sent(work: _Work, inputs: list[object]) -> list[object]:
+def _sent(expression: Expression, budget: int, inputs: list[object]) -> list[object]:
     """Return a sender's bundle, followed by `(size, checksum, checksums of the inputs, report)`."""
-    *streams, report = _reported(work, inputs)
+    *streams, report = _reported(expression, budget, inputs)
     bundle = bundles.bundle_of((index, blob) for index, one in enumerate(streams) for blob in one.extents)
     return [bundle, (len(bundle.data), bundles.checksum(bundle), list(map(bundles.checksum, inputs)), report)]
 
 
-def _result(work: _Work, inputs: list[object]) -> tuple[bytes, Report]:
+def _result(expression: Expression, budget: int, inputs: list[object]) -> tuple[bytes, Report]:
     warnings: list[str] = []
-    value, skipped = tasks.work(inputs, None, work.budget, work.expression, warnings)
+    value, skipped = tasks.work(inputs, None, budget, expression, warnings)
     # Pickle the result here, because Dask and Ray would otherwise return read-only arrays.
     return bytes(tasks.dump(value)), (skipped, warnings)
 
 
-def _elements(work: _Work, inputs: list[object]) -> object:
+def _elements(expression: Expression, budget: int, inputs: list[object]) -> object:
     with tasks.located():
-        return tasks.work(inputs, None, work.budget, work.expression)[0]
+        return tasks.work(inputs, None, budget, expression)[0]
 
 
-def _continued(
-    function: each.Function, carry: Iterable[object], part: Iterable[object], is_later: bool
-) -> tuple[list[object], list[object]]:
+def _continued(function: each.Function, carry: Part, part: Part, is_later: bool) -> tuple[Part, Part]:
     """Return the running totals of a partition, and the last total, which is carried to the next partition."""
     start = tuple(carry)
     (totals,) = each.accumulated(function, start, part)

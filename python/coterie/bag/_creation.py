@@ -87,7 +87,5 @@ def from_delayed(values: object) -> Bag:
     >>> bag.from_delayed([delayed(range)(2), delayed(range)(3)]).compute()
     [0, 1, 0, 1, 2]
     """
-    return Bag(
-        call(each.partition, as_expression(value))
-        for value in (values if isinstance(values, (list, tuple)) else [values])
-    )
+    parts = values if isinstance(values, (list, tuple)) else [values]
+    return Bag(call(each.partition, as_expression(part)) for part in parts)

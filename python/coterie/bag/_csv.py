@@ -43,19 +43,17 @@ class _Layout(NamedTuple):
     header: list[str]
 
 
-def blocks(
-    text: Text, given: Format, length: int | None, size: int
-) -> list[tuple[Text, Format, _Layout | None]]:
-    """Cut a file into blocks, and return the arguments of `rows` for each."""
+def blocks(text: Text, given: Format, length: int | None, size: int) -> list[tuple[Text, _Layout | None]]:
+    """Cut a file into blocks, and return each with its layout. A single block finds its layout when it is read."""
     parts = cut(text, length, size)
     if len(parts) == 1:
-        return [(parts[0], given, None)]
+        return [(parts[0], None)]
     layout = _layout(list(itertools.islice(lines(text), given.skiprows + _SAMPLE)), given, text)
     # The first block must contain the whole header, plus up to 3 bytes for a byte-order mark.
     end = len("".join(layout.header).encode(text.encoding or "utf-8", "replace")) + 3
     later = [part for part in parts if part.start > end]
     first = text._replace(end=later[0].start if later else length, is_last=not later)
-    return [(first, given, layout), *((part, given, layout._replace(header=[])) for part in later)]
+    return [(first, layout), *((part, layout._replace(header=[])) for part in later)]
 
 
 def rows(text: Text, given: Format, layout: _Layout | None = None) -> Iterator[dict[object, object]]:
@@ -96,7 +94,7 @@ def _reader(source: Iterable[str], dialect: Dialect) -> Reader:
 def _records(source: Iterable[str], dialect: Dialect, text: Text) -> Iterator[list[str]]:
     """Yield the cells of each row. Raise an error if an unclosed quote swallows the following rows."""
     taken: list[str] = []
-    # Append a blank line, so that an unclosed quote in the last line also spans several lines and is detected.
+    # The blank line at the end makes an unclosed quote in the last line span two lines, so that it is detected too.
     for cells in _reader(itertools.filterfalse(taken.append, itertools.chain(source, ["\n"])), dialect):
         # Only rows that span several lines are parsed strictly. Within one line, a stray quote as in `"12" pizza` loses
         # no data.
@@ -120,12 +118,8 @@ def _layout(head: list[str], given: Format, text: Text) -> _Layout:
     if head and (named := re.fullmatch(r'"?sep=(.)"?\1*\s*', head[0], re.IGNORECASE)):
         start, dialect = max(start, 1), {"delimiter": named[1]} | dialect
     is_known = dialect.keys() & {"delimiter", "dialect"} or len(given.fieldnames or "..") == 1
-    choices = (
-        [dialect]
-        if is_known
-        else [dialect | {"delimiter": each} for each in _DELIMITERS if each not in dialect.values()]
-    )
-    tables = [_Table(head[start:], choice) for choice in choices]
+    guesses = [dialect | {"delimiter": each} for each in _DELIMITERS if each not in dialect.values()]
+    tables = [_Table(head[start:], choice) for choice in ([dialect] if is_known else guesses)]
     # In a tie, the first delimiter wins, which is the comma.
     table = max(tables, key=_Table.score)
     if given.fieldnames is not None:
@@ -212,7 +206,7 @@ class _Table:
         if self is chosen:
             # A title row is narrower than the usual row, or has one cell, which a spreadsheet pads with empty cells.
             return line if usual > self.width or widths[0] == 1 else None
-        # Check whether the header uses this table's delimiter, while the chosen one was inferred from a title row.
+        # The delimiter of `chosen` may have been guessed from a title row, while the real header uses this table's.
         is_one_cell = line in chosen.starts and _filled(chosen.rows[chosen.starts.index(line)]) == 1
         return line if is_one_cell and usual > widths[0] and count > max(1, len(widths) / 3) else None
 

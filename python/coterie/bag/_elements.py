@@ -20,7 +20,7 @@ from typing import Any, NamedTuple, TypeVar
 from coterie._base.exports import import_on_use
 from coterie.bag._files import Text, lines
 from coterie.bag._known import FLAT, Lines, not_blank
-from coterie.bag._tasks import Whole, here, skip, unstored
+from coterie.bag._tasks import Part, Whole, here, skip, unstored
 from coterie.exceptions import ConfigError
 
 # Pickles of release 0.3.0 look for these names here.
@@ -59,9 +59,7 @@ NONE = Skips()
 Function = Callable[..., Any]
 
 
-def mapped(
-    function: Function, elements: Iterable[object], *more: Iterable[object], skips: Skips = NONE
-) -> Iterable[object]:
+def mapped(function: Function, elements: Part, *more: Part, skips: Skips = NONE) -> Part:
     """Apply a function to each element. Leave out elements for which it raises one of the errors in `skips`."""
     if skips.errors:
         return starmapped(function, zip(elements, *more, strict=False), skips)
@@ -70,19 +68,14 @@ def mapped(
     return known or _applied(map, function, elements, *more)
 
 
-def starmapped(function: Function, elements: Iterable[object], skips: Skips = NONE) -> Iterable[object]:
+def starmapped(function: Function, elements: Part, skips: Skips = NONE) -> Part:
     """Like `mapped`, but unpack each element into the arguments of the call."""
     if skips.errors:
         return _loop(functools.partial(unpacked, function), elements, skips)
     return _applied(itertools.starmap, function, elements)
 
 
-def _applied(
-    apply: Callable[..., Iterator[object]],
-    function: Function | None,
-    elements: Iterable[object],
-    *more: Iterable[object],
-) -> Iterator[object]:
+def _applied(apply: Callable[..., Part], function: Function | None, elements: Part, *more: Part) -> Part:
     """Apply a function through a built-in such as `map` or `filter`, which keeps no element longer than needed.
 
     These built-ins mistake a StopIteration from the function for the end of the input. Here it is an error.
@@ -103,7 +96,7 @@ def _applied(
     return itertools.chain(apply(function, itertools.chain(elements, end()), *more), check())
 
 
-def _loop(function: Callable[..., T], elements: Iterable[object], skips: Skips) -> Iterator[T]:
+def _loop(function: Callable[..., T], elements: Part, skips: Skips) -> Iterator[T]:
     for element in elements:
         try:
             value = function(element)
@@ -118,10 +111,10 @@ def mapped_together(
     slots: Sequence[int | str],
     args: tuple[object, ...],
     kwds: dict[str, object],
-    *parts: Iterable[object],
+    *parts: Part,
     skips: Skips = NONE,
     pairing: Pairing = Pairing.PLAIN,
-) -> Iterable[object]:
+) -> Part:
     """Apply a function to the elements of several partitions at once; `slots` says which arguments they are."""
 
     def call(*row: object) -> object:
@@ -136,9 +129,7 @@ def mapped_together(
     return starmapped(call, zipped(*parts, pairing=pairing), skips)
 
 
-def filtered(
-    predicate: Function | None, elements: Iterable[object], *, keeps: bool = True, skips: Skips = NONE
-) -> Iterable[object]:
+def filtered(predicate: Function | None, elements: Part, *, keeps: bool = True, skips: Skips = NONE) -> Part:
     """Yield the elements for which a predicate is true, or with `keeps=False`, those for which it is false."""
     if isinstance(elements, Lines) and predicate is str.strip and keeps and not skips.errors:
         return elements.then(not_blank) or filter(not_blank, elements)
@@ -147,9 +138,7 @@ def filtered(
     return _passed(predicate or bool, elements, keeps=keeps, skips=skips)
 
 
-def _passed(
-    predicate: Function, elements: Iterable[object], *, keeps: bool, skips: Skips
-) -> Iterator[object]:
+def _passed(predicate: Function, elements: Part, *, keeps: bool, skips: Skips) -> Iterator[object]:
     for element in elements:
         try:
             passes = bool(predicate(element)) is keeps
@@ -160,7 +149,7 @@ def _passed(
             yield element
 
 
-def flattened(elements: Iterable[Iterable[object]], skips: Skips = NONE) -> Iterable[object]:
+def flattened(elements: Iterable[Iterable[object]], skips: Skips = NONE) -> Part:
     """Flatten one level of nesting."""
     if not skips.errors:
         known = elements.then(FLAT) if isinstance(elements, Lines) else None
@@ -194,7 +183,7 @@ SKIPPING = (mapped, mapped_together, starmapped, filtered, flattened, decoded)
 
 def getter(key: object, *default: object) -> Function:
     """Return the function that takes an item from an element, or a tuple of items if `key` is a list."""
-    # itemgetter() of a single key returns the item, and not a tuple of it.
+    # A list of one key cannot use `itemgetter`, which would return the item itself and not a tuple.
     if not default and isinstance(key, list) and len(key) > 1 and list not in map(type, key):
         return itemgetter(*key)
     if default or isinstance(key, list):
@@ -260,19 +249,18 @@ def map_value(function: Function, pair: Iterable[object]) -> tuple[object, objec
     return key, function(value)
 
 
-def applied(function: Function, *args: object, **kwds: object) -> Iterable[object]:
+def applied(function: Function, *args: object, **kwds: object) -> Part:
     """Apply a function to partitions."""
     return partition(function(*args, **kwds))
 
 
-def partition(result: object) -> Iterable[object]:
+def partition(result: object) -> Part:
     """Convert the result of a user's function into a partition."""
     if not isinstance(result, Iterable) or isinstance(result, (str, bytes)):
         return [result]
     # Keep arrays and mappings whole: converting them to lists would lose an array's arithmetic and a mapping's values.
-    is_whole = isinstance(result, Mapping) or any(
-        hasattr(type(result), name) for name in ("__array__", "shape")
-    )
+    kind = type(result)
+    is_whole = isinstance(result, Mapping) or hasattr(kind, "__array__") or hasattr(kind, "shape")
     return Whole(result) if is_whole and not isinstance(result, Iterator) else result
 
 
@@ -283,7 +271,7 @@ UNPAIRED = (
 )
 
 
-def zipped(*parts: Iterable[object], pairing: Pairing = Pairing.PLAIN) -> Iterator[tuple[object, ...]]:
+def zipped(*parts: Part, pairing: Pairing = Pairing.PLAIN) -> Iterator[tuple[object, ...]]:
     """Zip partitions, which must have the same length and must skip the same positions."""
     try:
         if pairing is Pairing.PLAIN:
@@ -328,9 +316,7 @@ def halved(part: Iterable[T], count: int) -> Iterator[list[T]]:
         yield elements[len(elements) * index // count : len(elements) * (index + 1) // count]
 
 
-def accumulated(
-    function: Function, initial: tuple[object, ...], *parts: Iterable[object]
-) -> Iterator[list[object]]:
+def accumulated(function: Function, initial: tuple[object, ...], *parts: Part) -> Iterator[list[object]]:
     """Yield the running totals of each partition. The first list starts with the initial value, if there is one."""
     totals = list(initial)
     # Keep the total in a tuple, so that an empty tuple can mean "no total yet". None may be a valid total.
@@ -346,30 +332,28 @@ def accumulated(
 # Reductions
 
 
-def folded(function: Function, initial: tuple[object, ...], part: Iterable[object]) -> object:
+def folded(function: Function, initial: tuple[object, ...], part: Part) -> object:
     """Reduce elements with a function of two arguments."""
     # Copy the initial value, because the function may mutate its first argument.
     return functools.reduce(function, part, *copy.deepcopy(initial))
 
 
-def reduced(function: Function, part: Iterable[object]) -> Iterator[object]:
+def reduced(function: Function, part: Part) -> Iterator[object]:
     """Yield the result for a partition, or nothing if the partition is empty."""
     iterator = iter(part := unstored(part))
     for first in itertools.islice(iterator, 1):
-        # Pass on a `Whole` only if it has a length. Some other collections can be read only once, like iterators.
+        # Pass on a `Whole` only if it has a length. Without one, it may be readable only once, and `first` is gone.
         is_whole = type(part) is Whole and isinstance(part.value, Sized)
         yield function(part if is_whole else itertools.chain((first,), iterator))
 
 
-def on_list(function: Function, part: Iterable[object]) -> object:
+def on_list(function: Function, part: Part) -> object:
     """Call a function with a partition as a list, which it may read several times, or with the value of a `Whole`."""
     return function(part.value if type(part) is Whole else list(part))
 
 
-def merged_results(
-    function: Function, *parts: Iterable[object], empty: Function | None = None
-) -> Iterator[object]:
-    """Yield the merged result of several partitions. If there are no results, use ``empty([])`` as the only one."""
+def merged_results(function: Function, *parts: Part, empty: Function | None = None) -> Iterator[object]:
+    """Merge the results of several partitions. If there are none, merge ``[empty([])]``, or yield nothing."""
     results = list(itertools.chain.from_iterable(parts))
     if results or empty is not None:
         yield function(results or [empty([])])  # type: ignore[misc]
@@ -381,10 +365,10 @@ def only(part: Iterable[T]) -> T:
     return element
 
 
-def length(part: Iterable[object]) -> int:
+def length(part: Part) -> int:
     """Return the number of elements."""
     if type(part) is Whole:
-        return len(part.value)  # the rows of a DataFrame
+        return len(part.value)  # iterating over a DataFrame would count its columns, not its rows
     # A deque of length 0 consumes the elements without a loop in Python, and keeps none of them.
     numbers = itertools.count()
     deque(zip(part, numbers), maxlen=0)  # noqa: B905 - `numbers` is endless, and advances once per element
@@ -405,7 +389,7 @@ def largest_of_all(count: int, key: Function | None, parts: Iterable[Iterable[An
 Moments = tuple[Any, int, Any, Any]
 
 
-def moments(part: Iterable[object]) -> Moments:
+def moments(part: Part) -> Moments:
     """Return the sums that the mean and the variance of a partition need.
 
     Using differences from the first value preserves the digits that squares of large values would lose.
@@ -446,7 +430,7 @@ def root(value: Any) -> Any:
     return math.sqrt(value) if type(value) is float else value**0.5
 
 
-def summed(part: Iterable[object]) -> Moments:
+def summed(part: Part) -> Moments:
     """Return only the sums that the mean needs. The base is 0, because an infinite base would make them NaN."""
     numbers = itertools.count(1)
     total = sum(map(_widened, itertools.compress(part, numbers)))
@@ -477,7 +461,7 @@ def mean(sums: Moments) -> object:
 # Data frames
 
 
-def frame(part: Iterable[object], meta: Any, columns: Sequence[str] | None) -> object:
+def frame(part: Part, meta: Any, columns: Sequence[str] | None) -> object:
     """Return a pandas DataFrame of elements."""
     import pandas as pd  # type: ignore[import-untyped,unused-ignore]  # noqa: PLC0415 - optional
 

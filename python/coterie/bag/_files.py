@@ -15,7 +15,7 @@ from typing import IO, Any, NamedTuple
 from coterie._base.exports import import_on_use
 from coterie.bag._compression import decompressed, peeked
 from coterie.bag._storage import Options, opened
-from coterie.bag._tasks import closed_on_error, here
+from coterie.bag._tasks import here
 
 # Pickles of release 0.3.0 look for `write` here.
 __getattr__ = import_on_use(__name__, {"write": "coterie.bag._writing"})
@@ -63,7 +63,7 @@ class Text(NamedTuple):
 
     @property
     def line_end(self) -> bytes:
-        """The bytes that end a line, without the byte-order mark with which an encoding may start."""
+        """The bytes that end a line, without the byte-order mark that some encodings prepend."""
         encoding = self.encoding or "utf-8"
         return (self.delimiter or "\n").encode(encoding).removeprefix("".encode(encoding))
 
@@ -71,7 +71,7 @@ class Text(NamedTuple):
     def open(self) -> Iterator[IO[bytes]]:
         """Open the whole file as decompressed bytes."""
         # A part reads all its bytes in one request, so it needs little read-ahead.
-        with closed_on_error(opened(self.path, self.options, *[_STEP] * (self.end is not None))) as file:
+        with opened(self.path, self.options, *[_STEP] * (self.end is not None)) as file:
             yield decompressed(file, self.compression, self.shown)
 
 
@@ -83,15 +83,13 @@ def cut(text: Text, length: int | None, size: int) -> list[Text]:
     if length is None or length <= size or not _is_cuttable(text._replace(end=length)):
         return [text]
     delimiter = text.delimiter or "\n"
+    # Do not cut if the delimiter can overlap itself: a search that starts inside "$$$$" would find the wrong "$$".
     if any(delimiter.startswith(delimiter[at:]) for at in range(1, len(delimiter))):
-        return [text._replace(end=length, is_last=True)]  # a cut could split "$$$$" at the wrong "$$"
+        return [text._replace(end=length, is_last=True)]
     starts = range(0, length, size)
     # The cuts are plain byte offsets. Each worker advances its start and end offsets to the next line start, so
     # neighboring parts agree, and the file need not be read now.
-    return [
-        text._replace(start=start, end=min(start + size, length), is_last=start == starts[-1])
-        for start in starts
-    ]
+    return [text._replace(start=at, end=min(at + size, length), is_last=at == starts[-1]) for at in starts]
 
 
 def _is_cuttable(text: Text) -> bool:

@@ -26,7 +26,7 @@ from coterie.bag._elements import Function, check_pair
 from coterie.bag._known import Lines, merged_words
 from coterie.bag._sorting import ordered
 from coterie.bag._spilling import GROWTH, divided, pickled_size
-from coterie.bag._tasks import Batched, Spill, Stored, here
+from coterie.bag._tasks import Batched, Part, Spill, Stored, here
 
 T = TypeVar("T")
 # A key with its value: an element, a list of elements, or a partial result.
@@ -37,6 +37,7 @@ Groups = dict[object, object]
 Add = Callable[[Groups, Iterable[Any]], None]
 # Merges the values that several partitions have for a key.
 Merge = Callable[[list[Any]], object]
+_Hasher = Callable[[Any], int]
 # How many keys a partition combines in memory before it passes them on.
 _KEYS = 1 << 18
 # How many values are reduced at a time.
@@ -59,7 +60,7 @@ def check(key: object, *, is_last_read: bool = False) -> None:
         )
 
 
-def combined(add: Add, elements: Iterable[object], *, are_pairs: bool = False) -> Iterable[Pair]:
+def combined(add: Add, elements: Part, *, are_pairs: bool = False) -> Iterable[Pair]:
     """Combine the elements of a partition, and return each key with its value."""
     if isinstance(elements, Lines) and add in (count, add_up):
         if add is count and (words := elements.counts()) is not None:
@@ -69,7 +70,7 @@ def combined(add: Add, elements: Iterable[object], *, are_pairs: bool = False) -
     return _combined(add, elements, are_pairs=are_pairs)
 
 
-def _combined(add: Add, elements: Iterable[object], *, are_pairs: bool) -> Iterator[Pair]:
+def _combined(add: Add, elements: Part, *, are_pairs: bool) -> Iterator[Pair]:
     iterator = iter(elements)
     groups: Groups = {}
     # Elements are added in batches, so that the loop over them stays inside `add`. A key may then be yielded
@@ -90,7 +91,7 @@ def _combined(add: Add, elements: Iterable[object], *, are_pairs: bool) -> Itera
 
 
 def _is_too_large(groups: Groups) -> bool:
-    # Do not measure if there are few keys. They must fit in memory anyway, and pickling their values after
+    # Do not measure if there are few keys. Their values must fit in memory anyway, and pickling those values after
     # each batch could be expensive.
     if len(groups) < _PARTS:
         return False
@@ -109,9 +110,7 @@ def merged(merge: Merge, *parts: Stored) -> Iterable[Pair]:
     # Multiply by 2 rather than by `GROWTH`, because the parts mostly have the same keys, which merging deduplicates.
     if 2 * sum(part.size for part in parts) > here.budget:
         groups = _regrouped((key, (number, value)) for number, (key, value) in enumerate(pairs))
-        return _in_order(
-            (values[0][0], (key, merge([value for _, value in values]))) for key, values in groups
-        )
+        return _in_order((rows[0][0], (key, merge([value for _, value in rows]))) for key, rows in groups)
     if merge not in (sum, total):
         return _merged(merge, _grouped(pairs))
     totals: Groups = {}
@@ -169,10 +168,9 @@ def gather(merge: Merge, *parts: Stored, level: int = 0) -> Iterator[Pair]:
     # Include the level in the hash, so that keys which landed in the same part are now spread out. Python's
     # own hash is a safe fallback here, because all these keys are in one process. The smaller parts go to a
     # separate file, which is freed as soon as they are merged.
-    smaller = divided(
-        pairs, lambda pair: hash((stable_hash(pair[0], hash), level + 1)) % count, count, Spill()
-    )
-    return itertools.chain.from_iterable(gather(merge, part, level=level + 1) for part in smaller)
+    level += 1
+    smaller = divided(pairs, lambda pair: hash((stable_hash(pair[0], hash), level)) % count, count, Spill())
+    return itertools.chain.from_iterable(gather(merge, part, level=level) for part in smaller)
 
 
 def _regrouped(pairs: Iterable[Pair]) -> Iterator[Pair]:
@@ -220,7 +218,7 @@ def _moment(key: datetime) -> int:
 
 # Stable hash functions, keyed by a type's `__hash__` method. A subclass that defines its own equality also has its own
 # `__hash__`, so it does not match.
-_BY_HASH: dict[object, Callable[[Any], int]] = {
+_BY_HASH: dict[object, _Hasher] = {
     int.__hash__: hash,
     str.__hash__: lambda key: zlib.crc32(key.encode("utf-8", "surrogatepass")),
     bytes.__hash__: zlib.crc32,
@@ -231,33 +229,25 @@ _BY_HASH: dict[object, Callable[[Any], int]] = {
     date.__hash__: date.toordinal,
     Enum.__hash__: lambda key: stable_hash(key.name),
 }
-_BY_TYPE: tuple[tuple[type, Callable[[Any], int]], ...] = (
-    (Number, _number),
-    (datetime, _moment),
-    (timedelta, hash),
-)
+_BY_TYPE: list[tuple[type, _Hasher]] = [(Number, _number), (datetime, _moment), (timedelta, hash)]
 
 
 # Combining the elements of a key
 
 
-def count(groups: Groups, elements: Iterable[object]) -> None:
+def count(groups: Groups, elements: Part) -> None:
     """Count the occurrences of each element."""
     Counter.update(groups, elements)  # type: ignore[call-overload]  # it takes any dict, and counts fastest
 
 
-def add_first(key: Function | None, groups: Groups, elements: Iterable[object]) -> None:
+def add_first(key: Function | None, groups: Groups, elements: Part) -> None:
     """Keep the first element of each key."""
     for element in elements:
         groups.setdefault(element if key is None else key(element), element)
 
 
 def add_folded(
-    key: Function,
-    function: Function,
-    initial: Function | None,
-    groups: Groups,
-    elements: Iterable[object],
+    key: Function, function: Function, initial: Function | None, groups: Groups, elements: Part
 ) -> None:
     """Reduce the elements of each key with a function of two arguments."""
     new = object()
@@ -303,7 +293,7 @@ def reduced(function: Function, pairs: Iterable[Pair]) -> Iterator[Pair]:
             yield key, function(values)
 
 
-def keyed(key: Function, part: Iterable[object]) -> Iterator[Pair]:
+def keyed(key: Function, part: Part) -> Iterator[Pair]:
     """Yield each element with its key."""
     return ((key(element), element) for element in part)
 
@@ -316,12 +306,10 @@ def whole(values: list[T]) -> list[T]:
 # Joins
 
 
-def looked_up(
-    table: Stored, others: Function, key: Function, part: Iterable[object], *, keeps: bool
-) -> Iterator[Pair]:
+def looked_up(table: Stored, others: Function, key: Function, part: Part, *, keeps: bool) -> Iterator[Pair]:
     """Pair each element with the table rows that share its key. With `keeps`, pair an unmatched element with None."""
     if table.size * GROWTH > here.budget:
-        # Both sides are grouped on disk.
+        # The table does not fit in memory, so group both sides on disk, and then restore the order of the elements.
         sides = itertools.chain(sided(0, others, table), sided(1, lambda row: key(row[1]), enumerate(part)))
         rows = paired(_regrouped(sides), keeps_mine=keeps, keeps_others=False)
         yield from _in_order((number, (other, element)) for other, (number, element) in rows)
@@ -339,7 +327,7 @@ def looked_up(
             yield other, element
 
 
-def sided(side: int, key: Function, part: Iterable[object]) -> Iterator[Pair]:
+def sided(side: int, key: Function, part: Part) -> Iterator[Pair]:
     """Yield `(key, (side, element))` for each element, where `side` marks its side of the join."""
     return ((key(element), (side, element)) for element in part)
 
@@ -348,8 +336,7 @@ def paired(part: Iterable[Pair], *, keeps_mine: bool, keeps_others: bool) -> Ite
     """For each key, pair every element of one side of a join with every element of the other side."""
     for _, elements in part:
         others, mine = ([element for side, element in elements if side == wanted] for wanted in (0, 1))
-        # If one side is empty, pair the other side's elements with None if the join keeps them. Otherwise
-        # yield nothing.
+        # Replace an empty side by `[None]` if the join keeps the other side's unmatched elements.
         for element in mine or [None] * keeps_others:
             for other in others or [None] * keeps_mine:
                 yield other, element

@@ -47,8 +47,8 @@ class Stage(Enum):
     JSON_ITEMS = auto()
 
 
-# These methods give the same counts whether they run before or after counting. So they run afterwards, once
-# for each distinct word.
+# Word counts are the same whether these methods are applied before or after counting. So they are applied afterwards,
+# once for each distinct word.
 _RECASING = (str.lower, str.upper, str.casefold, str.strip)
 # The functions that may follow each stage, and the stage that they lead to.
 _NEXT: dict[Stage, list[tuple[tuple[Step, ...], Stage]]] = {
@@ -103,8 +103,7 @@ def _next_stage(stage: Stage, step: Step) -> Stage | None:
         if made is itemgetter:
             takes_items = stage is Stage.JSON_VALUES and all(type(key) is str for key in args)
             return Stage.JSON_ITEMS if takes_items else None
-        # `Bag.str` creates `methodcaller` objects. Without arguments, such an object is equivalent to the `str` method
-        # itself.
+        # `Bag.str` creates `methodcaller` objects. One that has no arguments is equivalent to the `str` method.
         step = getattr(str, args[0], step) if made is methodcaller and len(args) == 1 else step
     return next((after for functions, after in _NEXT.get(stage, ()) if step in functions), None)
 

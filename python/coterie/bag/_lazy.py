@@ -18,7 +18,7 @@ from coterie._engine.scope import has_default_client, is_future, is_instance
 from coterie.bag import _elements as each, _tasks
 from coterie.bag._bundles import ChangedError
 from coterie.bag._explained import explained
-from coterie.bag._running import Settings, handles, home, running
+from coterie.bag._running import WORKER_SETTINGS, Settings, handles, home, running
 from coterie.bag._sharing import in_order, shared
 from coterie.bag._tasks import Expression, Held, Stored, Task, as_returned, call, concrete, leaves, once
 from coterie.exceptions import ConfigError
@@ -26,8 +26,7 @@ from coterie.exceptions import ConfigError
 if TYPE_CHECKING:
     from coterie._engine.graph import Task as GraphTask
 
-# Maps the key of each delayed object from `delayed_parts` to its item. The graphs of the delayed objects keep the items
-# alive.
+# Maps the key of each delayed object from `delayed_parts` to its item. The object's own graph keeps that item alive.
 _DELAYED: weakref.WeakValueDictionary[str, Item] = weakref.WeakValueDictionary()
 
 
@@ -173,7 +172,7 @@ def compute(*args: object, **settings: Unpack[Settings]) -> tuple[Any, ...]:
     args = tuple(Item.from_delayed(arg) if _is_dasks(arg) else arg for arg in args)
     wanted = [
         # Convert partitions to lists, because results have to be pickled and iterators cannot be. A partition that is
-        # already a list is local data.
+        # already a list needs no worker.
         part if type(part) is list or isinstance(arg, Item) else call(concrete, part)
         for arg in args
         if isinstance(arg, Lazy)
@@ -234,15 +233,13 @@ def delayed_parts(parts: Sequence[Expression], settings: Settings) -> list[Any]:
     """Return a `dask.delayed` object for each partition. Shared work, such as a shuffle, is a separate object."""
     has_settings = bool(settings)
     # Default to "sync", because Dask computes the partitions in its workers, which should not start more pools.
-    if not settings.keys() & {"engine", "scheduler", "processes", "num_workers"} and home(parts) is None:
+    if settings.keys().isdisjoint(WORKER_SETTINGS) and home(parts) is None:
         settings = {**settings, "scheduler": "sync"}
     delayed, items = _delayed(), [Item(call(as_returned, part)) for part in parts]
     if any(type(node) is Task for node in in_order(parts)[0]):
         prepared = delayed(functools.partial(_prepare, items, settings, os.urandom(16).hex()))()
-        results = [
-            delayed(functools.partial(_Prepared.compute, index=index, **settings))(prepared)
-            for index in range(len(parts))
-        ]
+        compute_part = delayed(functools.partial(_Prepared.compute, **settings))
+        results = [compute_part(prepared, index) for index in range(len(parts))]
     else:
         results = [delayed(functools.partial(item.compute, **settings))() for item in items]
     if not has_settings:
@@ -262,12 +259,9 @@ class _Prepared:
     def __reduce__(self) -> tuple[object, ...]:
         # Inline the stored data, because the temporary file disappears with this process, and another machine cannot
         # open it.
-        inline = functools.cache(lambda stored: Stored(None, list(stored.pickles())))
-
-        def portable(leaf: Expression) -> Expression:
-            return inline(leaf) if type(leaf) is Stored else leaf
-
-        return _Prepared, ([_tasks.map_leaves(portable, part) for part in self._parts],)
+        streams = {leaf for leaf in leaves(self._parts) if type(leaf) is Stored}
+        copies = {id(stream): Stored(None, list(stream.pickles())) for stream in streams}
+        return _Prepared, (_tasks.replaced(self._parts, copies),)
 
 
 def _prepare(items: list[Item], settings: Settings, name: str) -> _Prepared:
@@ -302,11 +296,11 @@ class _Partitions(layers.Layer):
         return tasks | {key: (concrete, part.key) for key, part in zip(self._keys, parts, strict=True)}
 
     def remote(self) -> Mapping[Hashable, GraphTask] | str:
-        from coterie.bag._cluster import fixed_graph  # noqa: PLC0415 - seldom needed
+        from coterie.bag._cluster import ClusterRun  # noqa: PLC0415 - seldom needed
 
         engine = home(self._parts)
         is_reachable = engine is None or is_instance(engine, "coterie._engine.dask.DaskCluster")
-        if is_reachable and (tasks := fixed_graph(shared(self._parts))) is not None:
+        if is_reachable and (tasks := ClusterRun.fixed_graph(shared(self._parts))) is not None:
             return dict(zip(self._keys, tasks, strict=True))
         if engine is not None:
             raise ConfigError("Dask's client cannot compute this persisted bag: use its own method compute")

@@ -96,8 +96,7 @@ def _bag(inputs: Any, options: Options) -> Bag:
     size = min(max(sum(file.size or 0 for file in files) // (4 * cpus.available()), _PART[0]), _PART[1])
     parts = []
     for path, name, length in files:
-        # Cut each file into equal parts, because a tiny remainder at its end would cost as much to merge as a whole
-        # part.
+        # Make the parts equal, because a tiny remainder would cost as much to merge as a whole part.
         count = round((length or 0) / size) or 1
         parts += _files.cut(_files.Text(path, options=options, name=name), length, -(-(length or 0) // count))
     return Bag(call(Lines, part) for part in parts)

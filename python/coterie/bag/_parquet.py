@@ -14,7 +14,6 @@ from urllib.parse import unquote
 
 from coterie.bag._compression import decompressed
 from coterie.bag._storage import Options, opened
-from coterie.bag._tasks import closed_on_error
 from coterie.bag._writing import draft_of
 
 if TYPE_CHECKING:
@@ -26,6 +25,7 @@ Row = dict[str, object]
 # How many rows become a row group.
 _ROWS = 1 << 16
 _FLOAT32_MAX = 3.4028235677973366e38
+_NULL = "__HIVE_DEFAULT_PARTITION__"
 
 
 def arrow() -> Any:
@@ -48,15 +48,9 @@ def partition_columns(paths: Sequence[str]) -> list[Row]:
         directories = path.split("://", 1)[-1].partition("::")[0].split("/")[:-1]
         names = list(itertools.takewhile(lambda name: "=" in name, reversed(directories)))
         pairs = (map(unquote, name.split("=", 1)) for name in reversed(names))
-        files.append(
-            {name: None if value == "__HIVE_DEFAULT_PARTITION__" else value for name, value in pairs}
-        )
-    texts = {
-        name
-        for file in files
-        for name, value in file.items()
-        if value is not None and not re.fullmatch(r"0|-?[1-9][0-9]*", value)
-    }
+        files.append({name: None if value == _NULL else value for name, value in pairs})
+    given = [(name, value) for file in files for name, value in file.items() if value is not None]
+    texts = {name for name, value in given if not re.fullmatch(r"0|-?[1-9][0-9]*", value)}
     return [
         {name: value if name in texts or value is None else int(value) for name, value in file.items()}
         for file in files
@@ -93,8 +87,8 @@ def records(
     constants: Mapping[str, object] | None = None,
     groups: slice | None = None,
 ) -> Iterator[Row]:
-    """Yield the rows of a file, or of some of its row groups; `constants` are further columns."""
-    with closed_on_error(opened(path, options, 1 << 16)) as file:
+    """Yield the rows of a file, or of some of its row groups. `constants` are extra columns to add to each row."""
+    with opened(path, options, 1 << 16) as file:
         table = _parquet_file(file, path)
         counted = _range_indices(table.schema_arrow)
         names = [*table.schema_arrow.names, *counted]
@@ -118,11 +112,9 @@ def records(
 
 
 def _range_indices(schema: Schema) -> dict[str, range]:
-    """Return the named indices that pandas has stored only in the metadata, because their integers are evenly spaced."""
+    """Return the values of each named `RangeIndex`, which pandas stores in the metadata instead of a column."""
     indices = (schema.pandas_metadata or {}).get("index_columns", ())
-    named = [
-        index for index in indices if isinstance(index, dict) and index["name"] not in (None, *schema.names)
-    ]
+    named = [each for each in indices if isinstance(each, dict) and each["name"] not in (None, *schema.names)]
     return {index["name"]: range(index["start"], index["stop"], index["step"]) for index in named}
 
 
@@ -135,7 +127,7 @@ def _batches(rows: Iterable[Row]) -> Iterator[list[Row]]:
 
 
 def schemas(rows: Iterable[Row]) -> Iterator[Schema]:
-    """Yield schemas that together have all fields of all rows."""
+    """Infer a schema from each batch of rows. It has every field that occurs in the batch."""
     for batch in _batches(rows):
         types = {}
         for name in dict.fromkeys(itertools.chain.from_iterable(batch)):

@@ -79,12 +79,8 @@ def read_text(
         raise ValueError("choose either blocksize or files_per_partition")
     check_compression(compression)
     files = find(urlpath, storage_options)
-    texts = [
-        _files.Text(
-            path, 0, None, encoding, errors, linedelimiter, compression, storage_options, include_path, name
-        )
-        for path, name, _ in files
-    ]
+    how = encoding, errors, linedelimiter, compression, storage_options, include_path
+    texts = [_files.Text(path, 0, None, *how, name) for path, name, _ in files]
     if blocksize is not None:
         size = _block_bytes(blocksize)
         blocks = [_files.cut(text, file.size, size) for text, file in zip(texts, files, strict=True)]
@@ -193,21 +189,18 @@ def read_csv(
     csv.reader((), **settings)  # refuses unknown settings now
     if skiprows < 0:
         raise ValueError(f"skiprows must be at least 0, not {skiprows}")
-    given = _csv.Format(
-        skiprows, None if fieldnames is None else list(fieldnames), restkey, restval, settings
-    )
+    names = None if fieldnames is None else list(fieldnames)
+    given = _csv.Format(skiprows, names, restkey, restval, settings)
     files = find(urlpath, storage_options)
     # An empty delimiter means `newline=""`, which the `csv` module needs for line breaks within quoted fields.
-    texts = [
-        _files.Text(path, 0, None, encoding, errors, "", compression, storage_options, name=name)
-        for path, name, _ in files
-    ]
+    how = encoding, errors, "", compression, storage_options
+    texts = [_files.Text(path, 0, None, *how, name=name) for path, name, _ in files]
     if blocksize is None:
         return Bag(call(_csv.rows, text, given) for text in texts)
     size = _block_bytes(blocksize)
     blocks = [_csv.blocks(text, given, file.size, size) for text, file in zip(texts, files, strict=True)]
     _warn_of_uncut(files, [each[0][0] for each in blocks], size)
-    return Bag(call(_csv.rows, *block) for block in itertools.chain.from_iterable(blocks))
+    return Bag(call(_csv.rows, text, given, layout) for text, layout in itertools.chain.from_iterable(blocks))
 
 
 def read_parquet(

@@ -60,7 +60,7 @@ def _can_skip(expression: Expression) -> bool:
 
 
 def _sources(expression: Expression) -> Iterator[Expression]:
-    """Yield the inputs of the chain of lazy functions at the end of an expression."""
+    """Descend through the calls of `_LAZY` functions in an expression, and yield the inputs below them."""
     if type(expression) is Call and expression.function in _LAZY:
         for arg in expression.args:
             yield from _sources(arg)
@@ -117,7 +117,6 @@ def in_step(bags: Sequence[Sequence[Expression]]) -> tuple[Sequence[Sequence[Exp
         return expression
 
     bags = [list(map(unshared, parts)) for parts in bags]
-    hidden = [
-        set(calls.of([source for part in parts for source in _sources(part)]) - common) for parts in bags
-    ]
+    sources = ([source for part in parts for source in _sources(part)] for parts in bags)
+    hidden = [set(calls.of(own) - common) for own in sources]
     return bags, _pairing(sum(own != common for own in each_bag), hidden)

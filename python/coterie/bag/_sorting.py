@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from coterie.bag._spilling import GROWTH, divided, fill
-from coterie.bag._tasks import Spill, Stored, here
+from coterie.bag._tasks import Part, Spill, Stored, here
 
 Key = Callable[[Any], Any] | None
 # How many sorted runs are merged at a time. Each has an open file and a batch in memory.
@@ -42,7 +42,7 @@ def _spilled(run: Iterable[Any], file: Spill) -> Stored:
     return divided(run, lambda _: 0, 1, file, batch_size=max(1 << 13, here.budget // GROWTH // _RUNS))[0]
 
 
-def sample(key: Key, part: Iterable[object]) -> list[object]:
+def sample(key: Key, part: Part) -> list[object]:
     """Return the keys of an evenly spaced sample of a partition."""
     elements, step = iter(part), 1
     kept: list[object] = []
@@ -60,12 +60,7 @@ def cuts(count: int, *samples: Iterable[Any]) -> list[object]:
 
 
 def ranges(
-    key: Key,
-    reverse: bool,
-    count: int,
-    cuts: Iterable[Any],
-    part: Iterable[object],
-    starts: Sequence[int] = (),
+    key: Key, reverse: bool, count: int, cuts: Iterable[Any], part: Part, starts: Sequence[int] = ()
 ) -> list[Stored]:
     """Divide a partition among `count` parts of the sorted whole. `starts` gives the first part of each stream."""
     keys, starts = list(cuts), list(starts or range(count))

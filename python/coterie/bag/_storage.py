@@ -18,6 +18,7 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple
 from urllib.parse import unquote
 
 from coterie.bag._compression import chunks_of, decompressed, stream_of, without_ending
+from coterie.bag._tasks import here
 from coterie.exceptions import ConfigError
 
 if TYPE_CHECKING:
@@ -82,7 +83,7 @@ class Disk:
 
 
 class Location(NamedTuple):
-    """A path within a file system, which may be a `Disk`, and the text around it in its URL."""
+    """A path within a file system, which may be a `Disk`. Its full URL is ``before + path + after``."""
 
     system: AbstractFileSystem
     path: str
@@ -127,7 +128,7 @@ def locate(path: str, options: Options) -> Location:
         # Ask for an uncompressed response. Otherwise byte ranges may refer to the compressed bytes.
         options["headers"] = {"Accept-Encoding": "identity", **dict(options.get("headers") or {})}
     first, mark, rest = path.partition("::") if OBJECT_STORE.match(path) else (path, "", "")
-    # The appended `_` keeps a slash before `::` from being stripped.
+    # Append a temporary `_`, because fsspec would strip a trailing slash from the part before `::`.
     system, inner = url_to_fs(first + "_" * bool(mark), **options)
     inner = inner[:-1] + mark + rest if mark else inner
     system.invalidate_cache()
@@ -145,11 +146,14 @@ def opened(path: str, options: Options, read_ahead: int = 1 << 23) -> Iterator[I
     """Open a file for reading bytes. It is not seekable if it is on a web server without range requests."""
     system, inner, *_ = locate(path, options)
     is_web = "http" in system.protocol
-    if is_web and not _has_ranges(system, inner):
-        with contextlib.closing(_download(system, inner)) as chunks:
-            yield stream_of(chunks)
-        return
-    with system.open(inner, "rb", block_size=read_ahead) as file:
+    with contextlib.ExitStack() as stack:
+        # Let the running task close the file if it fails while a suspended generator still holds the file.
+        if here.files is not None:
+            here.files.append(stack)
+        if is_web and not _has_ranges(system, inner):
+            yield stream_of(stack.enter_context(contextlib.closing(_download(system, inner))))
+            return
+        file = stack.enter_context(system.open(inner, "rb", block_size=read_ahead))
         if is_web:
             file.cache.fetcher = functools.partial(_whole_range, file.cache.fetcher, file.size, path)
         yield file
@@ -191,7 +195,7 @@ def _has_ranges(system: AbstractFileSystem, url: str) -> bool:
 def find(paths: Paths, options: Options = None, hidden: tuple[str, ...] = (".", "_temporary/")) -> list[File]:
     """Return the files of paths, directories and patterns. The files of each are sorted by name.
 
-    A pattern matches names that start with one of `hidden` only if it contains that prefix literally.
+    `hidden` lists prefixes. A name with such a prefix matches a pattern only if the pattern spells out that prefix.
     """
     names = [os.fspath(path) for path in ([paths] if isinstance(paths, (str, os.PathLike)) else paths)]
     files = [file for name in names for file in _files(name, options, hidden)]
@@ -229,7 +233,7 @@ def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[Fil
         try:
             info = system.info(inner)
         except FileNotFoundError as error:
-            # fsspec reports each failure of a web server as a missing file.
+            # fsspec reports any failure of a web server as a missing file, so add the real cause.
             if is_web and error.__cause__ is not None:
                 error.add_note(f"The request failed: {error.__cause__}")
             raise
@@ -273,14 +277,11 @@ def _below(system: AbstractFileSystem, directory: str) -> dict[str, Info]:
 
 
 def _visible(entries: dict[str, Info], directory: str, hidden: tuple[str, ...]) -> dict[str, Info]:
-    def names(path: str, info: Info) -> list[str]:
-        return re.findall(r"[^/]+/?", path[len(directory) :] + "/" * (info["type"] == "directory"))
+    def is_visible(path: str, info: Info) -> bool:
+        names = re.findall(r"[^/]+/?", path[len(directory) :] + "/" * (info["type"] == "directory"))
+        return not any(_is_hidden(name, hidden) for name in names)
 
-    return {
-        path: info
-        for path, info in entries.items()
-        if not any(_is_hidden(name, hidden) for name in names(path, info))
-    }
+    return {path: info for path, info in entries.items() if is_visible(path, info)}
 
 
 def _is_hidden(name: str, hidden: tuple[str, ...]) -> bool:

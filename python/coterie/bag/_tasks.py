@@ -29,6 +29,8 @@ from coterie._pool.functions import Main, dump_by_name, dump_by_value
 T = TypeVar("T")
 #: A `Call`, a `Piece`, a `Slot`, stored elements, or a plain value.
 Expression: TypeAlias = object
+#: The elements of a partition.
+Part = Iterable[object]
 
 # One piece of a stored stream: either the pickle itself, or its `(offset, length)` in the file.
 Extent = bytes | memoryview | tuple[int, int]
@@ -206,15 +208,6 @@ def work(
 
 
 @contextlib.contextmanager
-def closed_on_error(opening: contextlib.AbstractContextManager[T]) -> Iterator[T]:
-    """Enter a file's context manager, and exit it if the running task fails while a generator still holds the file."""
-    with contextlib.ExitStack() as stack:
-        if here.files is not None:
-            here.files.append(stack)
-        yield stack.enter_context(opening)
-
-
-@contextlib.contextmanager
 def located() -> Iterator[None]:
     """Raise the error that a `Failure` carries, with the line that was read last as a note."""
     try:
@@ -263,7 +256,7 @@ def dump(thing: object) -> bytes | memoryview:
 def keep(path: str | None, blobs: Sequence[bytes | memoryview]) -> list[Extent]:
     """Store pickles and return their extents. If they are large, they go to the file together in one write."""
     lengths = list(map(len, blobs))
-    # Keep huge data in memory. One write would be truncated, and with two, another worker could write in between.
+    # Keep huge data in memory, because it would need several writes, and another worker could append in between.
     if path is None or not _SMALL <= sum(lengths) < _HUGE:
         return list(map(bytes, blobs))
     starts = itertools.accumulate(lengths, initial=_append(path, b"".join(blobs)))
@@ -305,7 +298,7 @@ def batches(elements: Iterable[T], size: int) -> Iterator[tuple[Iterator[T], Cal
 def store(streams: Iterable[Iterable[object]]) -> list[list[Extent]]:
     """Store streams of elements, and return where they are."""
     return [
-        # The output of a shuffle is already stored in this file.
+        # Do not copy a stream that is already in the task's file, such as the output of a shuffle.
         list(stream.extents)
         if type(stream) is Stored and (stream.file and str(stream.file)) == here.path
         else list(_stored(stream))
@@ -347,18 +340,18 @@ class Whole:
         return elements
 
 
-def unstored(part: Iterable[object]) -> Iterable[object]:
+def unstored(part: Part) -> Part:
     """Return the original `Whole` if a stored partition was one; otherwise return its elements."""
     return next(part.batches()) if type(part) is Stored and len(part.extents) == 1 else part
 
 
-def as_returned(part: Iterable[object]) -> object:
+def as_returned(part: Part) -> object:
     """Return the input for a `map_partitions` function: what the previous such function returned, or a list."""
     part = unstored(part)
     return part.value if type(part) is Whole else concrete(part)
 
 
-def _stored(stream: Iterable[object]) -> Iterator[Extent]:
+def _stored(stream: Part) -> Iterator[Extent]:
     stream = unstored(stream)
     if type(stream) is Whole:
         try:
@@ -494,6 +487,11 @@ def map_leaves(change: Callable[[Expression], Expression], expression: Expressio
     if type(expression) is Call:
         return expression.changed(functools.partial(map_leaves, change))
     return change(expression)
+
+
+def replaced(expressions: Iterable[Expression], new: Mapping[int, Expression]) -> list[Expression]:
+    """Replace leaves in expressions. `new` maps the `id` of a leaf to its replacement."""
+    return [map_leaves(lambda leaf: new.get(id(leaf), leaf), expression) for expression in expressions]
 
 
 def dependencies(expressions: Iterable[Expression]) -> Collection[Task]:

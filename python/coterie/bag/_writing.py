@@ -41,7 +41,7 @@ class Output:
         self, path: Paths, count: int, name_function: NameFunction, options: Options, ending: str
     ) -> None:
         self._options = options
-        # Matches the names of the numbered files that a run with any number of partitions would write.
+        # Matches the file names that the pattern gives for any partition number. By default, it matches nothing.
         self._numbered = re.compile("(?!)")
         if isinstance(path, (list, tuple)):
             if len(path) != count:
@@ -74,7 +74,7 @@ class Output:
         start, end = absolute(pattern).rsplit("*", 1)
         (directory, prefix), (suffix, slash, below) = posixpath.split(start), end.partition("/")
         self._numbered = re.compile(rf"{re.escape(prefix)}\d+{re.escape(suffix)}")
-        # An earlier run with more partitions leaves files that this one would not replace.
+        # Look for files from an earlier run with more partitions, which this run would not replace.
         system, inner, *_ = locate(directory, self._options)
         others = _listed(system, inner) - {prefix + number + suffix for number in numbers}
         old = sorted(name + slash + below for name in filter(self._numbered.fullmatch, others))
