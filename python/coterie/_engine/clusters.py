@@ -23,7 +23,7 @@ _SIZE_AGE = 1.0
 #: The end of each message that reports lost data.
 PERSIST_AGAIN = "If the computation uses persisted data, they are lost: persist them again"
 
-#: The clusters that are in use, by each of their names.
+#: The clusters that are in use. One cluster may have several keys, such as its address and the id of its scheduler.
 named: weakref.WeakValueDictionary[Hashable, Cluster] = weakref.WeakValueDictionary()
 #: The connections that were opened by address. They stay open for the next use.
 kept: dict[str, Cluster] = {}
@@ -42,7 +42,7 @@ class Cluster(Polled):
         self.close = weakref.finalize(self, _in_process, self._owner, close, *args)
         self._size, self._counted_at = 0, -_SIZE_AGE
         self._sizes: set[int] = set()
-        # Register again for each cluster, so that `close_all` runs before the exit handlers of Dask and Ray.
+        # Exit handlers run in reverse order. Register `close_all` again, so that it runs before those of Dask and Ray.
         atexit.unregister(close_all)
         atexit.register(close_all)
 
@@ -102,7 +102,7 @@ class Cluster(Polled):
         """Prepare for `submit`, and raise if it is known already that workers cannot run tasks."""
 
     def on_workers(self, function: Callable[..., None], *args: object) -> None:
-        """Let each worker call a function, if the cluster can do that."""
+        """Call a function on every worker. This does nothing on a cluster that cannot address all its workers."""
 
     @abstractmethod
     def ask_for(self, pool: str, tasks: int) -> int:

@@ -52,6 +52,8 @@ _ENTER = task_spec.Task(None, pkgutil.resolve_name, ENTRY)
 _ASK_VERSIONS = "'Python %d.%d' % __import__('sys').version_info[:2] + ' and coterie ' + __import__('coterie').__version__"
 # The `close` methods of the client and the cluster, if this module has created those objects.
 _Closers = Sequence[Callable[[], object]]
+# A function and its first arguments.
+_Entry = tuple[Any, ...]
 
 
 class _Started(NamedTuple):
@@ -126,19 +128,13 @@ def _local(workers: int) -> tuple[Client, _Closers]:
     # Give the workers this program's import path.
     paths = os.pathsep.join(path or os.getcwd() for path in sys.path)  # noqa: PTH109 - a str is needed, not a Path
     settings = {"host": "127.0.0.1", "nthreads": 1, "memory_limit": 0, "silence_logs": logging.CRITICAL}
-    worker = {
-        "cls": SubprocessWorker,
-        "options": {"worker_kwargs": {**settings, "env": {"PYTHONPATH": paths}}},
-    }
-    scheduler = {
-        "cls": distributed.Scheduler,
-        "options": {"host": "127.0.0.1", "port": 0, "dashboard": False},
-    }
+    options = {"worker_kwargs": {**settings, "env": {"PYTHONPATH": paths}}}
+    specs = {index: {"cls": SubprocessWorker, "options": options} for index in range(workers)}
+    listening = {"host": "127.0.0.1", "port": 0, "dashboard": False}
+    scheduler = {"cls": distributed.Scheduler, "options": listening}
     with contextlib.ExitStack() as started:
         try:
-            cluster = distributed.SpecCluster(
-                dict.fromkeys(range(workers), worker), scheduler, silence_logs=logging.CRITICAL
-            )
+            cluster = distributed.SpecCluster(specs, scheduler, silence_logs=logging.CRITICAL)
             started.callback(cluster.close)
             client = Client(cluster, set_as_default=False)
             started.callback(client.close)
@@ -185,12 +181,8 @@ class _Modules(distributed.WorkerPlugin):  # type: ignore[misc,unused-ignore]
     def __reduce__(self) -> tuple[object, ...]:
         # Ignore `ImportError`, because otherwise a worker without Coterie installed would fail to start.
         source = "try: plugin.modules = loads(pickled)\nexcept ImportError: pass"
-        names = {
-            "source": source,
-            "loads": pickle.loads,
-            "pickled": self._pickled,
-            "plugin": distributed.WorkerPlugin(),
-        }
+        plugin = distributed.WorkerPlugin()
+        names = {"source": source, "loads": pickle.loads, "pickled": self._pickled, "plugin": plugin}
         return eval, ("exec(source, globals()) or plugin", names)
 
 
@@ -201,8 +193,8 @@ class DaskCluster(Cluster):
         self._client, self._plugins = client, list[str]()
         super().__init__(_close, client, closers, self._plugins)
         self.address, self.is_ours = client.scheduler.address, len(closers) > 1
-        # For each plugin, the connection and the version of its last upload. A plugin is sent again on a new
-        # connection, because the scheduler may be a new one.
+        # Maps each plugin's name to the connection and the version with which it was last sent. After a reconnect, the
+        # plugin is sent again, because the scheduler may have been replaced.
         self._sent: dict[str, tuple[object, object]] = {}
         self._sending, self._errors_due = threading.Lock(), time.monotonic() + _ERROR_INTERVAL
 
@@ -248,11 +240,9 @@ class DaskCluster(Cluster):
         return sent.digest
 
     def start(self, sources: Sequence[Source]) -> list[Handle]:
-        token, numbers = uuid.uuid4().hex, itertools.count()
+        token, ids = uuid.uuid4().hex, itertools.count()
         entry = operator.call, _ENTER, VERSIONS, self._send_modules()
-        graph, keys = _translated(
-            sources, entry, lambda name, *_: (f"{name}-{token}", next(numbers)), self._key
-        )
+        graph, keys = _translated(sources, entry, lambda name, *_: (f"{name}-{token}", next(ids)), self._key)
         started = [key for key, one in zip(keys, sources, strict=True) if not isinstance(one, Handle)]
         futures = iter(self._get(graph, started, **task_options.get()) if started else ())
         groups = Counter(key[0] for key, task in graph.items() if task.func is not operator.getitem)
@@ -283,8 +273,8 @@ class DaskCluster(Cluster):
 
     def wait(self, handles: Sequence[Handle], progress: bool | Watcher = False) -> None:
         with contextlib.ExitStack() as afterwards:
-            # Release this task's thread slot while it waits for other tasks, or all threads could wait
-            # forever. The suppressed errors mean that this thread is not running a Dask task.
+            # If the caller is itself a Dask task, release its thread slot while it waits, or all slots could be
+            # held by waiting tasks. The suppressed errors mean that the caller is not a Dask task.
             with contextlib.suppress(ValueError, AttributeError, KeyError):
                 distributed.secede()
                 afterwards.callback(distributed.rejoin)
@@ -382,20 +372,16 @@ class DaskCluster(Cluster):
 
 
 def _translated(
-    sources: Sequence[Source],
-    entry: tuple[Any, ...],
-    new_key: Callable[..., Any],
-    key_of: Callable[[Handle], Any],
+    sources: Sequence[Source], entry: _Entry, new_key: Callable[..., Any], key_of: Callable[[Handle], Any]
 ) -> tuple[dict[Any, task_spec.Task], list[Any]]:
     """Return Dask's graph for some values, and their keys.
 
-    `entry` is a tuple of a function and its first arguments, and every task calls it. `new_key` creates a task's key
-    from the task's name and its remaining arguments.
+    Every task calls `entry`. `new_key` creates a task's key from the task's name and its remaining arguments.
     """
     graph: dict[Hashable, task_spec.Task] = {}
     values: dict[Task | Output, Any] = {}
 
-    def add(name: str, function: tuple[Any, ...], *args: object) -> task_spec.TaskRef:
+    def add(name: str, function: _Entry, *args: object) -> task_spec.TaskRef:
         key = new_key(name, *args)
         graph[key] = task_spec.Task(key, *function, *args)
         return task_spec.TaskRef(key)
@@ -429,9 +415,8 @@ def standalone(tasks: Mapping[Any, Task]) -> dict[Hashable, object]:
         return f"{name}-{hashlib.sha256(pickle.dumps((next(iter(tasks)), content))).hexdigest()[:32]}"
 
     graph, keys = _translated(list(tasks.values()), (call,), new_key, lambda handle: handle.reference.key)
-    return dict[Hashable, object](graph) | {
-        alias: task_spec.Alias(alias, key) for alias, key in zip(tasks, keys, strict=True)
-    }
+    aliases = {alias: task_spec.Alias(alias, key) for alias, key in zip(tasks, keys, strict=True)}
+    return {**graph, **aliases}
 
 
 async def _wait_briefly(futures: list[distributed.Future]) -> None:
@@ -443,7 +428,7 @@ async def _wait_briefly(futures: list[distributed.Future]) -> None:
 
 
 def has_changed(name: str, checksums: Iterable[int]) -> bool:
-    """Return whether the calling task's checksums differ from those that an earlier run stored with the scheduler."""
+    """Return whether an earlier run of the calling task had other checksums. The scheduler stores the first ones."""
     try:
         worker = distributed.get_worker()
     except ValueError:  # not on a Dask worker, so the task is never repeated

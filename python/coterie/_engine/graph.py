@@ -12,9 +12,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import Any, NamedTuple, NoReturn
 
-from coterie._engine.modules import Modules
-from coterie._engine.scope import chosen
-from coterie._engine.tasks import Parcel, guarded, opened, packed
+from coterie._engine.tasks import Parcel, Slot, call as call, enter as enter, packed  # noqa: PLC0414 - `ENTRY` names this module
 from coterie._pool.functions import Dumper, Main
 from coterie._pool.progress import Watcher, bar as new_bar
 from coterie.exceptions import ConfigError
@@ -79,7 +77,7 @@ def _unchanged(parcel: Parcel) -> Parcel:
 
 
 def constant(task: Task) -> Parcel | None:
-    """If a task only wraps a `Shared`, return its result, so that an engine need not run it. Else return None."""
+    """Return the pickled value if this is the task of a `Shared`, so that an engine need not run it. Else None."""
     return task.args[0] if task.function is _unchanged else None
 
 
@@ -180,18 +178,11 @@ class Polled(Engine):
         """Cancel the tasks that have not run."""
 
 
-class _Slot(NamedTuple):
-    """Stands for the value of a dependency in the pickled arguments of a task."""
-
-    position: int
-    is_pickled: bool
-
-
 def calls(sources: Iterable[Source]) -> Iterator[tuple[Task, Parcel, list[Source]]]:
     """Yield each task of a graph after its dependencies, with its pickled call and those dependencies."""
     dump = Dumper(Main())
     seen: set[Task] = set()
-    # Each entry has a task's unvisited dependencies, the task, and the two results of `_with_slots`.
+    # Each entry has the dependencies of a task that are not visited yet, the task, its arguments, and all dependencies.
     stack: list[tuple[Iterator[Source], Task | None, list[object], list[Source]]]
     stack = [(iter(sources), None, [], [])]
     # Use an explicit stack instead of recursion, because a graph may be thousands of tasks deep.
@@ -218,28 +209,6 @@ def _with_slots(task: Task) -> tuple[list[object], list[Source]]:
         if not isinstance(one, (Task, Output, Handle, Shared)):
             return one
         dependencies.append(one.task if isinstance(one, Shared) else one)
-        return _Slot(len(dependencies) - 1, isinstance(one, Shared))
+        return Slot(len(dependencies) - 1, isinstance(one, Shared))
 
     return [list(map(slot, arg)) if type(arg) is list else slot(arg) for arg in task.args], dependencies
-
-
-def enter(versions: str, modules: Modules | str | None, *args: object) -> object:
-    """Run a task on a worker of a cluster, with the arguments of `call`."""
-    return guarded(versions, modules, call, *args)
-
-
-def call(pickled: Parcel, *values: Any) -> object:
-    """Run a task on a worker, with the values of its dependencies."""
-    function, args = opened(pickled)
-
-    def value(one: object) -> object:
-        if not isinstance(one, _Slot):
-            return one
-        return opened(values[one.position], copy=True) if one.is_pickled else values[one.position]
-
-    # Clear the `use_engine` setting, because a worker may be a thread in the client's process.
-    token = chosen.set(None)
-    try:
-        return function(*(list(map(value, arg)) if type(arg) is list else value(arg) for arg in args))
-    finally:
-        chosen.reset(token)

@@ -64,11 +64,8 @@ class Layer(Mapping[Hashable, object]):
         if not isinstance(tasks, str):
             return dict, (import_module("coterie._engine.dask").standalone(tasks),)
         if tasks:
-            warnings.warn(
-                f"{tasks}. To use all workers, pass the client as engine= instead",
-                RuntimeWarning,
-                stacklevel=1,
-            )
+            message = f"{tasks}. To use all workers, pass the client as engine= instead"
+            warnings.warn(message, RuntimeWarning, stacklevel=1)
         return dict, (self._tasks,)
 
 
@@ -100,7 +97,7 @@ def started(value: object) -> Any:
 
 def needs_futures(collection: Any) -> bool:
     """Return whether the graph of one of Dask's collections needs values that only a cluster has."""
-    # The conversion drops the futures, which are stored under their own keys.
+    # The conversion drops each future from the graph, so a key that is needed but missing belongs to a future.
     graph = import_module("dask._task_spec").convert_legacy_graph(dict(collection.dask))
     own = import_module("dask.core").flatten(collection.__dask_keys__())
     return not {*own, *(key for task in graph.values() for key in task.dependencies)} <= graph.keys()

@@ -41,11 +41,12 @@ _search: tuple[int, dict[str, _Imported], Modules | None] = (-1, {}, None)
 
 
 class _Imported(NamedTuple):
-    """A module of the client, as it was first seen after its import."""
+    """One of the script's modules on the client. `source` has its file name, and its text when it was first read."""
 
     module: ModuleType
     spec: ModuleSpec
     source: tuple[str, str]
+    #: The globals that each function of the module assigns.
     groups: list[set[str]]
 
 
@@ -193,7 +194,8 @@ def _read(module: ModuleType, spec: ModuleSpec, file: str) -> _Imported:
             f"the module {spec.name} was edited after this program imported it, so workers would run different code: "
             f"call importlib.reload({spec.name}), or restart the program"
         )
-    return _Imported(module, spec, (file, text), _set_together(module))
+    groups = [names for each in defined_in(module) if (names := globals_of([each], "STORE_GLOBAL"))]
+    return _Imported(module, spec, (file, text), groups)
 
 
 def _spec(name: str) -> Any:
@@ -225,21 +227,13 @@ def _is_edited(module: ModuleType, file: str, text: str) -> bool:
         defined.setdefault(code.co_qualname, []).append(_fingerprint(code))
     # Ignore a function that is missing from the source, because it may be left over from before a reload. If
     # a task uses it, the worker reports it as missing.
-    return any(
-        code.co_filename == file
-        and code.co_qualname in defined
-        and _fingerprint(code) not in defined[code.co_qualname]
-        for code in (function.__code__ for function in defined_in(module))
-    )
-
-
-def _set_together(module: ModuleType) -> list[set[str]]:
-    """Return the globals that each function of a module assigns."""
-    return [names for each in defined_in(module) if (names := globals_of([each], "STORE_GLOBAL"))]
+    imported = [function.__code__ for function in defined_in(module)]
+    both = [code for code in imported if code.co_filename == file and code.co_qualname in defined]
+    return any(_fingerprint(code) not in defined[code.co_qualname] for code in both)
 
 
 def _values_of(module: ModuleType, groups: list[set[str]]) -> dict[str, bytes]:
-    """Pickle the globals of a module that are plain data. `groups` is the result of `_set_together`."""
+    """Pickle the globals of a module that are plain data. For `groups`, see `_Imported`."""
     pickles = {
         name: None if callable(value) else plain_pickle(value)
         for name, value in list(vars(module).items())
@@ -247,9 +241,8 @@ def _values_of(module: ModuleType, groups: list[set[str]]) -> dict[str, bytes]:
     }
     # If a function assigns an unsendable global, withhold the other globals that it assigns too. For example,
     # an `is_loaded` flag must not be sent without the loaded object.
-    withheld = {
-        name for names in groups if any(pickles.get(each, b"") is None for each in names) for name in names
-    }
+    unsendable = {name for name, data in pickles.items() if data is None}
+    withheld = {name for names in groups if names & unsendable for name in names}
     return {name: data for name, data in pickles.items() if data is not None and name not in withheld}
 
 

@@ -32,14 +32,9 @@ class PoolEngine(Polled):
 
     def start(self, sources: Sequence[Source]) -> list[Handle]:
         graph = _Graph(self, sources)
-        handles = [
-            one if isinstance(one, Handle) else Handle(self, graph.results[one], graph.count)
-            for one in sources
-        ]
-        threading.Thread(
-            target=graph.run, args=(self.pool, self.size), name="CoterieGraph", daemon=True
-        ).start()
-        return handles
+        results, count, args = graph.results, graph.count, (self.pool, self.size)
+        threading.Thread(target=graph.run, args=args, name="CoterieGraph", daemon=True).start()
+        return [one if isinstance(one, Handle) else Handle(self, results[one], count) for one in sources]
 
     def _poll(self, handles: Sequence[Handle]) -> bool:
         done, pending = futures.wait(list(map(self.own, handles)), INTERVAL, futures.FIRST_EXCEPTION)

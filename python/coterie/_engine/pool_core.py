@@ -50,7 +50,7 @@ _Outcome = tuple[bool, object]
 
 
 class Pickle:
-    """A pickled function, initializer or argument. A large one is sent only once; an argument arrives unpickled."""
+    """A pickled function, initializer or argument, which is sent only once if large. Unpickling it gives the value."""
 
     def __init__(self, data: bytes) -> None:
         self._data, self.is_large = data, len(data) > _LARGE
@@ -107,7 +107,7 @@ class RemoteCore(Starter):
         self.changed = threading.Condition()
         self.waiting: OrderedDict[tuple[int, int], _Chunk] = OrderedDict()
         self.running: set[_Chunk] = set()
-        # The maps that may get more items, and the jobs that have a listener.
+        # The ids of the maps that may get more items, and the ids of the jobs that have a listener.
         self.unsealed: set[int] = set()
         self.observed: set[int] = set()
         # Each event is a chunk that has ended or should be canceled, or None if something else has changed.
@@ -135,13 +135,8 @@ class RemoteCore(Starter):
     @property
     def own_settings(self) -> list[str]:
         """The names of the given settings that apply only to the pool's calls, and not to graphs on its cluster."""
-        options = self._options
-        given = {
-            "initializer=": options.initializer,
-            "seed=": options.seed is not None,
-            "resources=": options.resources,
-        }
-        return [name for name, value in given.items() if value]
+        is_given = self._options.initializer, self._options.seed is not None, self._options.resources
+        return list(itertools.compress(("initializer=", "seed=", "resources="), is_given))
 
     @property
     def expected_size(self) -> int:
@@ -299,7 +294,7 @@ class RemoteCore(Starter):
             raise
 
     def _take(self, chunk: _Chunk | None) -> None:
-        """Pass on the results of a chunk, or cancel it if it has not ended."""
+        """Deliver the results of a chunk that has ended, or cancel a chunk that is still running."""
         if chunk is None or chunk.future is None:
             return
         if chunk.future.cancel():
@@ -494,9 +489,8 @@ class Job:
             if call is not None:
                 indices = [call] if call in self._results else []
             elif self.is_sorted:
-                indices = list(
-                    itertools.takewhile(self._results.__contains__, itertools.count(self._fetched))
-                )
+                following = itertools.count(self._fetched)
+                indices = list(itertools.takewhile(self._results.__contains__, following))
             else:
                 indices = list(self._results)
             self._fetched += len(indices)
@@ -506,9 +500,8 @@ class Job:
         if self.is_dropped or not self.is_over():
             return None
         outcomes = self.outcomes()  # in the order of their arrival
-        for _, failed, value in outcomes:
-            if failed:
-                return [], value
+        if errors := [value for _, failed, value in outcomes if failed]:
+            return [], errors[0]
         return [value for *_, value in sorted(outcomes, key=lambda outcome: outcome[0])], None
 
     def fetch(self) -> tuple[list[object], list[int]]:

@@ -23,8 +23,8 @@ from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
 # A shared argument smaller than this many bytes is embedded in each task.
 _SMALL = 1 << 12
-# The id of the process that owns the connection to Ray, of which there is only one. A forked child inherits
-# this value, and so can tell that the connection is not its own.
+# The id of the process that connected to Ray. A forked child inherits this value, and so can tell that the inherited
+# connection is not its own.
 _owner: int | None = None
 # A token that identifies the connection, if this module opened it.
 _opened: object = None
@@ -131,9 +131,8 @@ class RayCluster(Cluster):
         if variant not in self._variants:
             self._variants[variant] = self._function.options(name=task.name, num_returns=count, **options)
         # A worker unpickles arguments in order: the modules first, and then the values that may need them.
-        references = self._variants[variant].remote(
-            task.outputs, VERSIONS, self._modules_reference, pickled, *inputs
-        )
+        args = task.outputs, VERSIONS, self._modules_reference, pickled, *inputs
+        references = self._variants[variant].remote(*args)
         return references if count > 1 else [references]
 
     def _send_modules(self) -> None:
@@ -200,8 +199,8 @@ class RayCluster(Cluster):
     def submit(self, task: Task, resources: Mapping[str, float]) -> Future[object]:
         self._send_modules()
         ((_, pickled, handles),) = calls([task])
-        # No retries by Ray, because the pool retries tasks itself.
         inputs = [self.own(handle) for handle in handles]  # type: ignore[arg-type]
+        # Disable Ray's retries, because the pool retries tasks itself.
         references = self._remote(task, pickled, inputs, max_retries=0, **_options(resources))[:1]
         result: Future[object] = Future()
 

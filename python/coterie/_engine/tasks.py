@@ -7,11 +7,11 @@ import os
 import pickle
 import socket
 import sys
-from collections.abc import Callable
-from typing import Any
+from typing import Any, NamedTuple
 
 from coterie._coterie import version
 from coterie._engine import modules
+from coterie._engine.scope import chosen
 from coterie._pool import limits
 from coterie._pool.functions import Dumper
 from coterie._pool.worker import Codec, rebuild_error
@@ -20,11 +20,18 @@ from coterie.exceptions import ConfigError
 #: A pickled object: the pickle, and its large out-of-band buffers.
 Parcel = tuple[bytes, list[bytearray]]
 
-#: The function with which each task starts. Its first parameter must never change, so that any version can check it.
+#: The function that starts each task. Keep this name and its first parameter, so that any worker can compare versions.
 ENTRY = "coterie._engine.graph:enter"
 VERSIONS = f"Python {sys.version_info[0]}.{sys.version_info[1]} and coterie {version()}"
 #: The id of this process, if it has opened a cluster. Workers may be threads in this process.
 client_process = 0
+
+
+class Slot(NamedTuple):
+    """Stands for the value of a dependency in the pickled arguments of a task."""
+
+    position: int
+    is_pickled: bool
 
 
 def packed(dump: Dumper, thing: object) -> Parcel:
@@ -42,33 +49,28 @@ def opened(parcel: Parcel, *, copy: bool = False) -> Any:
 
 
 def size_of(parcel: Parcel) -> int:
-    """Return the number of bytes."""
+    """Return the size of a parcel in bytes."""
     body, buffers = parcel
     return len(body) + sum(map(len, buffers))
 
 
-def unfit(workers: dict[str, str]) -> ConfigError:
+def unfit(workers: dict[str, str], wanted: str = VERSIONS) -> ConfigError:
     """Return the error for workers that cannot run tasks, naming the versions that each one has."""
     named = "; ".join(f"worker {worker} has {versions}" for worker, versions in list(workers.items())[:5])
-    return ConfigError(f"{named}. Install {VERSIONS} on all workers to match this program")
+    return ConfigError(f"{named}. Install {wanted} on all workers to match this program")
 
 
-def guarded(
-    versions: str, sent: modules.Modules | str | None, function: Callable[..., object], *args: object
-) -> object:
-    """Prepare this worker for a client, and call a function. `sent` holds the client's modules or their digest."""
+def enter(versions: str, sent: modules.Modules | str | None, pickled: Parcel, *values: object) -> object:
+    """Prepare this worker for a client, and run a task with `call`. `sent` is the client's modules or their digest."""
     try:
         if versions != VERSIONS:
-            raise ConfigError(  # noqa: TRY301 - it is sent back like a task's error
-                f"worker {os.getpid()} on {socket.gethostname()} has {VERSIONS}. "
-                f"Install {versions} on all workers to match this program"
-            )
+            raise unfit({f"{os.getpid()} on {socket.gethostname()}": VERSIONS}, versions)  # noqa: TRY301 - it is sent back like a task's error
         _limit_threads()
         if (sent := modules.received.get(sent) if isinstance(sent, str) else sent) is not None:
             sent.activate()
             if client_process != os.getpid():
                 sent.assign()
-        return function(*args)
+        return call(pickled, *values)
     except BaseException as error:  # noqa: BLE001 - a SystemExit would end Dask's worker
         # Wrap the exception, because Ray would change its class, and a scheduler may be unable to import the class.
         carrier = RuntimeError(f"{type(error).__name__} in a task of coterie")
@@ -76,8 +78,25 @@ def guarded(
     raise carrier
 
 
+def call(pickled: Parcel, *values: Any) -> object:
+    """Run a task on a worker, with the values of its dependencies."""
+    function, args = opened(pickled)
+
+    def value(one: object) -> object:
+        if not isinstance(one, Slot):
+            return one
+        return opened(values[one.position], copy=True) if one.is_pickled else values[one.position]
+
+    # Clear the `use_engine` setting, because a worker may be a thread in the client's process.
+    token = chosen.set(None)
+    try:
+        return function(*(list(map(value, arg)) if type(arg) is list else value(arg) for arg in args))
+    finally:
+        chosen.reset(token)
+
+
 def failure_in(carrier: BaseException) -> BaseException | None:
-    """Return the task's exception that `guarded` wrapped in `carrier`; None if `carrier` is not such a wrapper."""
+    """Return the task's exception that `enter` wrapped in `carrier`; None if `carrier` is not such a wrapper."""
     failure = vars(carrier).get("coterie_failure")
     return None if failure is None else rebuild_error(failure, "a task")
 
