@@ -53,7 +53,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 from coterie import client as client
-from coterie._base import former
+from coterie._base import exports, former
 from coterie.exceptions import (
     AuthError,
     CompactedError,
@@ -202,6 +202,7 @@ _MODULES = (
 )
 
 sys.meta_path.append(former.FormerModules())
+_load_name = exports.import_on_use(__name__, _LAZY_NAMES)
 
 
 def _load(name: str) -> object:
@@ -209,16 +210,8 @@ def _load(name: str) -> object:
     # plugins of all installed packages at every start, and must not pay for unused features.
     if name in _MODULES or name in _OPTIONAL_MODULES:
         return import_module(f"coterie.{name}")
-    if name in _LAZY_NAMES:
-        value = getattr(import_module(_LAZY_NAMES[name]), name)
-    elif name == "__version__":
-        # The version comes from the compiled module, because reading the package's metadata would take milliseconds.
-        value = import_module("coterie._coterie").version()
-    else:
-        raise AttributeError(f"module 'coterie' has no attribute {name!r}")
-    # Cache the value, so that the next access does not call this function.
-    globals()[name] = value
-    return value
+    # The version comes from the compiled module, because reading the package's metadata would take milliseconds.
+    return import_module("coterie._coterie").version() if name == "__version__" else _load_name(name)
 
 
 # `__getattr__` is hidden from type checkers, because it would make them accept any misspelled name.

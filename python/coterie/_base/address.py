@@ -44,13 +44,8 @@ class Address(NamedTuple):
                 raise wrong_address(url, form, f"{each!r} is not the address of a server")
             servers.append(each if host["port"] else f"{each}:{port}")
         name, _, password = user.partition(":")
-        return cls(
-            parts["scheme"],
-            (unquote(name), unquote(password)) if at else None,
-            servers,
-            parts["path"].rstrip("/"),
-            parts["more"],
-        )
+        credentials = (unquote(name), unquote(password)) if at else None
+        return cls(parts["scheme"], credentials, servers, parts["path"].rstrip("/"), parts["more"])
 
 
 def wrong_address(url: str, form: str, why: str) -> ConfigError:

@@ -19,7 +19,7 @@ def _before_fork() -> None:
     _gc_was_enabled.append(gc.isenabled())
     gc.disable()
     pool_hold(_TIMEOUT)
-    # This comes after `pool_hold`, so that the pools' threads create no more views of shared memory before the fork.
+    # Pin the shared memory only after `pool_hold`, when the pools' threads can no longer create new views of it.
     pool_pin()
 
 
@@ -32,7 +32,5 @@ def _after_fork(*, child: bool = False) -> None:
 # These hooks run at every fork, whether by this package or by the user's program. No pool or proxy thread may hold one
 # of Python's locks during a fork, because the lock would stay locked in the child.
 os.register_at_fork(
-    before=_before_fork,
-    after_in_parent=_after_fork,
-    after_in_child=lambda: _after_fork(child=True),
+    before=_before_fork, after_in_parent=_after_fork, after_in_child=lambda: _after_fork(child=True)
 )

@@ -15,10 +15,9 @@ class Uninterrupted:
     def __enter__(self) -> None:
         self._received: tuple[object, ...] | None = None
         self._handler: Callable[..., object] | None = None
+        is_main = threading.current_thread() is threading.main_thread()
         # A handler that is not callable (the default action, or none) raises nothing in Python code.
-        if threading.current_thread() is threading.main_thread() and callable(
-            signal.getsignal(signal.SIGINT)
-        ):
+        if is_main and callable(signal.getsignal(signal.SIGINT)):
             self._handler = signal.signal(signal.SIGINT, self._record)
 
     def _record(self, *signal_and_frame: object) -> None:

@@ -71,8 +71,7 @@ def weighed(
     if weights is None:
         return [(item, 1) for item in items]
     if isinstance(weights, Mapping):
-        unknown = [item for item in weights if item not in known]
-        if unknown:
+        if unknown := [item for item in weights if item not in known]:
             raise ConfigError(f"weights names {unknown[0]!r}, which is not among the {kind}s")
         return [(item, weights.get(item, 1)) for item in items]
     return _paired(items, weights, kind)
