@@ -146,10 +146,10 @@ class _MappedFiles:
     def _is_unlinked(self, mapped: Any) -> bool:
         """Return whether the path of an ``np.memmap`` no longer leads to its file. Only Linux detects a replaced file."""
         if id(mapped) not in self._unlinked:
-            self._unlinked[id(mapped)] = not os.path.exists(mapped.filename)  # noqa: PTH110 - the file name is already a str
+            is_deleted = False
             with contextlib.suppress(OSError):
                 *_, is_deleted = mapping_at(mapped.ctypes.data)
-                self._unlinked[id(mapped)] |= is_deleted
+            self._unlinked[id(mapped)] = is_deleted or not os.path.exists(mapped.filename)  # noqa: PTH110 - the file name is already a str
             weakref.finalize(mapped, self._unlinked.pop, id(mapped), None)
         return self._unlinked[id(mapped)]
 
@@ -260,7 +260,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     _files: _MappedFiles | None = None
     _sent_once: _SentOnce | None = None
 
-    # Keeps a cluster open between two joblib calls.
+    # This reference keeps the connection to a cluster open between two joblib calls.
     _engine: object = None
     _of_cluster: Mapping[str, Any] = {}
 
@@ -300,23 +300,21 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
     ) -> int:
         """Prepare the workers, and return their number."""
         given = self.backend_kwargs | settings
-        self._of_cluster = cluster = {
-            name: given[name] for name in _OF_CLUSTERS if given.get(name) is not None
-        }
+        cluster = {name: given[name] for name in _OF_CLUSTERS if given.get(name) is not None}
+        self._of_cluster = cluster
         asked, n_jobs = n_jobs, self._count(n_jobs, cluster.get("engine"))
         if n_jobs == 1 and not cluster:
-            # As joblib's own backends do: a single job runs in this process.
+            # Run a single job in this process, as joblib's own backends do.
             raise FallbackToBackend(SequentialBackend(nesting_level=self.nesting_level))
         self.parallel = parallel
         initializer = initializer or self.backend_kwargs.get("initializer")
         initargs = initargs or self.backend_kwargs.get("initargs", ())
-        self._wanted = _Workers(
-            asked if cluster else n_jobs, self.inner_max_num_threads, initializer, initargs
-        )
+        threads = self.inner_max_num_threads
+        self._wanted = _Workers(asked if cluster else n_jobs, threads, initializer, initargs)
         if cluster:
             # If all CPUs were requested, the pool gets no fixed size, so that it grows with the cluster.
             workers = None if asked in (None, -1) else n_jobs
-            options = {"blas_threads": self.inner_max_num_threads, "retries": _RETRIES} | cluster
+            options = {"blas_threads": threads, "retries": _RETRIES} | cluster
             self._pool, self._sent_once = Pool(workers, initializer, initargs, **options), _SentOnce()
             core = runtime_of(self._pool).cluster
             self._engine = core and core.engine
@@ -325,7 +323,7 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
             # As with loky, the workers are reused across a notebook's cells. That is safe because joblib's calls send
             # their functions by value.
             self._pool = _replace_idle(None, self._wanted) or UnseededPool(
-                n_jobs, initializer, initargs, blas_threads=self.inner_max_num_threads, keep_workers=True
+                n_jobs, initializer, initargs, blas_threads=threads, keep_workers=True
             )
             self._files = _MappedFiles(max_nbytes, temp_folder, mmap_mode, self._pool)
         return n_jobs
@@ -340,14 +338,10 @@ class CoterieBackend(AutoBatchingMixin, ParallelBackendBase):  # type: ignore[mi
         if self._files is not None:
             func = _Call(func, self._files)
         # On a cluster, pass the batch as an argument, because the pool looks for `_SentOnce` pickles only in arguments.
-        function, args = (
-            (func, []) if self._sent_once is None else (operator.call, [self._sent_once.changed(func)])
-        )
+        sent_once = self._sent_once
+        function, args = (func, []) if sent_once is None else (operator.call, [sent_once.changed(func)])
         return self._pool.apply_async(
-            function,
-            args,
-            callback=lambda value: done((value, None)),
-            error_callback=lambda error: done((None, error)),
+            function, args, {}, lambda value: done((value, None)), lambda error: done((None, error))
         )
 
     def start_call(self) -> None:
