@@ -107,18 +107,14 @@ def wait_unless_stuck(is_done: Callable[[float], bool], tasks: Callable[[], Iter
 
 def _await_imports(seconds: float) -> bool:
     deadline = time.monotonic() + seconds
-    while importers():
-        if time.monotonic() > deadline:
-            return False
+    while (threads := importers()) and time.monotonic() <= deadline:
         time.sleep(0.001)
-    return True
+    return not threads
 
 
 def _importing_threads() -> list[str]:
     idents = importers()
-    return [
-        f"/proc/self/task/{thread.native_id}" for thread in threading.enumerate() if thread.ident in idents
-    ]
+    return [f"/proc/self/task/{each.native_id}" for each in threading.enumerate() if each.ident in idents]
 
 
 def _ticks_if_idle(task: str) -> int | None:
@@ -158,8 +154,7 @@ def blocking_fork() -> list[str]:
     first_ticks: dict[int, int] = {}
     asleep: set[int] = set()
     while suspects := _suspects():
-        # A thread is confirmed as an obstacle once it was asleep in two consecutive checks, or has been busy for a
-        # while.
+        # A suspect is a real obstacle once it was asleep in two consecutive checks, or has run for `_BUSY_TICKS`.
         is_settled = all(
             task in asleep
             if each.state == "S"
@@ -183,11 +178,7 @@ def _suspects() -> dict[int, Status]:
         return {}
     threads = {int(task): each for task in tasks if (each := status(f"/proc/self/task/{task}")) is not None}
     python = {os.getpid(), threading.get_native_id(), *(thread.native_id for thread in threading.enumerate())}
-    native = {
-        task: each
-        for task, each in threads.items()
-        if task not in python and not each.name.startswith(_HARMLESS)
-    }
+    native = [task for task in threads.keys() - python if not threads[task].name.startswith(_HARMLESS)]
     if not native:
         return {}
     # A new thread inherits its creator's name. Add the executable's name too, as the creator may have been renamed.
@@ -196,7 +187,8 @@ def _suspects() -> dict[int, Status]:
     code = _library_code()
     openmp = {library for library, _ in code if library.startswith(OPENMP)}
     suspects = {}
-    for task, thread in native.items():
+    for task in native:
+        thread = threads[task]
         is_unnamed = thread.name in inherited
         if is_unnamed and not openmp:
             continue

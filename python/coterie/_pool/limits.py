@@ -71,13 +71,11 @@ def limit_others(threads: int) -> None:
         # The limit applies to the parallel loops that this thread starts from now on.
         with contextlib.suppress(OSError, AttributeError):
             ctypes.CDLL(path).omp_set_num_threads(ctypes.c_int(threads))
-    if paths == openmp:
-        return
-    try:
-        import threadpoolctl  # type: ignore[import-not-found,import-untyped,unused-ignore]  # noqa: PLC0415 - optional, and seldom needed
-    except ImportError:
-        return
-    threadpoolctl.threadpool_limits(threads)
+    if paths != openmp:
+        with contextlib.suppress(ImportError):
+            import threadpoolctl  # type: ignore[import-not-found,import-untyped,unused-ignore]  # noqa: PLC0415 - optional, and seldom needed
+
+            threadpoolctl.threadpool_limits(threads)
 
 
 def _is_openblas(path: str) -> bool:
@@ -100,9 +98,8 @@ def mapped_code() -> list[tuple[str, str]]:
     """Return the path and address range of each file whose code is mapped into this process, as Linux lists them."""
     with open("/proc/self/maps", "rb", buffering=0) as maps:  # noqa: PTH123 - pathlib loads slowly
         lines = maps.read().decode(errors="replace").split("\n")
-    return [
-        (each[each.index("/") :], each.partition(" ")[0]) for each in lines if "xp " in each and "/" in each
-    ]
+    code = [line for line in lines if "xp " in line and "/" in line]
+    return [(line[line.index("/") :], line.partition(" ")[0]) for line in code]
 
 
 def _images() -> set[str]:
@@ -134,7 +131,6 @@ def _limit_openblas(path: str, threads: int) -> None:
             return
     # The wheels of NumPy and SciPy rename OpenBLAS's symbols.
     for prefix, suffix in itertools.product(("scipy_", ""), ("64_", "", "_64")):
-        function = getattr(library, f"{prefix}openblas_set_num_threads{suffix}", None)
-        if function is not None:
+        if (function := getattr(library, f"{prefix}openblas_set_num_threads{suffix}", None)) is not None:
             function(ctypes.c_int(threads))
             return

@@ -146,28 +146,18 @@ class Relay:
         if not is_last:
             return
         try:
-            kind, *rest = pickle.loads(b"".join(self._parts.pop((process, number))))
-            if kind == "log":
-                _handle(*rest)
-            elif kind == "print":
-                _print(*rest)
-            else:
-                self._ignores_ctrl_c = True
+            match pickle.loads(b"".join(self._parts.pop((process, number)))):
+                case "log", logger, fields:
+                    import logging  # noqa: PLC0415 - it loads slowly
+
+                    logging.getLogger(logger).handle(logging.makeLogRecord(fields))
+                case "print", name, text if (stream := getattr(sys, name)) is not None:
+                    stream.write(text)
+                    stream.flush()
+                case "sigint":
+                    self._ignores_ctrl_c = True
         except Exception:  # noqa: BLE001 - reported like an uncaught exception in a thread
             sys.excepthook(*sys.exc_info())
-
-
-def _handle(logger: str, fields: dict[str, object]) -> None:
-    import logging  # noqa: PLC0415 - it loads slowly
-
-    logging.getLogger(logger).handle(logging.makeLogRecord(fields))
-
-
-def _print(name: str, text: str) -> None:
-    stream = getattr(sys, name)
-    if stream is not None:
-        stream.write(text)
-        stream.flush()
 
 
 class WorkerRelay:
@@ -176,7 +166,7 @@ class WorkerRelay:
     # A pipe through which the worker reports that it is ready, before it runs any user code; -1 if the pool does not
     # wait for that report.
     report = -1
-    # Whether the worker is a new interpreter because forking was unsafe. If so, it should log like this process.
+    # Whether the worker is a new interpreter because forking was unsafe. If so, it gets the program's log levels.
     replaces_fork = False
     # Set in a worker that forwards log records: the level of each logger by name, and whether the forwarder should
     # replace the root logger's handlers.
@@ -186,11 +176,8 @@ class WorkerRelay:
         self._relay, self._socket, self._has_limit = relay, relay.theirs, relay.has_limit
         # The streams of a notebook or a console are not files, so a worker cannot write to them.
         is_interactive = relay.forwards and (hasattr(sys, "ps1") or notebooks.is_marimo())
-        self._streams = [
-            name
-            for name in ("stdout", "stderr")
-            if is_interactive and not isinstance(getattr(sys, name), io.TextIOWrapper)
-        ]
+        names = ("stdout", "stderr") if is_interactive else ()
+        self._streams = [name for name in names if not isinstance(getattr(sys, name), io.TextIOWrapper)]
         relay.is_used |= bool(self._streams)
 
     def __getstate__(self) -> dict[str, object]:
@@ -228,7 +215,7 @@ class WorkerRelay:
         """Tell the pool not to interrupt tasks."""
         # Do not wait for room. If the socket is full, earlier workers have filled it with the same report.
         with contextlib.suppress(OSError):
-            os.write(self._socket.fileno(), next(_parts(pickle.dumps(("sigint",)))))
+            os.write(self._socket.fileno(), next(_parts(pickle.dumps("sigint"))))
 
 
 def _replace_stream(name: str, stream: _ForwardedStream) -> None:
@@ -270,9 +257,7 @@ def _forward_records(out_socket: socket.socket, levels: dict[str, int], has_root
                 try:
                     _send_record(out_socket, ("log", name, fields))
                 except Exception:  # noqa: BLE001 - users may attach unpicklable objects to records
-                    plain = {
-                        key: value for key, value in fields.items() if isinstance(value, (str, int, float))
-                    }
+                    plain = {key: each for key, each in fields.items() if isinstance(each, (str, int, float))}
                     _send_record(out_socket, ("log", name, plain | {"msg": record.getMessage()}))
             except Exception:  # noqa: BLE001 - as all handlers do
                 self.handleError(record)

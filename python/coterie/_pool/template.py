@@ -77,13 +77,7 @@ def serve(channel: socket.socket, plan: Plan) -> None:
 
     for worker, number in enumerate(plan.numbers):
         start(worker, number)
-    while True:
-        request = channel.recv(REQUEST.size)
-        # The end of file: the pool's process has closed the channel, or has died.
-        if len(request) != REQUEST.size:
-            for child in workers:  # A suspended worker would not exit on its own.
-                os.kill(child, signal.SIGKILL)
-            break
+    while len(request := channel.recv(REQUEST.size)) == REQUEST.size:
         command, worker, number = REQUEST.unpack(request)
         if command == LEAVE:
             break
@@ -93,6 +87,9 @@ def serve(channel: socket.socket, plan: Plan) -> None:
             # Workers are reaped only on request, so that a process id stays valid while the pool may signal it.
             workers.discard(number)
             channel.sendall(REPLY.pack(_reap(number)))
+    else:  # end of file: the pool's process has closed the channel, or has died
+        for child in workers:  # A suspended worker would not exit on its own.
+            os.kill(child, signal.SIGKILL)
     # Reap all workers. If the pool's process dies meanwhile, they end by themselves.
     with contextlib.suppress(ChildProcessError):
         while True:

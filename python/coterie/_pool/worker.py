@@ -111,17 +111,13 @@ def _unencodable(why: BaseException, thing: object) -> BaseException:
     try:
         error: BaseException = MaybeEncodingError(why, thing)
     except BaseException as unprinted:  # noqa: BLE001 - whatever a user's __repr__ raises
-        error = MaybeEncodingError(
-            why, f"<{type(thing).__name__} whose repr raises {type(unprinted).__name__}>"
-        )
+        shown = f"<{type(thing).__name__} whose repr raises {type(unprinted).__name__}>"
+        error = MaybeEncodingError(why, shown)
     error.__cause__ = why
-    try:
-        # Check that `why` can be unpickled. If it cannot, attaching it would make the whole error unreadable for the
-        # pool.
+    # Attach `why` only if it survives pickling. Otherwise the pool could not unpickle the whole error.
+    with contextlib.suppress(Exception):
         loads(_dump_error(why))
-    except Exception:  # noqa: BLE001 - whatever a user's __reduce__ raises
-        return error
-    error.reason = why  # type: ignore[attr-defined]  # the executor raises pickle's own error instead
+        error.reason = why  # type: ignore[attr-defined]  # the executor raises pickle's own error instead
     return error
 
 
@@ -236,11 +232,8 @@ def _end_executors() -> None:
 
 def _forget_executors() -> None:
     """Forget the threads of the parent's executors. They do not exist after the fork, and must not be joined."""
-    for name, threads in (
-        ("concurrent.futures.thread", "_threads_queues"),
-        ("concurrent.futures.process", "_threads_wakeups"),
-    ):
-        getattr(sys.modules.get(name), threads, {}).clear()
+    getattr(sys.modules.get("concurrent.futures.thread"), "_threads_queues", {}).clear()
+    getattr(sys.modules.get("concurrent.futures.process"), "_threads_wakeups", {}).clear()
 
 
 def _empty_queues() -> None:
@@ -255,8 +248,7 @@ def _reseed(setup: WorkerSetup) -> None:
 
     Python reseeds its own generator in the same way after a fork.
     """
-    random = sys.modules.get("numpy.random")
-    if random is None:
+    if (random := sys.modules.get("numpy.random")) is None:
         return
     generator = random.mtrand._rand._bit_generator  # noqa: SLF001 - older NumPy has no public way
     if not setup.inherits_seed:

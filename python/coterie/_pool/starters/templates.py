@@ -6,6 +6,7 @@ import contextlib
 import os
 import signal
 import socket
+import struct
 import sys
 from collections import deque
 from multiprocessing import connection, process, util
@@ -129,7 +130,7 @@ class Template(Starter):
         return self
 
     def poll(self) -> int:
-        """List the real workers as children. multiprocessing then removes this object, because a number is returned."""
+        """List the real workers as children. Return an exit code, so that multiprocessing unlists this placeholder."""
         self.workers()
         return 0
 
@@ -147,8 +148,7 @@ class Template(Starter):
     def start(self, worker: int) -> int:
         with self._lock:
             self._read_first_pids(until=worker)
-            pid = self._begun.pop(worker, None)
-            if pid is None:
+            if (pid := self._begun.pop(worker, None)) is None:
                 number = _next_number()
                 pid = self._register_worker(worker, number, self._ask(START, worker, number))
         # The template answers a failed fork with the negated errno.
@@ -195,13 +195,15 @@ class Template(Starter):
         return self._read_reply()
 
     def _read_reply(self) -> int:
-        try:
-            answer = self._channel.recv(REPLY.size, socket.MSG_WAITALL)
-        except OSError:
-            answer = b""
-        if len(answer) != REPLY.size:
+        if (reply := self._receive(socket.MSG_WAITALL)) is None:
             raise ChildProcessError("the process from which workers are forked has ended")
-        return int(REPLY.unpack(answer)[0])
+        return reply
+
+    def _receive(self, flags: int) -> int | None:
+        """Return the template's next reply; None if the template has ended, or if `flags` forbid waiting for it."""
+        with contextlib.suppress(OSError, struct.error):
+            return int(REPLY.unpack(self._channel.recv(REPLY.size, flags))[0])
+        return None
 
     def workers(self) -> list[Any]:
         with self._lock:
@@ -289,28 +291,20 @@ class ForkedTemplate(Template):
         """Wait until the first worker reports that it is ready. If it cannot, end all workers and raise an error."""
         report = b""
 
-        def has_report(seconds: float) -> bool:
-            return bool(connection.wait([reports], seconds))
-
         def tasks() -> list[str]:
             # The template has sent the first worker's process id, unless it is stuck itself.
-            with contextlib.suppress(BlockingIOError):
-                answer = self._channel.recv(REPLY.size, socket.MSG_PEEK | socket.MSG_DONTWAIT)
-                if len(answer) == REPLY.size:
-                    return [f"/proc/{self._pid}", f"/proc/{REPLY.unpack(answer)[0]}"]
-            return [f"/proc/{self._pid}"]
+            worker = self._receive(socket.MSG_PEEK | socket.MSG_DONTWAIT)
+            return [f"/proc/{pid}" for pid in (self._pid, worker) if pid is not None]
 
         try:
-            if forks.wait_unless_stuck(has_report, tasks):
+            if forks.wait_unless_stuck(lambda seconds: bool(connection.wait([reports], seconds)), tasks):
                 report = os.read(reports, 1)
         finally:
             os.close(reports)
             if report != READY:
                 self._abandon()
-        if report == _IMPORT:
-            raise forks.ImportStartedError
         if report != READY:
-            raise forks.StuckError
+            raise forks.ImportStartedError if report == _IMPORT else forks.StuckError
 
     def _abandon(self) -> None:
         """Kill the template, and all workers that it has started."""
@@ -318,9 +312,8 @@ class ForkedTemplate(Template):
         os.kill(self._pid, signal.SIGKILL)
         os.waitpid(self._pid, 0)
         self._pid = 0
-        with contextlib.suppress(OSError):
-            while len(answer := self._channel.recv(REPLY.size, socket.MSG_DONTWAIT)) == REPLY.size:
-                worker = REPLY.unpack(answer)[0]
-                if worker > 0:
+        while (worker := self._receive(socket.MSG_DONTWAIT)) is not None:
+            if worker > 0:
+                with contextlib.suppress(OSError):
                     os.kill(worker, signal.SIGKILL)
         self.leave()

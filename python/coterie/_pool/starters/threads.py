@@ -31,16 +31,14 @@ class Threads(Starter):
 
     def start(self, worker: int) -> int:
         with self._lock:
-            channel = self.core.channel(worker)
-            thread = threading.Thread(
-                None, self.worker, next(self.names), (worker, channel), daemon=self._daemon
-            )
+            arguments = (worker, self.core.channel(worker))
+            thread = threading.Thread(None, self.worker, next(self.names), arguments, daemon=self._daemon)
             self._workers[worker] = thread
             thread.start()
             return 0
 
     def worker(self, worker: int, channel: PoolWorkerChannel) -> None:
-        """Run a worker. A thread's default name includes the name of this method."""
+        """Run a worker. Do not rename this method: its name appears in a thread's default name."""
         try:
             if self._initializer is not None:
                 self._initializer(*self._initargs)
