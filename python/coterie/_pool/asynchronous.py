@@ -62,9 +62,8 @@ class _LoopQueue:
             self._waiting.append((future, failed, value))
             if len(self._waiting) > 1:
                 return  # `_settle` is already scheduled on the loop
-        loop = self._loop()
-        with contextlib.suppress(RuntimeError):  # the loop is closed, so no task waits for the result
-            if loop is not None:
+        if (loop := self._loop()) is not None:
+            with contextlib.suppress(RuntimeError):  # the loop is closed, so no task waits for the result
                 loop.call_soon_threadsafe(self._settle)
 
     def waker(self, future: _Future) -> Callable[[Runtime], None]:
@@ -94,10 +93,8 @@ class _AwaitedMap(MapResult[R]):
 
     def __init__(self, runtime: Runtime, queue: _LoopQueue) -> None:
         self._future: asyncio.Future[list[R]] = asyncio.get_running_loop().create_future()
-        settle = functools.partial(queue.put, self._future)
-        super().__init__(
-            runtime, functools.partial(settle, False), functools.partial(settle, True), reports_loss=True
-        )
+        succeed, fail = (functools.partial(queue.put, self._future, failed) for failed in (False, True))
+        super().__init__(runtime, succeed, fail, reports_loss=True)
 
     async def run(
         self, func: Callable[..., R], iterable: Iterable[object], style: CallStyle, chunksize: int | None
@@ -106,7 +103,7 @@ class _AwaitedMap(MapResult[R]):
         bar: bars.Bar | None = None
         try:
             opened = self._open(func, items, style, chunksize)
-            bar, self._bar = self._bar, None  # this thread draws the progress bar
+            bar, self._bar = self._bar, None  # draw the bar here, not in the pool's thread
             await self._hand_out_in_pieces(*opened)
             while bar is not None and not self._future.done():
                 await asyncio.wait([self._future], timeout=bars.INTERVAL)
@@ -238,7 +235,7 @@ class Pool:
         loop, queue = asyncio.get_running_loop(), self._queue_of_loop()
         with self._lock:
             calls = self._calls.get(loop)
-            # The listener is missing if a notebook's pool has a new runtime.
+            # In a notebook the pool may have a new runtime, which does not know the old `Calls`.
             if calls is None or runtime.listeners.get(calls.job.id) != calls.notify:
                 calls = self._calls[loop] = Calls(runtime, queue.put)
                 # Once the loop is gone, no task can receive these results: cancel the calls.
@@ -282,13 +279,8 @@ class Pool:
         self, func: Callable[[T], R], iterable: Iterable[T], chunksize: int = 1, *, outcomes: Literal[True]
     ) -> AsyncResults[Outcome[R]]: ...
     def imap(
-        self,
-        func: Callable[[T], object],
-        iterable: Iterable[T],
-        chunksize: int = 1,
-        *,
-        outcomes: bool = False,
-    ) -> AsyncResults[Any]:
+        self, func: Callable[[T], R], iterable: Iterable[T], chunksize: int = 1, *, outcomes: bool = False
+    ) -> AsyncResults[R] | AsyncResults[Outcome[R]]:
         """Apply `func` to each item lazily, and yield the results in input order; the input may be endless.
 
         Returns
@@ -302,13 +294,8 @@ class Pool:
 
     @typed_as(imap)
     def imap_unordered(
-        self,
-        func: Callable[[T], object],
-        iterable: Iterable[T],
-        chunksize: int = 1,
-        *,
-        outcomes: bool = False,
-    ) -> AsyncResults[Any]:
+        self, func: Callable[[T], R], iterable: Iterable[T], chunksize: int = 1, *, outcomes: bool = False
+    ) -> AsyncResults[R] | AsyncResults[Outcome[R]]:
         """Apply `func` to each item as `imap` does, and yield results as soon as they arrive."""
         return self._imap(func, iterable, chunksize, is_sorted=False, outcomes=outcomes)
 

@@ -30,7 +30,7 @@ from typing import TYPE_CHECKING, Any
 import cloudpickle  # type: ignore[import-untyped,unused-ignore]
 
 from coterie._pool import reach
-from coterie._pool.copies import Call, Reduced, Reducers, is_shared
+from coterie._pool.copies import Call, Reduced, Reducers, Take, is_shared
 from coterie._pool.initialized import addresses, closure_of, record
 from coterie._pool.reach import Main, Namespace, contents, globals_of, inherited, is_of_main, module_name
 
@@ -49,13 +49,7 @@ _origins: weakref.WeakKeyDictionary[type, int | None] = weakref.WeakKeyDictionar
 class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
     """Pickles by value what the receiver, which `main` describes, cannot import."""
 
-    def __init__(
-        self,
-        file: io.BytesIO,
-        main: Main,
-        take: Callable[[pickle.PickleBuffer], bool] | None,
-        reducers: Reducers,
-    ) -> None:
+    def __init__(self, file: io.BytesIO, main: Main, take: Take | None, reducers: Reducers) -> None:
         self._main = main
         # The functions that this pickle may run: `_sent` holds those sent by value, and `_known` those sent by name.
         self._sent: set[FunctionType] = set()
@@ -93,11 +87,9 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
             return make, *reduced[1:5], functools.partial(_set_class_state, reduced[5])
         self._choose_globals(thing, reduced[2][1]["__globals__"])
         assigned, neighbour, kept = globals_of(self._sent | self._known, "STORE_GLOBAL"), None, []
-        if (
-            assigned
-            and is_of_main(thing)
-            and assigned & globals_of(self._sent, *_USES) & globals_of(self._known, *_USES)
-        ):
+        may_conflict = assigned and is_of_main(thing)
+        # If functions sent by value and functions sent by name use the same assigned global, they need one namespace.
+        if may_conflict and assigned & globals_of(self._sent, *_USES) & globals_of(self._known, *_USES):
             neighbour = min(self._known, key=lambda each: each.__qualname__)
             kept = sorted(globals_of(self._known, "STORE_GLOBAL"))
         arguments = (sorted(assigned), neighbour, tuple(map(id, thing.__closure__ or ())), *reduced[1])
@@ -108,15 +100,14 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
         """Adjust `copies`, the globals that cloudpickle is about to send with a function."""
         code, own = function.__code__, function.__globals__
         copies.update({name: own[name] for name in _evaluated_names(code) if name in own})
+        generators = [getattr(sys.modules.get(module), kind, None) for module, kind in _GENERATORS]
         for name, value in list(copies.items()):
             if name in self._main.initialized and is_of_main(function):
                 # The worker uses its own value. The value in this process, such as a connection, may not be picklable.
                 del copies[name]
             elif id(value) in self._main.shared:
                 copies[name] = Call(inherited, self._main.shared[id(value)][0])
-            elif any(
-                type(value) is getattr(sys.modules.get(module), kind, None) for module, kind in _GENERATORS
-            ):
+            elif any(type(value) is kind for kind in generators):
                 copies[name] = Call(_generator, id(value), pickle.dumps(value))
             elif is_shared(value) and globals_of([function], "STORE_SUBSCR", "STORE_SLICE"):
                 # Make the copy read-only, because writes to it would be silently lost.
@@ -149,9 +140,8 @@ def _is_stray(thing: FunctionType | type) -> bool:
     Examples are the type `function` in builtins, and the methods of named tuples.
     """
     root, *rest = thing.__qualname__.split(".")
-    return thing.__module__ == "builtins" or (
-        bool(rest) and not hasattr(sys.modules.get(thing.__module__), root)
-    )
+    module = thing.__module__
+    return module == "builtins" or (bool(rest) and not hasattr(sys.modules.get(module), root))
 
 
 def cloudpickle_reducers() -> Reducers:
@@ -203,8 +193,7 @@ def _make_function(
     elif names.isdisjoint(assigned):
         namespace = copies
     name, defaults, closure = arguments
-    if closure:
-        closure = tuple(map(record().cells.get, sent_cells, closure))
+    closure = closure and tuple(map(record().cells.get, sent_cells, closure))
     function = FunctionType(code, namespace, name, defaults, closure)
     if closure:
         addresses[function] = sent_cells
@@ -242,7 +231,6 @@ def _set_class_state(set_state: Callable[..., None], kind: type, state: object) 
     # give its methods frozen copies of the globals.
     if _origins.setdefault(kind, None) == os.getpid():
         return
-    if not any(
-        namespace.get(name) is kind for namespace, names in record().namespaces.values() for name in names
-    ):
+    initialized = record().namespaces.values()
+    if not any(namespace.get(name) is kind for namespace, names in initialized for name in names):
         set_state(kind, state)

@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 Reduced = str | tuple[Any, ...]
 # The reduction function of each type, like `copyreg.dispatch_table`.
 Reducers = dict[type, Callable[[Any], Reduced]]
+# A `buffer_callback` of pickle: returns False to take a buffer out of band, True to leave it in the pickle.
+Take = Callable[[pickle.PickleBuffer], bool]
 
 # The minimum size of a shared buffer, in bytes. Smaller buffers are faster to copy than to map.
 _LARGE = 1 << 20
@@ -47,8 +49,8 @@ class SharedCopies:
     def __init__(self, core: Callable[[], PoolCore | None]) -> None:
         self._core = core
         self._is_kept = False
-        # The shared copy of each buffer, or None if the buffer has been sent only once. The first time, the
-        # worker gets a private copy.
+        # The shared copy of each buffer. The value is None for a buffer that has been sent only once, because the
+        # first call gets a private copy instead.
         self._arrays: dict[Key, memoryview | None] = {}
         # The last large pickle of a function, and its copy.
         self._function: tuple[bytes, memoryview] | None = None
@@ -217,16 +219,15 @@ def load(body: bytes | memoryview, *buffers: object) -> object:
 class _PrivateMapping(mmap.mmap):
     """A copy-on-write mapping of shared memory."""
 
-    # Keeps the shared memory from being reused.
+    # This reference keeps the pool from reusing the memory while it is mapped.
     shared: memoryview
 
 
 def map_privately(shared: memoryview) -> mmap.mmap | bytearray:
     """Return a writable buffer with the bytes of shared memory; a page is copied when it is first written to."""
     try:
-        mapping = _PrivateMapping(
-            memory_file, len(shared), flags=mmap.MAP_PRIVATE, offset=_offset(_address(shared))
-        )
+        offset = _offset(_address(shared))
+        mapping = _PrivateMapping(memory_file, len(shared), flags=mmap.MAP_PRIVATE, offset=offset)
     except (OSError, ValueError):  # not on Linux, or pages are larger than the pool's units of memory
         return bytearray(shared)
     mapping.shared = shared

@@ -35,8 +35,8 @@ from coterie.exceptions import ConfigError, StoppedError, WorkerDiedError
 P = ParamSpec("P")
 R = TypeVar("R")
 
-# For this many seconds, `Future.result` waits on the core directly. After that, the pool's thread delivers the result,
-# which costs two extra wake-ups. They do not matter for a longer call.
+# For this many seconds, `Future.result` waits on the core directly. After that, the pool's thread delivers the result.
+# That costs two extra wake-ups, which are negligible for a call that takes this long.
 _DIRECT_WAIT = 0.001
 # The names of the options that an executor passes on to its pool.
 _POOL_OPTIONS = tuple(Pool.__init__.__kwdefaults__ or ())
@@ -107,12 +107,8 @@ class Future(concurrent.futures.Future[R]):
         Callbacks and other waiters are left to the pool's thread, because Ctrl-C cannot interrupt that thread halfway.
         """
         with self._condition:
-            if (
-                self._state != _base.PENDING
-                or self._done_callbacks
-                or self._waiters
-                or self._condition._waiters  # noqa: SLF001 - as in `__init__`
-            ):
+            is_watched = self._done_callbacks or self._waiters or self._condition._waiters  # noqa: SLF001 - as in `__init__`
+            if is_watched or self._state != _base.PENDING:
                 return False
             self._result, self._state, self._calls = value, _base.FINISHED, None
         return True
@@ -146,8 +142,7 @@ class Future(concurrent.futures.Future[R]):
 
     def running(self) -> bool:
         """Return whether a worker runs the call now."""
-        # Workers do not report when they begin a call, so the future's own state is never RUNNING. Ask the pool
-        # instead.
+        # Ask the pool. The future's own state is never RUNNING, because workers do not report when they begin a call.
         calls = self._calls
         return not self.done() and calls is not None and bool(calls.job.runners(self._index))
 
@@ -181,7 +176,7 @@ class Future(concurrent.futures.Future[R]):
 
     def _receive(self, failed: bool, value: Any) -> None:
         calls, self._calls = self._calls, None
-        # When an executor breaks, a worker thread still finishes the call that it is running.
+        # Ignore the error of a broken executor if a worker thread still runs the call: `_run` will set its result.
         if self._state == _base.FINISHED or (
             calls and calls.runtime.threads and calls.job.runners(self._index)
         ):
@@ -228,7 +223,7 @@ class _ExecutorCalls(Calls[Future[Any]]):
             # Do not take the lock, because Ctrl-C could leave it locked.
             self._receivers.pop(index, None)
         except BaseException:
-            # Unregister a finished future here too, or direct waiting would be disabled for all later calls.
+            # Unregister a finished future here too. A leftover receiver would disable this fast path for later calls.
             if (future := self._receivers.get(index)) is not None and future.done():
                 self._receivers.pop(index, None)
             raise
@@ -381,10 +376,8 @@ class Executor(concurrent.futures.Executor):
         keep_workers: bool = False,
     ) -> None:
         # Save the arguments for `_check`. If the executor is first used in a forked process, it is recreated there.
-        self._settings, self._is_used = (
-            {key: value for key, value in locals().items() if key != "self"},
-            False,
-        )
+        self._settings, self._is_used = dict(locals()), False
+        del self._settings["self"]
         if isinstance(mp_context, str):
             thread_name_prefix = mp_context
             mp_context = None
@@ -402,7 +395,7 @@ class Executor(concurrent.futures.Executor):
             )
         if max_workers is not None and max_workers <= 0:
             raise ValueError("max_workers must be greater than 0")
-        # The pool cannot check this, because it receives only the `_initialize` wrapper.
+        # The pool cannot check the initializer, because it receives only the `_initialize` wrapper.
         if initializer is not None and not callable(initializer):
             raise TypeError("initializer must be a callable")
         logged = initializer and functools.partial(_initialize, initializer)
@@ -584,11 +577,8 @@ class Executor(concurrent.futures.Executor):
                     Executor.__init__(self, **self._settings)
         self._is_used = True
         calls = self._calls
-        if (
-            calls.runtime.cell is not None
-            and not calls.closed
-            and runtime_for_call(calls.pool) is not calls.runtime
-        ):
+        follows_cells = calls.runtime.cell is not None and not calls.closed
+        if follows_cells and runtime_for_call(calls.pool) is not calls.runtime:
             with _renewal:
                 if self._calls is calls:
                     self._finalizer.detach()
@@ -610,9 +600,8 @@ class Executor(concurrent.futures.Executor):
 @functools.cache
 def _with_threads(kind: type) -> type:
     """Return a subclass that also inherits from `ThreadPoolExecutor`, only to pass `isinstance` checks."""
-    return type(
-        kind.__name__, (kind, ThreadPoolExecutor), {"__module__": kind.__module__, "__doc__": kind.__doc__}
-    )
+    attributes = {"__module__": kind.__module__, "__doc__": kind.__doc__}
+    return type(kind.__name__, (kind, ThreadPoolExecutor), attributes)
 
 
 def _initialize(initializer: Callable[..., object], *arguments: object) -> None:

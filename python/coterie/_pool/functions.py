@@ -18,7 +18,7 @@ from types import FunctionType, SimpleNamespace, WrapperDescriptorType
 from typing import TYPE_CHECKING, Any, Literal, cast
 
 from coterie._coterie import PoolCore
-from coterie._pool.copies import Reduced, Reducers, SharedCopies
+from coterie._pool.copies import Reduced, Reducers, SharedCopies, Take
 from coterie._pool.reach import Main as Main  # noqa: PLC0414 - exported, because each `Dumper` needs one
 
 if TYPE_CHECKING:
@@ -28,8 +28,7 @@ loads = pickle.loads
 # The minimum size in bytes of a buffer that is placed in shared memory. Smaller buffers are faster to copy.
 _THRESHOLD = PoolCore.threshold()
 
-# A `buffer_callback` of pickle: returns False to take a buffer out of band, True to leave it in the pickle.
-Take = Callable[[pickle.PickleBuffer], bool]
+_ViewTest = Callable[[memoryview], bool]
 # A user's function.
 Function = Callable[..., object]
 
@@ -41,6 +40,7 @@ STAR: CallStyle = "star"
 CALL: CallStyle = "call"
 # How many bytes at the start of a pickle are searched for a reference to `__main__`.
 _SEARCHED_BYTES = 1 << 16
+_TBLIB = "tblib.pickling_support"
 
 
 def call_with(function: Function, style: CallStyle, item: Any) -> object:
@@ -91,9 +91,7 @@ def _extra_reducers(reducers: Reducers) -> Reducers:
 def _find_errors(_table_size: int) -> Reducers:
     """Return a reducer for each exception class that tblib has registered. The argument is only the cache key."""
     registered = copyreg.dispatch_table.items()
-    return {
-        kind: _reduce_error for kind, reduce in registered if reduce.__module__ == "tblib.pickling_support"
-    }
+    return {kind: _reduce_error for kind, reduce in registered if reduce.__module__ == _TBLIB}
 
 
 def _reduce_error(error: object) -> Reduced:
@@ -104,7 +102,7 @@ def _reduce_error(error: object) -> Reduced:
     """
     reduce: Callable[[object], Any] = copyreg.dispatch_table[type(error)]
     reduced: tuple[object, ...] = reduce(error)
-    if not isinstance(error, BaseException) or reduce.__module__ != "tblib.pickling_support":
+    if not isinstance(error, BaseException) or reduce.__module__ != _TBLIB:
         return reduced
     rebuild, values, *state = reduced
     return _rebuild_error, (rebuild, values, error.args), *state
@@ -125,9 +123,7 @@ class LeftOut:
     __slots__ = ("_share", "_wanted", "views")
 
     def __init__(
-        self,
-        wanted: Callable[[memoryview], bool],
-        share: Callable[[memoryview], memoryview] = lambda view: view,
+        self, wanted: _ViewTest, share: Callable[[memoryview], memoryview] = lambda view: view
     ) -> None:
         self._wanted, self._share = wanted, share
         self.views: list[memoryview] = []
@@ -158,10 +154,7 @@ class Dumper:
     """
 
     def __init__(
-        self,
-        main: Main,
-        is_shared: Callable[[memoryview], bool] = lambda _: False,
-        copies: SharedCopies | None = None,
+        self, main: Main, is_shared: _ViewTest = lambda _: False, copies: SharedCopies | None = None
     ) -> None:
         self.main, self._is_shared, self.copies = main, is_shared, copies
         self._reducers: Reducers = {memoryview: self._reduce_view}
@@ -204,9 +197,7 @@ class Dumper:
         """Return the pickle of a function, and the shared buffers that it refers to."""
         left_out = LeftOut(self._is_shared, functools.partial(self._share, at_once=True))
         # A function is likely to be called more than once, so its arrays are shared at once.
-        reducers = {**self._current_reducers()}
-        for kind in reducers.keys() - {memoryview}:
-            reducers[kind] = functools.partial(self._reduce_array, at_once=True)
+        reducers = self._with_array_reducer(functools.partial(self._reduce_array, at_once=True))
         try:
             pickled = bytes(dump_by_name(function, left_out, reducers))
         except Exception:  # noqa: BLE001 - cloudpickle's error says what the function holds
@@ -253,8 +244,10 @@ class Dumper:
     def parted(self, thing: object) -> tuple[memoryview, list[memoryview]]:
         """Return the pickle of `thing`, and all buffers that can be taken out of it."""
         left_out = LeftOut(lambda view: view.nbytes > 0)
-        reducers = dict.fromkeys(self._current_reducers(), _reduce_whole)
-        return dump_by_name(thing, left_out, {**reducers, memoryview: self._reduce_view}), left_out.views
+        return dump_by_name(thing, left_out, self._with_array_reducer(_reduce_whole)), left_out.views
+
+    def _with_array_reducer(self, reduce: Callable[[Array], Reduced]) -> Reducers:
+        return {**dict.fromkeys(self._current_reducers(), reduce), memoryview: self._reduce_view}
 
     def _by_value(self, thing: object, left_out: LeftOut, reducers: Reducers | None = None) -> bytes:
         return dump_by_value(thing, self.main, left_out, reducers or self._current_reducers())

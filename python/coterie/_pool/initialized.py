@@ -29,15 +29,15 @@ class Record:
         # The closure variables that the initializer has set, keyed by the address of their cells in the pool's process.
         self.cells: dict[int, CellType] = {}
         # Unpickles a random generator. A worker reuses the same object as long as the sender's generator is unchanged.
-        self.generator = functools.lru_cache(64 if is_worker else 0)(
-            lambda _address, data: pickle.loads(data)
-        )
+        cache = functools.lru_cache(64 if is_worker else 0)
+        self.generator = cache(lambda _address, data: pickle.loads(data))
 
 
 _of_process = Record(is_worker=False)
 #: A worker of a cluster serves several pools, so each task there sets the record of its own pool.
 of_task: ContextVar[Record | None] = ContextVar("record", default=None)
-# The addresses of the cells of each closure that was sent by value. A forked worker has its own cells at the same addresses.
+# For each closure that was sent by value, the addresses that its cells have in the pool's process. Inherited closures
+# need no entry, because a fork preserves addresses.
 addresses: weakref.WeakKeyDictionary[FunctionType, tuple[int, ...]] = weakref.WeakKeyDictionary()
 
 
@@ -49,7 +49,7 @@ def record() -> Record:
 def initialize(initializer: Callable[..., object] | None, arguments: tuple[object, ...]) -> None:
     """Make this process a worker, and call its initializer."""
     global _of_process  # noqa: PLW0603 - it describes the process
-    # Start a new record. A worker of a nested pool would otherwise keep that of the worker that forked it.
+    # Start a new record. A worker of a nested pool would otherwise use the record that it inherited from its parent.
     _of_process = Record(is_worker=True)
     of_task.set(None)
     if initializer is not None:
@@ -61,12 +61,12 @@ def call_initializer(
 ) -> None:
     """Call an initializer, and record the globals and the variables of closures that it sets.
 
-    `shares_main` says whether the ``__main__`` of this process is that of the pool's program.
+    `shares_main` says whether this process's ``__main__`` module is the program that created the pool.
     """
     functions, objects = reached(initializer, arguments)
     main = vars(sys.modules["__main__"])
     namespaces = {id(main): main} | {id(each.__globals__): each.__globals__ for each in functions}
-    before = {key: dict(namespace) for key, namespace in namespaces.items()}
+    snapshots = [(namespace, dict(namespace)) for namespace in namespaces.values()]
     cells = [(address, cell, contents(cell)) for each in functions for address, cell in closure_of(each)]
     fingerprints = [(each, _fingerprint(each)) for each in objects]
     initializer(*arguments)
@@ -75,16 +75,11 @@ def call_initializer(
     def is_set(value: object, earlier: object) -> bool:
         return value is not earlier or not changed.isdisjoint(map(id, (value, *held(value))))
 
-    record.cells.update(
-        {address: cell for address, cell, earlier in cells if is_set(contents(cell), earlier)}
-    )
-    for key, namespace in namespaces.items():
+    record.cells |= {address: cell for address, cell, earlier in cells if is_set(contents(cell), earlier)}
+    for namespace, before in snapshots:
         names = globals_of((each for each in functions if each.__globals__ is namespace), "STORE_GLOBAL")
-        names.update(
-            name for name, value in list(namespace.items()) if is_set(value, before[key].get(name, ...))
-        )
-        names = {name for name in names & namespace.keys() if not name.startswith("__")}
-        if names:
+        names |= {name for name, value in list(namespace.items()) if is_set(value, before.get(name, ...))}
+        if names := {name for name in names & namespace.keys() if not name.startswith("__")}:
             module = module_name(namespace)
             is_imported = shares_main or module != "__main__"
             target = _copy_to_imported_module(namespace, names) if is_imported else namespace
@@ -103,14 +98,12 @@ def _copy_to_imported_module(namespace: Namespace, names: set[str]) -> Namespace
     This makes the globals visible to functions that are sent by name. Return the globals dict of those functions, or
     `namespace` if there are no such functions.
     """
-    module = sys.modules.get(module_name(namespace))
+    module = sys.modules.get(home := module_name(namespace))
     if module is None or vars(module) is namespace:
         return namespace
     # In a spawned worker, the globals of the script's functions are a different dict from the module's own.
     functions = [value for value in vars(module).values() if type(value) is FunctionType]
-    targets = [
-        each.__globals__ for each in functions if module_name(each.__globals__) == module_name(namespace)
-    ]
+    targets = [each.__globals__ for each in functions if module_name(each.__globals__) == home]
     for target in (vars(module), *targets):
         target.update({name: namespace[name] for name in names})
     return targets[0] if targets else namespace

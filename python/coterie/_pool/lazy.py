@@ -108,8 +108,8 @@ class Feed:
         self._window_max = max(self._window_min, 0 if window else _WINDOW_MAX)
         self.ready: deque[Any] = deque()
         self.collected = self._offered = 0
-        # `_begun` holds the results of unfinished chunks, by chunk index. `_count` is the total number of items, once
-        # that is known.
+        # `_begun` holds the results of unfinished chunks, by chunk index. `_count` is the total number of items, or
+        # `sys.maxsize` until the input has ended.
         self._begun: defaultdict[int, list[object]] = defaultdict(list)
         self._count = sys.maxsize
         # Whether all input has been submitted, and the exception that ended the input, if any.
@@ -153,10 +153,8 @@ class Feed:
         if self._has_offered.is_set():
             self._has_offered.clear()
         if self._offered <= self.collected and not self.is_sealed:
-            return (
-                self._has_offered.wait(_PAUSE_MAX if timeout is None else min(timeout, _PAUSE_MAX))
-                or timeout != 0
-            )
+            pause = _PAUSE_MAX if timeout is None else min(timeout, _PAUSE_MAX)
+            return self._has_offered.wait(pause) or timeout != 0
         self.grow_window()
         return self.job.wait(timeout)
 
@@ -227,7 +225,7 @@ class Feed:
         return values
 
     def abandon(self) -> None:
-        """Discard the results from now on. The items are run all the same."""
+        """Discard the results from now on. The items still run."""
         self.is_abandoned = True
         self.ready.clear()
         if self.is_sealed and self.runtime is not None:
@@ -254,7 +252,7 @@ class Feed:
             if self.bar is not None:
                 self.bar.close()
             runtime.feeds.pop(self.job.id, None)
-            self._function = None  # a large function occupies shared memory
+            self._function = None  # frees the shared memory that a large function occupies
             self._sender_calls.put(False)
             runtime.copies.release(at_once=self.is_abandoned)  # no later result would trigger the release
 

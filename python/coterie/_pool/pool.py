@@ -120,7 +120,7 @@ class Pool(multiprocessing.pool.Pool):
     7
     """
 
-    # Whether workers start with the first call (`Runtime.begin`), and are named as in `concurrent.futures`.
+    # True for an executor's pool: its workers start with the first call, and are named as in `concurrent.futures`.
     _is_executor = False
     # Whether forked workers keep NumPy's random state if the program has seeded it, as in multiprocessing.
     _inherits_seed = True
@@ -148,7 +148,7 @@ class Pool(multiprocessing.pool.Pool):
         logs: bool = True,
         keep_workers: bool = False,
     ) -> None:
-        # At this point the local variables are just the parameters.
+        # `locals()` holds exactly the parameters, because no other variable has been assigned yet.
         checked = options.checked(
             **locals(), is_executor=self._is_executor, inherits_seed=self._inherits_seed
         )
@@ -225,9 +225,8 @@ class Pool(multiprocessing.pool.Pool):
         # The call cannot be withdrawn, so the future must refuse to be cancelled.
         future.set_running_or_notify_cancel()
         runtime = self._runtime_for_call()
-        CallResult(runtime, future.set_result, future.set_exception, reports_loss=True).start(
-            func, args, kwds
-        )
+        result = CallResult(runtime, future.set_result, future.set_exception, reports_loss=True)
+        result.start(func, args, kwds)
         return future
 
     def map(self, func: Callable[[T], R], iterable: Iterable[T], chunksize: int | None = None) -> list[R]:
@@ -286,13 +285,8 @@ class Pool(multiprocessing.pool.Pool):
         self, func: Callable[[T], R], iterable: Iterable[T], chunksize: int = 1, *, outcomes: Literal[True]
     ) -> IMapIterator[Outcome[R]]: ...
     def imap(
-        self,
-        func: Callable[[T], object],
-        iterable: Iterable[T],
-        chunksize: int = 1,
-        *,
-        outcomes: bool = False,
-    ) -> IMapIterator[Any]:
+        self, func: Callable[[T], R], iterable: Iterable[T], chunksize: int = 1, *, outcomes: bool = False
+    ) -> IMapIterator[R] | IMapIterator[Outcome[R]]:
         """Apply `func` to each item in the background, and yield the results in input order; the input may be endless.
 
         Returns
@@ -311,13 +305,8 @@ class Pool(multiprocessing.pool.Pool):
 
     @typed_as(imap)
     def imap_unordered(  # type: ignore[override]  # as for `imap`
-        self,
-        func: Callable[[T], object],
-        iterable: Iterable[T],
-        chunksize: int = 1,
-        *,
-        outcomes: bool = False,
-    ) -> IMapIterator[Any]:
+        self, func: Callable[[T], R], iterable: Iterable[T], chunksize: int = 1, *, outcomes: bool = False
+    ) -> IMapIterator[R] | IMapIterator[Outcome[R]]:
         """Apply `func` to each item as `imap` does, and yield results as soon as they arrive."""
         return self._imap(func, iterable, chunksize, is_sorted=False, outcomes=outcomes)
 

@@ -135,12 +135,9 @@ class AsyncResult(multiprocessing.pool.AsyncResult, Generic[R]):  # type: ignore
             return False
         try:
             # If `_runtime` is None, another thread received the result while this thread waited for the lock.
-            if self._runtime is not None:
-                outcome = self._take(self._runtime, end)
-                if outcome is None:
-                    return False
+            if self._runtime is not None and (outcome := self._take(self._runtime, end)):
                 self._receive(*outcome)
-            return True
+            return self._runtime is None
         finally:
             self._lock.release()
 
@@ -230,7 +227,7 @@ class MapResult(AsyncResult[list[R]]):
     _count, _chunksize = 0, 1
     # Whether the thread that waits for the map also submits its items.
     _is_fed = False
-    # Whether the input is a list, tuple or range. Other sequences may reuse the same memory for each item.
+    # Whether the input is a list, tuple or range. Any other input might refill one buffer for each item.
     _is_list = False
 
     @property
@@ -289,16 +286,15 @@ class MapResult(AsyncResult[list[R]]):
         return function, items, chunks
 
     def _take(self, runtime: Runtime, end: float | None) -> tuple[bool, object] | None:
-        while True:
+        is_over = False
+        while not is_over:
             left = seconds_until(end)
             # With a progress bar the wait is cut into steps, and the bar is updated between them.
             step = left if self._bar is None else min(INTERVAL, INTERVAL if left is None else left)
             is_over = self._advance(runtime, step)
             if self._bar is not None:
                 self._show(self._bar)
-            if is_over:
-                break
-            if step == left:
+            if step == left and not is_over:
                 return None
         outcome = self._map.results()
         del self._map

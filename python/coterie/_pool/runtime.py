@@ -114,13 +114,11 @@ class Runtime:
             threads=self.threads,
             memory_limit=options.memory_limit,
         )
-        define = self.core.define
+        define, threads = self.core.define, self.threads  # the lambda below must not keep `self` alive
         # Defines a function that workers find by name. Evicting one from this cache is safe at any time, because
         # unfinished calls keep their own function defined.
         self._cached_function = functools.lru_cache(_FUNCTIONS_MAX)(
-            lambda func, style: define(
-                style, func if options.backend == "thread" else bytes(dump_by_name(func))
-            )
+            lambda func, style: define(style, func if threads else bytes(dump_by_name(func)))
         )
         # `calls` is the job for single calls whose results are fetched one by one. `observed_calls` holds the calls
         # with callbacks, and is opened on first use.
@@ -161,10 +159,7 @@ class Runtime:
 
     def begin(self) -> None:
         """Start the workers, unless they have been started."""
-        if self.host.has_begun:
-            return
         with self.lock:
-            # Check again, because another thread may have made the first call in the meantime.
             if (host := self.host).has_begun:
                 return
             with host.forking():
@@ -183,7 +178,7 @@ class Runtime:
             # Templates are already starting their first workers, so the core only has to wait for them.
             if self.starter.starts_early:
                 self.core.expect()
-            else:  # an executor starts its other threads when calls need them
+            else:  # a thread executor starts with one thread, and adds more as calls need them
                 self.core.populate(1 if self.threads and self.options.is_executor else self.processes)
         except BaseException:
             # Some workers may have started. Only the core's threads can stop them, so those threads must be started
@@ -232,20 +227,17 @@ class Runtime:
         """End all workers at once. Results that have arrived stay readable."""
         try:
             if self.owner == os.getpid() and not self._is_terminated:
-                self._save_results()
+                # Save the results of unfinished jobs first, because the core drops these jobs when it is terminated.
+                self.calls.progress()  # reads what the workers have written
+                with self.lock:
+                    self._saved.update({index: self.calls.outcomes(index) for index in list(self.unread)})
+                for feed in self.open_feeds():
+                    feed.collect()
         finally:
             self._is_terminated = True
             self.finalizer()
             for runtime in self.earlier:
                 runtime.terminate()
-
-    def _save_results(self) -> None:
-        """Take the results of unfinished jobs from the core, which drops these jobs when it is terminated."""
-        self.calls.progress()  # reads what the workers have written
-        with self.lock:
-            self._saved.update({index: self.calls.outcomes(index) for index in list(self.unread)})
-        for feed in self.open_feeds():
-            feed.collect()
 
     def take_saved(self, index: int) -> list[tuple[int, bool, object]]:
         """Return the outcome of a single call in a list, if `terminate` has saved one."""
@@ -309,9 +301,8 @@ class Runtime:
         function = self._function(func, style, is_fresh=is_fresh, fails_once=fails_once)
         if self.threads or size <= 1:
             return function, None
-        chunks = Chunks(
-            self.host, functools.partial(self.core.define, fails_once=fails_once), func, style, size
-        )
+        define = functools.partial(self.core.define, fails_once=fails_once)
+        chunks = Chunks(self.host, define, func, style, size)
         # The integers in a range share no objects, so a range needs `chunks` only if the function has state.
         return function, chunks if chunks.is_always or type(items) is not range else None
 
@@ -329,9 +320,8 @@ class Runtime:
         if self.threads:
             return core.define(style, func, fails_once=fails_once)
         if not is_importable(func, self.host.starter.main):
-            return core.define(
-                style, *self.host.dumps.function(func), is_fresh=is_fresh, fails_once=fails_once
-            )
+            definition = self.host.dumps.function(func)
+            return core.define(style, *definition, is_fresh=is_fresh, fails_once=fails_once)
         if fails_once:
             # Do not cache this definition. With `fails_once`, workers repeat its first failure for every
             # later item, so no other map may use it.
@@ -362,7 +352,7 @@ class Runtime:
         if self.threads:
             # The function is sent along with its arguments, so that nothing refers to it after the call.
             return self._cached_function(operator.call, CALL), ((func, *args), kwds)
-        # A single positional argument is sent as it is, which saves pickling a pair.
+        # Send a single positional argument by itself, which is cheaper than pickling `(args, kwds)`.
         style, item = (ONE, args[0]) if len(args) == 1 and not kwds else (CALL, (args, kwds))
         if self.options.seed is not None:
             func, style, (item,) = self.with_seeds(func, style, [item])
@@ -384,7 +374,7 @@ class Runtime:
 
         Another Ctrl-C stops the running tasks at once.
         """
-        # A call that has not begun needs no signal.
+        # A call that no worker has started is simply withdrawn.
         if item is not None and job.withdraw(item):
             return
         try:

@@ -47,9 +47,7 @@ class PoolStats:
     @property
     def busy(self) -> float:
         """The share of the pool's lifetime in which its workers ran tasks, on average."""
-        if not self.workers:
-            return 0.0
-        return sum(worker.busy for worker in self.workers) / len(self.workers)
+        return sum(worker.busy for worker in self.workers) / max(1, len(self.workers))
 
     def __repr__(self) -> str:
         rows = "".join(f"\n  {title}: {text}" for title, text in self._rows())
@@ -80,15 +78,13 @@ def read(report: Mapping[str, Any], name: str) -> PoolStats:
     """Convert the statistics of the pool's core, whose times are in nanoseconds."""
     age = max(report["seconds"], 1e-9)
     load, call, dump = report["spent"]
-    workers = tuple(
-        WorkerStats(pid, min(1.0, sum(spent) / _SECOND / age)) for pid, spent in report["workers"]
-    )
+    workers = [WorkerStats(pid, min(1.0, sum(spent) / _SECOND / age)) for pid, spent in report["workers"]]
     return PoolStats(
         name=name,
         age=report["seconds"],
         done=report["done"],
         waiting=report["waiting"],
-        workers=workers,
+        workers=tuple(workers),
         started=report["started"],
         deaths=report["deaths"],
         bytes_to_workers=report["traffic"][0],
