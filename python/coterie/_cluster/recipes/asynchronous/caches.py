@@ -219,9 +219,8 @@ class _Cache(Cache[BaseClient]):
             await _measure(context, budget)
             await delete_each(context.kv, budget.evicted(stored, size, self._age_max))
         if size > budget.limit:
-            log.warning(
-                "a result of %d bytes is not stored: %s may use only %d", size, self._home, budget.limit
-            )
+            message = "a result of %d bytes is not stored: %s may use only %d"
+            log.warning(message, size, self._home, budget.limit)
         return size <= budget.limit
 
     def _wait_for_cluster(self, context: Context, error: Exception) -> None:

@@ -12,7 +12,7 @@ import time
 from math import inf
 
 from coterie._cluster.client.asynchronous.contexts import Context
-from coterie._cluster.client.cores import Step, TransactionReply
+from coterie._cluster.client.cores import Compare, Step
 from coterie._cluster.client.tasks import Mutex
 from coterie._cluster.client.values import Entry
 from coterie._cluster.recipes.asynchronous.mirrors import Follower
@@ -64,7 +64,9 @@ class CopyChooser(Follower):
         async with self._taking:
             if self.watch is None:
                 await self.follow()
-            await self._reach(max(revision, self._taken_at))
+            revision = max(revision, self._taken_at)
+            await self.wait_until(lambda: self.revision >= revision, _EVENT_TIMEOUT)
+            await self.wait(revision)
             choices = 1
             while True:
                 with self.changed:
@@ -83,7 +85,7 @@ class CopyChooser(Follower):
         if has_failed:
             steps = [*self._keys.removal(item), ("put", self._keys.failed + item.name, item.record())]
         try:
-            succeeded, _, revision = await self._change(item, steps)
+            succeeded, _, revision = await self.core.transaction([unchanged(item)], steps, [], self.timeout)
         except RequestError as error:
             if not is_unwritable(item, error):
                 raise
@@ -104,10 +106,13 @@ class CopyChooser(Follower):
             return Offer("exhausted", item, inf, item.revision)
         if not consumer:
             return await self._claim_ticket(item)
-        taken = item._replace(tries=item.tries + 1, consumer=consumer)
+        taken, key = item._replace(tries=item.tries + 1, consumer=consumer), self._keys.consumer(consumer)
+        # Require the consumer's key. If it were missing, other consumers would treat the item as free at once.
+        checks: list[Compare] = [unchanged(item), ("version", ">", key, False, 0)]
         write: Step = "put", item.key, taken.record()
+        read: Step = "get", key, False
         try:
-            succeeded, results, revision = await self._change(item, [write], consumer)
+            succeeded, results, revision = await self.core.transaction(checks, [write], [read], self.timeout)
         except RequestError as error:
             if not is_unwritable(item, error):
                 raise
@@ -121,8 +126,9 @@ class CopyChooser(Follower):
         return None
 
     async def _claim_ticket(self, item: StoredItem) -> Offer | None:
-        """Try to take an item without writing anything."""
-        succeeded, results, revision = await self._change(item, self._keys.removal(item)[1:])
+        """Try to take an item by deleting its ticket, which even a full store allows."""
+        steps = self._keys.removal(item)[1:]  # deletes only the ticket
+        succeeded, results, revision = await self.core.transaction([unchanged(item)], steps, [], self.timeout)
         if not succeeded:
             await self._await_change(item)
             return None
@@ -134,23 +140,11 @@ class CopyChooser(Follower):
         self._remember(item := item._replace(consumer="", due=due))
         return Offer("taken", item._replace(tries=item.tries + 1), inf, revision) if is_ours else None
 
-    async def _change(self, item: StoredItem, steps: list[Step], consumer: str = "") -> TransactionReply:
-        """Run `steps` if the item is unchanged and the consumer's key exists. Otherwise read the consumer's key."""
-        conditions, otherwise = [unchanged(item)], list[Step]()
-        if consumer:  # if its key were missing, other consumers would treat the item as free at once
-            conditions.append(("version", ">", key := self._keys.consumer(consumer), False, 0))
-            otherwise.append(("get", key, False))
-        return await self.core.transaction(conditions, steps, otherwise, self.timeout)
-
     def _remember(self, item: StoredItem) -> None:
         """Record a state that cannot be stored. The local copy keeps it until the stored item changes."""
         with self.changed:
             if (known := self._backlog.items.get(item.key)) is not None and known.revision <= item.revision:
                 self._backlog.store(item)
-
-    async def _reach(self, revision: int) -> None:
-        await self.wait_until(lambda: self.revision >= revision, _EVENT_TIMEOUT)
-        await self.wait(revision)
 
     async def _await_change(self, item: StoredItem) -> None:
         await self.wait_until(lambda: self._backlog.items.get(item.key) is not item, _EVENT_TIMEOUT)

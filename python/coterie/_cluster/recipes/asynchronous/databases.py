@@ -11,7 +11,6 @@ import weakref
 from collections import deque
 from collections.abc import Awaitable, Callable
 from functools import partial
-from types import TracebackType
 from typing import Self
 
 from coterie._base.exports import public
@@ -96,9 +95,8 @@ async def _coordinator_of(client: BaseClient) -> _Coordinator:
             coordinator = _Coordinator(context, await _cluster_of(context))
             # No other client competes for this lock, so only an outage can delay it.
             if not await coordinator.lock.acquire(timeout=context.timeout):
-                raise UnavailableError(
-                    f"no lock could be acquired: {context.core.trouble() or 'the cluster is slow'}"
-                )
+                reason = context.core.trouble() or "the cluster is slow"
+                raise UnavailableError(f"no lock could be acquired: {reason}")
             _coordinators[client] = coordinator
         return coordinator
 
@@ -320,9 +318,7 @@ class DatabaseTransaction:
             raise
         return self
 
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    async def __aexit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
             await self._conclude(error)
         except BaseException as failure:
@@ -332,7 +328,7 @@ class DatabaseTransaction:
             await self._finish(error)
 
     async def _finish(self, error: BaseException | None) -> None:
-        """Finish all parts. If `error` is already propagating, only an interruption here replaces it."""
+        """Finish all parts. If `error` is propagating, ignore new exceptions, except Ctrl-C and cancellation."""
         failures = []
         for part in self._parts:
             try:
@@ -400,7 +396,7 @@ class DatabaseTransaction:
     async def _decide(self) -> bool:
         """Store the decision to commit, unless this process has lost its lock; return whether it is stored."""
         key, lock = _HOME + self.name, self._coordinator.lock
-        # If this request is delayed, `_settle` may have stored the opposite decision, which must stay.
+        # Require that no decision exists, because `_settle` stores a rollback if this request is delayed.
         decision = self._client.kv.transaction().put(key, _COMMIT).require(key, exists=False)
         decision.require(lock.key, create_revision=lock.token)
         result = await self._coordinator.with_deletions(decision).commit(timeout=self._request_timeout)

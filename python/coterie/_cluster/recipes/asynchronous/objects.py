@@ -20,8 +20,7 @@ from coterie._cluster.recipes.proxies import Proxy, class_for
 from coterie._cluster.recipes.replicas import Replica, log
 from coterie.exceptions import AuthError, StoppedError
 
-# The copies of unpickled shared objects, keyed by unpickled client and then by token. They are kept for a pool's next
-# job.
+# The copies of unpickled shared objects, by unpickled client and then by token. A pool's next job reuses them.
 _reopened: weakref.WeakKeyDictionary[BaseClient, dict[bytes, ObjectFollower]] = weakref.WeakKeyDictionary()
 
 
@@ -76,10 +75,8 @@ class SharedObject(Proxy):
         if not self._is_attached:
             await self._reopen()
         if class_attribute(self._kind, "__exit__") is not None:
-            log.warning(
-                "a with block closes a shared object, and does not call the `__exit__` of %s",
-                self._kind.__name__,
-            )
+            message = "a with block closes a shared object, and does not call the `__exit__` of %s"
+            log.warning(message, self._kind.__name__)
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -98,7 +95,7 @@ class SharedObject(Proxy):
 
     def __reduce_ex__(self, protocol: object) -> str | tuple[object, ...]:
         if self._source is None:
-            return self._follower.__reduce_ex__(protocol)
+            return self._follower.__reduce_ex__(protocol)  # raises TypeError
         return _unpickled, (self._source, self._kind, self._reads_locally)
 
     async def _reopen(self) -> ObjectFollower:
@@ -116,7 +113,7 @@ class SharedObject(Proxy):
             follower = opened._follower
             if token:  # counters have no token, because the client caches them itself
                 keep(_reopened[client], token, follower)
-        # Keep a copy that another caller has attached meanwhile, so that the caller still sees its own changes.
+        # If another caller has attached a copy meanwhile, keep that copy, because it has that caller's changes.
         with opening[0]:
             if not self._is_attached:
                 self._attach(follower)

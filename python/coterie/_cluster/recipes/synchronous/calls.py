@@ -27,8 +27,8 @@ from coterie.exceptions import (
     UnknownOutcomeError,
 )
 
-# If another process's call raises an exception here, wait this many seconds for that process to store a snapshot,
-# before this process stores its own.
+# Seconds for which this process delays its snapshot if another process's call has raised an exception here. The call
+# may have succeeded there, so the other process should store the snapshot.
 _DOUBT = 0.5
 
 
@@ -45,7 +45,7 @@ class ObjectFollower(ObjectCopy, Follower):
         try:
             self.replica.is_forced = replay
             version = self.replica.last_foreign_migration()
-            if version and (saved := latest_migration(self._migrations(version))):
+            if version and (saved := latest_migration(self._migrations(range(version + 1)))):
                 self.replica.use_migration(*saved)
             self.follow()
             self._read_writer()
@@ -76,7 +76,7 @@ class ObjectFollower(ObjectCopy, Follower):
         return self
 
     def is_current(self) -> bool:
-        """Return whether this open counter can be reused instead of opening it again. If so, let it catch up."""
+        """Bring this open counter up to date for reuse. Return False if it has to be opened again instead."""
         if self.failure is not None or (entry := self.kv.entry(self.log.changed_key)) is None:
             return False
         try:
@@ -144,7 +144,7 @@ class ObjectFollower(ObjectCopy, Follower):
                 f"{method} may have changed {self.replica.name!r}: its result did not arrive here within {2 * self.timeout:g} seconds"
             ) from None
         if saved is not None:
-            # The caller stores the snapshot, because waiting for the cluster would hold up the reader of the events.
+            # Store the snapshot here rather than in the event reader, which must not wait for the cluster.
             with contextlib.suppress(CoterieError):  # the calls stay in the log, so nothing is lost
                 self._save(saved)
         if outcome.error is not None:
@@ -175,14 +175,18 @@ class ObjectFollower(ObjectCopy, Follower):
         if not self.log.announced:
             # Store the initial state in the cluster, so that a later change of the factory has no effect.
             self._store()
-        if versions := self.replica.skipped_migrations():
-            self._refuse_if_migrated(versions)
-        while not (revision := (self._put_calls if self.log.may_write() else self._take_over)(key, value)):
+        versions = self.replica.skipped_migrations()
+        if versions and self._migrations(versions, keys_only=True):
+            raise StoppedError(
+                f"{self.replica.name!r} was migrated after this process had opened it, and is unchanged: open it again"
+            )
+        while True:
+            if revision := (self._put_calls if self.log.may_write() else self._take_over)(key, value):
+                return revision
             if time.monotonic() > end:
                 raise UnavailableError(
                     f"{self.replica.name!r} was not changed: processes with other code kept changing it for {self.timeout:g} seconds"
                 )
-        return revision
 
     def _put_calls(self, key: bytes, value: bytes) -> int:
         """Append calls if the key `writer` is unchanged since it was last seen. Return their revision, or else 0."""
@@ -306,10 +310,9 @@ class ObjectFollower(ObjectCopy, Follower):
             if not self._announce(saved):
                 self.kv.delete(prefix=self._home + snapshot.folder)
                 return
-        # Wait for the first deletion, so that short-lived processes delete too. Later ones run in the background.
+        # The first deletion runs in the foreground, because a short-lived process would exit before a background one.
         if self._has_deleted:
-            # If the program is exiting, the next snapshot deletes the rest.
-            try_spawn(self._delete_before, snapshot)
+            try_spawn(self._delete_before, snapshot)  # if this fails at exit, the next snapshot deletes them
         elif snapshot.commands:
             self._delete_before(snapshot)
 
@@ -354,7 +357,7 @@ class ObjectFollower(ObjectCopy, Follower):
             calls = self.kv.range(self.prefix, keys_only=True)
             old = self.kv.range(f"{self._home}state/", end=self._home + snapshot.folder, keys_only=True)
             if self.replica.version:
-                old += self._migrations(self.replica.version, keys_only=True)
+                old += self._migrations(range(self.replica.version + 1), keys_only=True)
             keys = self.log.calls_until(snapshot.revision, calls) + [entry.key for entry in old]
             delete_each(self.kv, keys)
         finally:
@@ -362,17 +365,10 @@ class ObjectFollower(ObjectCopy, Follower):
 
     # Storing migrations
 
-    def _migrations(self, version: int, *, keys_only: bool = False) -> Entries:
-        """Return the keys of the stored migrations up to a version."""
-        end = self._home + migrations_to(version + 1)
-        return self.kv.range(f"{self._home}migration/", end=end, keys_only=keys_only)
-
-    def _refuse_if_migrated(self, versions: range) -> None:
-        start, end = (self._home + migrations_to(version) for version in (versions.start, versions.stop))
-        if self.kv.range(f"{self._home}migration/", start=start, end=end, keys_only=True):
-            raise StoppedError(
-                f"{self.replica.name!r} was migrated after this process had opened it, and is unchanged: open it again"
-            )
+    def _migrations(self, versions: range, *, keys_only: bool = False) -> Entries:
+        """Return the entries of the stored migrations to these versions."""
+        start, end = self._home + migrations_to(versions.start), self._home + migrations_to(versions.stop)
+        return self.kv.range(f"{self._home}migration/", start=start, end=end, keys_only=keys_only)
 
     def _save_migration(self) -> None:
         """Store the result of `migrate`, if there is a new one."""
@@ -384,11 +380,8 @@ class ObjectFollower(ObjectCopy, Follower):
             with contextlib.suppress(AuthError):  # a user who may only read
                 self._put_migration(saved)
         except QuotaError as error:
-            logger.warning(
-                "the migration of %r is not stored, so keep its migrate function: %s",
-                self.replica.name,
-                error,
-            )
+            message = "the migration of %r is not stored, so keep its migrate function: %s"
+            logger.warning(message, self.replica.name, error)
         else:
             self.log.stored_migration = saved.snapshot.commands
 

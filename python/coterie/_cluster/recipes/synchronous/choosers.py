@@ -12,7 +12,7 @@ import random
 import time
 from math import inf
 
-from coterie._cluster.client.cores import Step, TransactionReply
+from coterie._cluster.client.cores import Compare, Step
 from coterie._cluster.client.synchronous.contexts import Context
 from coterie._cluster.client.threads import Mutex
 from coterie._cluster.client.values import Entry
@@ -65,7 +65,9 @@ class CopyChooser(Follower):
         with self._taking:
             if self.watch is None:
                 self.follow()
-            self._reach(max(revision, self._taken_at))
+            revision = max(revision, self._taken_at)
+            self.wait_until(lambda: self.revision >= revision, _EVENT_TIMEOUT)
+            self.wait(revision)
             choices = 1
             while True:
                 with self.changed:
@@ -84,7 +86,7 @@ class CopyChooser(Follower):
         if has_failed:
             steps = [*self._keys.removal(item), ("put", self._keys.failed + item.name, item.record())]
         try:
-            succeeded, _, revision = self._change(item, steps)
+            succeeded, _, revision = self.core.transaction([unchanged(item)], steps, [], self.timeout)
         except RequestError as error:
             if not is_unwritable(item, error):
                 raise
@@ -105,10 +107,13 @@ class CopyChooser(Follower):
             return Offer("exhausted", item, inf, item.revision)
         if not consumer:
             return self._claim_ticket(item)
-        taken = item._replace(tries=item.tries + 1, consumer=consumer)
+        taken, key = item._replace(tries=item.tries + 1, consumer=consumer), self._keys.consumer(consumer)
+        # Require the consumer's key. If it were missing, other consumers would treat the item as free at once.
+        checks: list[Compare] = [unchanged(item), ("version", ">", key, False, 0)]
         write: Step = "put", item.key, taken.record()
+        read: Step = "get", key, False
         try:
-            succeeded, results, revision = self._change(item, [write], consumer)
+            succeeded, results, revision = self.core.transaction(checks, [write], [read], self.timeout)
         except RequestError as error:
             if not is_unwritable(item, error):
                 raise
@@ -122,8 +127,9 @@ class CopyChooser(Follower):
         return None
 
     def _claim_ticket(self, item: StoredItem) -> Offer | None:
-        """Try to take an item without writing anything."""
-        succeeded, results, revision = self._change(item, self._keys.removal(item)[1:])
+        """Try to take an item by deleting its ticket, which even a full store allows."""
+        steps = self._keys.removal(item)[1:]  # deletes only the ticket
+        succeeded, results, revision = self.core.transaction([unchanged(item)], steps, [], self.timeout)
         if not succeeded:
             self._await_change(item)
             return None
@@ -135,23 +141,11 @@ class CopyChooser(Follower):
         self._remember(item := item._replace(consumer="", due=due))
         return Offer("taken", item._replace(tries=item.tries + 1), inf, revision) if is_ours else None
 
-    def _change(self, item: StoredItem, steps: list[Step], consumer: str = "") -> TransactionReply:
-        """Run `steps` if the item is unchanged and the consumer's key exists. Otherwise read the consumer's key."""
-        conditions, otherwise = [unchanged(item)], list[Step]()
-        if consumer:  # if its key were missing, other consumers would treat the item as free at once
-            conditions.append(("version", ">", key := self._keys.consumer(consumer), False, 0))
-            otherwise.append(("get", key, False))
-        return self.core.transaction(conditions, steps, otherwise, self.timeout)
-
     def _remember(self, item: StoredItem) -> None:
         """Record a state that cannot be stored. The local copy keeps it until the stored item changes."""
         with self.changed:
             if (known := self._backlog.items.get(item.key)) is not None and known.revision <= item.revision:
                 self._backlog.store(item)
-
-    def _reach(self, revision: int) -> None:
-        self.wait_until(lambda: self.revision >= revision, _EVENT_TIMEOUT)
-        self.wait(revision)
 
     def _await_change(self, item: StoredItem) -> None:
         self.wait_until(lambda: self._backlog.items.get(item.key) is not item, _EVENT_TIMEOUT)

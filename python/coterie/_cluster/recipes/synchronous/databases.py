@@ -12,7 +12,6 @@ import weakref
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from types import TracebackType
 from typing import Self
 
 from coterie._base.exports import public
@@ -97,9 +96,8 @@ def _coordinator_of(client: BaseClient) -> _Coordinator:
             coordinator = _Coordinator(context, _cluster_of(context))
             # No other client competes for this lock, so only an outage can delay it.
             if not coordinator.lock.acquire(timeout=context.timeout):
-                raise UnavailableError(
-                    f"no lock could be acquired: {context.core.trouble() or 'the cluster is slow'}"
-                )
+                reason = context.core.trouble() or "the cluster is slow"
+                raise UnavailableError(f"no lock could be acquired: {reason}")
             _coordinators[client] = coordinator
         return coordinator
 
@@ -318,9 +316,7 @@ class DatabaseTransaction:
             raise
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         try:
             self._conclude(error)
         except BaseException as failure:
@@ -330,7 +326,7 @@ class DatabaseTransaction:
             self._finish(error)
 
     def _finish(self, error: BaseException | None) -> None:
-        """Finish all parts. If `error` is already propagating, only an interruption here replaces it."""
+        """Finish all parts. If `error` is propagating, ignore new exceptions, except Ctrl-C and cancellation."""
         failures = []
         for part in self._parts:
             try:
@@ -398,7 +394,7 @@ class DatabaseTransaction:
     def _decide(self) -> bool:
         """Store the decision to commit, unless this process has lost its lock; return whether it is stored."""
         key, lock = _HOME + self.name, self._coordinator.lock
-        # If this request is delayed, `_settle` may have stored the opposite decision, which must stay.
+        # Require that no decision exists, because `_settle` stores a rollback if this request is delayed.
         decision = self._client.kv.transaction().put(key, _COMMIT).require(key, exists=False)
         decision.require(lock.key, create_revision=lock.token)
         result = self._coordinator.with_deletions(decision).commit(timeout=self._request_timeout)

@@ -26,7 +26,7 @@ from coterie.exceptions import AuthError, CompactedError, CoterieError, StoppedE
 _SOON = 0.02
 # Seconds between two attempts to reread the keys in an outage.
 _RETRY_INTERVAL = 0.1
-# Seconds that a closing client waits for its copies to store pending state. It waits longer if they make progress.
+# Seconds that a closing client waits for its copies to store pending state. Progress extends the wait.
 _FLUSH_TIMEOUT = 2.0
 
 _Ts = TypeVarTuple("_Ts")
@@ -49,12 +49,9 @@ class Source(NamedTuple):
 def persist(request: Callable[[*_Ts], None], *arguments: *_Ts) -> None:
     """Retry a request until the cluster answers it, or the client is closed."""
     while True:
-        try:
-            request(*arguments)
-        except OUTAGES:
-            sleep(_RETRY_INTERVAL)
-        else:
-            return
+        with contextlib.suppress(*OUTAGES):
+            return request(*arguments)
+        sleep(_RETRY_INTERVAL)
 
 
 def delete_each(kv: KeyValue, keys: list[bytes]) -> None:
@@ -141,13 +138,11 @@ class Follower(LocalCopy):
     def wait(self, revision: int, timeout: float | None = None) -> None:
         """Wait until the copy contains all changes up to a revision."""
         wait = request_timeout(timeout, self.timeout)
-        has_reached = self.wait_until(lambda: self.revision >= revision, min(wait, _SOON))
-        if not has_reached:
-            # A revision that changed only other keys produces no event.
-            self._read()
-            has_reached = self.wait_until(lambda: self.revision >= revision, wait)
+        if not self.wait_until(lambda: self.revision >= revision, min(wait, _SOON)):
+            self._read()  # a revision that changed only other keys produces no event
+            self.wait_until(lambda: self.revision >= revision, wait)
         self.check()
-        if not has_reached:
+        if self.revision < revision:
             raise UnavailableError(
                 f"the copy is still at revision {self.revision} after {wait:g} seconds, and has not reached revision {revision}"
             )
@@ -156,7 +151,7 @@ class Follower(LocalCopy):
 def _apply_events(
     follower_of: Callable[[], Follower | None], watch: ReplaceableWatch, kept: list[LocalCopy], lingers: bool
 ) -> None:
-    """Apply the events of a watch until it ends. Only `kept` keeps the follower alive while it waits."""
+    """Apply a watch's events until the watch ends. Between events, only `kept` keeps the follower alive."""
     goes_on = True
     while goes_on:
         failure: CoterieError | None = None

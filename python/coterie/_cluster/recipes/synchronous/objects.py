@@ -21,8 +21,7 @@ from coterie._cluster.recipes.synchronous.calls import ObjectFollower
 from coterie._cluster.recipes.synchronous.mirrors import Source
 from coterie.exceptions import AuthError, StoppedError
 
-# The copies of unpickled shared objects, keyed by unpickled client and then by token. They are kept for a pool's next
-# job.
+# The copies of unpickled shared objects, by unpickled client and then by token. A pool's next job reuses them.
 _reopened: weakref.WeakKeyDictionary[BaseClient, dict[bytes, ObjectFollower]] = weakref.WeakKeyDictionary()
 
 
@@ -74,10 +73,8 @@ class SharedObject(Proxy):
         if not self._is_attached:
             self._reopen()
         if class_attribute(self._kind, "__exit__") is not None:
-            log.warning(
-                "a with block closes a shared object, and does not call the `__exit__` of %s",
-                self._kind.__name__,
-            )
+            message = "a with block closes a shared object, and does not call the `__exit__` of %s"
+            log.warning(message, self._kind.__name__)
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -96,7 +93,7 @@ class SharedObject(Proxy):
 
     def __reduce_ex__(self, protocol: object) -> str | tuple[object, ...]:
         if self._source is None:
-            return self._follower.__reduce_ex__(protocol)
+            return self._follower.__reduce_ex__(protocol)  # raises TypeError
         return _unpickled, (self._source, self._kind, self._reads_locally)
 
     def _reopen(self) -> ObjectFollower:
@@ -114,7 +111,7 @@ class SharedObject(Proxy):
             follower = opened._follower
             if token:  # counters have no token, because the client caches them itself
                 keep(_reopened[client], token, follower)
-        # Keep a copy that another caller has attached meanwhile, so that the caller still sees its own changes.
+        # If another caller has attached a copy meanwhile, keep that copy, because it has that caller's changes.
         with opening[0]:
             if not self._is_attached:
                 self._attach(follower)

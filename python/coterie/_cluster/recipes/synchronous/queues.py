@@ -9,7 +9,6 @@ import time
 import weakref
 from collections.abc import Sequence
 from math import inf
-from types import TracebackType
 from typing import Self
 
 from coterie._base.exports import public
@@ -131,9 +130,7 @@ class WorkItem(TakenItem):
         self._check()
         return self
 
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
+    def __exit__(self, kind: object, error: BaseException | None, trace: object) -> None:
         if not self._is_pending():
             return
         returned = self._ending(error, is_shutdown)
@@ -357,7 +354,7 @@ class QueueFollower(Consumer, Follower):
             return True
         if not item.has_tries_left() or self.kv.entry(self.keys.consumer(item.consumer)) is not None:
             return False
-        # The consumer may have finished the item before it left.
+        # Read the item again, because its consumer may have finished it before leaving.
         entry = self.kv.entry(item.key)
         return entry is not None and entry.mod_revision == item.revision
 
@@ -431,7 +428,7 @@ class QueueFollower(Consumer, Follower):
                 try:
                     lease.put_unique(self.keys.consumer(consumer), b"")
                 except BaseException:
-                    # The key may exist. It would make other consumers leave items to a consumer that never runs.
+                    # The key may have been written. Remove it, or other consumers would consider this id alive.
                     try_spawn(lease.release)
                     raise
                 self._consumer, self._lease = consumer, lease
@@ -500,8 +497,8 @@ class QueueFollower(Consumer, Follower):
 
     def _ask(self, consumer: str) -> Offer:
         """Ask the members for an item. If they reject the request, choose one from a local copy of the queue."""
-        # With `isolates`, the last tries of dead consumers' items run one at a time. A caller that already holds a
-        # last try would wait for itself.
+        # With `isolates`, a consumer runs the last tries of dead consumers' items one at a time. Turn that off for a
+        # caller that already holds an item on its last try, because the caller would wait for itself.
         isolates = owner() not in [*self._last_tries.values()]
         if self._chooser is self.members or time.monotonic() >= self._asks_again_at:
             try:
@@ -568,9 +565,8 @@ class QueueFollower(Consumer, Follower):
 
     def finish_later(self, item: StoredItem, returned: Return | None) -> bool:
         """Call `finish` in the background, retrying until the cluster answers. Return False if the client is closed."""
-        return not (self.core.is_closed() or self.is_forked) and try_spawn(
-            persist, self.finish, item, returned
-        )
+        can_send = not (self.core.is_closed() or self.is_forked)
+        return can_send and try_spawn(persist, self.finish, item, returned)
 
     # Waiting for an item
 
@@ -592,7 +588,7 @@ class QueueFollower(Consumer, Follower):
                 self.wake(entries.revision)
 
     def handle(self, batch: list[RawEvent] | None, failure: CoterieError | None) -> bool:
-        if batch is None and failure is None and self._has_new_watch:
+        if batch is None and failure is None and self._has_new_watch:  # only the replaced watch has ended
             self._has_new_watch = False
             return True
         return super().handle(batch, failure)

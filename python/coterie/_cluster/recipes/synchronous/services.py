@@ -21,8 +21,7 @@ from coterie._cluster.recipes.rosters import BaseService, ServiceCopy, log
 from coterie._cluster.recipes.synchronous.mirrors import Closing, Follower
 from coterie.exceptions import AuthError, CoterieError, RequestError, StoppedError
 
-# How many seconds a balancer's first pick in a forked child waits for the current address list, before it falls back to
-# the inherited list.
+# Seconds that a balancer's first pick in a forked child waits for current addresses before it uses the inherited ones.
 _RESUME_TIMEOUT = 1.0
 
 
@@ -89,7 +88,7 @@ class ServiceFollower(ServiceCopy, Follower):
 
     def __init__(self, context: Context, name: str, ttl: float, registered: set[ServiceFollower]) -> None:
         super().__init__(context, name, ttl)
-        self._context, self._is_observing = context, False
+        self._context = context
         # The addresses that this object has registered, and its former keys that may still be in the store.
         self._own: dict[str, _Registration] = {}
         self._obsolete: list[_Registration] = []
@@ -143,8 +142,8 @@ class ServiceFollower(ServiceCopy, Follower):
         # The new key counts as obsolete until its write is confirmed, because even a failed write may set it.
         self._obsolete.append(new)
         if self not in self._registered:
-            # Only a thread needs `end` to stop at exit. A task is canceled instead, and `spawn` would call its `end`
-            # even after a normal return.
+            # Pass `end` only for a thread, which needs it to stop at exit. A task is canceled instead. Besides, `spawn`
+            # calls a task's `end` even after a normal return, which would stop this service.
             spawn(self._maintain, end=self._end if OPERATORS_WAIT else None)
             self._registered.add(self)
         self.wait(lease.put(new.key, address))
@@ -201,17 +200,16 @@ class ServiceFollower(ServiceCopy, Follower):
                     self._obsolete.append(self._own.pop(address))
 
     def follow(self) -> Self:
+        is_first = self.watch is None
         super().follow()
-        # A compaction calls `follow` again, which must not start a second observer.
-        if not self._is_observing:
-            self._is_observing = True
+        if is_first:  # `follow` runs again after a compaction, and must not start a second observer then
             spawn(_observe, weakref.ref(self), end=self._ender() if OPERATORS_WAIT else None)
         return self
 
     def handle(self, batch: list[RawEvent] | None, failure: CoterieError | None) -> bool:
         if batch or not isinstance(failure, AuthError):
             return super().handle(batch, failure)
-        # Wait for the permission to return. `fail` is permanent, so the addresses would never be registered again.
+        # Retry until read access is granted again. After `fail`, the addresses would never be registered again.
         self._refusal = failure
         while self._own and not (self.failure or self.is_ending or self.core.is_closed()):
             sleep(self.ask_interval)
