@@ -180,9 +180,8 @@ class Tasks:
         name = function.__name__ if name is None else text("name", name)
         if name in self._store.tasks:
             raise ConfigError(f"{self!r} already has a task {name!r}: give one of them another name=")
-        spec = TaskSpec(
-            function, name, _optional_seconds("time_limit", time_limit), _optional_seconds("every", every)
-        )
+        time_limit, every = _optional_seconds("time_limit", time_limit), _optional_seconds("every", every)
+        spec = TaskSpec(function, name, time_limit, every)
         self._store.tasks[name] = _registered[spec.address] = spec
         return Task(self._store, spec, function)
 
@@ -302,8 +301,7 @@ class Job(Generic[R]):
         while True:
             status, revision, item, encoded = self._store.read(self.id)
             if status == "done":
-                result: R = json.loads(encoded)
-                return result
+                return cast("R", json.loads(encoded))
             if item is None or status == "failed":
                 raise TaskError(f"the job {self.id} {_NO_RESULT[status]}{item.consumer if item else ''}")
             if (left := end - time.monotonic()) <= 0:
@@ -468,9 +466,8 @@ class _Worker:
             _log.info("%s %s is postponed by %g s", name, job, outcome.delay)
             item.postpone(outcome.delay)
         else:
-            _log.error(
-                "%s %s has failed in try %d: %s", name, job, item.tries, outcome.trace or outcome.reason
-            )
+            details = outcome.trace or outcome.reason
+            _log.error("%s %s has failed in try %d: %s", name, job, item.tries, details)
             item.give_back(reason=outcome.reason)
 
     def _call(self, task: TaskSpec, args: list[object], kwargs: dict[str, object]) -> _Outcome:

@@ -43,11 +43,8 @@ class Arrivals(View):
 
     def has_to_act(self, participant: str, tried: list[str]) -> bool:
         """Return whether a participant has to return, to raise an error, or to release a group other than `tried`."""
-        return (
-            self.is_over(participant)
-            or self.group(participant) not in ([], tried)
-            or self._wanted() != self.parties
-        )
+        has_new_group = self.group(participant) not in ([], tried)
+        return self.is_over(participant) or has_new_group or self._wanted() != self.parties
 
     def _wanted(self) -> int:
         """Return the number of parties that the earliest arrival specified, which applies to all participants."""

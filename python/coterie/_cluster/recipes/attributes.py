@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from types import BuiltinMethodType, CellType, FunctionType, MethodType, ModuleType
 from typing import Any
 
@@ -30,7 +30,7 @@ def attributes_of(value: object) -> dict[str, object]:
 
 
 def add_attributes(state: object, fresh: object, names: list[str]) -> None:
-    """Copy the named attributes from `fresh` to `state`, redirecting their references to `fresh` to `state`."""
+    """Copy the named attributes from `fresh` to `state`. Where they refer to `fresh`, the copies refer to `state`."""
     stored, initial = attributes_of(state), attributes_of(fresh)
     replacements = {
         id(part): stored[name] for name, part in initial.items() if name in stored and _is_mutable(part)
@@ -67,18 +67,13 @@ def detached(function: Callable[..., object], state: object) -> Callable[..., ob
 
     `deepcopy` is not enough, because it leaves closures and built-in methods unchanged.
     """
+    cells = (function.__closure__ or ()) if isinstance(function, FunctionType) else ()
     if isinstance(function, BuiltinMethodType) and (owner := owner_of(function)) is not None:
         with contextlib.suppress(TypeError):  # An owner that cannot be copied is not part of the state.
             function = getattr(copy_of(owner), function.__name__)
-    elif isinstance(function, FunctionType) and any(
-        _holds(cell, state) for cell in function.__closure__ or ()
-    ):
-        cells = (
-            CellType(copy_of(state)) if _holds(cell, state) else cell for cell in function.__closure__ or ()
-        )
-        closure = FunctionType(
-            function.__code__, function.__globals__, None, function.__defaults__, tuple(cells)
-        )
+    elif isinstance(function, FunctionType) and any(_holds(cell, state) for cell in cells):
+        cells = tuple(CellType(copy_of(state)) if _holds(cell, state) else cell for cell in cells)
+        closure = FunctionType(function.__code__, function.__globals__, None, function.__defaults__, cells)
         closure.__kwdefaults__ = function.__kwdefaults__
         return closure
     return copy_of(function)
@@ -101,17 +96,15 @@ def read_only(method: Any, name: str) -> Callable[..., object]:
 
 def detach_error(error: BaseException) -> None:
     """Replace the containers in an exception with copies. Other objects are kept, so they need not be copyable."""
-    error.args = tuple(_plain_copies(error.args))
-    vars(error).update(zip([*vars(error)], _plain_copies(vars(error).values()), strict=True))
+    error.args = tuple(map(_plain_copy, error.args))
+    vars(error).update({name: _plain_copy(value) for name, value in vars(error).items()})
 
 
-def _plain_copies(values: Iterable[object]) -> list[object]:
-    copies = [*values]
-    for index, value in enumerate(copies):
-        if isinstance(value, dict | list | set | tuple):
-            with contextlib.suppress(Exception):  # a user's class may raise any exception
-                copies[index] = copy_of(value)
-    return copies
+def _plain_copy(value: object) -> object:
+    if isinstance(value, dict | list | set | tuple):
+        with contextlib.suppress(Exception):  # a user's class may raise any exception
+            return copy_of(value)
+    return value
 
 
 def _is_mutable(value: object) -> bool:

@@ -125,19 +125,12 @@ def _decide(
     core = TextbookCommit(len(participants), three_phases)
     messages = core.begin()
     while core.outcome() is None:
-        # Before the decision, a participant that cannot be reached is a reason to abort.
-        if _send(coordinator, participants, messages, timeout):
-            messages = core.abort()
-            break
-        messages = []
-        answers = _answers(coordinator, participants, timeout)
+        unreachable = _send(coordinator, participants, messages, timeout)
+        answers = [] if unreachable else _answers(coordinator, participants, timeout)
         for position, answer in enumerate(answers):
-            messages += core.agree(position) if _agrees(answer) else core.abort()
-            if messages:
-                # This answer decided the phase: it was the last one needed, or the first refusal.
-                break
-        else:
-            # Not decided: a participant has not answered.
+            if messages := core.agree(position) if _agrees(answer) else core.abort():
+                break  # this answer ends the phase: it is the last one needed, or the first refusal
+        else:  # a participant is unreachable or has not answered, which is a reason to abort
             messages = core.abort()
     uninformed = _send(coordinator, participants, messages, timeout)
     committed = core.outcome() is True

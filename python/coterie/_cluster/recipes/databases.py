@@ -38,8 +38,7 @@ LAST_STEP = 0.5
 _UNWINDING = 0.1
 
 PartOutcome = Literal["committed", "rolled back", "in progress", "ended by hand", "of another cluster"]
-# A helper thread's queue of calls, each paired with a queue that receives its exception. A `None` entry stops the
-# thread.
+# A helper thread's queue of calls. Each call comes with a queue for its exception. `None` stops the thread.
 _Inbox = SimpleQueue[tuple[Callable[[], object], SimpleQueue[BaseException | None]] | None]
 
 

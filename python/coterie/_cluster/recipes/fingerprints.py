@@ -20,20 +20,8 @@ from coterie._cluster.recipes.imports import changes_in, code_in, file_of, impor
 from coterie._cluster.recipes.pickles import digest_of
 from coterie._cluster.recipes.shapes import model_fields
 
-_CONSTANTS = (
-    Number,
-    str,
-    bytes,
-    tuple,
-    frozenset,
-    Enum,
-    date,
-    timedelta,
-    slice,
-    range,
-    re.Pattern,
-    type(None),
-)
+_SCALARS = (Number, str, bytes, Enum, date, timedelta, type(None))
+_CONSTANTS = (*_SCALARS, tuple, frozenset, slice, range, re.Pattern)
 # The attributes in which decorators keep their functions.
 _WRAPPED = ("fget", "fset", "func", "__func__", "__wrapped__")
 
@@ -49,7 +37,7 @@ def fingerprint_of(kind: type, parts: Iterable[object] = ()) -> str:
     if not reader.is_own(kind.__module__):
         return ""
     description = reader.describe_classes(kinds)
-    # A constant that some function mutates is really a cache. If the first pass found any, repeat it without them.
+    # A "constant" that some function mutates is really a cache. If there are any, start over and ignore their contents.
     if caches := reader.constants & reader.changed:
         description = _Reader(kind.__module__, caches).describe_classes(kinds)
     return digest_of(description)[:16]
@@ -91,14 +79,13 @@ class _Reader:
         if isinstance(value, ModuleType | type | FunctionType):
             return self._definition(value, names)
         if isinstance(value, MappingProxyType):
-            return (
-                None if self._is_repeated(value) else [self.describe("PART", each) for each in value.items()]
-            )
+            items = value.items()
+            return None if self._is_repeated(value) else [self.describe("PART", each) for each in items]
         return self._data(name, value)
 
     def _data(self, name: str, value: object) -> object:
         default = self.describe("", value.default_factory) if isinstance(value, defaultdict) else None
-        # A list or a dict is usually the state of one process, unless its name says that it is a constant.
+        # A list or a dict is usually the state of one process. Only an upper-case name marks it as a constant.
         if isinstance(value, dict | list | tuple) and (name.isupper() or isinstance(value, tuple)):
             if not isinstance(value, tuple) and self._is_repeated(value):
                 return None
@@ -162,10 +149,8 @@ class _Reader:
             return members, self._fields(value), [self.describe("", base) for base in value.__bases__]
         cells = {}
         for name, cell in zip(value.__code__.co_freevars, value.__closure__ or (), strict=True):
-            try:
+            with contextlib.suppress(ValueError):  # the variable has no value yet
                 cells[name] = cell.cell_contents
-            except ValueError:  # the variable has no value yet
-                continue
         used = [*cells, *_names_in(value.__code__)]
         defaults = value.__defaults__, tuple((value.__kwdefaults__ or {}).items())
         scope = value.__globals__ | cells
@@ -181,11 +166,7 @@ class _Reader:
             self.describe("", (value.__code__, defaults, registry)),
             self._lookups(scope, used, strings),
             self._imports(value.__code__, package),
-            [
-                self.describe("", kind)
-                for kind in _classes_in_annotations(value)
-                if self.is_own(kind.__module__)
-            ],
+            [self.describe("", kind) for kind in _annotated_classes(value) if self.is_own(kind.__module__)],
         )
 
     def _fields(self, kind: type) -> list[object]:
@@ -199,16 +180,11 @@ class _Reader:
             # Each instance gets a copy of the default, so it is a constant.
             constants = name, field.default, field.validation_alias, *field.metadata
             functions = field.default_factory, *(getattr(each, "func", None) for each in field.metadata)
-            fields += (
-                self.describe("FIELD", constants),
-                self.describe("", functions),
-                self._annotation(field.annotation),
-            )
+            fields += self.describe("FIELD", constants), self.describe("", functions)
+            fields.append(self._annotation(field.annotation))
         for name, private in vars(kind).get("__private_attributes__", {}).items():
-            fields += (
-                self.describe("FIELD", (name, private.default)),
-                self.describe("", private.default_factory),
-            )
+            fields.append(self.describe("FIELD", (name, private.default)))
+            fields.append(self.describe("", private.default_factory))
         return fields
 
     def _annotation(self, hint: object) -> object:
@@ -225,9 +201,8 @@ class _Reader:
     def _named(self, name: str, value: object, names: Iterable[str] = (), *, is_constant: bool) -> object:
         if is_constant:
             self.constants.add(name)
-        return self.describe(
-            "" if name in self._caches else name.upper() if is_constant else name, value, names
-        )
+        alias = name.upper() if is_constant else name  # upper case marks a constant
+        return self.describe("" if name in self._caches else alias, value, names)
 
     def _imports(self, code: CodeType, package: str) -> list[object]:
         """Describe the program's modules that some code imports, directly or not, without importing them."""
@@ -239,9 +214,8 @@ class _Reader:
             path = file_of(name)
             if path and self.is_own(name, path) and (module := code_in(path)) is not None:
                 modules.append(self.describe("", module))
-                waiting += imports_in(
-                    module, name if path.endswith("__init__.py") else name.rpartition(".")[0]
-                )
+                parent = name if path.endswith("__init__.py") else name.rpartition(".")[0]
+                waiting += imports_in(module, parent)
         return modules
 
     def _lookups(self, scope: dict[str, object], names: Iterable[str], strings: Iterable[str] = ()) -> object:
@@ -256,7 +230,7 @@ def _is_table(name: str, value: object) -> bool:
     return type(value) in (dict, list, set) and not name.startswith("_")
 
 
-def _classes_in_annotations(function: FunctionType) -> list[type]:
+def _annotated_classes(function: FunctionType) -> list[type]:
     try:
         hints = [*typing.get_type_hints(function).values()]
     except Exception:  # noqa: BLE001 - an annotation is any expression, and may use names that only type checkers import
@@ -271,11 +245,8 @@ def _is_alias(value: object) -> bool:
 
 def _parts_of(hints: list[Any]) -> list[Any]:
     aliases = set()
-    for hint in hints:
-        hints += [
-            *typing.get_args(hint),
-            *filter(None, [typing.get_origin(hint)]),
-        ]  # the loop visits these too
+    for hint in hints:  # this loop also visits the hints that it appends
+        hints += [*typing.get_args(hint), *filter(None, [typing.get_origin(hint)])]
         if _is_alias(hint) and hint not in aliases:
             aliases.add(hint)
             with contextlib.suppress(Exception):  # its value may use names that only type checkers import
@@ -284,9 +255,9 @@ def _parts_of(hints: list[Any]) -> list[Any]:
 
 
 def _classes_in(hints: list[object]) -> list[type]:
-    hints = _parts_of(hints)
+    classes = [hint for hint in _parts_of(hints) if isinstance(hint, type)]
     # Sorted, because `typing` may return an equal union in another order from its cache.
-    return sorted((hint for hint in hints if isinstance(hint, type)), key=lambda kind: kind.__qualname__)
+    return sorted(classes, key=lambda kind: kind.__qualname__)
 
 
 def _names_in(code: CodeType) -> list[str]:

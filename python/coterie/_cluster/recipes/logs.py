@@ -185,7 +185,7 @@ class CallLog:
         self._is_open = self._is_stopped = False
         # The calls that the latest snapshot does not contain.
         self._calls: list[Entry] = []
-        # The snapshot that lacked parts in the previous read.
+        # The snapshot whose parts were incomplete at the previous read.
         self._incomplete: Snapshot | None = None
         self._mixed_until = 0.0
         self._id, self._numbers = uuid.uuid4().hex, itertools.count()
@@ -404,9 +404,8 @@ class CallLog:
         if self.replica.is_foreign(tag_of(snapshot.folder)):
             self._mixed_until = self._clock() + _MIXED
         if not self.behind and not self.replica.adopt(snapshot):
-            self._fall_behind(
-                snapshot.revision, CannotFollowError("its stored state differs from the one here")
-            )
+            error = CannotFollowError("its stored state differs from the one here")
+            self._fall_behind(snapshot.revision, error)
         self.needs_read = self._needs(snapshot) and self.behind is not None
 
     def _take_calls(self, key: bytes, revision: int, batch: bytes) -> None:
@@ -468,9 +467,8 @@ class CallLog:
 
     def plan_snapshot(self) -> None:
         """Schedule a snapshot if a process with different code could not rebuild the state."""
-        self._effects.saves |= (
-            self._depends_on_code() and self.has_unsaved_calls()
-        ) or self.has_unsaved_migration()
+        has_calls = self._depends_on_code() and self.has_unsaved_calls()
+        self._effects.saves |= has_calls or self.has_unsaved_migration()
 
     def is_dirty(self) -> bool:
         """Return whether something has to be stored before the object is closed."""
@@ -484,11 +482,8 @@ class CallLog:
 
     def has_unsaved_migration(self) -> bool:
         """Return whether `migrate` has a result that this process has not stored."""
-        return (
-            self.replica.is_migrated()
-            and not self.is_troubled
-            and self.replica.commands > self.stored_migration
-        )
+        may_store = self.replica.is_migrated() and not self.is_troubled
+        return may_store and self.replica.commands > self.stored_migration
 
     def is_in_doubt(self) -> bool:
         """Return whether another process's call failed here, and no snapshot includes that call yet.
@@ -508,7 +503,7 @@ class CallLog:
 
     def snapshot(self) -> Saved | None:
         """Return the present state; None if this process cannot store it."""
-        # Give the initial state a revision before that of `kind_key`, or earlier releases would skip that key.
+        # Date the initial state before the creation of `kind_key`. Otherwise earlier releases would skip that key.
         revision = self.revision if self.replica.commands else self.created - 1
         return None if self.behind or not self.created else self._snapshot(revision)
 
@@ -538,6 +533,4 @@ class CallLog:
 
     def calls_until(self, revision: int, entries: Iterable[Entry]) -> list[bytes]:
         """Return the log keys that a snapshot at `revision` replaces."""
-        return [
-            entry.key for entry in entries if entry.mod_revision <= revision and entry.key != self.kind_key
-        ]
+        return [each.key for each in entries if each.mod_revision <= revision and each.key != self.kind_key]

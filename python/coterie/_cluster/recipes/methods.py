@@ -6,11 +6,11 @@ import functools
 import inspect
 import math
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Generator, ItemsView, KeysView, Sequence, ValuesView
 from types import MemberDescriptorType
 from typing import Any, Final, TypeVar
 
-from coterie._cluster.recipes.pickles import digest_of
+from coterie._cluster.recipes.pickles import IMMUTABLE, digest_of
 from coterie.exceptions import ConfigError
 
 _F = TypeVar("_F", bound=Callable[..., object])
@@ -34,6 +34,8 @@ OPERATORS: Final = [
 
 # The methods of built-in containers that iterate over their argument in order.
 _ITERATING = frozenset({"extend", "extendleft", "update", "subtract", "__iadd__", "__ior__"})
+# Iterables that cannot be pickled, and are sent as lists.
+_UNPICKLABLE = (Generator, KeysView, ItemsView, ValuesView)
 
 
 @functools.cache
@@ -142,17 +144,18 @@ def check_method(kind: type, name: str) -> None:
         )
 
 
-def depends_on_order(kind: type, name: str, first: object) -> bool:
-    """Return whether this is a built-in method whose effect depends on the iteration order of its last argument."""
-    if issubclass(kind, set) or not (name in _ITERATING or (name == "__setitem__" and type(first) is slice)):
-        return False
+def portable_arguments(kind: type, name: str, args: Arguments) -> Arguments:
+    """Convert the arguments that a built-in method only iterates over, so that all processes see the same elements."""
+    if IMMUTABLE.issuperset(map(type, args)):
+        return args
+    iterates = name in _ITERATING and not issubclass(kind, set)
     # Only built-in methods count, because a user-defined method may expect a set, and must get it unchanged.
-    return _is_built_in(kind, name)
-
-
-def takes_iterables(kind: type, name: str) -> bool:
-    """Return whether a method is a built-in one that only iterates over its arguments."""
-    return (name.endswith("update") or depends_on_order(kind, name, None)) and _is_built_in(kind, name)
+    if (iterates or name.endswith("update")) and _is_built_in(kind, name):
+        args = tuple(list(each) if isinstance(each, _UNPICKLABLE) else each for each in args)
+    is_slice = name == "__setitem__" and type(args[0]) is slice and not issubclass(kind, set)
+    if (iterates or is_slice) and isinstance(args[-1], set | frozenset) and _is_built_in(kind, name):
+        return *args[:-1], list(args[-1])  # the iteration order of a set differs between processes
+    return args
 
 
 def may_store(kind: type, name: str) -> bool:

@@ -113,7 +113,5 @@ class ObjectCopy(LocalCopy):
 
     def report_unflushed(self) -> None:
         if self.log.has_unsaved_calls() and self.log.is_dirty():
-            logger.warning(
-                "%r was closed without a snapshot. Its calls are stored, but open and close it once with this code before you deploy other code",
-                self.replica.name,
-            )
+            message = "%r was closed without a snapshot. Its calls are stored, but open and close it once with this code before you deploy other code"
+            logger.warning(message, self.replica.name)

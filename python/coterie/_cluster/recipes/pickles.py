@@ -45,7 +45,7 @@ class _StorePickler(pickle.Pickler):
 
 
 class _Pickler(_StorePickler):
-    """Leaves out the module of the object's class, which may be `__main__` in one process and not in others."""
+    """Stores the classes of the shared object's module without its name, which may be `__main__` in one process."""
 
     def __init__(self, stream: io.BytesIO, kind: type) -> None:
         super().__init__(stream, 4)
@@ -177,14 +177,13 @@ class _Classes:
         except Exception:
             if self._imports is None:
                 raise
-        return type(
-            Unreadable.__name__, (Unreadable,), {"name": f"{module}.{name}", "problem": self._problem}
-        )
+        details = {"name": f"{module}.{name}", "problem": self._problem}
+        return type(Unreadable.__name__, (Unreadable,), details)
 
     def _compared(self, kind: Any, name: str) -> object:
         """Compare a class's shape with the stored one, and return the class or its stand-in."""
         shape = shape_of(kind) if isinstance(kind, type) else None
-        # No shape was stored if the class was a plain class then. Such values are matched by attribute name.
+        # A value that was stored while its class was a plain class has no shape. It is matched by attribute name.
         stored = self._shapes.get(name, UNKNOWN if shape and shape[0] not in ("enum", "tuple") else shape)
         if stored == shape:
             return kind
@@ -239,9 +238,8 @@ class _DigestPickler(_StorePickler):
             return name if value.__module__ == self._home else (value.__module__, name)
         # Digests can always be sorted, unlike the elements themselves.
         kind, elements = type(value), sorted(self._element(each) for each in value)
-        return (
-            (kind.__name__, elements) if kind in (set, frozenset) else (kind, elements, value.__getstate__())
-        )
+        is_subclass = kind not in (set, frozenset)
+        return (kind, elements, value.__getstate__()) if is_subclass else (kind.__name__, elements)
 
     def _element(self, value: object) -> str:
         return _digest(type(self), value, self._home)
@@ -361,7 +359,7 @@ def _number(value: object) -> object:
     return value
 
 
-def digest_of(value: object, home: str | None = None) -> str:
+def digest_of(value: object, home: str | None = None, pickler: type[_DigestPickler] = _DigestPickler) -> str:
     """Return a digest that is equal for equal objects in all processes.
 
     It is empty for an object that contains itself or cannot be pickled.
@@ -369,17 +367,14 @@ def digest_of(value: object, home: str | None = None) -> str:
     `home` is the name of a module that may be `__main__` in one process and not in others.
     """
     try:
-        return _digest(_DigestPickler, value, home)
+        return _digest(pickler, value, home)
     except Exception:  # noqa: BLE001 - pickling raises exceptions of many types
         return ""
 
 
 def state_digest(value: object, home: str) -> str:
     """Return a digest like `digest_of` does, but also support objects that contain themselves."""
-    try:
-        return digest_of(value, home) or _digest(_CyclePickler, value, home)
-    except Exception:  # noqa: BLE001 - pickling raises exceptions of many types
-        return ""
+    return digest_of(value, home) or digest_of(value, home, _CyclePickler)
 
 
 def _digest(pickler: type[_DigestPickler], value: object, home: str | None) -> str:

@@ -93,9 +93,8 @@ class Proxy:
 
     def _call(self, name: str, /, *args: object, **named: object) -> Any:
         """Call a method of the shared object: a read runs in this process, and a change runs in all processes."""
-        if not (
-            self._operators_wait or self._is_attached or (self._reads_locally and is_read(self._kind, name))
-        ):
+        is_ready = self._operators_wait or self._is_attached
+        if not (is_ready or (self._reads_locally and is_read(self._kind, name))):
             return self._reopen_and_call(name, args, named)
         follower = self._follower
         args = tuple(map(Proxy._contents, args))
@@ -202,23 +201,18 @@ def _operator(name: str) -> Callable[..., object]:
 def class_for(base: type[Proxy], kind: type, *, reads_locally: bool, operators_wait: bool) -> type:
     """Return a subclass of `base` with the methods and operators of `kind`."""
     # Python looks up operators in the class, and never asks `__getattr__` for them.
-    operators = {name: _operator(name) for name in OPERATORS if class_attribute(kind, name) is not None}
+    operators = [name for name in OPERATORS if class_attribute(kind, name) is not None]
+    members: dict[str, object] = {name: _operator(name) for name in operators}
     # Forward these two methods only if they are marked as reads, because printing an object must not change it.
     for name in ("__format__", "__str__") if reads_locally or operators_wait else ():
         if class_attribute(kind, name) is not None and is_read(kind, name):
-            operators[name] = _operator(name)
-    methods = {
-        name: _method(kind, name) for name in dir(kind) if not name.startswith("_") and is_method(kind, name)
-    }
-    members: dict[str, object] = {**operators, **methods}
-    for name in members if reads_locally else ():
+            members[name] = _operator(name)
+    public = [name for name in dir(kind) if not name.startswith("_")]
+    members |= {name: _method(kind, name) for name in public if is_method(kind, name)}
+    for name in [name for name in members if reads_locally and is_read(kind, name)]:
         # Skip static methods, class methods and inner classes, which do not take the instance as an argument.
-        if (
-            is_read(kind, name)
-            and class_attribute(kind, name) is getattr(kind, name)
-            and hasattr(getattr(kind, name), "__get__")
-            and callable(getattr(kind, name))
-        ):
+        method = getattr(kind, name)
+        if class_attribute(kind, name) is method and hasattr(method, "__get__") and callable(method):
             members[name] = _reading(kind, name)
     if reads_locally and _is_dict(kind):
         del members["__getitem__"]

@@ -9,7 +9,7 @@ import json
 import logging
 import operator
 import zlib
-from collections.abc import Callable, Generator, ItemsView, Iterable, Iterator, KeysView, Sequence, ValuesView
+from collections.abc import Callable, ItemsView, Iterable, Iterator, KeysView, Sequence, ValuesView
 from typing import Any, Final, NamedTuple
 
 from coterie._cluster.client.arguments import applying, refused, whole_number
@@ -33,11 +33,10 @@ from coterie._cluster.recipes.methods import (
     check_method,
     class_attribute,
     compared_arguments,
-    depends_on_order,
     is_marked,
     is_method,
     pop_least,
-    takes_iterables,
+    portable_arguments,
 )
 from coterie._cluster.recipes.pickles import IMMUTABLE, copy_of, state_digest
 from coterie._cluster.recipes.records import Snapshot, tag_of, unpacked, version_of
@@ -152,11 +151,8 @@ class Replica:
             raise refused("factory", factory, "a class, or a function that returns the initial object")
         self.version, self._migrate = whole_number("version", version), migrate
         if migrate is not None and not (callable(migrate) and version):
-            raise refused(
-                "migrate",
-                migrate,
-                "a function of the object and its stored version, together with version=1 or more",
-            )
+            expected = "a function of the object and its stored version, together with version=1 or more"
+            raise refused("migrate", migrate, expected)
         self.name, self._factory, self.state = name, factory, factory()
         self._codec, (self._dumps, self._loads) = codec, _CODECS[codec]
         self.kind: type = type(self.state)
@@ -181,7 +177,7 @@ class Replica:
         #: changes, so this process must not store a snapshot.
         self.is_of_earlier_version = False
         # `_unmigrated` is the input for `migrate`, kept until this version changes the object.
-        # `_needs_migration` is true while `state` is out of date with respect to that input.
+        # `_needs_migration` is true if that input has changed since `state` was last computed from it.
         self._unmigrated: _Unmigrated | None = None
         self._needs_migration = False
         # The stored result of a migration that this process cannot run itself, and the number of commands in it.
@@ -228,14 +224,7 @@ class Replica:
     def command(self, method: str, args: Arguments, named: Keywords) -> bytes:
         """Return a call of a method as bytes."""
         check_method(self.kind, method)
-        if not IMMUTABLE.issuperset(map(type, args)) and takes_iterables(self.kind, method):
-            # Convert generators and dict views to lists, because they cannot be pickled.
-            args = tuple(
-                list(each) if isinstance(each, Generator | KeysView | ItemsView | ValuesView) else each
-                for each in args
-            )
-        if args and isinstance(args[-1], (set, frozenset)) and depends_on_order(self.kind, method, args[0]):
-            args = (*args[:-1], list(args[-1]))  # The iteration order of a set differs between processes.
+        args = portable_arguments(self.kind, method, args)
         if self.kind is Tally and method == "add":
             args = tuple(map(operator.index, args))
             named = {key: operator.index(each) for key, each in named.items()}
@@ -249,7 +238,7 @@ class Replica:
         return command
 
     def with_sorted_shapes(self, command: bytes) -> bytes:
-        """Add the shapes of the list's elements to a `sort` call, which compares them though they are not arguments."""
+        """Add the shapes of the list's elements to a `sort` call. It compares the elements, not its arguments."""
         if self.kind is not list or self._codec != "pickle":
             return command
         return pickles.with_shapes(command, pickles.shapes_of(self.state, list))
@@ -275,12 +264,10 @@ class Replica:
         if self.kind is list and method == "sort":
             # Include enums, because their sort order may depend on their numeric values.
             return pickles.shapes_of(self.state, list)
-        values = (
-            compared_arguments(self.kind, method, args) if self._is_built_in else [*args, *named.values()]
-        )
-        return {
-            name: shape for name, shape in pickles.shapes_of(values, self.kind).items() if shape[0] != "enum"
-        }
+        every = [*args, *named.values()]
+        values = compared_arguments(self.kind, method, args) if self._is_built_in else every
+        shapes = pickles.shapes_of(values, self.kind)
+        return {name: shape for name, shape in shapes.items() if shape[0] != "enum"}
 
     def _check_fields(self, command: bytes, call: _Call, remedy: str = _REPLAY_IT) -> bool:
         """Return whether a call may compare fields. Raise `CannotFollowError` if the caller's fields differ."""
@@ -288,10 +275,8 @@ class Replica:
         stored = json.loads(pickles.shapes_in(command)) if shapes and not self.is_forced else {}
         for name in shapes.keys() & stored.keys():
             if shapes[name][1:] != stored[name][1:]:
-                raise CannotFollowError(
-                    f"{method} was called with other fields in {name or self.kind.__name__}, so other values may be equal here",
-                    remedy,
-                )
+                reason = f"{method} was called with other fields in {name or self.kind.__name__}, so other values may be equal here"
+                raise CannotFollowError(reason, remedy)
         return bool(shapes)
 
     def is_foreign(self, tag: str) -> bool:
@@ -349,11 +334,10 @@ class Replica:
         for name, size in sizes.items():
             if len(self._class_containers[name]) != size:
                 del self._class_containers[name]
-                log.warning(
-                    "a call of %r has changed the class attribute %r, which is not stored: set it in __init__",
-                    self.name,
-                    name,
+                message = (
+                    "a call of %r has changed the class attribute %r, which is not stored: set it in __init__"
                 )
+                log.warning(message, self.name, name)
 
     def _calls_in(self, batch: bytes) -> list[_Call]:
         """Return the calls to apply next, or raise `CannotFollowError` before any of them has an effect."""
@@ -422,10 +406,8 @@ class Replica:
             # Stop following, because skipping the command would make this copy differ from all others.
             is_misfit = isinstance(error, ShapeError)
             if is_misfit or not self.is_forced:
-                raise CannotFollowError(
-                    f"this process cannot read or run one of its calls ({error})",
-                    _DEPLOY if is_misfit else _REPLAY_IT,
-                ) from error
+                reason = f"this process cannot read or run one of its calls ({error})"
+                raise CannotFollowError(reason, _DEPLOY if is_misfit else _REPLAY_IT) from error
             log.warning("replay=True skips a call of %r: %s", self.name, error)
             return NO_CHANGE
         return method, args, named
@@ -546,23 +528,15 @@ class Replica:
             self._reads.suspects = {name: at for name, at in suspects.items() if at >= snapshot.commands}
         elif snapshot.follows_reads:  # the copies may differ, which a later comparison would show
             suspects[_ELSEWHERE] = self.commands
-        self._digests = {
-            count: digest for count, digest in self._digests.items() if count > snapshot.commands
-        }
-        self._called = {
-            method: latest for method, latest in self._called.items() if latest > snapshot.revision
-        }
+        self._digests = {count: each for count, each in self._digests.items() if count > snapshot.commands}
+        self._called = {name: latest for name, latest in self._called.items() if latest > snapshot.revision}
         return True
 
     def _warn_of_reads(self, reads: list[str], called: list[str]) -> None:
         if not self._has_warned:
             self._has_warned = True
-            log.warning(
-                "%r differs between processes, so this one loads the stored state: either %s has changed a copy, or %s is not deterministic",
-                self.name,
-                " or ".join(reads),
-                " or ".join(called) or "a method",
-            )
+            message = "%r differs between processes, so this one loads the stored state: either %s has changed a copy, or %s is not deterministic"
+            log.warning(message, self.name, " or ".join(reads), " or ".join(called) or "a method")
 
     def saved(self) -> bytes:
         """Return the present state as bytes."""
@@ -616,7 +590,7 @@ class Replica:
         self._reads = _Reads()
 
     def _migrates(self, version: int) -> bool:
-        """Return whether the state of a version has to pass through `migrate`, here or in an earlier release."""
+        """Return whether a state of this version needs a migration: by `migrate`, or one that is already stored."""
         if self._migrate is not None:
             return version < self.version
         return self._stored_migration is not None and version < self._stored_migration.version
@@ -626,7 +600,7 @@ class Replica:
         return self.version - (self._migrate is not None)
 
     def skipped_migrations(self) -> range:
-        """Return the versions whose stored migrations, if any, this process's first call would undo."""
+        """Return the versions whose stored migrations would be lost if this process made its first call now."""
         if self._migrate is not None or not self.is_of_earlier_version:
             return range(0)
         return range(self._stored_migration.version + 1 if self._stored_migration else 1, self.version + 1)
@@ -728,14 +702,11 @@ class Replica:
         added = [name for name in initial if name not in stored and name not in declared]
         removed = sorted(declared - initial.keys())
         # The unpickler fills in a pydantic model's new private attributes, so `added` does not include them.
-        has_lost_private = not private_attributes(state).keys().isdisjoint(removed)
-        new = added or [
-            name for name in private_attributes(fresh) if has_lost_private and name not in declared
-        ]
+        private = private_attributes(fresh) if private_attributes(state).keys() & removed else {}
+        new = added or [name for name in private if name not in declared]
         kind: type = self.kind
-        methods = [
-            name for name in removed if name in stored and inspect.isfunction(class_attribute(kind, name))
-        ]
+        leftovers = [name for name in removed if name in stored]
+        methods = [name for name in leftovers if inspect.isfunction(class_attribute(kind, name))]
         # Fail here, because a renamed attribute would be reset to its initial value, and a stored attribute would hide
         # a method of the same name.
         if (new and removed and not is_migrated) or methods:

@@ -90,7 +90,7 @@ class Keys:
             raise ConfigError(
                 "an argument cannot be pickled or contains itself, so the call cannot be cached: name it in `ignore`"
             )
-        # The suffix covers the classes' shapes, because the key has only an enum's value, whose meaning may change.
+        # Put the classes' shapes into the suffix. The key has only an enum's value, which a new release may reassign.
         return self._home + digest, self._ending + _shapes_digest([*args, *named.values()])
 
     def _bind(self, signature: inspect.Signature, args: Arguments, named: Keywords) -> inspect.BoundArguments:
@@ -109,9 +109,8 @@ class Keys:
         # picklable. If `*args` is used, all arguments before it must stay.
         if not any(each.kind is each.VAR_POSITIONAL and bound.arguments[each.name] for each in parameters):
             for each in parameters:
-                if each.kind is not each.POSITIONAL_ONLY and _is_same(
-                    bound.arguments[each.name], each.default
-                ):
+                value = bound.arguments[each.name]
+                if each.kind is not each.POSITIONAL_ONLY and _is_same(value, each.default):
                     del bound.arguments[each.name]
         return bound
 
@@ -252,10 +251,7 @@ class Method:
 
 
 def heir_of(client: _Client) -> _Client:
-    """Return a forked child's replacement for its parent's client, because decorators run before the fork.
-
-    In all other cases, return the client itself.
-    """
+    """Return the client, or its replacement in a forked child, since decorators run before the fork."""
     if client not in origins or origins[client][0] == (here := os.getpid()):
         return client
     heirs = _heirs.setdefault(client, {})
@@ -307,12 +303,9 @@ def _ending_of(function: Callable[..., object]) -> bytes:
         return b"\n-"
     # Only plain defaults are included, because others, such as connections, may differ between processes.
     plain = (*_DATA, enum.Enum, type(None))
-    described = [
-        (each.name, digest_of(each.default) if isinstance(each.default, plain) else "") for each in parameters
-    ]
-    defaults: list[object] = [
-        each.default for each in parameters if isinstance(each.default, plain) and digest_of(each.default)
-    ]
+    digests = [digest_of(each.default) if isinstance(each.default, plain) else "" for each in parameters]
+    described = [(each.name, digest) for each, digest in zip(parameters, digests, strict=True)]
+    defaults = [each.default for each, digest in zip(parameters, digests, strict=True) if digest]
     return f"\n{digest_of(described)}".encode() + _shapes_digest(defaults)
 
 

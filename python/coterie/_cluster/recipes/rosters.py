@@ -139,12 +139,8 @@ class ServiceCopy(LocalCopy):
         balancers, self.roster.balancers = self.roster.balancers, []
         if not balancers or (is_blocking and origin_of(self.core) is not None):
             return balancers
-        warnings.warn(
-            f"after a fork, this balancer no longer follows the service {self.name!r}; "
-            "create it in the child, or from a client of coterie.connect",
-            RuntimeWarning,
-            stacklevel=6,
-        )
+        message = f"after a fork, this balancer no longer follows the service {self.name!r}; create it in the child, or from a client of coterie.connect"
+        warnings.warn(message, RuntimeWarning, stacklevel=6)
         return []
 
 
@@ -247,10 +243,8 @@ class Roster:
         """Add new addresses to a balancer, and remove those that are gone. Its other backends stay."""
         now, known = self.backends, balancer.backends
         # Additions come first, so that the balancer is not empty while one address replaces another.
-        changes: list[tuple[Callable[[str], None], str]] = [
-            *((balancer.add, address) for address in now if address not in known),
-            *((balancer.remove, address) for address in before - {*now} if address in known),
-        ]
+        changes = [(balancer.add, address) for address in now if address not in known]
+        changes += [(balancer.remove, address) for address in before - {*now} if address in known]
         for change, address in changes:
             try:
                 change(address)
@@ -259,8 +253,5 @@ class Roster:
                 is_done = (address in balancer.backends) == (address in now)
                 if is_done and isinstance(error, (ConfigError, UnknownNodeError)):
                     continue  # the program has made the same change
-                log.exception(
-                    "a balancer does not follow the service %r: %r could not be added or removed",
-                    self._name,
-                    address,
-                )
+                message = "a balancer does not follow the service %r: %r could not be added or removed"
+                log.exception(message, self._name, address)

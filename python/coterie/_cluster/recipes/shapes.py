@@ -121,7 +121,7 @@ def reduced_by_name(member: Enum) -> object:
 
 
 class StandIn:
-    """A stored value that its class can no longer hold, as a migration sees it: its fields, or an enum's `name`."""
+    """Replaces a stored value that no longer fits its class. It shows a migration the fields, or an enum's `name`."""
 
     _shape: ClassVar[Shape]
     _note: ClassVar[Callable[[StandIn], None]]
@@ -212,7 +212,7 @@ class Unconverted:
 
 
 class ShapeUnpickler(pickle._Unpickler):  # noqa: SLF001 - the version in Python has no public name
-    """Adapts values to classes whose shape has changed. It is based on the slow unpickler, which alone has hooks."""
+    """Adapts values to classes whose shape has changed. It extends the Python unpickler, as the C one has no hooks."""
 
     stack: list[Any]
     metastack: list[list[object]]
@@ -320,9 +320,8 @@ class ShapeUnpickler(pickle._Unpickler):  # noqa: SLF001 - the version in Python
             "__pydantic_private__": private if private or kind.__private_attributes__ else None,
         }
         for name, field in fields.items():
-            validates = (
-                config.get("validate_default") if field.validate_default is None else field.validate_default
-            )
+            if (validates := field.validate_default) is None:
+                validates = config.get("validate_default")
             if name in promoted or (validates and name in values and name not in stored["__dict__"]):
                 values[name] = _validated(kind, state, name)
         model.__setstate__(state)
@@ -334,9 +333,8 @@ class ShapeUnpickler(pickle._Unpickler):  # noqa: SLF001 - the version in Python
             # Without a shape, guess the stored fields: private attributes were probably not fields, and a field with
             # `init=False` may have existed without a value.
             stored = [name for name in values if name in defaults or not name.startswith("_")]
-            stored += [
-                name for name, one in getattr(kind, "__dataclass_fields__", {}).items() if not one.init
-            ]
+            declared = getattr(kind, "__dataclass_fields__", {})
+            stored += [name for name, field in declared.items() if not field.init]
         removed = [name for name in stored if name in values and name not in defaults]
         added = [name for name in defaults if name not in stored and name not in values]
         has_dict = hasattr(instance, "__dict__")
@@ -349,11 +347,9 @@ class ShapeUnpickler(pickle._Unpickler):  # noqa: SLF001 - the version in Python
         # These changes need a migration, because a renamed field would be reset to its default, and a stored field
         # would hide a method of the same name.
         if missing or methods or (added and removed):
-            reason = (
-                f"a stored {kind.__name__} has the fields {removed}, and its class has {added + methods} instead"
-                if removed
-                else f"the new fields {missing} of {kind.__name__} have no default"
-            )
+            reason = f"the new fields {missing} of {kind.__name__} have no default"
+            if removed:
+                reason = f"a stored {kind.__name__} has the fields {removed}, and its class has {added + methods} instead"
             if self.unconverted is None or not (has_dict and hasattr(instance, "__weakref__")):
                 raise ShapeError(reason)
             self.unconverted.add(instance, removed, missing, reason)
