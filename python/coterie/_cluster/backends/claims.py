@@ -66,8 +66,7 @@ class Claims(Server):
                 limit = min(timeout, max(0.0, until - now())) if wait else timeout
                 try:
                     answered = False
-                    hold = claim.attempt(limit)
-                    if hold is not None:
+                    if (hold := claim.attempt(limit)) is not None:
                         return hold
                     answered = True
                     if not should_stop(until, stop):

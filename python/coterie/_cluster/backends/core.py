@@ -68,6 +68,8 @@ class Backend(StoppableCore):
     #: The backend's name and its features, for messages.
     product, serves = "", "locks and elections"
     _closed = False
+    # Why no server answered the last request; None if one did.
+    _trouble: str | None = None
 
     def is_closed(self) -> bool:
         return self._closed
@@ -76,7 +78,7 @@ class Backend(StoppableCore):
         self._closed = True
 
     def trouble(self) -> str | None:
-        return None
+        return self._trouble
 
     def watch_queue(self, name: Key, _start: int | None, /) -> WatchCore:
         return LeaderWatch(self, name)

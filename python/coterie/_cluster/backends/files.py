@@ -42,8 +42,8 @@ _POLL_INTERVAL = 0.5
 # File systems allow names of 255 bytes. This limit leaves room for the file extension.
 _NAME_MAX = 200
 # Seconds for which an open file in shared memory is reused for further acquisitions. Reuse saves time,
-# because opening the file is most of the cost of an acquisition. The time is short, because the delay of
-# reopening gives waiters a chance against a process that locks in a loop.
+# because opening the file is most of the cost of an acquisition. The time is short, so that a process that
+# locks in a loop must often reopen the file, which gives waiters time to get the lock.
 _REUSE_FOR = 0.005
 # The maximum number of unlocked files that a process keeps open.
 _IDLE_MAX = 16
@@ -191,18 +191,6 @@ _HELD: dict[_FileHold, object] = {}
 _IDLE: dict[Path, _File] = {}
 
 
-def _take_idle(path: Path) -> _File | None:
-    """Return the open file of a lock that was released a moment ago, if there is one."""
-    file = _IDLE.pop(path, None)
-    # A fork from C skips `_close_in_child`. If parent and child shared an open file, both would get the lock.
-    if file is None or file.process != os.getpid():
-        return None
-    if now() < file.reusable_until:
-        return file
-    file.close()
-    return None
-
-
 def _close_idle() -> None:
     with contextlib.suppress(KeyError):
         while True:
@@ -270,12 +258,13 @@ class FilesCore(Backend):
 
     def _lock_again(self, path: Path, value: bytes) -> _FileHold | None:
         """Lock a file that is still open from the last acquisition; return None if that is not possible at once."""
-        if self._closed or (file := _take_idle(path)) is None:
+        # A fork from C skips `_close_in_child`. If parent and child shared an open file, both would get the lock.
+        if self._closed or (file := _IDLE.pop(path, None)) is None or file.process != os.getpid():
             return None
         try:
             # Check the size, because if somebody has truncated the file, the bell's mapped memory is gone, and ringing
             # the bell would crash the process.
-            if file.lock() and (size := file.size()) is not None and size >= _HEAD:
+            if now() < file.reusable_until and file.lock() and (size := file.size() or 0) >= _HEAD:
                 return _FileHold(file, file.stamp(value, size), self)
         except BaseException:
             file.close()
@@ -325,24 +314,21 @@ class FilesCore(Backend):
     def holder(self, name: Key, _timeout: float) -> RawEntry | None:
         """Return an election's leader as an entry with the file's path as its key; None without a leader."""
         path = _path(self._directory, encoded(name), True)
-        try:
-            with path.open("rb") as file:
-                # Probe only once until the file changes, which it does for each new leader. A probe briefly
-                # locks the file, which makes candidates that run an earlier release give up.
-                if self._vacant.get(path) == _state(file.fileno()):
-                    return None
-                try:
-                    # The shared lock is granted only if there is no leader. Closing the file releases the lock.
-                    fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
-                except BlockingIOError:
-                    token, value = _read(file.fileno(), _size(file.fileno()))
-                    # Without a token, the first candidate has not finished its campaign.
-                    return (os.fsencode(path), value, token, token, 1, 0) if token else None
-                if len(self._vacant) >= _VACANT_MAX:
-                    self._vacant.clear()
-                self._vacant[path] = _state(file.fileno())
-        except FileNotFoundError:
-            pass
+        with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
+            # Probe only once until the file changes, which it does for each new leader. A probe briefly
+            # locks the file, which makes candidates that run an earlier release give up.
+            if self._vacant.get(path) == _state(file.fileno()):
+                return None
+            try:
+                # The shared lock is granted only if there is no leader. Closing the file releases the lock.
+                fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                token, value = _read(file.fileno(), _size(file.fileno()))
+                # Without a token, the first candidate has not finished its campaign.
+                return (os.fsencode(path), value, token, token, 1, 0) if token else None
+            if len(self._vacant) >= _VACANT_MAX:
+                self._vacant.clear()
+            self._vacant[path] = _state(file.fileno())
         return None
 
     def close(self) -> None:

@@ -98,10 +98,6 @@ class Keys(Backend):
         step: Step = ("delete", key, False) if value is None else ("put", key, value)
         return self._commit([compare], [step], [], timeout)[0]
 
-    def _refuse_history(self, revision: int | None) -> None:
-        if revision is not None:
-            self.refuse("reads at an older revision")
-
     def transaction(
         self, compares: Sequence[Compare], success: Sequence[Step], failure: Sequence[Step], timeout: float
     ) -> TransactionReply:

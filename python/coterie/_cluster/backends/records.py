@@ -6,13 +6,16 @@ The backend stores a record for each key, and a record of the changes of each re
 from __future__ import annotations
 
 import struct
+from abc import abstractmethod
 from collections.abc import Iterable, Sequence
 from math import inf
-from typing import Protocol
 
 from coterie._cluster.backends.core import BackendWatch, covered, is_within, now, value_bytes
+from coterie._cluster.backends.keys import Keys
+from coterie._cluster.backends.server import Server
 from coterie._cluster.client.cores import Step
 from coterie._cluster.client.keys import encoded
+from coterie._cluster.client.threads import first_revision
 from coterie._cluster.client.values import Key, RawEntry, RawEvent, Value
 from coterie.exceptions import CompactedError, ConfigError, RequestError
 
@@ -60,20 +63,26 @@ def check_steps(steps: Sequence[Step]) -> None:
         raise RequestError("two steps of a transaction change the same key")
 
 
-class Changes(Protocol):
-    """A backend that stores the changes of the latest revisions."""
+class RecordKeys(Server, Keys):
+    """A key-value store that has the present record of each key, and the changes of the latest revisions."""
 
+    @abstractmethod
     def changes_after(self, revision: int, seconds: float) -> list[tuple[int, bytes]]:
         """Return the revisions after `revision` with their changes; an empty list if `seconds` pass first."""
 
-    def is_closed(self) -> bool:
-        """Return whether the client was closed."""
+    def watch(self, key: Key, prefix: bool, start: int | None, previous: bool) -> RecordWatch:
+        first = first_revision(self, start, self.timeout)
+        return RecordWatch(self, *covered(key, prefix=prefix), first, previous)
+
+    def _refuse_history(self, revision: int | None) -> None:
+        if revision is not None:
+            self.refuse("reads at an older revision")
 
 
 class RecordWatch(BackendWatch):
     """A watch of the keys from `low` (inclusive) to `high` (exclusive)."""
 
-    def __init__(self, keys: Changes, low: bytes, high: bytes | None, start: int, *, previous: bool) -> None:
+    def __init__(self, keys: RecordKeys, low: bytes, high: bytes | None, start: int, previous: bool) -> None:
         self._keys, self._low, self._high, self._previous = keys, low, high, previous
         # An empty store is at revision 1, so its first change makes revision 2.
         self.next_revision = max(2, start)
@@ -84,7 +93,7 @@ class RecordWatch(BackendWatch):
             left = until - now()
             events: list[RawEvent] = []
             for revision, changes in self._keys.changes_after(self.next_revision - 1, max(0.0, left)):
-                # Each revision has a record, so a gap means that the oldest ones were discarded.
+                # The changes of every revision are stored, so a gap means that the oldest changes were discarded.
                 if revision != self.next_revision:
                     raise CompactedError(
                         f"the requested revision was compacted; history begins at revision {revision}",

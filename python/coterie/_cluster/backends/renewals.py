@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import threading
 import warnings
@@ -12,7 +13,8 @@ from math import inf
 from typing import Protocol
 
 from coterie._cluster.backends.core import now
-from coterie.exceptions import CoterieError, OverloadedError, UnavailableError, UnknownOutcomeError
+from coterie._cluster.client.cores import OUTAGES
+from coterie.exceptions import CoterieError
 
 #: The safety margin for clock drift, as a fraction of a lock's time to live.
 DRIFT = 0.01
@@ -99,7 +101,7 @@ class RenewedHold(ABC):
             self._is_released = True
         was_lost = self.is_lost()
         if not self.core.renewals.discard(self):
-            return False  # it was lost, and is being freed already
+            return False  # `Renewals` has found the lock lost, and is already freeing it
         # Mark the lock as no longer held before sending the request, because another client may hold the lock as soon
         # as the server receives the request.
         self.holds_until(0.0)
@@ -234,19 +236,17 @@ class Renewals(Background):
                     hold.renew(limit)
                 except CoterieError:  # try again until the lock expires
                     hold.renew_at = now() + limit / 4
-            # Free a lost lock anyway, because a server that was down may still have its key.
+            # Free even a lost lock on the server, because a server that was down may still have the lock's key.
             if hold.is_lost() and self.discard(hold):
                 hold.free_later()
 
     def release_all(self) -> None:
         """Release all locks. If no server answers, they expire."""
         self.is_closing = True
-        for hold in list(self._held):
-            try:
+        # Give up at the first error, because waiting for each of the remaining locks would delay closing.
+        with contextlib.suppress(CoterieError):
+            for hold in list(self._held):
                 hold.release(CLOSE_TIMEOUT)
-            except CoterieError:
-                # Give up, because waiting for each of the remaining locks would delay closing.
-                break
         self._held.clear()
 
     def __del__(self) -> None:
@@ -283,7 +283,7 @@ class Cleanups(Background):
         try:
             # Run the cleanup without holding the lock, so that `add` does not wait for a server.
             first[0](CLOSE_TIMEOUT)
-        except (UnavailableError, UnknownOutcomeError, OverloadedError):
+        except OUTAGES:
             return _RETRY_EVERY
         except CoterieError:
             pass  # the client was closed, or the server refuses this for good

@@ -6,7 +6,6 @@ import os
 import threading
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
 from math import inf
 from typing import TYPE_CHECKING, TypeVar
 
@@ -39,13 +38,6 @@ class NoAnswer(Exception):  # noqa: N818 - never leaves the backends
         self.sent = sent
 
 
-@dataclass
-class Delivery:
-    """What `Server.ask` knows about the unanswered attempts of one request."""
-
-    may_have_arrived: bool = False
-
-
 class Server(Backend):
     """The base class of backends with a server."""
 
@@ -59,7 +51,6 @@ class Server(Backend):
         self.files = files
         # Whether this client has a certificate that no server has accepted yet.
         self._is_doubtful = bool(files)
-        self._trouble: str | None = None
         # When the present outage began, and whether it was logged.
         self._silent_since, self._is_reported = inf, False
         #: The number of requests that got no answer.
@@ -75,7 +66,7 @@ class Server(Backend):
         changes: bool = False,
         repeatable: bool = True,
         size: int = 0,
-        delivery: Delivery | None = None,
+        resend: Callable[[float], _T] | None = None,
     ) -> _T:
         """Return the result of `call(seconds)`, retrying until a server answers or `timeout` seconds have passed.
 
@@ -83,9 +74,9 @@ class Server(Backend):
         time for another attempt. A request whose `size` in bytes is large gets all the time, because a retry would take
         just as long; the caller tests the connection with a small request first. If a request `changes` something and
         may have been received, its outcome after a timeout is unknown. A request that is not `repeatable` is retried
-        only if it was not sent. `delivery` is updated after each unanswered attempt.
+        only if it was not sent. Once an attempt may have been received, `resend` (if given) replaces `call`.
         """
-        until, limit, delivery = now() + timeout, timeout, delivery or Delivery()
+        until, limit, sent = now() + timeout, timeout, False
         if repeatable and size <= LARGE:
             limit /= 3
         while True:
@@ -97,7 +88,8 @@ class Server(Backend):
                 # A refused certificate can look like an outage, but retrying would never help.
                 self._check_certificate(min(1.0, until - now()))
                 # One attempt that may have arrived makes the outcome unknown, even if later ones are refused.
-                sent = delivery.may_have_arrived = delivery.may_have_arrived or error.sent
+                if error.sent:
+                    sent, call = True, resend or call
                 if now() + PAUSE >= until or (sent and not repeatable):
                     if changes and sent:
                         raise UnknownOutcomeError(f"no answer came in time: {error}") from error
@@ -156,10 +148,6 @@ class Server(Backend):
         import logging  # noqa: PLC0415 - slow to import, and seldom needed
 
         return logging.getLogger("coterie.client")
-
-    def trouble(self) -> str | None:
-        """Return why no server answered the last request; None if one did."""
-        return self._trouble
 
     def is_closed(self) -> bool:
         """Return whether the client was closed, or belongs to another process."""

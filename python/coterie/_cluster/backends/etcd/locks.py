@@ -7,6 +7,7 @@ renews the lease, etcd lets the lease expire and deletes the key.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import threading
 from math import ceil
@@ -176,29 +177,24 @@ class EtcdCore(EtcdKeys, Queues):
         # Watch from the revision after the one that was read, so that a deletion since that read is not missed.
         watch = self.watch(waiter.key, False, waiter.mod_revision + 1, False)
         until = min(until, now() + _POLL_INTERVAL)
-        try:
+        # After an error, reread the queue: the waiter's deletion may be in history that was compacted or lost.
+        with contextlib.closing(watch), contextlib.suppress(CompactedError, StoppedError):
             while not (should_stop(until, stop) or self.is_closed()):
                 # Only a deletion ends the wait: the owner may also have set the key again.
                 if not all(is_put for is_put, _, _ in watch.next(next_wait(until, stop)) or ()):
                     return
-        except (CompactedError, StoppedError):
-            pass  # the waiter's deletion may be in history that was compacted or lost
-        finally:
-            watch.close()
 
     def close(self) -> None:
         self.renewals.release_all()
-        for lease in self._free_leases:
-            try:
+        # Give up at the first error. The other leases expire by themselves, and waiting for each would delay closing.
+        with contextlib.suppress(CoterieError):
+            for lease in self._free_leases:
                 self.revoke(lease.id, CLOSE_TIMEOUT)
-            except CoterieError:
-                # The other leases expire by themselves, and waiting for each would delay the close.
-                break
         super().close()
 
 
 def _queue_range(name: bytes) -> dict[str, str]:
-    # The byte "0" follows "/", so this is the range of all keys with that prefix.
+    # In ASCII, "0" comes right after "/", so this range has all keys that begin with the name and a slash.
     return key_question(name + b"/", name + b"0")
 
 

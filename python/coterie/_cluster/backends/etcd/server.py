@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import select
 import socket
@@ -102,23 +103,14 @@ class EtcdServer(Server):
         self._heard_at = 0.0
 
     def request(
-        self,
-        path: str,
-        question: Mapping[str, object],
-        timeout: float,
-        *,
-        changes: bool = False,
-        repeatable: bool = True,
+        self, path: str, question: Json, timeout: float, *, changes: bool = False, repeatable: bool = True
     ) -> Json:
         """Send a request, and return its answer. `changes` and `repeatable` are passed on to `ask`."""
-        return self.ask(
-            lambda limit: self.logged_in(
-                limit, lambda member, headers: self._post(member, path, question, limit, headers)
-            ),
-            timeout,
-            changes=changes,
-            repeatable=repeatable,
-        )
+
+        def post(limit: float) -> Json:
+            return self.logged_in(limit, functools.partial(self._post, path, question, limit))
+
+        return self.ask(post, timeout, changes=changes, repeatable=repeatable)
 
     def logged_in(self, limit: float, call: Callable[[str, dict[str, str]], _T]) -> _T:
         """Return the result of `call(member, headers)`, with a new login if the last one is no longer valid."""
@@ -145,7 +137,7 @@ class EtcdServer(Server):
         with self._logging_in:
             if self._token is None:
                 limit = max(0.05, until - now())
-                self._token = self._post(member, "auth/authenticate", self._user, limit, {})["token"]
+                self._token = self._post("auth/authenticate", self._user, limit, member, {})["token"]
             return self._token
 
     def connect(self, member: str, limit: float) -> socket.socket:
@@ -174,9 +166,7 @@ class EtcdServer(Server):
                 connection.close()
         return self.connect(member, limit)
 
-    def _post(
-        self, member: str, path: str, question: Mapping[str, object], limit: float, headers: dict[str, str]
-    ) -> Json:
+    def _post(self, path: str, question: Json, limit: float, member: str, headers: dict[str, str]) -> Json:
         body, connection = json.dumps(question).encode(), None
         if len(body) * 3 // 4 > _BYTES_MAX:  # in Base64, three bytes take four
             raise TooLargeError(
@@ -199,7 +189,7 @@ class EtcdServer(Server):
             if connection is not None and isinstance(error, TimeoutError):
                 raise NoAnswer(SILENT, sent=True) from error
             # The request may have arrived, unless the connection was never opened.
-            raise self.failure(error, sent=connection is not None) from error
+            raise self._no_answer(error, sent=connection is not None) from error
         if response.will_close:
             connection.close()
         else:
@@ -221,15 +211,12 @@ class EtcdServer(Server):
         if isinstance(error, OldLoginError):
             self._token = None
         else:
-            error = error if isinstance(error, NoAnswer) else self.failure(error, sent=False)
-            if not isinstance(error, NoAnswer):
-                raise error
-            self._failed(error)
+            self._failed(error if isinstance(error, NoAnswer) else self._no_answer(error, sent=False))
 
-    def failure(self, error: BaseException, *, sent: bool) -> Exception:
-        """Return the exception for a connection that failed."""
+    def _no_answer(self, error: BaseException, *, sent: bool) -> NoAnswer:
+        """Return the exception for a failed connection; raise `AuthError` if a certificate was refused."""
         if refused_certificate(error):
-            return self.refused(error)
+            raise self.refused(error) from error
         # Use `repr` for an HTTP error, because its text contains arbitrary data from the server.
         return NoAnswer(error if isinstance(error, OSError) else repr(error), sent=sent)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 import socket
 import threading
@@ -39,7 +40,7 @@ class Stream:
     raw sockets, because HTTP libraries read the response only after sending the whole request.
     """
 
-    def __init__(self, server: EtcdServer, member: str, headers: dict[str, str], limit: float) -> None:
+    def __init__(self, server: EtcdServer, limit: float, member: str, headers: dict[str, str]) -> None:
         self._server = server
         self._socket = server.connect(member, limit)
         fields = {
@@ -173,9 +174,7 @@ class EtcdWatch(BackendWatch):
             self._responses.clear()
             self._reached = 0
             limit = max(_CONNECT_TIMEOUT_MIN, min(self._server.timeout, until - now()))
-            self._stream = self._server.logged_in(
-                limit, lambda member, headers: Stream(self._server, member, headers, limit)
-            )
+            self._stream = self._server.logged_in(limit, functools.partial(Stream, self._server, limit))
             # Begin one revision earlier: members report no progress to a watch that begins in the future.
             start = 0 if self.next_revision is None else max(1, self.next_revision - self._earlier)
             self._earlier = 1
@@ -208,12 +207,9 @@ class EtcdWatch(BackendWatch):
             # Either the cluster has lost data, or only this member is behind the others.
             present = self._server.request("kv/range", {"key": "AA=="}, self._server.timeout)
             self._server.check_age(int(present["header"]["revision"]), self.next_revision - 1)
+        received = map(_event, response.get("events", []))
+        events = [event for event in received if _revision(event) >= self.next_revision]
         # Sort the events of a revision by key, as Coterie's members do.
-        events = [
-            event
-            for event in map(_event, response.get("events", []))
-            if _revision(event) >= self.next_revision
-        ]
         events.sort(key=lambda event: (_revision(event), event[1]))
         if events:
             self.next_revision = max(self.next_revision, _revision(events[-1]) + 1)
@@ -228,8 +224,7 @@ class EtcdWatch(BackendWatch):
 
     def close(self) -> None:
         self._closed = True
-        stream = self._stream
-        if stream is not None:
+        if (stream := self._stream) is not None:
             stream.interrupt()
         if self._reading.acquire(blocking=False):  # otherwise the reading thread ends the stream
             self._end_stream()

@@ -12,11 +12,10 @@ import secrets
 from collections.abc import Sequence
 from typing import Any
 
-from coterie._cluster.backends.core import covered, key_range, now, value_bytes
-from coterie._cluster.backends.keys import Keys
-from coterie._cluster.backends.records import RecordWatch, check_steps, condition, decode_record
+from coterie._cluster.backends.core import key_range, now, value_bytes
+from coterie._cluster.backends.records import RecordKeys, check_steps, condition, decode_record
 from coterie._cluster.backends.redis.server import BLOCK_MAX, RedisServer
-from coterie._cluster.backends.server import LARGE, Delivery, NoAnswer
+from coterie._cluster.backends.server import LARGE, NoAnswer
 from coterie._cluster.client.cores import Compare, RangeReply, Step, TransactionReply
 from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Key, RawEntry
@@ -68,7 +67,7 @@ if seen == '' then
     -- The first copy may arrive after a repeated one, from a connection that the client has given up.
     if redis.call('EXISTS', 'coterie:repeated:' .. id) == 1 then return redis.error_reply('LATE') end
 else
-    -- A full server refuses `SET` as the first change of a script, and then nothing could be deleted.
+    -- Start with a deletion. A full server refuses a script whose first write is `SET`, even one that deletes keys.
     ONLY_PRIMARY
     redis.call('SET', 'coterie:repeated:' .. id, '', 'PX', 600000)
     local oldest = redis.call('XRANGE', changes, '-', '+', 'COUNT', 1)[1]
@@ -177,7 +176,7 @@ if #events > 0 then
     answer[3] = revision
     redis.call('SET', counter, digits(revision))
     local packed, all = cmsgpack.pack(answer), table.concat(events)
-    -- Each change knows how many bytes were written before and with it, so the first and the last tell the sum.
+    -- Each entry stores the running total of bytes written. The history's size is the newest total minus the oldest.
     local total = redis.call('INCRBY', written, #packed + #all)
     redis.call('XADD', changes, 'MAXLEN', '~', HISTORY, digits(revision) .. '-0',
         'id', id, 'answer', packed, 'events', all, 'total', digits(total))
@@ -229,7 +228,7 @@ return {found, count, tonumber(redis.call('GET', counter) or '1')}
 _KEYS = [_NAMES, _RECORDS, _REVISION, _CHANGES, _WRITTEN]
 
 
-class RedisKeys(RedisServer, Keys):
+class RedisKeys(RedisServer, RecordKeys):
     """The key-value store on a Redis server."""
 
     # The limits are needed because a running script blocks all other clients of the server.
@@ -264,12 +263,11 @@ class RedisKeys(RedisServer, Keys):
         for steps in (success, failure):
             arguments += [len(steps), *_steps(steps)]
         # After a lost answer, the script looks for this id among the changes since revision `seen`.
-        id, seen, delivery = secrets.token_bytes(12), self._revision, Delivery()
+        id, seen = secrets.token_bytes(12), self._revision
 
-        def send(limit: float) -> Any:
-            # Searching the history takes time, so the script does it only for a request that is repeated.
-            again = seen if delivery.may_have_arrived else b""
-            return self.run(_COMMIT, limit, _KEYS, [id, again, *arguments])
+        # Searching the history takes time, so only a repeated request passes `since`.
+        def send(limit: float, since: int | bytes = b"") -> Any:
+            return self.run(_COMMIT, limit, _KEYS, [id, since, *arguments])
 
         until, size = now() + timeout, sum(len(part) for part in arguments if isinstance(part, bytes))
         try:
@@ -277,7 +275,7 @@ class RedisKeys(RedisServer, Keys):
             if size > LARGE:
                 self.ask(lambda limit: self._execute(limit, "PING"), timeout)
             succeeded, results, revision = self.ask(
-                send, until - now(), changes=True, size=size, delivery=delivery
+                send, until - now(), changes=True, size=size, resend=lambda limit: send(limit, seen)
             )
         except RequestError as error:
             if "FORGOTTEN" in str(error):
@@ -305,16 +303,11 @@ class RedisKeys(RedisServer, Keys):
             total += abs(count)
         return total
 
-    def watch(self, key: Key, prefix: bool, start: int | None, previous: bool) -> RecordWatch:
-        start = self._revision + 1 if start is None else start
-        return RecordWatch(self, *covered(key, prefix=prefix), start, previous=previous)
-
     def changes_after(self, revision: int, seconds: float) -> list[tuple[int, bytes]]:
-        """Return the revisions after `revision` with their changes; an empty list if `seconds` pass first."""
         block = min(seconds, BLOCK_MAX)
         # For `BLOCK`, 0 means no limit.
         question = ("XREAD", "COUNT", 100, "BLOCK", max(1, round(1000 * block)), "STREAMS", _CHANGES)
-        answer = self._wait_for(block, *question, f"{revision}-0")
+        answer = self.wait_for(block, *question, f"{revision}-0")
         if not answer:
             # Check for data loss: a server that has lost data continues from a lower revision, and the watch would
             # silently miss those changes.

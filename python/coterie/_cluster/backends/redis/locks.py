@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import secrets
 import threading
-from collections.abc import Sequence
 from typing import Any
 
 from coterie._cluster.backends.claims import Claim, Claims
@@ -53,18 +52,18 @@ _TOKENS = b"coterie:tokens"
 class _RedisHold(RenewedHold):
     """One acquisition of a lock, held as long as its key is renewed."""
 
+    core: RedisCore
+
     def __init__(self, core: RedisCore, key: bytes, owner: str, token: int, ttl: float, asked: float) -> None:
         super().__init__(core, key, token, ttl, asked)
-        self._redis, self._owner = core, owner
+        self._owner = owner
 
     def renew(self, timeout: float) -> None:
-        asked, held = self._redis.run_timed(
-            _RENEW, timeout, [self.key], [self._owner, _milliseconds(self.ttl)]
-        )
+        asked, held = self.core.timed(_RENEW, timeout, [self.key], self._owner, _milliseconds(self.ttl))
         self.renewed(asked, held=bool(held))
 
     def free(self, timeout: float) -> bool:
-        return self._redis.free(self.key, self._owner, timeout)
+        return self.core.free(self.key, self._owner, timeout)
 
 
 class _RedisClaim(Claim):
@@ -77,10 +76,10 @@ class _RedisClaim(Claim):
         self._left, self._is_unsure = 0.0, False
 
     def attempt(self, timeout: float) -> RenewedHold | None:
-        arguments = [self._owner, _milliseconds(self._ttl), self._value]
+        arguments = self._owner, _milliseconds(self._ttl), self._value
         # The flag stays set if the request raises. `withdraw` then frees the lock, in case it was acquired.
         self._is_unsure = True
-        asked, (token, left) = self._core.run_timed(_ACQUIRE, timeout, [self._key, _TOKENS], arguments)
+        asked, (token, left) = self._core.timed(_ACQUIRE, timeout, [self._key, _TOKENS], *arguments)
         self._is_unsure = False
         if not token:
             self._left = left / 1000
@@ -91,7 +90,9 @@ class _RedisClaim(Claim):
 
     def wait(self, until: float, stop: threading.Event | None) -> None:
         # Wake up periodically, because a release wakes only one client, which may die before acquiring the lock.
-        self._core.await_release(self._key, min(next_wait(until, stop), self._left + PAUSE, BLOCK_MAX))
+        # The wait has a minimum, because for `BLPOP`, 0 means no limit.
+        seconds = max(0.01, min(next_wait(until, stop), self._left + PAUSE, BLOCK_MAX))
+        self._core.wait_for(seconds, "BLPOP", FREED + self._key, seconds)
 
     def withdraw(self, timeout: float) -> None:
         if self._is_unsure:
@@ -104,20 +105,9 @@ class RedisCore(RedisKeys, Claims):
     def _claim(self, name: bytes, value: bytes, ttl: float, *, elects: bool) -> Claim:
         return _RedisClaim(self, (ELECTION if elects else LOCK) + name, value, ttl)
 
-    def run_timed(
-        self, script: str, timeout: float, keys: list[bytes], arguments: Sequence[object]
-    ) -> tuple[float, Any]:
-        """Run a script, and return the start time of the successful attempt and the result.
-
-        A time to live is counted from that start time.
-        """
+    def timed(self, script: str, timeout: float, keys: list[bytes], *arguments: object) -> tuple[float, Any]:
+        """Run a script. Return when the successful attempt began, which is when a TTL starts, and the result."""
         return self.ask(lambda limit: (now(), self.run(script, limit, keys, arguments)), timeout)
-
-    def await_release(self, key: bytes, seconds: float) -> None:
-        """Wait until a lock is released, for at most `seconds`."""
-        # For `BLPOP`, 0 means no limit.
-        seconds = max(0.01, seconds)
-        self._wait_for(seconds, "BLPOP", FREED + key, seconds)
 
     def free(self, key: bytes, owner: str, timeout: float) -> bool:
         """Delete the key of a lock if `owner` holds it, and return whether it did."""

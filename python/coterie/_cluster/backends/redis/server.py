@@ -81,9 +81,8 @@ class RedisServer(Server):
         shown = f"{where.get('host', where.get('path', 'localhost'))}:{where.get('port', '')}".rstrip(":")
         super().__init__(shown, timeout, files)
         self._new: Callable[[], Any] = lambda: pool.connection_class(**where)
-        # Connections that no thread uses, and the process that has opened them.
+        # The connections that no thread uses. They belong to `_process`.
         self._idle: list[Any] = []
-        self._opener = os.getpid()
         self._is_warned = False
 
     def _greet(self, connection: Any) -> None:
@@ -116,17 +115,14 @@ class RedisServer(Server):
     def _warn(self, why: str) -> None:
         if not self._is_warned:
             self._is_warned = True
-            self._log().warning(
-                "%s: %s. If its maxmemory-policy is not noeviction, it may delete locks that are held",
-                self._shown,
-                why,
-            )
+            message = "%s: %s. If its maxmemory-policy is not noeviction, it may delete locks that are held"
+            self._log().warning(message, self._shown, why)
 
     def _connection(self, limit: float) -> Any:
         """Return a connection that no other thread uses."""
-        if os.getpid() != self._opener:
+        if os.getpid() != self._process:
             # A forked child must not talk on its parent's connections.
-            self._opener, self._idle = os.getpid(), []
+            self._process, self._idle = os.getpid(), []
         while self._idle:
             connection = self._idle.pop()
             try:
@@ -158,8 +154,7 @@ class RedisServer(Server):
         except self._errors.RedisError as error:
             raise self._translated(error, connection) from error
         except BaseException as error:
-            # Drop the connection, because the answer may still arrive, and the next command would mistake it for its
-            # own.
+            # Drop the connection, or the next command could mistake a late answer for its own.
             self._drop(connection)
             if isinstance(error, OSError):
                 raise NoAnswer(error, sent=connection is not None) from error
@@ -186,9 +181,8 @@ class RedisServer(Server):
         else:
             self._drop(connection)
         shown = f"{self._shown}: {message}"
-        if isinstance(
-            error, (errors.AuthenticationError, errors.AuthorizationError, errors.NoPermissionError)
-        ):
+        denials = errors.AuthenticationError, errors.AuthorizationError, errors.NoPermissionError
+        if isinstance(error, denials):
             return AuthError(shown)
         if refused_certificate(error):
             return self.refused(message)
@@ -207,7 +201,7 @@ class RedisServer(Server):
             if each is not None:
                 each.disconnect()
 
-    def _wait_for(self, seconds: float, *command: object) -> Any:
+    def wait_for(self, seconds: float, *command: object) -> Any:
         """Return the answer to a command that waits on the server for `seconds`; None if none comes."""
         try:
             return self._execute(seconds + _HANDSHAKE_TIMEOUT, *command)

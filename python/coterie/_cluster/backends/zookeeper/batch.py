@@ -44,8 +44,7 @@ class Transaction:
     ) -> None:
         self.conditions, self.success, self.failure, self.until = conditions, success, failure, until
         self.answer: Future[TransactionReply] = Future()
-        #: Whether the transaction is part of a request that may have reached a server, and whether its caller has given
-        #: up.
+        #: Whether the transaction may have reached a server, and whether its caller has given up.
         self.is_sent = self.is_given_up = False
         #: Whether an attempt to commit has failed because another client changed the store first.
         self.conflicted = False
@@ -128,7 +127,8 @@ class Batch:
         draft = _Draft(self.revision, self._new, self._locks)
         succeeded = all(draft.holds(*each) for each in transaction.conditions)
         results = [draft.do(*step) for step in (transaction.success if succeeded else transaction.failure)]
-        changes = draft.changes()
+        keys = [key for key in draft.after if key not in self._locks]  # watches do not report locks
+        changes = [(key, draft.after[key], self._new.get(key, b"")) for key in keys]
         history = packed(changes)
         # Keys are quoted in paths, where one byte may take three characters.
         size = len(history) + sum(3 * len(key) + len(after) + BYTES_PER_KEY for key, after, _ in changes)
@@ -141,7 +141,7 @@ class Batch:
         if draft.after:
             self.revision += 1
             self.history.append(history)
-            # A new dict, because `_old` is the same object at first and must stay as it is.
+            # Do not update `_new` in place: at first it is the same dict as `_old`, which must not change.
             self._new = self._new | draft.after
         self.answers.append((transaction, (succeeded, results, self.revision)))
         return True
@@ -149,9 +149,8 @@ class Batch:
     def changes(self) -> Iterator[Change]:
         """Return the keys that change, with their records after and before all transactions."""
         for key, after in self._new.items():
-            before = self._old[key]
-            if key not in self._locks and after != before:
-                yield key, after, before
+            if key not in self._locks and after != self._old[key]:
+                yield key, after, self._old[key]
 
     def locks(self) -> Iterator[tuple[bytes, bool]]:
         """Return the locks that must be held until the commit, and whether the commit frees each of them."""
@@ -197,11 +196,3 @@ class _Draft:
         gone = [key for key in names if self._record(key)]
         self.after |= dict.fromkeys(gone, b"")
         return len(gone)
-
-    def changes(self) -> list[Change]:
-        """Return the changes of keys, for watches."""
-        return [
-            (key, after, self._before.get(key, b""))
-            for key, after in self.after.items()
-            if key not in self._locks
-        ]

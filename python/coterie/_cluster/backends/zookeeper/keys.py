@@ -9,6 +9,7 @@ not applied twice.
 from __future__ import annotations
 
 import contextlib
+import functools
 import random
 import secrets
 import threading
@@ -18,10 +19,9 @@ from collections.abc import Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NamedTuple
 
-from coterie._cluster.backends.core import covered, is_within, key_range, now
-from coterie._cluster.backends.keys import Keys, TooLargeError
-from coterie._cluster.backends.records import RecordWatch, check_steps, condition, decode_record
-from coterie._cluster.backends.server import Delivery
+from coterie._cluster.backends.core import is_within, key_range, now
+from coterie._cluster.backends.keys import TooLargeError
+from coterie._cluster.backends.records import RecordKeys, check_steps, condition, decode_record
 from coterie._cluster.backends.zookeeper.batch import BYTES_PER_KEY, Batch, Commits, Transaction, check_size
 from coterie._cluster.backends.zookeeper.server import Pending, ZookeeperServer, name_of, node_of
 from coterie._cluster.client.cores import Compare, RangeReply, Step, TransactionReply
@@ -88,7 +88,7 @@ class _Notifications:
             self._changed.wait_for(lambda: self.count != count, seconds)
 
 
-class ZookeeperKeys(ZookeeperServer, Keys):
+class ZookeeperKeys(ZookeeperServer, RecordKeys):
     """The key-value store in ZooKeeper."""
 
     bytes_at_once = 300_000
@@ -223,18 +223,19 @@ class ZookeeperKeys(ZookeeperServer, Keys):
         # A read-only batch needs no commit, but its results are valid only if the revision has not changed.
         if not batch.history:
             return not batch.answers or self._latest(until - now()) == present
-        id, delivery = secrets.token_bytes(_ID_SIZE), Delivery()
+        id = secrets.token_bytes(_ID_SIZE)
 
-        def commit(limit: float) -> Any:
-            return self.send(lambda client: self._send(client, present, id, batch, turn), limit)
+        def commit(limit: float, *, is_resent: bool = False) -> tuple[bool, Any]:
+            return is_resent, self.send(lambda client: self._send(client, present, id, batch, turn), limit)
 
-        done = self.ask(commit, max(0.0, until - now()), changes=True, size=batch.size, delivery=delivery)
+        resend, timeout = functools.partial(commit, is_resent=True), max(0.0, until - now())
+        is_resent, done = self.ask(commit, timeout, changes=True, size=batch.size, resend=resend)
         if turn is not None and isinstance(done[1], self.errors.NoNodeError):
             # The turn's lock node expired with its session. That is not a conflict, so commit without a turn.
             return self._try_commit(present, batch, until, None)
         if any(isinstance(result, Exception) for result in done):
             # The conflict may be with the first attempt of this same request, whose answer was lost.
-            return delivery.may_have_arrived and self._has_committed(present.revision + 1, id)
+            return is_resent and self._has_committed(present.revision + 1, id)
         if turn is not None:
             turn.was_freed()
         for number in range(present.revision + 1, batch.revision + 1):
@@ -272,10 +273,9 @@ class ZookeeperKeys(ZookeeperServer, Keys):
 
     def _has_committed(self, revision: int, id: bytes) -> bool:
         """Return whether `revision` was created by this client's request with this `id`."""
+        path = f"{self._changes}/{revision}"
         try:
-            change, _ = self.request(
-                lambda client: client.get_async(f"{self._changes}/{revision}"), self.timeout
-            )
+            change, _ = self.request(lambda client: client.get_async(path), self.timeout)
         except (UnavailableError, self.errors.NoNodeError) as error:
             raise UnknownOutcomeError(
                 f"an answer of {self._shown} was lost, and reading whether the change was made failed: {error!r}"
@@ -325,12 +325,11 @@ class ZookeeperKeys(ZookeeperServer, Keys):
     def _decoded(self, names: Sequence[bytes], nodes: Sequence[_Node | None]) -> dict[bytes, bytes]:
         records = dict[bytes, bytes]()
         for name, node in zip(names, nodes, strict=True):
-            records[name] = b"" if node is None else node[0]
-            if node is not None and self.is_lock(name):
-                stat = node[1]
+            records[name], stat = node or (b"", None)
+            if stat is not None and self.is_lock(name):
                 # A lock's node has no record, so build one. The node's `czxid`, which is the fencing token,
                 # serves as the create revision.
-                records[name] = b"%d %d %d " % (stat.czxid, stat.mzxid, stat.version + 1) + node[0]
+                records[name] = b"%d %d %d " % (stat.czxid, stat.mzxid, stat.version + 1) + records[name]
         return records
 
     def _touched(self, transaction: Transaction, until: float) -> set[bytes]:
@@ -345,18 +344,11 @@ class ZookeeperKeys(ZookeeperServer, Keys):
                 names.add(key)
         return names
 
-    def watch(self, key: Key, prefix: bool, start: int | None, previous: bool) -> RecordWatch:
-        start = self._latest(self.timeout).revision + 1 if start is None else start
-        return RecordWatch(self, *covered(key, prefix=prefix), start, previous=previous)
-
     def changes_after(self, revision: int, seconds: float) -> list[tuple[int, bytes]]:
-        """Return the revisions after `revision` with their changes; an empty list if `seconds` pass first."""
         try:
             # The same request reads the revision and sets a watch, so that no change is missed.
-            count = self.notifications.count
-            latest, _ = self.request(
-                lambda client: client.get_async(self._revision, self.notifications.notify), self.timeout
-            )
+            count, notify = self.notifications.count, self.notifications.notify
+            latest, _ = self.request(lambda client: client.get_async(self._revision, notify), self.timeout)
             last = int(latest)
             if last < revision:  # this server may just be lagging behind the others
                 last = self._latest(self.timeout).revision

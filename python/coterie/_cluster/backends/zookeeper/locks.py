@@ -33,7 +33,7 @@ if TYPE_CHECKING:
 _MARK = "__lock__"
 # Seconds after which a waiting client checks the queue itself, in case a notification was lost.
 _POLL_INTERVAL = 1.0
-# The lock by which clients take turns to change keys.
+# The name of the lock that clients use to take turns when they change keys.
 _TURNS = b"\0changes"
 
 
@@ -132,8 +132,7 @@ class _Ticket(Ticket):
     def drop(self, timeout: float) -> None:
         if self._is_unsure:
             session = self._zookeeper.session(self.ttl)
-            node = self._find(session, timeout)
-            if node is not None:
+            if (node := self._find(session, timeout)) is not None:
                 self._zookeeper.free(node[0], session, timeout)
 
 

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 
     from coterie._cluster.backends.zookeeper.session import Session
 
+    #: Sends requests through a client.
+    _Call = Callable[[KazooClient], "Pending"]
 
 _FORM = "zookeeper://user:password@a:2181,b:2181/directory"
 #: The time to live of the session that is used for everything but locks, in seconds.
@@ -63,9 +65,8 @@ class ZookeeperServer(Server):
             raise ConfigError(f"{url} needs kazoo: pip install kazoo") from None
         address = Address.of(url, _FORM, 2181)
         if address.more or {"", ".", ".."} & set(address.path.split("/")[1:]):
-            raise wrong_address(
-                url, _FORM, f"{address.path + address.more!r} is not a directory in ZooKeeper"
-            )
+            why = f"{address.path + address.more!r} is not a directory in ZooKeeper"
+            raise wrong_address(url, _FORM, why)
         hosts = ",".join(address.hosts)
         super().__init__(hosts, timeout, tls_files(tls))
         #: The parent of all nodes that Coterie creates, in the directory of the address.
@@ -106,9 +107,7 @@ class ZookeeperServer(Server):
                 session = self._sessions[ttl] = self._new(ttl)
             return session
 
-    def send(
-        self, call: Callable[[KazooClient], Pending], limit: float, session: Session | None = None
-    ) -> Any:
+    def send(self, call: _Call, limit: float, session: Session | None = None) -> Any:
         """Return the answer to the requests that `call(client)` sends; raise `NoAnswer` if none comes."""
         session, until = session or self.session(), now() + limit
         if not session.is_connected(limit):
@@ -141,15 +140,11 @@ class ZookeeperServer(Server):
                     session.reconnect_if_silent()
                     raise NoAnswer(SILENT, sent=True) from error
 
-    def request(
-        self, call: Callable[[KazooClient], Pending], timeout: float, session: Session | None = None
-    ) -> Any:
+    def request(self, call: _Call, timeout: float, session: Session | None = None) -> Any:
         """Return the answer to an idempotent request, which is repeated if an answer is lost."""
         return self.ask(lambda limit: self.send(call, limit, session), timeout)
 
-    def read(
-        self, call: Callable[[KazooClient], Pending], timeout: float, session: Session | None = None
-    ) -> Any:
+    def read(self, call: _Call, timeout: float, session: Session | None = None) -> Any:
         """Return the answer to a request that sees all changes which were acknowledged before.
 
         Without `sync`, a server answers from its own state, which may be behind the others.
@@ -161,8 +156,7 @@ class ZookeeperServer(Server):
         until = now() + timeout
         # Create the ancestors with access for everybody, because other users may have directories next to the one in
         # the address.
-        parent = self.root.rsplit("/", 2)[0]
-        if parent:
+        if parent := self.root.rsplit("/", 2)[0]:
             self.request(lambda client: client.ensure_path_async(parent, self._everybody), timeout)
         with contextlib.suppress(self.errors.NodeExistsError):
             self.request(lambda client: client.create_async(path, value, makepath=True), until - now())

@@ -18,8 +18,8 @@ from coterie._cluster.backends.tls import is_refusal
 
 # Seconds that ending a session may take.
 _END_TIMEOUT = 2.0
-# The fraction of a session's timeout that is relied on. Servers report active sessions to their leader every half tick,
-# and a session lasts at least two ticks, so the leader may learn of a request up to a quarter of the timeout late.
+# The fraction of a session's timeout that is relied on. Servers report active sessions to their leader twice per
+# `tickTime`, and a timeout is at least twice `tickTime`. So the leader may learn of a request a quarter timeout late.
 _RELIABLE_SHARE = 0.74
 # The longest session that the protocol can ask for, in seconds. Servers limit it to much less.
 _TTL_MAX = 2_000_000.0
@@ -35,7 +35,8 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc] # kazoo has no
 
     connection: socket.socket | None = None
     began_at = 0.0
-    _latest: threading.Thread | None = None
+    #: The newest of kazoo's threads, which is the one that keeps the connection.
+    latest: threading.Thread | None = None
 
     def __init__(self, limit: float, prepare: Callable[[], None], on_data: Callable[[], None]) -> None:
         super().__init__()
@@ -56,12 +57,8 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc] # kazoo has no
         return ready
 
     def spawn(self, *arguments: object, **named: object) -> object:
-        self._latest = super().spawn(*arguments, **named)
-        return self._latest
-
-    def is_connecting(self) -> bool:
-        """Return whether the thread that keeps the connection, which kazoo starts last, still runs."""
-        return self._latest is not None and self._latest.is_alive()
+        self.latest = super().spawn(*arguments, **named)
+        return self.latest
 
 
 class Session(logging.LoggerAdapter[logging.Logger]):
@@ -128,7 +125,7 @@ class Session(logging.LoggerAdapter[logging.Logger]):
 
     def is_over(self) -> bool:
         """Return whether kazoo has given up for good."""
-        return not self._handler.is_connecting()
+        return (thread := self._handler.latest) is None or not thread.is_alive()
 
     def note_request(self) -> None:
         """Record that a request is sent."""
@@ -147,8 +144,7 @@ class Session(logging.LoggerAdapter[logging.Logger]):
 
     def _reconnect(self) -> None:
         """End the connection, which kazoo then replaces. The session goes on."""
-        connection = self._handler.connection
-        if connection is not None:
+        if (connection := self._handler.connection) is not None:
             with contextlib.suppress(OSError):
                 connection.shutdown(socket.SHUT_RDWR)
 
