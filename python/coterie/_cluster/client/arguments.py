@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import math
 import operator
 import os
@@ -36,13 +37,9 @@ def seconds(name: str, value: SupportsFloat, *, or_zero: bool = False) -> float:
 
 def duration(name: str, value: SupportsFloat) -> timedelta:
     """Return a positive number of seconds as the compiled code of members expects it."""
-    try:
-        span = timedelta(seconds=seconds(name, value))
-    except OverflowError:
-        span = timedelta()
-    # `span` is zero if the duration overflowed, or was under half a microsecond. Both are refused.
-    if span:
-        return span
+    with contextlib.suppress(OverflowError):
+        if span := timedelta(seconds=seconds(name, value)):  # less than half a microsecond is rounded to zero
+            return span
     raise refused(name, value, "a positive number of seconds, from a microsecond to a billion days")
 
 

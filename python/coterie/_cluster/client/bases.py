@@ -3,17 +3,23 @@
 from __future__ import annotations
 
 import os
+import re
+import threading
+import weakref
 from collections import deque
 from collections.abc import Callable
-from typing import Generic, TypeVar
+from typing import Generic, SupportsIndex, TypeVar
 
 from coterie._cluster.client.arguments import applying, checked_name, request_timeout
-from coterie._cluster.client.cores import HoldState, WatchState
+from coterie._cluster.client.connections import Closable, Origin, origin_of
+from coterie._cluster.client.cores import Capabilities, HoldState, WatchState
+from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.holds import Holds, checked_ttl, shown
 from coterie._cluster.client.values import Event, Key
 from coterie.exceptions import StoppedError
 
 _Core = TypeVar("_Core")
+_Closable = TypeVar("_Closable", bound=Closable)
 _H = TypeVar("_H", bound=HoldState)
 _L = TypeVar("_L")
 _W = TypeVar("_W", bound=WatchState)
@@ -32,25 +38,24 @@ class Requester(Generic[_Core]):
         return request_timeout(timeout, self._timeout)
 
 
-class Acquirer(Generic[_Core, _H]):
+class Acquirer(Requester[_Core], Generic[_Core, _H]):
     """The settings and acquisitions of a lock or an election."""
 
     #: Returns the running thread or task.
     _owner: Callable[[], object]
 
-    def __init__(self, core: _Core, name: Key, ttl: float, request_seconds: float) -> None:
-        self._core, self._name, self._ttl = core, checked_name(name), checked_ttl(ttl)
-        self._request_seconds = request_seconds
+    def __init__(self, core: _Core, name: Key, ttl: float, timeout: float) -> None:
+        self._core, self._name, self._ttl, self._timeout = core, checked_name(name), checked_ttl(ttl), timeout
         self._holds: Holds[_H] = Holds()
+
+    @property
+    def name(self) -> Key:
+        """The name of the lock or the election."""
+        return self._name
 
 
 class BaseLock(Acquirer[_Core, _H]):
     """The base class of all locks."""
-
-    @property
-    def name(self) -> Key:
-        """The name of the lock."""
-        return self._name
 
     @property
     def token(self) -> int:
@@ -86,8 +91,7 @@ class BaseLock(Acquirer[_Core, _H]):
         return self._acquired().key
 
     def _acquired(self) -> _H:
-        hold = self._holds.latest(self._owner())
-        if hold is None:
+        if (hold := self._holds.latest(self._owner())) is None:
             raise RuntimeError(f"{shown(self._name)} was not acquired by this object")
         return hold
 
@@ -106,8 +110,7 @@ class Reentrance(Generic[_L]):
 
     def count(self, owner: object, change: int) -> int:
         """Add `change` to the acquisition count of `owner`, and return the new count."""
-        count = self.counts.pop(owner, 0) + change
-        if count:
+        if count := self.counts.pop(owner, 0) + change:
             self.counts[owner] = count
         self._held.discard(self)
         if self.counts:  # checked after `discard`, because another thread may have acquired the lock since
@@ -115,13 +118,41 @@ class Reentrance(Generic[_L]):
         return count
 
 
+class ClientState(Requester[_Closable], Generic[_Closable, _L]):
+    """A client's address and reentrant locks, and how the client is forked and pickled."""
+
+    def __init__(self, url: str, core: _Closable, timeout: float, capabilities: Capabilities) -> None:
+        super().__init__(core, timeout)
+        self._url, self._capabilities = url, capabilities
+        # Label locks only on Coterie's own members. On other backends, third-party software such as etcd's
+        # election API may read a lock's value.
+        self._labels = Labels() if capabilities.has_members else None
+        # The references are weak, so that a program that uses many lock names does not keep state for each name.
+        # `_reentered` keeps the held locks alive.
+        self._reentrances = weakref.WeakValueDictionary[bytes, Reentrance[_L]]()
+        self._reentrances_lock = threading.Lock()
+        self._reentered: set[Reentrance[_L]] = set()
+        self._loop_hook: object = None
+
+    def _leave_parent(self) -> None:
+        """Forget the parent's locks in a forked child, or after an event loop has finished."""
+        self._loop_hook, self._reentrances_lock = None, threading.Lock()
+        for reentrance in self._reentered:
+            reentrance.counts.clear()
+        self._reentered.clear()
+
+    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[object, ...]:
+        if (origin := origin_of(self._core)) is not None:
+            return Origin.client, (origin,)
+        return super().__reduce_ex__(protocol)  # pickling the core raises the error
+
+    def __repr__(self) -> str:
+        url = re.sub(r"//[^/@]*@", "//***@", self._url)  # without the user's name and password
+        return f"{type(self).__name__}({url!r}{', closed' if self._core.is_closed() else ''})"
+
+
 class BaseElection(Acquirer[_Core, _H]):
     """The base class of `Election`."""
-
-    @property
-    def name(self) -> Key:
-        """The name of the election."""
-        return self._name
 
     @property
     def term(self) -> int:
@@ -135,8 +166,7 @@ class BaseElection(Acquirer[_Core, _H]):
         return self._leading().token
 
     def _leading(self) -> _H:
-        hold = self._holds.of(self._owner())
-        if hold is None:
+        if (hold := self._holds.of(self._owner())) is None:
             raise RuntimeError(f"this object does not lead {shown(self._name)}")
         return hold
 
@@ -199,7 +229,7 @@ class BaseWatch(Generic[_W]):
 
         If only some events of a revision were read, the new watch repeats all events of that revision.
         """
-        # The core has gone past the buffered events, but the reader has not seen them.
+        # The core's `next_revision` is already past the buffered events, which the reader has not seen yet.
         return self._ready[0].revision if self._ready else self._core.next_revision
 
     def close(self) -> None:

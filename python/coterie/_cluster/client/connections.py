@@ -11,7 +11,7 @@ from typing import Any, Generic, NoReturn, Protocol, Self, TypeVar, cast
 
 _T = TypeVar("_T")
 
-# The cache size for unpickled clients in a process, and for shared objects in each of those clients.
+# How many unpickled clients a process keeps alive, and how many shared objects each of those clients keeps.
 _KEPT_MAX = 16
 
 _connections: weakref.WeakSet[Connection[Any]] = weakref.WeakSet()
@@ -88,12 +88,14 @@ def refuse_pickling(_core: object) -> NoReturn:
     )
 
 
-class _Closable(Protocol):
+class Closable(Protocol):
+    """A core, in the version for threads or for event loops."""
+
     def is_closed(self) -> bool: ...
     def close(self) -> object: ...
 
 
-_Core = TypeVar("_Core", bound=_Closable)
+_Core = TypeVar("_Core", bound=Closable)
 
 
 class Connection(Generic[_Core]):

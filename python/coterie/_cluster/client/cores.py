@@ -20,7 +20,7 @@ from coterie._cluster.client.values import (
     StoreStatus,
     Value,
 )
-from coterie.exceptions import OverloadedError, UnavailableError, UnknownOutcomeError
+from coterie.exceptions import OverloadedError, RequestError, UnavailableError, UnknownOutcomeError
 
 #: A condition of a transaction: the property, the operator, the key, whether the key is a prefix, and the expected value.
 Compare = tuple[str, str, Key, bool, Value | int]
@@ -54,6 +54,13 @@ class Capabilities(NamedTuple):
     has_members: bool = False
     #: Whether its store is in this process's memory. Such a store has the latest format, and other processes cannot reach it.
     is_in_memory: bool = False
+
+    def check_roles(self) -> None:
+        """Raise an exception unless the core supports roles."""
+        if not self.has_members:
+            raise RequestError(
+                f"roles exist only in Coterie's members: with {self.scheme}://, use the access control of that service"
+            )
 
 
 class HoldState(Protocol):

@@ -90,11 +90,9 @@ class Fence:
             # Tokens only grow, so a token that is older than the local copy is rejected without a request.
             if token < max(self._latest, 1):
                 return False
-            if self._kv is not None and self._key is not None:
-                self._latest = _raise_to(self._kv, self._key, token)
-                return token == self._latest
-            self._latest = token
-            return True
+            kv, key = self._kv, self._key
+            self._latest = token if kv is None or key is None else _raise_to(kv, key, token)
+            return token == self._latest
 
 
 def _raise_to(kv: KeyValue, key: Key, token: int) -> int:

@@ -66,16 +66,14 @@ class Holds(Generic[_H]):
         return any(not hold.is_lost() for hold in [*self._held.values()])
 
     def __repr__(self) -> str:
-        hold = self.of(None)
-        if hold is None:
+        if (hold := self.of(None)) is None:
             return "not held"
         return f"token={hold.token}{', lost' if hold.is_lost() else ''}"
 
 
 def checked_ttl(ttl: float, name: str = "ttl") -> float:
     """Return `ttl` as a float; raise `ConfigError` if it is not a valid number of seconds."""
-    number = seconds(name, ttl)
-    if number >= 3e9:
+    if (number := seconds(name, ttl)) >= 3e9:
         raise refused(name, ttl, "less than 3e9 seconds")
     return number
 

@@ -10,6 +10,9 @@ from coterie._cluster.client.arguments import checked_name, text
 from coterie._cluster.client.values import Key, Value
 from coterie.exceptions import ConfigError
 
+#: The start of a range, its end, and whether the start is a prefix instead.
+Bounds = tuple[Key, Key | None, bool]
+
 
 def home_of(kind: str, name: str) -> str:
     """Return the prefix of all keys of a queue, a barrier or the like."""
@@ -54,11 +57,8 @@ def watched_keys(prefix: Key, key: Key | None, *, exact: bool) -> tuple[Key, boo
     return key, False
 
 
-def range_arguments(prefix: Key, start: Key | None, end: Key | None) -> tuple[Key, Key | None, bool]:
-    """Return the start of a range, its end, and whether the start is a prefix instead.
-
-    With a prefix and a start or an end, the range is their intersection.
-    """
+def range_arguments(prefix: Key, start: Key | None, end: Key | None) -> Bounds:
+    """Return the bounds of the keys that have `prefix` and are also between `start` and `end`."""
     if start is None and end is None:
         return prefix, None, True
     first = encoded(prefix)
@@ -66,10 +66,9 @@ def range_arguments(prefix: Key, start: Key | None, end: Key | None) -> tuple[Ke
     return max(first, encoded(start or b"")), min(ends, default=None), False
 
 
-def keys_after(
-    last: bytes, begin: Key, end: Key | None, *, is_prefix: bool, descending: bool
-) -> tuple[Key, Key | None, bool]:
-    """Return the arguments for the rest of a range after the key `last` was read."""
+def keys_after(last: bytes, bounds: Bounds, *, descending: bool) -> Bounds:
+    """Return the bounds of the rest of a range after the key `last` was read."""
+    begin, end, is_prefix = bounds
     # The end of a range is exclusive, so `last` itself is not read again.
     if descending:
         return begin, last, False

@@ -111,27 +111,26 @@ class ClientCore(_Requests):
             raise StoppedError("stopped: the client is closed")
         return self._queue, loop.create_future()
 
+    def start(self, method: Callable[..., object], *arguments: object) -> asyncio.Future[Any]:
+        """Like `ask`, for a compiled method that takes the destination of its answer as a separate argument."""
+        to = self.expect()
+        method(*arguments, to)
+        return to[1]
+
     def _enter(self, loop: asyncio.AbstractEventLoop) -> None:
         if self.loop is not None:
             raise RuntimeError(
                 "this client belongs to another event loop; connect in each loop that needs one"
             )
         self.loop, self._queue = loop, _coterie.ClientQueue()
-        # Answers come through a pipe. `call_soon_threadsafe` would make the client's thread wait for the GIL,
-        # and that thread must renew leases in time.
+        # Answers come through a pipe. With `call_soon_threadsafe`, the client's Rust thread would have to wait for
+        # the GIL, and could renew leases too late.
         loop.add_reader(self._queue.fileno(), _deliver, loop, self._queue, weakref.ref(self))
         self._detach = weakref.finalize(self, _remove_reader, weakref.ref(loop), self._queue.fileno())
         self._detach.atexit = False
 
     async def acquire(
-        self,
-        name: Key,
-        value: Value,
-        ttl: float,
-        wait: float | None,
-        timeout: float,
-        *,
-        purpose: str = "lock",
+        self, name: Key, value: Value, ttl: float, wait: float | None, timeout: float, purpose: str = "lock"
     ) -> _CompiledHold | None:
         """Acquire a lock, or return None after `wait` seconds. Canceling the task removes it from the lock's queue."""
         to = self.expect()
@@ -149,11 +148,9 @@ class ClientCore(_Requests):
             queueing.cancel()
             # Cancel the future. Otherwise a late grant would stay in it, and the traceback would keep the lock held.
             future.cancel()
-            if future.done() and not future.cancelled() and future.exception() is None:
-                # The lock was granted just before the cancellation.
-                hold = future.result()
-                if hold is not None:
-                    hold.release((timeout, *self.expect()))
+            # The lock may have been granted just before the cancellation.
+            if not future.cancelled() and future.exception() is None and (hold := future.result()):
+                hold.release((timeout, *self.expect()))
             raise
         return None if hold is None else _CompiledHold(self, hold)
 
@@ -166,9 +163,7 @@ class ClientCore(_Requests):
     async def close(self) -> None:
         """Close the client. No further calls are accepted."""
         with contextlib.suppress(StoppedError):
-            to = self.expect()
-            self.compiled.close(to)
-            await to[1]
+            await self.start(self.compiled.close)
         if self.loop is not None:
             self._detach()
         self._queue = None
@@ -195,9 +190,8 @@ def _remove_reader(reference: weakref.ref[asyncio.AbstractEventLoop], descriptor
 
 class _CompiledHold:
     def __init__(self, core: ClientCore, compiled: _coterie.ClientHold) -> None:
-        self._core, self._compiled = core, compiled
+        self._core, self._compiled, self.is_lost = core, compiled, compiled.is_lost
         self.token, self.key, self.lease = compiled.token, compiled.key, compiled.lease
-        self.is_lost = compiled.is_lost
         self._loss: asyncio.Future[bool] | None = None
 
     def release(self, timeout: float) -> Awaitable[bool | None]:
@@ -205,16 +199,14 @@ class _CompiledHold:
 
     def lost(self) -> asyncio.Future[bool]:
         """Return a future that is done when the lock is lost."""
-        to = self._core.expect()
-        self._compiled.wait_lost(None, to)
-        return to[1]
+        return self._core.start(self._compiled.wait_lost, None)
 
     async def wait_lost(self, timeout: float | None) -> bool:
         # All waits share one future, because the compiled client keeps each future until the lock is lost.
         if self._loss is None:
             self._loss = self.lost()
         done, _ = await asyncio.wait([self._loss], timeout=timeout)
-        # The clock is checked too, because the thread that reports a loss may not have run yet.
+        # `is_lost` checks the clock, in case the thread that reports the loss has not run yet.
         return bool(done) or self.is_lost()
 
 
@@ -229,19 +221,15 @@ class _CompiledWatch:
         return self._compiled.next_revision
 
     async def begun(self) -> None:
-        to = self._core.expect()
-        self._compiled.begun(to)
+        begun = self._core.start(self._compiled.begun)
         try:
-            await asyncio.wait_for(to[1], self._core.timeout)
+            await asyncio.wait_for(begun, self._core.timeout)
         except TimeoutError:
             raise UnavailableError("the watch could not start in time: no quorum answered") from None
 
     async def next(self, timeout: float | None) -> _Batch:
-        future = self._late
-        if future is None:
-            to = self._core.expect()
-            self._late = future = to[1]
-            self._compiled.next(None, to)
+        future: asyncio.Future[_Batch] = self._late or self._core.start(self._compiled.next, None)
+        self._late = future
         try:
             done, _ = await asyncio.wait([future], timeout=timeout)
             if not done:
@@ -253,8 +241,7 @@ class _CompiledWatch:
         except asyncio.CancelledError:
             if self._compiled.cancel():
                 self._late = None
-            # Retrieve a late error, which asyncio would otherwise log if the event loop ends now.
-            future.add_done_callback(lambda late: late.cancelled() or late.exception())
+            future.add_done_callback(_ignore_error)  # the event loop may end before the next call
             raise  # a batch that is already on its way stays in `_late`, for the next call
         self._late = None
         return future.result()
@@ -273,9 +260,8 @@ class BackendCore(_Requests):
         self._abandoned: set[asyncio.Future[object]] = set()
 
     def awaitable(self, name: str) -> Callable[..., Awaitable[object]]:
-        return functools.partial(
-            self._change if name in _CHANGES else _in_thread, getattr(self._backend, name)
-        )
+        method = getattr(self._backend, name)
+        return functools.partial(self._change if name in _CHANGES else _in_thread, method)
 
     def close(self) -> Awaitable[None]:
         return _in_thread(self._backend.close)
@@ -292,23 +278,12 @@ class BackendCore(_Requests):
         except asyncio.CancelledError:
             if not change.done():
                 self._abandoned.add(change)
-                change.add_done_callback(self._forget)
+                change.add_done_callback(self._abandoned.discard)
+                change.add_done_callback(_ignore_error)
             raise
 
-    def _forget(self, change: asyncio.Future[object]) -> None:
-        self._abandoned.discard(change)
-        if not change.cancelled():
-            change.exception()  # retrieve the exception, or asyncio would log it
-
     async def acquire(
-        self,
-        name: Key,
-        value: Value,
-        ttl: float,
-        wait: float | None,
-        timeout: float,
-        *,
-        purpose: str = "lock",
+        self, name: Key, value: Value, ttl: float, wait: float | None, timeout: float, purpose: str = "lock"
     ) -> _BackendHold | None:
         """Acquire a lock, or return None after `wait` seconds. A canceled task soon leaves the queue."""
         stop = threading.Event()
@@ -348,9 +323,8 @@ class BackendCore(_Requests):
 
 class _BackendHold:
     def __init__(self, hold: cores.Hold) -> None:
-        self._hold = hold
+        self._hold, self.is_lost = hold, hold.is_lost
         self.token, self.key, self.lease = hold.token, hold.key, hold.lease
-        self.is_lost = hold.is_lost
 
     def release(self, timeout: float) -> Awaitable[bool | None]:
         return _in_thread(self._hold.release, timeout)
@@ -409,6 +383,12 @@ class _BackendWatch:
         self._is_closed = True
         if self._watch is not None:
             self._watch.close()
+
+
+def _ignore_error(future: asyncio.Future[_T]) -> None:
+    """Retrieve the exception of a future that nobody awaits, so that asyncio does not log it."""
+    if not future.cancelled():
+        future.exception()
 
 
 def _in_thread(call: Callable[_P, _T], *arguments: _P.args, **named: _P.kwargs) -> asyncio.Future[_T]:

@@ -84,8 +84,7 @@ class KeyValue(keyvalue.KeyValue):
         self.delete(prefix="")
 
     def __getitem__(self, key: Key) -> bytes:
-        value = self.get(key)
-        if value is None:
+        if (value := self.get(key)) is None:
             raise KeyError(key)
         return value
 

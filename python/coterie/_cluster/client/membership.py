@@ -47,13 +47,14 @@ class Retries:
     def __init__(self, change: Change, timeout: float) -> None:
         now = time.monotonic()
         self._until, self._settled = now + timeout, now + min(timeout, _SETTLING)
-        # A promotion is refused until the observer has caught up, so it is retried for the whole timeout.
+        # With `_settles`, a leader's refusal is retried only for `_SETTLING` seconds. A promotion is retried for the
+        # whole timeout, because the leader refuses it until the observer has caught up.
         self._settles, self._may_demote = change != "promote", change == "remove"
 
     def must_demote(self, known: Sequence[MemberInfo], member_id: MemberName) -> bool:
         """Return whether the member to remove is the leader, and one of several voters.
 
-        The answer to a leader's own removal gets lost. A demoted leader instead picks an up-to-date successor.
+        Such a leader is demoted first, which makes it pick a successor. Otherwise its removal would get no answer.
         """
         voters = [member for member in known if member.vote is not None]
         leads = any(member.leads and member.id == member_id for member in voters)

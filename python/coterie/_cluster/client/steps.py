@@ -83,12 +83,8 @@ class Conditional(Steps, Requester[_Core]):
         comparison
             The operator between the key's actual property (left) and the given one (right).
         """
-        properties: dict[str, Any] = {
-            "value": value,
-            "version": version,
-            "create_revision": create_revision,
-            "mod_revision": mod_revision,
-        }
+        numbers = {"version": version, "create_revision": create_revision, "mod_revision": mod_revision}
+        properties: dict[str, Any] = {"value": value, **numbers}
         given = {name: expected for name, expected in properties.items() if expected is not None}
         if exists is not None:
             if given or comparison != "==":
@@ -102,9 +98,8 @@ class Conditional(Steps, Requester[_Core]):
                 "require() needs exactly one condition: value, exists, version, create_revision or mod_revision"
             )
         [(what, expected)] = given.items()
-        if what != "value":
-            expected = whole_number(what, expected)
-        self._compares.append((what, comparison, key, False, frozen(expected)))
+        checked = whole_number(what, expected) if what in numbers else frozen(expected)
+        self._compares.append((what, comparison, key, False, checked))
         return self
 
     @property

@@ -138,6 +138,7 @@ class Reply(Generic[_T]):
 # The background threads, which may be waiting in compiled code, and the functions that end their waiting.
 _spawned: dict[Thread, Callable[[], None] | None] = {}
 _is_exiting = [False]
+_at_exit_once: Callable[..., object] = functools.cache(atexit.register)
 
 
 def spawn(function: Callable[[*_Ts], None], *arguments: *_Ts, end: Callable[[], None] | None = None) -> None:
@@ -190,7 +191,8 @@ def run_later(
             reply.take(delay)
         function()
 
-    _register_end_of_delays()
+    # Register on first use: `atexit` runs the newest handler first, and this one must run before members close.
+    _at_exit_once(_end_delays)
     spawn(run, end=(end := _EndOfDelay(reply, is_progressing)))
     return end
 
@@ -203,12 +205,6 @@ class _EndOfDelay:
 
     def __call__(self) -> None:
         self._reply.give(None)
-
-
-@functools.cache
-def _register_end_of_delays() -> None:
-    # Register on first use: `atexit` runs the newest handler first, and this one must run before members close.
-    atexit.register(_end_delays)
 
 
 def _end_delays() -> None:

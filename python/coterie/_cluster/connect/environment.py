@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import os
 import re
@@ -64,15 +65,6 @@ def variable(name: str) -> str | None:
     return os.environ.get(f"COTERIE_{name}") or None
 
 
-def cluster_url() -> str:
-    """Return the address in ``COTERIE_URL``, for a program that passes no address."""
-    if (url := variable("URL")) is None:
-        raise ConfigError(
-            "connect() needs an address: pass one, such as coterie://host:7433, or set COTERIE_URL"
-        )
-    return url
-
-
 def completed(url: str, **options: object) -> dict[str, Any]:
     """Return the options for a client of `url`, with omitted options filled in from the environment."""
     readers: dict[str, Callable[[str], object]] = {"timeout": _seconds, "grace": _seconds, "tls": _tls}
@@ -92,11 +84,9 @@ def _seconds(name: str) -> float | None:
         return None
     if name == "GRACE" and value.lower() == "none":
         return False
-    try:
+    with contextlib.suppress(ValueError):
         if (number := float(value)) > 0 or (number == 0 and name == "GRACE"):
             return number
-    except ValueError:
-        pass
     raise ConfigError(f"COTERIE_{name} is {value!r}; it must be a positive number of seconds")
 
 

@@ -7,32 +7,21 @@ import os
 import re
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal
 
 from coterie import _coterie
 from coterie._base.address import Address, wrong_address
 from coterie._cluster.client.arguments import File, certificates, seconds, secret_source, text
-from coterie._cluster.client.connections import refuse_pickling
+from coterie._cluster.client.connections import Origin, PortableClient, refuse_pickling
 from coterie._cluster.client.cores import Capabilities, StoppableCore
-from coterie._cluster.connect.environment import SecretLines
+from coterie._cluster.connect.environment import SecretLines, completed, secret_in, variable
 from coterie.exceptions import ConfigError
 
 _FORM = "coterie://host:port,host:port"
 _LOOPBACK = re.compile(r"(localhost|127\.[\d.]+|\[::1\]):\d+")
-
-
-class _Backend(NamedTuple):
-    """Describes a backend without importing it."""
-
-    module: str
-    class_name: str
-    has_leases: bool = False
-
-
-_ETCD = _Backend("etcd.locks", "EtcdCore", has_leases=True)
-_FILES = _Backend("files", "FilesCore")
-_REDIS = _Backend("redis.locks", "RedisCore")
-_ZOOKEEPER = _Backend("zookeeper.locks", "ZookeeperCore")
+# The module and the class of each scheme's backend. The module is imported on first use.
+_ETCD, _FILES = ("etcd.locks", "EtcdCore"), ("files", "FilesCore")
+_REDIS, _ZOOKEEPER = ("redis.locks", "RedisCore"), ("zookeeper.locks", "ZookeeperCore")
 _BACKENDS = {"etcd": _ETCD, "file": _FILES, "redis": _REDIS, "shm": _FILES, "zookeeper": _ZOOKEEPER}
 _BACKENDS |= {"etcds": _ETCD, "rediss": _REDIS, "zookeepers": _ZOOKEEPER}
 # The schemes that support TLS.
@@ -42,6 +31,19 @@ _ENCRYPTED = ("coterie", "etcds", "rediss", "zookeepers")
 # All client and member objects refer to one of these types, so pickling any of them raises the same error.
 for _kind in (_coterie.ClientCore, _coterie.ClientHold, _coterie.ClientWatch, _coterie.MemberCore):
     copyreg.pickle(_kind, refuse_pickling)
+
+
+def origin_for(kind: type[PortableClient], url: str | None, **options: object) -> Origin:
+    """Return the origin of a client for the arguments of `connect`, completed from the environment."""
+    if url is None:
+        if (url := variable("URL")) is None:
+            raise ConfigError(
+                "connect() needs an address: pass one, such as coterie://host:7433, or set COTERIE_URL"
+            )
+        options = completed(url, **options)
+    elif options["secret"] is None and options["tls"] is None and _leaves_machine(url):
+        options["secret"] = secret_in("COTERIE_SECRET")  # `Member` reads the same variable
+    return Origin(kind, url, anchored(options))
 
 
 def open_core(
@@ -75,8 +77,8 @@ def open_core(
             raise ConfigError(
                 f"{scheme}:// does not use TLS: tls= can be used only with {', '.join(_ENCRYPTED)}"
             )
-        backend = _BACKENDS[scheme]
-        kind = getattr(import_module(f"coterie._cluster.backends.{backend.module}"), backend.class_name)
+        module, name = _BACKENDS[scheme]
+        kind = getattr(import_module(f"coterie._cluster.backends.{module}"), name)
         copyreg.pickle(kind, refuse_pickling)
         core: StoppableCore = kind(str(url), timeout, tls)
         return core
@@ -108,11 +110,11 @@ def capabilities_of(url: str) -> Capabilities:
     """Return the capabilities of the core for an address."""
     scheme = str(url).partition(":")[0]
     if scheme in _BACKENDS:
-        return Capabilities(scheme, has_leases=_BACKENDS[scheme].has_leases)
+        return Capabilities(scheme, has_leases=_BACKENDS[scheme] is _ETCD)
     return Capabilities(scheme, has_leases=True, has_members=True, is_in_memory=scheme == "memory")
 
 
-def leaves_machine(url: str) -> bool:
+def _leaves_machine(url: str) -> bool:
     """Return whether `url` names a host other than localhost or a loopback address, without resolving names."""
     return str(url).startswith("coterie://") and not all(map(_LOOPBACK.fullmatch, member_addresses(url)))
 

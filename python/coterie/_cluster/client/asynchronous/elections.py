@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import AsyncIterator
 
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import request_timeout, wait_timeout
+from coterie._cluster.client.arguments import wait_timeout
 from coterie._cluster.client.asynchronous.locks import Lost
 from coterie._cluster.client.asynchronous.watches import Watch
 from coterie._cluster.client.bases import BaseElection
@@ -58,9 +58,8 @@ class Election(BaseElection[Core, Hold]):
         # A second campaign would wait forever behind this object's own leadership.
         if self._holds.is_held():
             raise RuntimeError(f"this object is already the leader of {shown(self._name)}")
-        hold = await self._core.acquire(
-            self._name, value, self._ttl, wait_timeout(timeout), self._request_seconds, purpose="election"
-        )
+        wait = wait_timeout(timeout)
+        hold = await self._core.acquire(self._name, value, self._ttl, wait, self._timeout, purpose="election")
         if hold is None:
             return None
         self._holds.add(owner(), hold)
@@ -77,12 +76,12 @@ class Election(BaseElection[Core, Hold]):
         hold = self._leading()
         # Drop the hold before sending the request, so that this object stops leading even if no member answers.
         self._holds.take(owner())
-        if await hold.release(self._request_seconds) is False:
+        if await hold.release(self._timeout) is False:
             raise lost_error(self._name, hold.token)
 
     async def leader(self, *, timeout: float | None = None) -> Leader | None:
         """Return the present leader; None when there is none."""
-        return leader_of(await self._core.holder(self._name, request_timeout(timeout, self._request_seconds)))
+        return leader_of(await self._core.holder(self._name, self._wait(timeout)))
 
     async def observe(self) -> AsyncIterator[Leader | None]:
         """Yield the present leader, and then the new leader after each change; None while there is none.
@@ -91,19 +90,18 @@ class Election(BaseElection[Core, Hold]):
         closed or discarded.
         """
         # The watch begins before the first read, so that no change falls between the two.
-        start = first_revision(self._core, None, self._request_seconds)
+        start = first_revision(self._core, None, self._timeout)
         async with Watch(self._core.watch_queue(self._name, start)) as watch:
             known = await self.leader()
             yield known
             while await watch.next_batch():
                 # Read the leader again, because an event may only mean that a candidate has joined or left.
-                leader = await self._leader_after_outage()
-                if leader != known:
+                if (leader := await self._leader_after_outage()) != known:
                     known = leader
                     yield leader
 
     async def _leader_after_outage(self) -> Leader | None:
         while True:
-            # No pause is needed: the error comes only after the client's timeout.
+            # The loop needs no pause, because each failed read has already waited for the client's timeout.
             with contextlib.suppress(UnavailableError):
                 return await self.leader()

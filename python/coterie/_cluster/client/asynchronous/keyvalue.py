@@ -124,8 +124,7 @@ class KeyValue(Requester[Core]):
         CompactedError
             If the history of that revision was discarded.
         """
-        if revision is not None:
-            revision = whole_number("revision", revision)
+        revision = None if revision is None else whole_number("revision", revision)
         fields = await self._core.entry(key, revision, self._wait(timeout))
         return None if fields is None else Entry(*fields)
 
@@ -166,32 +165,26 @@ class KeyValue(Requester[Core]):
         CompactedError
             If the history of that revision was discarded.
         """
-        if limit is not None:
-            limit = whole_number("limit", limit)
-        if revision is not None:
-            revision = whole_number("revision", revision)
-        entries = Entries()
-        begin, stop, is_prefix = range_arguments(prefix, start, end)
+        limit = None if limit is None else whole_number("limit", limit)
+        revision = None if revision is None else whole_number("revision", revision)
+        entries, bounds = Entries(), range_arguments(prefix, start, end)
         while True:
             # The core treats a limit of 0 as no limit, so the caller's `limit=0` becomes a count-only request.
             left = 0 if limit is None else limit - len(entries)
             part, more, _, seen = await self._core.range(
-                begin, stop, is_prefix, left, descending, keys_only, limit == 0, revision, self._wait(timeout)
+                *bounds, left, descending, keys_only, limit == 0, revision, self._wait(timeout)
             )
             entries += [Entry(*entry) for entry in part]
             # Later parts are read as of the same revision, so that concurrent writes do not mix into the result.
             revision = entries.revision = seen if revision is None else revision
             if not more or not part or len(entries) == limit:
                 return entries
-            begin, stop, is_prefix = keys_after(
-                part[-1][0], begin, stop, is_prefix=is_prefix, descending=descending
-            )
+            bounds = keys_after(part[-1][0], bounds, descending=descending)
 
     async def count(self, prefix: Key = "", *, timeout: float | None = None) -> int:
         """Return the number of keys that begin with `prefix`."""
-        _, _, count, _ = await self._core.range(
-            prefix, None, True, 0, False, False, True, None, self._wait(timeout)
-        )
+        wait = self._wait(timeout)
+        _, _, count, _ = await self._core.range(prefix, None, True, 0, False, False, True, None, wait)
         return count
 
     async def delete(
@@ -201,12 +194,7 @@ class KeyValue(Requester[Core]):
         return await self._core.delete(*chosen_keys(key, prefix), self._wait(timeout))
 
     async def compare_and_swap(
-        self,
-        key: Key,
-        expected: Value | Entry | None,
-        value: Value | None,
-        *,
-        timeout: float | None = None,
+        self, key: Key, expected: Value | Entry | None, value: Value | None, *, timeout: float | None = None
     ) -> bool:
         """Set a key to `value` (None: delete the key) if it is as expected, and return whether it was.
 

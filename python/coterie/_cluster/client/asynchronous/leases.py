@@ -58,9 +58,8 @@ class KeyLease(BaseLease[Core, Hold]):
         self._check_process()
         if self._hold.is_lost():
             raise lost_error(self._name, self._hold.token)
-        wait = self._wait(timeout)
         try:
-            revision = await self._core.put(key, value, self._hold.lease, wait)
+            revision = await self._core.put(key, value, self._hold.lease, self._wait(timeout))
         except RequestError as error:
             # The lease has expired, although no renewal has reported that yet.
             if "the lease does not exist" in str(error):
@@ -72,7 +71,7 @@ class KeyLease(BaseLease[Core, Hold]):
     async def release(self) -> None:
         """Delete the keys, except those that somebody else has set since."""
         self._check_process()
-        # Delete the keys explicitly. Releasing the lock does not end its lease, which other locks may share.
+        # Delete the keys explicitly, because releasing `_hold` does not end its lease: other locks may share the lease.
         for key, revision in [*self._revisions.items()]:
             if revision is None:
                 await self._core.delete(key, False, self._timeout)
@@ -115,9 +114,8 @@ async def open_lease(
     purpose = "lease" if outlasts_outages else "lock"
     hold = await core.acquire(name, b"", checked_ttl(ttl), timeout, timeout, purpose=purpose)
     if hold is None:
-        raise UnavailableError(
-            f"no lease within {timeout:g} seconds: {core.trouble() or 'the cluster is slow'}"
-        )
+        why = core.trouble() or "the cluster is slow"
+        raise UnavailableError(f"no lease within {timeout:g} seconds: {why}")
     if not hold.lease:
         await hold.release(timeout)
         raise RequestError(NO_LEASES)

@@ -47,19 +47,15 @@ class _Lock(BaseLock[Core, Hold]):
     _owner = staticmethod(owner)
     # The kind of lock to request, and the value of the lock's key if the client does not use `Labels`.
     _purpose, _value = "lock", b""
+    # The acquisition counts of an `RLock`; None if the lock is not reentrant.
+    _state: Reentrance[Lock] | None = None
 
     def __init__(
-        self,
-        core: Core,
-        name: Key,
-        ttl: float,
-        timeout: float | None,
-        request_seconds: float,
-        labels: Labels | None = None,
+        self, core: Core, name: Key, ttl: float, wait: float | None, timeout: float, labels: Labels | None
     ) -> None:
-        super().__init__(core, name, ttl, request_seconds)
-        # Seconds that `async with` waits for the lock.
-        self._timeout, self._labels = lock_timeout(timeout, blocking=True), labels
+        super().__init__(core, name, ttl, timeout)
+        # `_block_timeout` is how many seconds `async with` waits for the lock. `_timeout` limits each request.
+        self._block_timeout, self._labels = lock_timeout(wait, blocking=True), labels
         self._scopes = Scopes()
 
     @property
@@ -86,7 +82,7 @@ class _Lock(BaseLock[Core, Hold]):
         wait, labels, began = lock_timeout(timeout, blocking=blocking), self._labels, time.monotonic()
         value = self._value if labels is None else labels.new()
         while hold := await self._core.acquire(
-            self._name, value, self._ttl, wait, self._request_seconds, purpose=self._purpose
+            self._name, value, self._ttl, wait, self._timeout, purpose=self._purpose
         ):
             if labels is None or labels.is_valid(hold.key, value):
                 self._holds.add(owner(), hold)
@@ -94,7 +90,7 @@ class _Lock(BaseLock[Core, Hold]):
             # The members are too old for labels, so release the lock and ask again without one. If the release fails,
             # the client retries it in the background.
             with contextlib.suppress(CoterieError):
-                await hold.release(self._request_seconds)
+                await hold.release(self._timeout)
             value, wait = b"", wait and max(began + wait - time.monotonic(), 0.0)
         self._holds.was_refused = True
         return False
@@ -111,28 +107,27 @@ class _Lock(BaseLock[Core, Hold]):
         UnknownOutcomeError, UnavailableError
             If no quorum answered in time. The client keeps trying to release the lock in the background.
         """
-        hold = self._holds.take(owner())
-        if hold is None:
+        if (hold := self._holds.take(owner())) is None:
             raise RuntimeError("release unlocked lock")
-        if await hold.release(self._request_seconds) is False:
+        if await hold.release(self._timeout) is False:
             raise lost_error(self._name, hold.token)
 
     async def __aenter__(self) -> Self:
-        if self._timeout is None:
+        if self._block_timeout is None:
             await self.acquire()
-        elif not await self.acquire(timeout=self._timeout):
-            raise timeout_error(self._name, self._timeout, self._core.trouble())
-        if self._is_outermost():
+        elif not await self.acquire(timeout=self._block_timeout):
+            raise timeout_error(self._name, self._block_timeout, self._core.trouble())
+        # Of an `RLock`'s nested blocks, only the outermost one is canceled when the lock is lost.
+        if self._state is None or self._state.counts.get(owner()) == 1:
             self._scopes.enter(self._acquired())
         return self
-
-    def _is_outermost(self) -> bool:
-        """Return whether the next release frees the lock. Only such a block is canceled when the lock is lost."""
-        return True
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if self._state is not None and self._state.counts.get(owner()) != 1:  # an inner block of an `RLock`
+            await self.release()
+            return
         # Read the token first, because after the release `token` may belong to another caller that shares this object.
         token, was_cancelled = self.token, self._scopes.leave(kind)
         try:
@@ -208,9 +203,9 @@ class Semaphore(Lock):
     _purpose = "permit"
 
     def __init__(
-        self, core: Core, name: Key, permits: int, ttl: float, timeout: float | None, request_seconds: float
+        self, core: Core, name: Key, permits: int, ttl: float, wait: float | None, timeout: float
     ) -> None:
-        super().__init__(core, name, ttl, timeout, request_seconds)
+        super().__init__(core, name, ttl, wait, timeout, None)
         self._permits = whole_number("permits", permits, least=1)
         # The members check that all holders use the same number of permits.
         self._value = str(self._permits).encode()
@@ -270,15 +265,9 @@ class RWLock:
     """
 
     def __init__(
-        self,
-        core: Core,
-        name: Key,
-        ttl: float,
-        timeout: float | None,
-        request_seconds: float,
-        labels: Labels | None = None,
+        self, core: Core, name: Key, ttl: float, wait: float | None, timeout: float, labels: Labels | None
     ) -> None:
-        self._arguments = core, checked_name(name), checked_ttl(ttl), timeout, request_seconds, labels
+        self._arguments = core, checked_name(name), checked_ttl(ttl), wait, timeout, labels
 
     @property
     def name(self) -> Key:
@@ -310,7 +299,7 @@ class RecipeLock(Lock):
 
     async def release_within(self, timeout: float) -> None:
         """Release the lock, and limit this and later requests to `timeout` seconds."""
-        self._request_seconds = timeout
+        self._timeout = timeout
         await self.release()
 
 
@@ -332,10 +321,12 @@ class RLock(_Lock):
     True False
     """
 
+    _state: Reentrance[Lock]
+
     def __init__(self, state: Reentrance[Lock], timeout: float | None) -> None:
-        # Use the settings, acquisitions and scopes of the shared lock. Only the timeout belongs to this object.
+        # Use the settings, acquisitions and scopes of the shared lock. Only `_block_timeout` is this object's own.
         vars(self).update(vars(state.lock))
-        self._state, self._timeout = state, lock_timeout(timeout, blocking=True)
+        self._state, self._block_timeout = state, lock_timeout(timeout, blocking=True)
 
     async def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
         """Acquire the lock, or acquire it once more if this task owns it; return whether that succeeded.
@@ -347,34 +338,21 @@ class RLock(_Lock):
         LockLostError
             If this task owns the lock and has lost it.
         """
-        state, me = self._state, owner()
-        if me in state.counts:
+        if owner() in self._state.counts:
             # Incrementing the count would report success for a lock that another client may hold.
             if self.lost.is_set():
                 raise lost_error(self._name, self.token)
         elif not await super().acquire(blocking, timeout):
             return False
-        state.count(me, 1)
+        self._state.count(owner(), 1)
         return True
 
     async def release(self) -> None:
         """Undo one acquisition; the last one releases the lock to the next client. See `Lock.release`."""
-        state, me = self._state, owner()
-        if me not in state.counts:
+        if owner() not in self._state.counts:
             raise RuntimeError("cannot release un-acquired lock")
-        if not state.count(me, -1):
+        if not self._state.count(owner(), -1):
             await super().release()
-
-    def _is_outermost(self) -> bool:
-        return self._state.counts.get(owner()) == 1
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if self._is_outermost():
-            await super().__aexit__(kind, error, trace)
-        else:
-            await self.release()
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({shown(self.name)}, count={sum(self._state.counts.values())})"

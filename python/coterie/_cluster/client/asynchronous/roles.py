@@ -115,39 +115,27 @@ class Roles:
         """Allow everything to all clients again. The rules are kept."""
         await self._change(lambda present: setattr(present, "is_on", False))
 
-    def _check_backend(self) -> None:
-        if not self._capabilities.has_members:
-            raise RequestError(
-                f"roles exist only in Coterie's members: with {self._capabilities.scheme}://, use the access control of that service"
-            )
-
     async def _read(self) -> Rules:
-        self._check_backend()
+        self._capabilities.check_roles()
         return Rules.of(await self._kv.get(ROLES_KEY, b"off"))
 
     async def _change(self, change: Callable[[Rules], None]) -> None:
         """Change the rules, and begin again if somebody else has changed them meanwhile."""
-        self._check_backend()
+        self._capabilities.check_roles()
         while True:
             before = await self._kv.entry(ROLES_KEY)
             rules = Rules.of(before.value if before else b"off")
             change(rules)
-            # Under older semantics, the roles key would be an ordinary key that restricts nobody.
-            if await self._semantics() < _ROLES_FROM:
-                raise RequestError(
-                    "roles need format 4 on every member: upgrade the members that run an earlier release, and start none with a lower `format_version`"
-                )
+            if not self._capabilities.is_in_memory:  # an in-memory store has the latest format
+                await self._check_format()
             if await self._kv.compare_and_swap(ROLES_KEY, before, bytes(rules)):
                 return
 
-    async def _semantics(self) -> int:
-        """Return the semantics version. A new cluster increases it shortly after its first election."""
-        version = _ROLES_FROM if self._capabilities.is_in_memory else 0
-        # Poll for about a second in total. If the version is still too low after that, some member runs an earlier
-        # format.
+    async def _check_format(self) -> None:
+        """Raise an exception if the store would treat the roles as an ordinary key, which restricts nobody."""
+        version = 0
+        # Poll for about a second, because a new cluster increases its version shortly after its first election.
         for _ in range(20):
-            if version >= _ROLES_FROM:
-                break
             await sleep(0.05 if version else 0)
             try:
                 version = json.loads(await self._core.report(NO_RECORDS, self._timeout))["semantics"]
@@ -155,7 +143,11 @@ class Roles:
                 if NO_REPORT not in str(error):
                     raise
                 break
-        return version
+            if version >= _ROLES_FROM:
+                return
+        raise RequestError(
+            "roles need format 4 on every member: upgrade the members that run an earlier release, and start none with a lower `format_version`"
+        )
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} of a cluster: rights() asks for them>"

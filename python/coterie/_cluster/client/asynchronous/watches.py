@@ -42,8 +42,7 @@ class Watch(BaseWatch[WatchCore]):
 
     async def __anext__(self) -> Event:
         while not self._ready:
-            batch = await self._core.next(None)
-            if batch is None:
+            if (batch := await self._core.next(None)) is None:
                 raise StopAsyncIteration
             self._ready.extend(events_of(batch))
         return self._ready.popleft()

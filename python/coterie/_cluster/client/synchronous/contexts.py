@@ -5,11 +5,11 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from coterie._cluster.client.bases import Requester
+from coterie._cluster.client.bases import ClientState
 from coterie._cluster.client.cores import Capabilities, Core
 from coterie._cluster.client.holders import Labels
 from coterie._cluster.client.mapping import KeyValue
-from coterie._cluster.client.synchronous.locks import RecipeLock
+from coterie._cluster.client.synchronous.locks import Lock, RecipeLock
 from coterie._cluster.client.values import Status, status_of
 
 
@@ -32,15 +32,11 @@ class Context(NamedTuple):
         return status_of(self.core.member_status(timeout), self.core.store_status(timeout))
 
 
-class BaseClient(Requester[Core]):
+class BaseClient(ClientState[Core, Lock]):
     """The base class of `coterie.client.Client`."""
 
-    def __init__(self, core: Core, timeout: float, capabilities: Capabilities) -> None:
-        super().__init__(core, timeout)
-        self._capabilities = capabilities
-        # Label locks only on Coterie's own members. On other backends, third-party software such as etcd's
-        # election API may read a lock's value.
-        self._labels = Labels() if capabilities.has_members else None
+    def __init__(self, url: str, core: Core, timeout: float, capabilities: Capabilities) -> None:
+        super().__init__(url, core, timeout, capabilities)
         self.kv = KeyValue(core, timeout)
 
     def _context(self) -> Context:

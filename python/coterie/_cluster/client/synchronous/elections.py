@@ -7,7 +7,7 @@ import contextlib
 from collections.abc import Iterator
 
 from coterie._base.exports import public
-from coterie._cluster.client.arguments import request_timeout, wait_timeout
+from coterie._cluster.client.arguments import wait_timeout
 from coterie._cluster.client.bases import BaseElection
 from coterie._cluster.client.cores import Core, Hold
 from coterie._cluster.client.holds import lost_error, shown
@@ -56,9 +56,8 @@ class Election(BaseElection[Core, Hold]):
         # A second campaign would wait forever behind this object's own leadership.
         if self._holds.is_held():
             raise RuntimeError(f"this object is already the leader of {shown(self._name)}")
-        hold = self._core.acquire(
-            self._name, value, self._ttl, wait_timeout(timeout), self._request_seconds, purpose="election"
-        )
+        wait = wait_timeout(timeout)
+        hold = self._core.acquire(self._name, value, self._ttl, wait, self._timeout, purpose="election")
         if hold is None:
             return None
         self._holds.add(owner(), hold)
@@ -75,12 +74,12 @@ class Election(BaseElection[Core, Hold]):
         hold = self._leading()
         # Drop the hold before sending the request, so that this object stops leading even if no member answers.
         self._holds.take(owner())
-        if hold.release(self._request_seconds) is False:
+        if hold.release(self._timeout) is False:
             raise lost_error(self._name, hold.token)
 
     def leader(self, *, timeout: float | None = None) -> Leader | None:
         """Return the present leader; None when there is none."""
-        return leader_of(self._core.holder(self._name, request_timeout(timeout, self._request_seconds)))
+        return leader_of(self._core.holder(self._name, self._wait(timeout)))
 
     def observe(self) -> Iterator[Leader | None]:
         """Yield the present leader, and then the new leader after each change; None while there is none.
@@ -89,19 +88,18 @@ class Election(BaseElection[Core, Hold]):
         closed or discarded.
         """
         # The watch begins before the first read, so that no change falls between the two.
-        start = first_revision(self._core, None, self._request_seconds)
+        start = first_revision(self._core, None, self._timeout)
         with Watch(self._core.watch_queue(self._name, start)) as watch:
             known = self.leader()
             yield known
             while watch.next_batch():
                 # Read the leader again, because an event may only mean that a candidate has joined or left.
-                leader = self._leader_after_outage()
-                if leader != known:
+                if (leader := self._leader_after_outage()) != known:
                     known = leader
                     yield leader
 
     def _leader_after_outage(self) -> Leader | None:
         while True:
-            # No pause is needed: the error comes only after the client's timeout.
+            # The loop needs no pause, because each failed read has already waited for the client's timeout.
             with contextlib.suppress(UnavailableError):
                 return self.leader()

@@ -45,19 +45,15 @@ class _Lock(BaseLock[Core, Hold]):
     _owner = staticmethod(owner)
     # The kind of lock to request, and the value of the lock's key if the client does not use `Labels`.
     _purpose, _value = "lock", b""
+    # The acquisition counts of an `RLock`; None if the lock is not reentrant.
+    _state: Reentrance[Lock] | None = None
 
     def __init__(
-        self,
-        core: Core,
-        name: Key,
-        ttl: float,
-        timeout: float | None,
-        request_seconds: float,
-        labels: Labels | None = None,
+        self, core: Core, name: Key, ttl: float, wait: float | None, timeout: float, labels: Labels | None
     ) -> None:
-        super().__init__(core, name, ttl, request_seconds)
-        # Seconds that `with` waits for the lock.
-        self._timeout, self._labels = lock_timeout(timeout, blocking=True), labels
+        super().__init__(core, name, ttl, timeout)
+        # `_block_timeout` is how many seconds `with` waits for the lock. `_timeout` limits each request.
+        self._block_timeout, self._labels = lock_timeout(wait, blocking=True), labels
         self._scopes = Scopes()
 
     @property
@@ -84,7 +80,7 @@ class _Lock(BaseLock[Core, Hold]):
         wait, labels, began = lock_timeout(timeout, blocking=blocking), self._labels, time.monotonic()
         value = self._value if labels is None else labels.new()
         while hold := self._core.acquire(
-            self._name, value, self._ttl, wait, self._request_seconds, purpose=self._purpose
+            self._name, value, self._ttl, wait, self._timeout, purpose=self._purpose
         ):
             if labels is None or labels.is_valid(hold.key, value):
                 self._holds.add(owner(), hold)
@@ -92,7 +88,7 @@ class _Lock(BaseLock[Core, Hold]):
             # The members are too old for labels, so release the lock and ask again without one. If the release fails,
             # the client retries it in the background.
             with contextlib.suppress(CoterieError):
-                hold.release(self._request_seconds)
+                hold.release(self._timeout)
             value, wait = b"", wait and max(began + wait - time.monotonic(), 0.0)
         self._holds.was_refused = True
         return False
@@ -109,28 +105,27 @@ class _Lock(BaseLock[Core, Hold]):
         UnknownOutcomeError, UnavailableError
             If no quorum answered in time. The client keeps trying to release the lock in the background.
         """
-        hold = self._holds.take(owner())
-        if hold is None:
+        if (hold := self._holds.take(owner())) is None:
             raise RuntimeError("release unlocked lock")
-        if hold.release(self._request_seconds) is False:
+        if hold.release(self._timeout) is False:
             raise lost_error(self._name, hold.token)
 
     def __enter__(self) -> Self:
-        if self._timeout is None:
+        if self._block_timeout is None:
             self.acquire()
-        elif not self.acquire(timeout=self._timeout):
-            raise timeout_error(self._name, self._timeout, self._core.trouble())
-        if self._is_outermost():
+        elif not self.acquire(timeout=self._block_timeout):
+            raise timeout_error(self._name, self._block_timeout, self._core.trouble())
+        # Of an `RLock`'s nested blocks, only the outermost one is canceled when the lock is lost.
+        if self._state is None or self._state.counts.get(owner()) == 1:
             self._scopes.enter(self._acquired())
         return self
-
-    def _is_outermost(self) -> bool:
-        """Return whether the next release frees the lock. Only such a block is canceled when the lock is lost."""
-        return True
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
+        if self._state is not None and self._state.counts.get(owner()) != 1:  # an inner block of an `RLock`
+            self.release()
+            return
         # Read the token first, because after the release `token` may belong to another caller that shares this object.
         token, was_cancelled = self.token, self._scopes.leave(kind)
         try:
@@ -200,9 +195,9 @@ class Semaphore(Lock):
     _purpose = "permit"
 
     def __init__(
-        self, core: Core, name: Key, permits: int, ttl: float, timeout: float | None, request_seconds: float
+        self, core: Core, name: Key, permits: int, ttl: float, wait: float | None, timeout: float
     ) -> None:
-        super().__init__(core, name, ttl, timeout, request_seconds)
+        super().__init__(core, name, ttl, wait, timeout, None)
         self._permits = whole_number("permits", permits, least=1)
         # The members check that all holders use the same number of permits.
         self._value = str(self._permits).encode()
@@ -259,15 +254,9 @@ class RWLock:
     """
 
     def __init__(
-        self,
-        core: Core,
-        name: Key,
-        ttl: float,
-        timeout: float | None,
-        request_seconds: float,
-        labels: Labels | None = None,
+        self, core: Core, name: Key, ttl: float, wait: float | None, timeout: float, labels: Labels | None
     ) -> None:
-        self._arguments = core, checked_name(name), checked_ttl(ttl), timeout, request_seconds, labels
+        self._arguments = core, checked_name(name), checked_ttl(ttl), wait, timeout, labels
 
     @property
     def name(self) -> Key:
@@ -299,7 +288,7 @@ class RecipeLock(Lock):
 
     def release_within(self, timeout: float) -> None:
         """Release the lock, and limit this and later requests to `timeout` seconds."""
-        self._request_seconds = timeout
+        self._timeout = timeout
         self.release()
 
 
@@ -318,10 +307,12 @@ class RLock(_Lock):
     True False
     """
 
+    _state: Reentrance[Lock]
+
     def __init__(self, state: Reentrance[Lock], timeout: float | None) -> None:
-        # Use the settings, acquisitions and scopes of the shared lock. Only the timeout belongs to this object.
+        # Use the settings, acquisitions and scopes of the shared lock. Only `_block_timeout` is this object's own.
         vars(self).update(vars(state.lock))
-        self._state, self._timeout = state, lock_timeout(timeout, blocking=True)
+        self._state, self._block_timeout = state, lock_timeout(timeout, blocking=True)
 
     def acquire(self, blocking: bool = True, timeout: float | None = None) -> bool:
         """Acquire the lock, or acquire it once more if this thread owns it; return whether that succeeded.
@@ -333,34 +324,21 @@ class RLock(_Lock):
         LockLostError
             If this thread owns the lock and has lost it.
         """
-        state, me = self._state, owner()
-        if me in state.counts:
+        if owner() in self._state.counts:
             # Incrementing the count would report success for a lock that another client may hold.
             if self.lost.is_set():
                 raise lost_error(self._name, self.token)
         elif not super().acquire(blocking, timeout):
             return False
-        state.count(me, 1)
+        self._state.count(owner(), 1)
         return True
 
     def release(self) -> None:
         """Undo one acquisition; the last one releases the lock to the next client. See `Lock.release`."""
-        state, me = self._state, owner()
-        if me not in state.counts:
+        if owner() not in self._state.counts:
             raise RuntimeError("cannot release un-acquired lock")
-        if not state.count(me, -1):
+        if not self._state.count(owner(), -1):
             super().release()
-
-    def _is_outermost(self) -> bool:
-        return self._state.counts.get(owner()) == 1
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> None:
-        if self._is_outermost():
-            super().__exit__(kind, error, trace)
-        else:
-            self.release()
 
     def __repr__(self) -> str:
         return f"{type(self).__name__}({shown(self.name)}, count={sum(self._state.counts.values())})"

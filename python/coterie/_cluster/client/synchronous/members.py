@@ -105,15 +105,13 @@ class Members(Requester[Core]):
                 if retries.must_demote(known, member):
                     self._ask_leader("demote", member, wait)
                     retries.note_demotion()
-                self._ask_leader(change, member, *more, wait)
+                return self._ask_leader(change, member, *more, wait)
             except (RequestError, ConfigError) as refusal:
                 if retries.are_over(refusal):
                     if isinstance(refusal, NotLeaderError):
                         name_leader(refusal, self.list())
                     raise
                 sleep(retries.interval)
-            else:
-                return
 
     def _ask_leader(self, change: str, *arguments: object) -> None:
         """Send a change to the leader, which alone accepts changes. The compiled client finds the leader."""

@@ -40,8 +40,7 @@ class Watch(BaseWatch[WatchCore]):
 
     def __next__(self) -> Event:
         while not self._ready:
-            batch = self._core.next(None)
-            if batch is None:
+            if (batch := self._core.next(None)) is None:
                 raise StopIteration
             self._ready.extend(events_of(batch))
         return self._ready.popleft()

@@ -5,12 +5,10 @@ from __future__ import annotations
 import builtins
 import functools
 import os
-import re
-import threading
 import weakref
 from collections.abc import Callable, Iterable
 from operator import methodcaller
-from typing import Any, Literal, Self, SupportsIndex, cast
+from typing import Any, Literal, Self, cast
 
 from coterie._base.exports import public
 from coterie._cluster.client.arguments import File, refused, text, whole_number
@@ -22,14 +20,14 @@ from coterie._cluster.client.asynchronous.members import Members
 from coterie._cluster.client.asynchronous.roles import Roles
 from coterie._cluster.client.asynchronous.watches import Watch
 from coterie._cluster.client.bases import Reentrance
-from coterie._cluster.client.connections import Connection, Origin, connection_of, origin_of
+from coterie._cluster.client.connections import Connection, Origin, connection_of
 from coterie._cluster.client.holders import PLACES, lock_infos
 from coterie._cluster.client.keys import encoded, home_of, watched_keys
 from coterie._cluster.client.loops import Core
 from coterie._cluster.client.tasks import adapt_core, at_loop_end, first_revision, has_loop_ended
 from coterie._cluster.client.values import Key, LockInfo, Status
-from coterie._cluster.connect.environment import DEFAULTS, cluster_url, completed, secret_in
-from coterie._cluster.connect.urls import anchored, capabilities_of, leaves_machine, open_core
+from coterie._cluster.connect.environment import DEFAULTS
+from coterie._cluster.connect.urls import capabilities_of, open_core, origin_for
 from coterie._cluster.recipes.asynchronous.barriers import ClusterBarrier
 from coterie._cluster.recipes.asynchronous.caches import cached, origins
 from coterie._cluster.recipes.asynchronous.calls import ObjectFollower
@@ -123,13 +121,7 @@ def connect(
     >>> asyncio.run(main())
     b'red' 3
     """
-    options: dict[str, object] = {"timeout": timeout, "grace": grace, "cluster": cluster}
-    options |= {"secret": secret, "tls": tls}
-    if url is None:
-        options = completed(url := cluster_url(), **options)
-    elif secret is None and tls is None and leaves_machine(url):
-        options["secret"] = secret_in("COTERIE_SECRET")  # `Member` reads the same variable
-    origin = Origin(Client, url, anchored(options))
+    origin = origin_for(Client, url, timeout=timeout, grace=grace, cluster=cluster, secret=secret, tls=tls)
 
     def new_client() -> Client:
         # An in-memory client cannot leave its process, because another process would get an empty store of its own,
@@ -179,20 +171,13 @@ class Client(BaseClient):
     """
 
     def __init__(self, url: str, core: Core, timeout: float) -> None:
-        super().__init__(core, timeout, capabilities_of(url))
-        self._url = url
-        # The references are weak, so that a program that uses many lock names does not keep state for each name.
-        # `_reentered` keeps the held locks alive.
-        self._reentrances = weakref.WeakValueDictionary[bytes, Reentrance[Lock]]()
-        self._reentrances_lock = threading.Lock()
-        self._reentered: set[Reentrance[Lock]] = set()
+        super().__init__(url, core, timeout, capabilities_of(url))
         self._registered: set[ServiceFollower] = set()
         # The queues, keyed by name and then by settings. Each queue keeps the inner dictionary for its name alive.
         self._queues: weakref.WeakValueDictionary[str, Siblings] = weakref.WeakValueDictionary()
         self._counters: weakref.WeakValueDictionary[str, ObjectFollower] = weakref.WeakValueDictionary()
         self.members = Members(core, timeout)
         self.roles = Roles(core, self.kv, self._capabilities, timeout)
-        self._loop_hook: builtins.object = None
 
     @classmethod
     def _of(cls, origin: Origin, *, is_unpickled: bool = False) -> Self:
@@ -201,7 +186,7 @@ class Client(BaseClient):
         client = cls(origin.url, cast("Core", connection), origin.options["timeout"])
         at_fork(client, Client._leave_parent, connection)
         if is_unpickled:
-            # Reset the client when its event loop ends: all calls in a pool's worker share it, and each may run a loop.
+            # Reset the client after each event loop, because the jobs in a pool's worker share it and may each run one.
             hook = weakref.WeakMethod(client._hook_loop_end)
             connection.on_open = lambda: (method := hook()) and method()
         return client
@@ -216,19 +201,6 @@ class Client(BaseClient):
             await connection.opened().close()
             connection.reset()
             leave_loop(connection)
-
-    def _leave_parent(self) -> None:
-        """Forget the parent's locks in a forked child, or after an event loop has finished."""
-        self._loop_hook = None
-        self._reentrances_lock = threading.Lock()
-        for reentrance in self._reentered:
-            reentrance.counts.clear()
-        self._reentered.clear()
-
-    def __reduce_ex__(self, protocol: SupportsIndex) -> str | tuple[builtins.object, ...]:
-        if (origin := origin_of(self._core)) is not None:
-            return Origin.client, (origin,)
-        return super().__reduce_ex__(protocol)  # pickling the core raises the error
 
     def lock(self, name: Key, *, ttl: float = 10.0, timeout: float | None = None) -> Lock:
         """Return a cluster-wide lock.
@@ -351,11 +323,9 @@ class Client(BaseClient):
             If `start_revision` is None and no quorum reported the current revision in time.
         """
         keys = watched_keys(prefix, key, exact=exact)
-        if start_revision is not None:
-            # Replace 0 with 1, the first revision. In a request, 0 means "from now on", which would skip the
-            # history.
-            start_revision = max(whole_number("start_revision", start_revision), 1)
-        start = first_revision(self._core, start_revision, self._timeout)
+        # Replace 0 with 1, the first revision. In a request, 0 means "from now on", which would skip the history.
+        given = None if start_revision is None else max(whole_number("start_revision", start_revision), 1)
+        start = first_revision(self._core, given, self._timeout)
         return Watch(self._core.watch(*keys, start, previous))
 
     async def mirror(self, prefix: Key) -> Mirror:
@@ -497,16 +467,12 @@ class Client(BaseClient):
         # Reuse the object for the same name and settings, because each object costs a lease and a watch.
         settings = tries, ttl, tuple(retry_delays)
         with self._reentrances_lock:
-            siblings = self._queues.get(name)
-            if siblings is None:
-                siblings = self._queues[name] = weakref.WeakValueDictionary()
+            siblings = self._queues.setdefault(name, weakref.WeakValueDictionary())
             follower = siblings.get(settings)
             if follower is None or follower.failure is not None:
                 opener = methodcaller("queue", name, tries=tries, ttl=ttl, retry_delays=settings[2])
-                source = Source(self, opener).if_portable()
-                follower = siblings[settings] = QueueFollower(
-                    self._context(), name, settings, siblings, source
-                )
+                context, source = self._context(), Source(self, opener).if_portable()
+                follower = siblings[settings] = QueueFollower(context, name, settings, siblings, source)
             return queue_of(follower)
 
     def barrier(self, name: str, parties: int, *, ttl: float = 10.0) -> ClusterBarrier:
@@ -615,8 +581,7 @@ class Client(BaseClient):
         CompactedError
             If the history before `revision` was already discarded, unless `revision` is the current revision.
         """
-        revision = whole_number("revision", revision, 1)
-        await self._core.compact(revision, self._wait(timeout))
+        await self._core.compact(whole_number("revision", revision, 1), self._wait(timeout))
 
     async def disarm(self, *, timeout: float | None = None) -> None:
         """Clear the out-of-space alarm, so that a store that has reached its quota accepts new data again.
@@ -665,7 +630,3 @@ class Client(BaseClient):
 
     async def __aexit__(self, *_: builtins.object) -> None:
         await self.close()
-
-    def __repr__(self) -> str:
-        url = re.sub(r"//[^/@]*@", "//***@", self._url)  # without the user's name and password
-        return f"{type(self).__name__}({url!r}{', closed' if self._core.is_closed() else ''})"
