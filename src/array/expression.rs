@@ -18,7 +18,7 @@ use super::program::Address;
 use super::random::Distribution;
 use super::run::{ComputeError, Result};
 
-/// A reshape is pushed down through elementwise operations of at most this depth, to limit the recursion.
+/// How many levels of elementwise operations a reshape may be pushed down through. This limits the recursion.
 const DEPTH_MAX: usize = 1_000;
 
 /// A shared, immutable expression.
@@ -47,19 +47,19 @@ pub enum Op {
     Count,
     /// Random numbers, each a function of the seed and of its index in C order.
     Random(Distribution, Random),
-    /// An elementwise operation: its name in NumPy, and its loop. All inputs have the shape of the result.
+    /// An elementwise operation, given by its NumPy name and its kernel. All inputs have the shape of the result.
     Map(Box<str>, Kernel),
     /// A view, whose elements are elements of the input. There is one [`Axis`] for each axis of the input.
     View(Vec<Axis>),
     /// The input's elements in C order, in another shape.
     Reshape,
-    /// An array that consists of its inputs, each of which covers one box. Where boxes overlap, the last one wins.
+    /// An array assembled from its inputs. Each input fills one region. Where regions overlap, the last one wins.
     Assemble(Vec<Region>),
     /// A reduction. For each axis of the input, a flag says whether the axis is reduced.
     Fold(Fold, Vec<bool>),
     /// Cumulative sums or products along the given axis.
     Scan(Fold, usize),
-    /// The result of a function on blocks.
+    /// The result of calling a [`BlockFunction`] for each block.
     Call(Call),
 }
 
@@ -87,8 +87,8 @@ pub enum Axis {
 }
 
 impl Axis {
-    /// Returns an axis that reads its input at these indices. Indices that are consecutive or all equal, as in the
-    /// padding of an array, are stored without a table, so that more operations can share a pass.
+    /// Returns an axis that reads its input at `indices`. If the indices are consecutive or all equal (as in
+    /// an array's padding), no table is stored. This lets more operations share a pass.
     pub fn at(dim: usize, indices: Vec<usize>) -> Self {
         let start = indices.first().map_or(0, |first| *first as isize);
         let step = indices.get(1).map_or(1, |second| *second as isize - start);
@@ -98,7 +98,7 @@ impl Axis {
         Self::Table { dim, at: indices.into() }
     }
 
-    /// Returns the axis of the result with which the index changes, if there is one.
+    /// Returns the result axis that the input index depends on, if any.
     pub(super) fn dim(&self) -> Option<usize> {
         match self {
             Self::Fixed(_) => None,
@@ -138,9 +138,9 @@ pub trait BlockFunction: Any + Send + Sync {
     /// `region` is the box that it covers in the result.
     fn call(&self, block: &[usize], region: &Bounds, inputs: Vec<Block>) -> Result<Block, FunctionFailure>;
 
-    /// Traces the function for one block. Returns `None` unless the function uses only the engine's operations.
-    /// `inputs` are the input boxes that the block needs. All blocks of one shape must give the same expression,
-    /// except for blocks at the ends of an axis.
+    /// Traces the function for one block. `inputs` are the regions of the inputs that the block needs.
+    /// Returns `None` if the function uses anything but the engine's operations. Blocks of the same shape
+    /// must all produce the same expression, except for the first and last blocks along an axis.
     fn traced(&self, _block: &[usize], _region: &Bounds, _inputs: &[Region]) -> Option<TracedBlock> {
         None
     }
@@ -161,10 +161,10 @@ pub struct Call {
     pub spans: Vec<Vec<AxisSpan>>,
     /// For each axis of the result, the start of each block and the end of the last one.
     pub cuts: Vec<Vec<usize>>,
-    /// Whether the function can compute any box of the result, and not only the blocks of `cuts`. Such a function is
-    /// elementwise if it has inputs. Without inputs it reads a source, whose chunks `cuts` describes.
+    /// Whether the function can compute any region of the result, not just the blocks in `cuts`. If such a function has
+    /// inputs, it is elementwise. If it has none, it reads a source, and `cuts` holds the source's chunk boundaries.
     pub is_elastic: bool,
-    /// Whether the function neither changes nor keeps its inputs, so that they may be borrowed memory.
+    /// Whether the inputs may be passed as borrowed memory. If so, the function must not modify or keep them.
     pub borrows: bool,
     /// Whether a call mostly waits for another machine, as a read from an object store does.
     pub is_remote: bool,
@@ -177,9 +177,9 @@ pub struct Call {
 pub enum AxisSpan {
     /// The whole axis.
     All,
-    /// The same range as that of the block along this axis of the result.
+    /// The same range that the block covers along the given result axis.
     Same(usize),
-    /// A range for each block along this axis of the result.
+    /// One input range for each block along the given result axis.
     Ranges(usize, Arc<[Range<usize>]>),
 }
 
@@ -236,7 +236,7 @@ impl ExpressionNode {
         Self::make(shape.to_vec(), self.dtype, self.op.clone(), inputs)
     }
 
-    /// Returns the block of this expression's shape and type whose elements are in `memory`.
+    /// Wraps `memory` in a block that has this expression's shape and type.
     pub fn block(&self, memory: ElementMemory) -> Block {
         Block { memory, shape: self.shape.clone(), dtype: self.dtype }
     }
@@ -319,7 +319,7 @@ impl ExpressionNode {
         let inputs: Vec<_> = inputs.iter().map(|input| Self::broadcast(input, shape)).collect();
         let op = Op::Map(name.into(), kernel);
         // If the inputs are reshaped, apply the operation first and reshape its result. The reshape needs a copy,
-        // but as the last step it may be removed by the next operation, such as a sum over all axes.
+        // but moving it to the end may let the next operation skip it. A sum over all axes does so, for example.
         if let Some(inputs) = before_reshape(&inputs) {
             let map = Self::make(inputs[0].shape.clone(), dtype, op, inputs);
             return Self::make(shape.to_vec(), dtype, Op::Reshape, vec![map]);
@@ -332,7 +332,7 @@ impl ExpressionNode {
         if input.shape == shape {
             return Arc::clone(input);
         }
-        // As in NumPy, the axes of both shapes are matched from the last one.
+        // As in NumPy, the two shapes are aligned at their last axes.
         let first = shape.len() - input.shape.len();
         let axes = input.shape.iter().enumerate().map(|(axis, length)| {
             let dim = first + axis;
@@ -410,7 +410,7 @@ impl ExpressionNode {
         is_known.then(|| Self::make(input.shape.clone(), input.dtype, Op::Scan(fold, axis), inputs))
     }
 
-    /// Returns the result of a function on blocks.
+    /// Returns an expression that calls a [`BlockFunction`] for each block.
     pub fn call(call: Call, inputs: Vec<Expression>, shape: Vec<usize>, dtype: DType) -> Expression {
         Self::make(shape, dtype, Op::Call(call), inputs)
     }
@@ -494,7 +494,7 @@ fn before_reshape(inputs: &[Expression]) -> Option<Vec<Expression>> {
     inputs.iter().map(one).collect()
 }
 
-/// A cache of [`reshaped`], because a node may be the input of many others.
+/// Caches the results of [`reshaped`], because the same node may be an input of many other nodes.
 type Reshapes = BTreeMap<*const ExpressionNode, Option<Expression>>;
 
 /// Returns the input in another shape if that needs no copy.
@@ -511,7 +511,7 @@ fn reshaped(input: &Expression, shape: &[usize], known: &mut Reshapes) -> Option
             Some(ExpressionNode::memory(memory.with(memory.start, strides), shape.to_vec(), input.dtype))
         }
         Op::Reshape => Some(ExpressionNode::reshape(&input.inputs[0], shape.to_vec())),
-        // `Count` and `Random` depend only on the C order, which a reshape preserves. `Map` reshapes its inputs.
+        // `Count` and `Random` depend only on C order, which a reshape keeps. For `Map`, reshape its inputs.
         Op::Count | Op::Random(..) | Op::Map(..) if input.depth <= DEPTH_MAX => {
             let inputs = input.inputs.iter().map(|input| reshaped(input, shape, known));
             Some(input.with_inputs(shape, inputs.collect::<Option<_>>()?))
@@ -537,8 +537,8 @@ fn without_ones(input: &Expression, shape: &[usize]) -> Option<Expression> {
     Some(ExpressionNode::view(input, shape.to_vec(), axes))
 }
 
-/// Returns strides that present the same memory in another shape, if possible. Each of the
-/// [`axis_groups`] must be contiguous in memory.
+/// Returns strides for viewing the same memory in the shape `new`. Returns `None` unless each group of axes
+/// (see [`axis_groups`]) is contiguous in memory.
 fn merged_strides(old: &[usize], old_strides: &[isize], new: &[usize]) -> Option<Vec<isize>> {
     // No element is ever read, so any strides will do.
     if new.contains(&0) {
@@ -563,8 +563,8 @@ fn merged_strides(old: &[usize], old_strides: &[isize], new: &[usize]) -> Option
     Some(merged)
 }
 
-/// Pairs the axes of two shapes with the same, nonzero size. Each pair holds the shortest runs of axes, one in
-/// each shape, that have the same number of elements.
+/// Pairs up groups of adjacent axes in `old` and `new`. The two groups in a pair have the same number of
+/// elements, and are as short as possible. Both shapes must have the same nonzero size.
 pub(super) fn axis_groups(old: &[usize], new: &[usize]) -> Vec<(Range<usize>, Range<usize>)> {
     let mut groups = Vec::new();
     let (mut from, mut to) = (0..1, 0..1);

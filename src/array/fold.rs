@@ -37,8 +37,8 @@ pub enum Fold {
     WhereMaximum,
 }
 
-/// The loops of one reduction. A cell (accumulator) has up to three words. The first words of all cells are
-/// stored together in one plane, the second words in the next plane, and so on.
+/// The kernels of one reduction. A cell (accumulator) has up to three words, which are stored in separate
+/// arrays called planes. Plane 0 holds the first word of every cell, plane 1 the second word, and so on.
 #[derive(Clone, Copy)]
 pub(super) struct ReductionLoops {
     pub(super) planes: usize,
@@ -68,7 +68,7 @@ impl Fold {
         ("where_maximum", Self::WhereMaximum),
     ];
 
-    /// Returns the reduction with a name.
+    /// Looks up a reduction by name.
     pub fn parse(name: &str) -> Option<Self> {
         Self::NAMES.iter().find(|(known, _)| *known == name).map(|(_, fold)| *fold)
     }
@@ -158,7 +158,7 @@ impl Fold {
     }
 }
 
-/// Returns the loops of a reduction with one word in a cell.
+/// Returns the loops for a reduction whose cells hold a single word each.
 fn plain<T: Copy, W: Copy>(
     initial: u64,
     widen: impl Fn(T) -> W + Copy,
@@ -242,8 +242,8 @@ compiled_twice!(merge_deviations, merge_deviations_loop, <>, ());
 /// The number of partial sums that are computed side by side. This is faster because a CPU can start several additions
 /// before the first one has finished.
 const LANES: usize = 32;
-/// A sum adds up this many elements without compensation, and then adds the result to its compensated total. This
-/// keeps the rounding errors of long sums small.
+/// Sums are computed in blocks of this many elements. Each block is summed without error compensation, and
+/// its sum is added to a compensated total. This keeps the rounding errors of long sums small.
 const BLOCK: usize = 32 * LANES;
 
 /// Widens the elements and reduces them with `join`. Returns `None` if there are no elements.
@@ -252,7 +252,7 @@ fn joined<T: Copy, W: Copy>(elements: &[T], widen: impl Fn(T) -> W, join: impl F
     let (groups, rest) = elements.as_chunks::<LANES>();
     let mut result = None;
     if let [first, groups @ ..] = groups {
-        // The lanes begin with the first elements, so `join` needs no neutral element.
+        // Initialize the lanes from the first elements, so that `join` needs no identity element.
         let mut lanes = [widen(first[0]); LANES];
         for lane in 1..LANES {
             lanes[lane] = widen(first[lane]);
@@ -341,8 +341,8 @@ unsafe fn rows_index_loop<T: Copy, W: Copy>(
         prefetch(elements.as_ptr().wrapping_add(4 * GROUP).cast(), GROUP * size_of::<T>());
         for k in 0..end - start {
             let (value, before, index) = (widen(elements[k]), bests[k], &mut indices[k]);
-            // Use two choices with one comparison each. A single choice with a combined condition takes three times
-            // as long.
+            // Use two `if` expressions with one comparison each. A single `if` with a combined condition
+            // takes three times as long.
             let unless_better = if beats(before, value) { *index } else { at.min(*index) };
             *index = if beats(value, before) { at } else { unless_better };
             bests[k] = join(before, value);

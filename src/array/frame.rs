@@ -24,8 +24,8 @@ impl Tile {
         self.lengths.iter().product()
     }
 
-    /// Copies the tile's elements, which are at `from` in C order, to their position in a larger box. That box begins
-    /// at the index `origin` and at the address `to`, and has the strides `steps`.
+    /// Copies the tile to its position in a larger box. `from` points to the tile's elements in C order. The box's
+    /// first element has the index `origin` and the address `to`. `steps` holds the box's strides.
     ///
     /// # Safety
     /// The tile must lie in the box. The other requirements are those of [`copy`].
@@ -79,18 +79,18 @@ pub(super) fn each_index(region: &Bounds, mut body: impl FnMut(&[usize])) {
     });
 }
 
-/// A program with the buffers of one thread.
+/// A program, together with the buffers that one thread uses to run it.
 pub(super) struct TileProgram<'a> {
     program: &'a Program,
     buffers: Vec<Buffer>,
     values: Vec<Operand>,
-    /// For each leaf, the programs of its parts, created when a tile first touches them.
+    /// For each leaf, one program per part. Each is created when a tile first overlaps that part.
     parts: Vec<BTreeMap<usize, Self>>,
     /// For each result that is a scalar, a buffer filled with copies of the scalar.
     spread: Vec<Option<Buffer>>,
 }
 
-/// The maximum number of parts per leaf for which a thread caches buffers, so that neighbouring tiles can reuse them.
+/// Each thread caches the buffers of at most this many parts per leaf, so that neighbouring tiles can reuse them.
 const PARTS_KEPT: usize = 64;
 
 impl<'a> TileProgram<'a> {
@@ -107,8 +107,8 @@ impl<'a> TileProgram<'a> {
         })
     }
 
-    /// Computes a tile. The first result is written to `direct` where possible. [`Self::result`] returns the actual
-    /// location of a result.
+    /// Computes a tile. If possible, the program's first result is written straight to the address `direct`.
+    /// Call [`Self::result`] to find out where a result was written.
     pub(super) fn run(&mut self, tile: &Tile, direct: Option<*mut u8>, sites: &SiteResults) {
         let count = tile.count();
         let program = self.program;
@@ -133,8 +133,8 @@ impl<'a> TileProgram<'a> {
                     // A function of scalars is a scalar, so it is computed once for the whole tile.
                     let is_scalar = operands.iter().all(|operand| operand.is_scalar);
                     for (target, value) in targets.iter_mut().zip(outputs) {
-                        // Only a result of exactly one tile may be written to `direct`: not a scalar, and not a
-                        // result with extra elements.
+                        // A result may be written to `direct` only if it is exactly the size of the tile.
+                        // This rules out scalars and results with extra elements.
                         let is_own = is_scalar || *more > 0;
                         *target = if is_own { self.own(*value) } else { self.target(*value, direct) };
                         self.values[*value] = Operand { start: *target, is_scalar };
@@ -164,7 +164,7 @@ impl<'a> TileProgram<'a> {
             return operand.start;
         }
         let size = self.program.sizes[value];
-        // SAFETY: the scalar and the buffer of copies both begin with one element.
+        // SAFETY: `start` points to the scalar or to the buffer of copies, and each holds at least one element.
         let element = |start: *const u8| unsafe { slice::from_raw_parts(start, size) };
         // A scalar is usually the same as in the previous tile, so its copies can be reused.
         if let Some(buffer) = &self.spread[result]
@@ -186,7 +186,7 @@ impl<'a> TileProgram<'a> {
         match source {
             LeafSource::Memory(memory) => return read(memory.start, address, size, tile, to),
             LeafSource::Site(site) => {
-                // The result is missing if this tile reads nothing from the function.
+                // `sites` has no result for the function if this tile reads none of the function's output.
                 if let Some(result) = sites.get(site) {
                     return read(result.memory.start, &result.address, size, tile, to);
                 }
@@ -201,8 +201,8 @@ impl<'a> TileProgram<'a> {
             LeafSource::Random(law, seed) => each_run(address, tile, |at, first, run| {
                 // SAFETY: a tile has room for all its elements.
                 let output = unsafe { slice::from_raw_parts_mut(to.cast::<u64>().add(at), run.count) };
-                // Draw consecutive elements in one call, because normally distributed numbers are computed in
-                // blocks of 16, even if only one of them is wanted.
+                // Generate consecutive elements in one call. Normally distributed numbers are computed in
+                // blocks of 16, even if a call asks for only one number.
                 if run.table.is_none() && run.step == 1 {
                     return law.fill(seed, first as u64, output);
                 }
@@ -302,8 +302,8 @@ fn each_run(address: &Address, tile: &Tile, mut body: impl FnMut(usize, isize, &
     }
 }
 
-/// Returns a tile's elements. If they are contiguous, or one repeated element, they are used in place. Otherwise they
-/// are copied to `target`.
+/// Returns a tile's elements. They are used in place if they are contiguous or if they all have the same
+/// address. Otherwise they are copied to `target`.
 fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *mut u8) -> Operand {
     // Use a single plain loop for speed, because this function runs for every tile and leaf.
     let (mut first, mut dense) = (address.base, size as isize);
@@ -325,11 +325,11 @@ fn read(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *
     }
     let start = start.wrapping_offset(first);
     if is_dense || is_scalar {
-        // A tile of one element is both dense and scalar. It counts as a scalar only if its whole row repeats that
-        // element, because loops may read further along the row (see `rows::join`).
+        // A one-element tile is both dense and scalar. Treat it as a scalar only if the whole row repeats
+        // that element, because kernels may read past the end of the tile (see `rows::join`).
         return Operand { start, is_scalar: !is_dense || is_scalar && address.steps.last() == Some(&0) };
     }
-    // SAFETY: the compiler has checked the bounds of the reads, and the buffer has room for a tile.
+    // SAFETY: `program::Compiler` has bounds-checked the reads, and the buffer has room for a tile.
     unsafe { copy_tile(start, &address.steps, target, &tile.lengths, size) }
     Operand { start: target, is_scalar: false }
 }
@@ -364,7 +364,7 @@ unsafe fn copy_tile(from: *const u8, steps: &[isize], to: *mut u8, lengths: &[us
 
 fn gather(start: *const u8, address: &Address, size: usize, tile: &Tile, target: *mut u8) {
     each_run(address, tile, |at, first, run| {
-        // SAFETY: the compiler has checked the bounds of the reads, and the buffer has room for a tile.
+        // SAFETY: `program::Compiler` has bounds-checked the reads, and the buffer has room for a tile.
         unsafe {
             let (from, to) = (start.wrapping_offset(first), target.add(at * size));
             if run.table.is_none() {

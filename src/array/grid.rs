@@ -11,7 +11,7 @@ use super::expression::{Axis, Expression, ExpressionNode, Op};
 use super::program::FinishedResults;
 use super::workers::with_deep_stack;
 
-/// The smallest useful piece, in elements. For a smaller piece, the overhead exceeds the gain.
+/// The minimum number of elements in a piece of a grid. Smaller pieces add more overhead than they are worth.
 const SMALL: usize = 1 << 14;
 
 /// A cache of the grids of expressions.
@@ -19,7 +19,7 @@ const SMALL: usize = 1 << 14;
 pub(super) struct Grids(BTreeMap<*const ExpressionNode, Option<Arc<Cuts>>>);
 
 impl Grids {
-    /// Returns the combined grid of expressions with the same shape, or `None` if they read no chunks.
+    /// Returns the combined grid of `nodes`, or `None` if they read no chunks. All nodes must have the same shape.
     pub(super) fn of(&mut self, nodes: &[Expression], done: &FinishedResults) -> Option<Arc<Cuts>> {
         nodes.iter().filter_map(|node| self.one(node, done)).reduce(|first, other| merged(first, &other))
     }
@@ -90,13 +90,13 @@ fn merged(first: Arc<Cuts>, other: &Arc<Cuts>) -> Arc<Cuts> {
         }
     }
     let all = sorted(all);
-    // Merging a grid of rows with a grid of columns would give tiny pieces, so their number is bounded.
+    // Limit the number of pieces, because merging a grid of rows with a grid of columns would produce tiny ones.
     let size: usize = first.iter().map(|cuts| cuts[cuts.len() - 1]).product();
     let most = (size / SMALL).max(box_count(&first).saturating_add(box_count(other)));
     if box_count(&all) > most { first } else { all }
 }
 
-/// Returns the grid of a view of this shape.
+/// Returns the grid of a view. `cuts` is the grid of the view's input, and `shape` is the view's shape.
 fn viewed(cuts: &Cuts, axes: &[Axis], shape: &[usize]) -> Arc<Cuts> {
     let mut all = ends(shape);
     for (axis, cuts) in axes.iter().zip(cuts) {
@@ -108,8 +108,8 @@ fn viewed(cuts: &Cuts, axes: &[Axis], shape: &[usize]) -> Arc<Cuts> {
             Axis::Table { dim, at } => {
                 let chunk = |k: usize| cuts.partition_point(|cut| *cut <= at[k]);
                 let changes: Vec<usize> = (1..at.len()).filter(|k| chunk(*k) != chunk(k - 1)).collect();
-                // Shuffled indices switch between chunks too often to cut at every switch, so their elements are
-                // gathered instead.
+                // Shuffled indices jump between chunks too often for a cut at every jump. In that case, add
+                // no cuts. The elements are gathered from several chunks instead.
                 if changes.len() <= (shape.iter().product::<usize>() / SMALL).max(2 * cuts.len()) {
                     all[*dim].extend(changes);
                 }
@@ -119,8 +119,8 @@ fn viewed(cuts: &Cuts, axes: &[Axis], shape: &[usize]) -> Arc<Cuts> {
     sorted(all)
 }
 
-/// Returns how many steps lead from the index `start` across the boundary between `cut - 1` and `cut`. Returns 0 if
-/// `start` is already past that boundary. `step` may be negative, but not 0.
+/// Returns the number of steps needed to cross the boundary between `cut - 1` and `cut`, starting at the
+/// index `start`. Returns 0 if `start` is already past that boundary. `step` may be negative, but not 0.
 pub(super) fn steps_to(cut: usize, start: isize, step: isize) -> usize {
     let distance = if step > 0 { cut as isize - start } else { start - cut as isize + 1 };
     (distance.max(0) as usize).div_ceil(step.unsigned_abs())

@@ -23,11 +23,11 @@ pub struct Operand {
     pub is_scalar: bool,
 }
 
-/// A loop that takes operands, outputs and a count, and writes that many results to each output.
+/// A loop with the arguments `(operands, outputs, count)`. It writes `count` results to each output.
 ///
 /// # Safety
-/// Each operand must have as many elements as the count, or one element if it is a scalar. Each output must have room
-/// for as many elements as the count, and must not overlap any operand or any other output.
+/// Each operand must have `count` elements, or one element if it is a scalar. Each output must have room for
+/// `count` elements, and must not overlap any operand or any other output.
 pub type Kernel = unsafe fn(&[Operand], &[*mut u8], usize);
 
 /// The arguments of a [`Kernel`]. The methods are unsafe: they rely on the safety contract of [`Kernel`], and
@@ -93,8 +93,8 @@ pub(super) fn prefetch(start: *const u8, bytes: usize) {
     }
 }
 
-/// Creates a closure from its type. A closure without captures has no data, so a loop can be compiled for its
-/// type and need not receive the closure itself.
+/// Creates a closure from its type alone. A closure without captures holds no data. A loop that is generic
+/// over the closure's type can therefore create the closure instead of taking it as an argument.
 ///
 /// # Safety
 /// `F` is a closure without captures, and so has no size.
@@ -221,8 +221,8 @@ unsafe fn fitting_loop<A: Copy>(
     }
     // SAFETY: as the caller promises; the operand is not a scalar.
     let (input, output) = unsafe { (call.elements::<A>(0), call.output::<A>(0)) };
-    // The first loop has no branch, so it is vectorized. Only a tile with an unsupported argument is computed
-    // a second time.
+    // The first loop has no branch, so it is vectorized. The second loop recomputes the tile only if `fast`
+    // does not support one of the arguments.
     let mut unfit = !is_modern;
     if is_modern {
         for (output, input) in output.iter_mut().zip(input) {
@@ -476,8 +476,8 @@ pub fn cast(from: DType, to: DType) -> Option<Kernel> {
     let loops = match (from, to) {
         (_, Bool) => return numbers!(from, A, unary(|x: A| x != (0 as A))),
         (Bool, _) => return numbers!(to, T, unary(|x: u8| u8::from(x != 0) as T)),
-        // These conversions give NumPy's results on x86. A small integer type takes the lowest bits of the 32-bit
-        // result, so -5.0 becomes 251 as `U8`.
+        // These conversions match NumPy on x86. For a small integer type, the float is converted to 32 bits
+        // and the low bits are kept. So -5.0 becomes 251 as `U8`.
         (F32 | F64, _) => floats!(from, A, {
             match to {
                 DType::I8 => Some(unary(|x: A| to_i32(f64::from(x)) as i8)),
@@ -508,8 +508,8 @@ fn to_i64(x: f64) -> i64 {
     if x.abs() < 9_223_372_036_854_775_808.0 { x as i64 } else { i64::MIN }
 }
 
-/// Like `to_i32`, but unsigned. Values from 2^31 on are reduced by 2^31 before the conversion, and get their
-/// highest bit back afterwards. Negative values wrap around.
+/// Like `to_i32`, but unsigned. For a value of 2^31 or more, this subtracts 2^31, converts the rest, and then
+/// restores the highest bit. Negative values wrap around.
 #[inline(always)]
 fn to_u32(x: f64) -> u32 {
     const HALF: u32 = 1 << 31;

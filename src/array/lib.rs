@@ -2,7 +2,7 @@
 //!
 //! # Computing an expression
 //!
-//! An [`Expression`] is a graph of operations, which have NumPy's names. Building one computes nothing.
+//! An [`Expression`] is a graph of operations named as in NumPy. Building an expression computes nothing.
 //! [`compute`] runs it and returns a [`Block`] for each root, and [`explain`] describes the plan.
 //!
 //! ```
@@ -24,7 +24,7 @@
 //! # Terms
 //!
 //! - A *box* is a range of indices along each axis.
-//! - A *chunk* is the box that a source reads, or a block function computes, at a time.
+//! - A *chunk* is a box that is read from a source, or computed by a block function, as one unit.
 //! - A *pass* is one traversal of an array. It is divided into *tasks*, which threads run.
 //! - A *tile* is the part of a task that is computed at a time. It fits the CPU's cache.
 //! - A *cell* is an accumulator of a reduction.

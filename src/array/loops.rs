@@ -1,9 +1,9 @@
 //! Inlines block functions that can be traced as expressions. They become part of a pass, so their blocks
 //! need no memory.
 //!
-//! The engine traces the function for one block of each kind, where blocks of a kind have the same shape and relative
-//! inputs. If each element of the result depends only on input elements at fixed offsets, as in a stencil, one
-//! expression serves all blocks of a kind, or even the whole array.
+//! Blocks are of the same *kind* if they have the same shape and read their inputs at the same relative
+//! offsets. The engine traces one block of each kind. If each result element depends only on input elements at
+//! fixed offsets, as in a stencil, one expression can compute all blocks of a kind, or even the whole array.
 
 #![forbid(unsafe_code)]
 
@@ -96,7 +96,7 @@ fn kinds(call: &Call, dim: usize) -> Vec<usize> {
     (0..=last).filter(|block| *block == 0 || kind(*block) != kind(block - 1)).chain([last + 1]).collect()
 }
 
-/// The number of operations per element of each expression. An expression that calls a function has the cost
+/// Caches each expression's cost, in operations per element. An expression that calls a function costs
 /// `usize::MAX`, because inlining must never repeat a call.
 #[derive(Default)]
 struct Costs(BTreeMap<*const ExpressionNode, (usize, Expression)>);
@@ -119,17 +119,17 @@ impl Costs {
     }
 }
 
-/// Blocks that have the same expression, apart from their position.
+/// A group of blocks that differ only in position, and so share one traced expression.
 struct Blocks<'a> {
     /// The node that calls the function.
     node: &'a Expression,
-    /// The box that the first block covers in the expression that `result` returns.
+    /// The position and size of the first block within the array that the `result` method builds.
     first: Region,
     /// For each axis, whether there are several blocks along it.
     repeats: Vec<bool>,
     result: Expression,
-    /// For each input, its placeholder node in the result, and the box of the input that the first block
-    /// needs.
+    /// One pair for each input: the placeholder node that stands for the input in `result`, and the region of
+    /// the input that the first block needs.
     inputs: Vec<(Expression, Region)>,
     /// How many times the blocks read each input.
     reads: Vec<usize>,
@@ -167,8 +167,8 @@ impl<'a> Blocks<'a> {
         (!is_wasteful).then_some(joined)
     }
 
-    /// Returns one expression that reads `node` at `axes` for all blocks, or `None` if the expression would
-    /// depend on the block's position.
+    /// Turns the traced `node`, viewed through `axes`, into one expression that covers all blocks. Returns
+    /// `None` if the expression would depend on the block's position.
     fn joined(&mut self, node: &Expression, axes: Vec<Axis>, shape: &[usize]) -> Option<Expression> {
         let key = (value_key(node, &axes), shape.to_vec());
         if let Some((joined, _)) = self.known.get(&key) {
@@ -205,7 +205,7 @@ impl<'a> Blocks<'a> {
         axis.dim().filter(|dim| self.repeats[*dim])
     }
 
-    /// Returns a view of the function's input for all blocks. The traced function reads its own block at `axes`.
+    /// Returns one view of `input` for all blocks. `axes` says how the traced function indexes its input block.
     fn input(&mut self, input: usize, axes: &[Axis], shape: &[usize]) -> Option<Expression> {
         let (_, region) = &self.inputs[input];
         for (axis, span) in axes.iter().zip(&self.node.as_call().spans[input]) {

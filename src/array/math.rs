@@ -1,9 +1,9 @@
 //! Sine, cosine, exponential and logarithm without branches, so that compilers turn loops over them into
 //! vector instructions.
 //!
-//! Each function is within 2 units in the last place for the arguments that its `fits` function accepts; for
-//! all others the caller uses the system's function. They need a CPU with fused multiply-add. The
-//! polynomials are those of Sun's fdlibm.
+//! Each function is accurate to 2 ULP (units in the last place) for arguments that pass its `fits_*` check.
+//! For other arguments, the caller uses the system's math library. The functions here need a CPU with fused
+//! multiply-add. The polynomials come from Sun's fdlibm.
 
 #![forbid(unsafe_code)]
 
@@ -31,9 +31,9 @@ pub(super) fn sin_cos(x: f64) -> (f64, f64) {
     let a = q.mul_add(-FRAC_PI_2, x);
     let p = q * MIDDLE;
     let r = a - p;
-    // `excess` is the amount by which `r` is too large, due to rounding and to the third part of π/2. Near a multiple
-    // of π, this correction makes up most of the sine. It is subtracted rather than added as a negative number, so
-    // that sin(-0) keeps its sign: -0 - 0 is -0, but -0 + 0 is 0.
+    // `r` is too large by `excess`, because `r` was rounded and omits the third part of π/2. Near a multiple
+    // of π, this correction makes up most of the sine. Subtracting `excess`, rather than adding its negation,
+    // preserves the sign of sin(-0): -0 - 0 is -0, but -0 + 0 is 0.
     let excess = q.mul_add(LOW, q.mul_add(MIDDLE, -p) - ((a - r) - p));
 
     // The polynomials are evaluated by Estrin's scheme (1960), which lets a CPU compute pairs of terms in parallel.
@@ -52,8 +52,8 @@ pub(super) fn sin_cos(x: f64) -> (f64, f64) {
     let low = z.mul_add(4.166_666_666_666_66e-2, -0.5);
     let cosine = z.mul_add(w.mul_add(w.mul_add(top, middle), low), 1.0);
 
-    // Each quarter turn swaps sine and cosine, and every second one flips a sign. So bit 1 of `quarter` is
-    // moved to the sign bit.
+    // Each quarter turn swaps sine and cosine. Each of them changes sign every two quarter turns, so bit 1 of
+    // `quarter` is XORed into the sign bit.
     let (first, second) = if quarter & 1 == 0 { (sine, cosine) } else { (cosine, sine) };
     let flipped = |value: f64, quarter: u64| f64::from_bits(value.to_bits() ^ ((quarter & 2) << 62));
     (flipped(first, quarter), flipped(second, quarter.wrapping_add(1)))

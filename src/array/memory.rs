@@ -24,7 +24,7 @@ pub struct ElementMemory {
     pub(super) start: *const u8,
     /// For each axis, the distance to the next element in bytes.
     pub(super) strides: Vec<isize>,
-    /// The addresses that may be read. All views of an array have the extent of that array.
+    /// The range of addresses that may be read. A view inherits this range from the array that it was made from.
     pub(super) reach: Range<isize>,
     /// Keeps the memory alive.
     owner: Arc<dyn Any + Send + Sync>,
@@ -83,7 +83,7 @@ impl ElementMemory {
     }
 }
 
-/// Returns the addresses from the first byte of an array's elements to the end of the last one.
+/// Returns the smallest address range that contains all of an array's elements.
 fn reach(start: *const u8, strides: &[isize], shape: &[usize], size: usize) -> Range<isize> {
     let start = start.addr() as isize;
     let (mut low, mut high) = (start, start + size as isize);
@@ -180,15 +180,15 @@ impl Drop for Buffer {
     }
 }
 
-/// Returns a new block for a box, and the buffer in which its elements have to be written.
+/// Allocates a block for `region`. Also returns the block's buffer, which the caller must fill.
 pub(super) fn new_block(region: &Bounds, dtype: DType) -> Result<(Block, Arc<Buffer>)> {
     let (shape, bytes) = (lengths(region), count(region) * dtype.size());
     let buffer = Arc::new(Buffer::new(bytes).ok_or_else(|| ComputeError::no_memory(bytes, "a block"))?);
     Ok((Block { memory: ElementMemory::dense(Arc::clone(&buffer), &shape, dtype), shape, dtype }, buffer))
 }
 
-/// Copies the box `part` from `block`, which covers the box `from`, into `buffer`, which covers the box `to`
-/// in C order. No other thread may use that part of the buffer.
+/// Copies the box `part` from `block` to `buffer`. `block` holds the box `from`, and `buffer` holds the box
+/// `to` in C order. No other thread may use that part of the buffer.
 pub(super) fn copy_box(part: &Bounds, block: &Block, from: &Bounds, buffer: &Buffer, to: &Bounds) {
     let size = block.dtype.size();
     let is_inside = common(part, from) == part && common(part, to) == part;

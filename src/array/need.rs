@@ -28,13 +28,13 @@ pub(super) fn needs(roots: &[Expression]) -> Needs {
     needs
 }
 
-/// Returns the box of the node's input with this index that is needed to compute `region` of the node. Returns `None`
-/// if nothing of that input is needed.
+/// Returns the box that must be read from `node.inputs[number]` to compute `region` of the node. Returns
+/// `None` if that input is not needed.
 pub(super) fn read_of_input(node: &Expression, region: &Bounds, number: usize) -> Option<Region> {
     let input = &node.inputs[number];
     let all = || whole(&input.shape);
     Some(match &node.op {
-        // The input of an empty result is computed all the same, so that errors in its functions are reported.
+        // Compute the input even if the result is empty, so that errors in the input's functions are reported.
         _ if count(region) == 0 => all(),
         Op::View(axes) => read_region(axes, region),
         Op::Reshape => before_reshape(region, &node.shape, &input.shape),
@@ -71,7 +71,7 @@ pub(super) fn read_of_input(node: &Expression, region: &Bounds, number: usize) -
     })
 }
 
-/// Maps a box in the shape `new` to its bounding box in the shape `old`.
+/// `region` is a box in the shape `new`. Returns the bounding box of the same elements in the shape `old`.
 fn before_reshape(region: &Bounds, new: &[usize], old: &[usize]) -> Region {
     let mut read = whole(old);
     for (from, to) in axis_groups(old, new) {

@@ -29,13 +29,13 @@ struct Node {
     inputs: Vec<usize>,
     /// Whether the result gets memory of its own.
     is_kept: bool,
-    /// The number of passes that must run before the expression can be read. Only kept expressions increase the level.
+    /// The number of passes that must run before the expression can be read. Only kept expressions add to this number.
     level: usize,
     /// Whether the expression is read in several places, such as at different indices or in different passes.
     is_shared: bool,
     /// An upper bound on the operations per element, not counting inputs that are kept.
     cost: usize,
-    /// A bit mask of the axes along which the elements come from several boxes.
+    /// A bit mask of the axes along which the array is assembled from several parts.
     joined_axes: u64,
     /// Whether at least some elements come from chunks of a source or from blocks of a function.
     reads_chunks: bool,
@@ -50,7 +50,7 @@ impl Node {
         matches!(self.expression.op, Op::Memory(_))
     }
 
-    /// Whether each chunk is made once, however often it is read.
+    /// Whether the result comes in chunks. Each chunk is computed only once, no matter how often it is read.
     fn has_chunks(&self) -> bool {
         self.wants_blocks || matches!(&self.expression.op, Op::Call(call) if call.has_chunks())
     }
@@ -72,13 +72,13 @@ pub(super) struct Plan {
     pub(super) needs: Option<Needs>,
     /// The expressions that are kept, grouped by level, in the order in which the levels can be computed.
     pub(super) levels: Vec<Vec<Expression>>,
-    /// For each expression the last level that reads it.
+    /// For each expression, the last level that reads it.
     pub(super) last_read: BTreeMap<*const ExpressionNode, usize>,
 }
 
 impl Plan {
-    /// Plans the computation of expressions. An optional intermediate result is kept only if it has at most
-    /// `room` bytes. With `may_add_blocks`, a result that reads chunks may be cached in blocks instead.
+    /// Plans how to compute `roots`. An intermediate result that could be recomputed is kept only if it fits in
+    /// `room` bytes. If `may_add_blocks` is true, a result that reads chunks may be cached in blocks instead.
     pub(super) fn new(roots: &[Expression], room: usize, may_add_blocks: bool) -> Self {
         let order = rewrite::order(roots);
         let numbers: BTreeMap<_, _> = order.iter().map(Arc::as_ptr).zip(0..).collect();
@@ -107,8 +107,8 @@ impl Plan {
                 nesting: 0,
             });
         }
-        // The levels are set twice. `find_shared` needs them to tell passes apart, and they change again when shared
-        // nodes are kept, because each kept node adds a pass.
+        // `set_levels` runs twice. It runs here because `find_shared` uses the levels to tell passes apart.
+        // It runs again below because keeping a shared node adds a pass, which changes the levels.
         set_levels(&mut nodes);
         find_shared(&mut nodes, &root_numbers);
         keep_repeated_nodes(&mut nodes, room, may_add_blocks);
@@ -174,8 +174,8 @@ fn keep_repeated_nodes(nodes: &mut [Node], room: usize, may_add_blocks: bool) {
             continue;
         }
         let expression = Arc::clone(&nodes[at].expression);
-        // A list of indices cannot be split across the parts of an assembled array. So an assembled input of such
-        // a view is computed first: in blocks if it reads chunks, and otherwise as a whole.
+        // A view that uses a list of indices cannot be split across the parts of an assembled array. So the
+        // assembled array is computed first. It is computed in blocks if it reads chunks, and as a whole otherwise.
         if let Op::View(axes) = &expression.op {
             let input = nodes[at].inputs[0];
             let input = &mut nodes[input];
@@ -211,8 +211,8 @@ fn keep_repeated_nodes(nodes: &mut [Node], room: usize, may_add_blocks: bool) {
     }
 }
 
-/// Returns a bit mask of the axes along which an expression consists of several boxes. `inner` is the same mask for its
-/// inputs.
+/// Returns a bit mask of the axes along which `node` is assembled from several parts. `inner` is the combined
+/// mask of the node's inputs.
 fn joined_axes(node: &Expression, inner: u64) -> u64 {
     match &node.op {
         Op::View(axes) => {
@@ -263,12 +263,12 @@ fn costs_more_than(nodes: &[Node], root: usize, limit: usize) -> bool {
     false
 }
 
-/// Whether each element of the result reads the operation's inputs at that element's own index.
+/// Whether each element of the result depends only on the input elements at the same index.
 fn is_elementwise(op: &Op) -> bool {
     matches!(op, Op::Map(..)) || matches!(op, Op::Call(call) if call.is_elementwise())
 }
 
-/// Returns for each expression the last level that reads it.
+/// Maps each expression to the last level that reads it.
 fn last_reads(nodes: &[Node], roots: &BTreeSet<usize>) -> BTreeMap<*const ExpressionNode, usize> {
     let mut last = vec![0; nodes.len()];
     for at in (0..nodes.len()).rev() {
@@ -276,7 +276,7 @@ fn last_reads(nodes: &[Node], roots: &BTreeSet<usize>) -> BTreeMap<*const Expres
             // The caller reads the results after all levels.
             last[at] = usize::MAX;
         }
-        // A node that is not kept is recomputed by each reader, so its inputs must stay until its last reader has run.
+        // If a node is not kept, each reader recomputes it. So its inputs must live until the last reader has run.
         let reader = if nodes[at].is_kept { nodes[at].level } else { last[at] };
         for input in &nodes[at].inputs {
             last[*input] = last[*input].max(reader);

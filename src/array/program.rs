@@ -21,8 +21,8 @@ use super::random::Distribution;
 use super::rows;
 use super::site::{CallSite, SiteInputs, find_last_readers};
 
-/// Maps an element's index in the box to the address at which the element is read. The address is `base` plus an offset
-/// for each axis. That offset is the axis's step times the index, plus the entry of the axis's table, if it has one.
+/// Maps an element's index in the box to its address. The address is `base` plus one offset for each axis.
+/// For the index `k` along an axis, the offset is `step * k`, plus `table[k]` if the axis has a table.
 #[derive(Default)]
 pub(super) struct Address {
     pub(super) base: isize,
@@ -31,8 +31,8 @@ pub(super) struct Address {
 }
 
 impl Address {
-    /// Returns the address for a box with `ndim` axes. The box reads an input at `axes`, and the input has these
-    /// strides.
+    /// Returns the address mapping for a box with `ndim` axes. `axes` maps indices in the box to indices in
+    /// the input, and `strides` holds the input's strides.
     pub(super) fn new(axes: &[Axis], strides: &[isize], ndim: usize) -> Self {
         let mut address = Self { base: 0, steps: vec![0; ndim], tables: vec![None; ndim] };
         for (axis, stride) in axes.iter().zip(strides) {
@@ -53,7 +53,7 @@ impl Address {
         address
     }
 
-    /// Whether all elements that a box reads lie in the memory.
+    /// Whether every element of `region` maps to an address inside `memory`.
     pub(super) fn fits(&self, region: &Bounds, memory: &ElementMemory, size: usize) -> bool {
         if region.iter().any(Range::is_empty) {
             return true;
@@ -209,21 +209,21 @@ impl Program {
     }
 }
 
-/// Expressions over one box, compiled to programs.
+/// A *piece*: the compiled programs for a set of expressions that cover the same box.
 pub(super) struct ProgramPiece {
     pub(super) shape: Vec<usize>,
     /// Programs for non-overlapping parts of the box, in C order. Usually there is only one part.
     pub(super) programs: Vec<Program>,
     /// The functions whose results the program reads, in the order in which they are called.
     pub(super) sites: Vec<CallSite>,
-    /// The index of the sites' boxes.
+    /// A lookup structure that finds call sites by the boxes that they cover.
     pub(super) site_index: BoxIndex,
 }
 
-/// The compiled sources and functions on blocks, by the address of their expression.
+/// The compiled sources and block functions, keyed by the address of their expression.
 pub(super) type ChunkedArrays = BTreeMap<usize, Arc<ChunkedArray>>;
 
-/// The elements of the expressions that are computed already.
+/// The results of the expressions that have already been computed.
 pub(super) type FinishedResults = BTreeMap<*const ExpressionNode, ElementMemory>;
 
 /// The result of a compilation.
@@ -301,8 +301,8 @@ pub(super) fn memory_of(node: &Expression, done: &FinishedResults) -> Option<Ele
     }
 }
 
-/// Identifies a value by its expression and the axes at which it is read. The key holds only the address of an index
-/// table. So the table must outlive the key, or else another table could get the same address.
+/// Identifies a value by its expression and the axes at which it is read. The key refers to an index table by
+/// its address only. The table must therefore outlive the key, or another table could reuse the address.
 pub(super) type ValueKey = (usize, Vec<[isize; 4]>);
 
 pub(super) fn value_key(node: &Expression, axes: &[Axis]) -> ValueKey {
@@ -324,15 +324,15 @@ struct Compiler<'a> {
     known: BTreeMap<ValueKey, (usize, Vec<Axis>)>,
     /// The call sites, which all programs of a piece share.
     sites: Vec<CallSite>,
-    /// The index of each site, keyed by its value and the bounds of its box.
+    /// Maps a call site's `ValueKey` and the bounds of its box to the site's index in `sites`.
     known_sites: BTreeMap<(ValueKey, Vec<[usize; 2]>), usize>,
 }
 
 impl Compiler<'_> {
-    /// Compiles expressions to a separate program for the box `within`, which reads them at `axes`. The caller has
-    /// to call [`Program::finish`].
+    /// Compiles `nodes` to a separate program for the box `within`. `axes` maps indices in the box to indices
+    /// in the nodes. The caller must call [`Program::finish`].
     fn program(&mut self, within: Region, nodes: &[Expression], axes: &[Axis]) -> Compiled<Program> {
-        // Programs nest, so the enclosing program is set aside meanwhile.
+        // Programs can be nested, so save the enclosing program while this one is compiled.
         let enclosing = mem::replace(&mut self.program, Program { within, ..Program::default() });
         let known = mem::take(&mut self.known);
         self.program.results = self.values(nodes, axes)?;
@@ -344,7 +344,7 @@ impl Compiler<'_> {
         nodes.iter().map(|node| self.value(node, axes)).collect()
     }
 
-    /// Compiles an expression that the box reads at `axes`, and returns the index of its value.
+    /// Compiles `node` as viewed through `axes`, and returns the index of its value.
     fn value(&mut self, node: &Expression, axes: &[Axis]) -> Compiled<usize> {
         let key = value_key(node, axes);
         if let Some((value, _)) = self.known.get(&key) {
@@ -426,7 +426,7 @@ impl Compiler<'_> {
             }
             met.push((within, inner, input));
         }
-        // A single part that covers the box is compiled in line, and needs no copy into the tile.
+        // If a single part covers the whole box, compile it inline. This avoids copying it into the tile.
         if let [(within, inner, expression)] = &met[..]
             && within == own
         {
@@ -461,7 +461,7 @@ impl Compiler<'_> {
         Ok(self.sites.len() - 1)
     }
 
-    /// Compiles the inputs of a source or a function on blocks, once for all its readers.
+    /// Compiles the inputs of a source or block function. This happens only once, and all readers share the result.
     fn chunked(&mut self, node: &Expression) -> Compiled<Arc<ChunkedArray>> {
         let address = Arc::as_ptr(node).addr();
         if !self.arrays.contains_key(&address) {
@@ -590,8 +590,8 @@ impl Program {
     }
 }
 
-/// The box `within` reads an assembled array at `axes`. Returns the elements of `within` that come from the array's
-/// box `part`, and the axes at which they read that part. Any list of indices must lie entirely inside `part`.
+/// `within` is a box in a view (`axes`) of an assembled array. Returns the region of `within` that comes from the
+/// array's box `part`, and the axes that map this region into `part`. Any index table must lie entirely inside `part`.
 pub(super) fn read_part(part: &Bounds, axes: &[Axis], within: &Bounds) -> Option<(Region, Vec<Axis>)> {
     let mut within = within.to_vec();
     let mut inner = Vec::new();

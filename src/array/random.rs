@@ -9,7 +9,7 @@ use super::math;
 /// The distribution of random numbers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Distribution {
-    /// Floats in `[0, 1)`, of 52 bits.
+    /// Floats in `[0, 1)` with 52 random bits.
     Uniform,
     /// The normal distribution, with mean 0 and standard deviation 1.
     Normal,
@@ -29,7 +29,7 @@ impl Distribution {
         }
     }
 
-    /// Fills `output` with the elements from the index `first` on.
+    /// Fills `output` with consecutive elements, starting at the index `first`.
     pub(super) fn fill(self, seed: &Random, first: u64, output: &mut [u64]) {
         #[cfg(target_arch = "x86_64")]
         {
@@ -88,7 +88,7 @@ impl Distribution {
 /// Returns a float in `[0, 1)` from the upper 52 bits of a word.
 #[inline(always)]
 fn uniform(word: u64) -> f64 {
-    // With the exponent bits of 1.0, the word is a float in [1, 2). This avoids a conversion from an integer.
+    // Setting the exponent bits to those of 1.0 gives a float in [1, 2). This avoids an integer-to-float conversion.
     f64::from_bits((word >> 12) | 0x3ff0_0000_0000_0000) - 1.0
 }
 

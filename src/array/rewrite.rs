@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use super::expression::{Axis, Expression, ExpressionNode, Op};
 
-/// Returns all nodes of expressions in topological order: each once, after its inputs.
+/// Returns all nodes reachable from `roots` in topological order. Each node appears once, after its inputs.
 pub fn order(roots: &[Expression]) -> Vec<Expression> {
     order_without(roots, |_| false)
 }
@@ -29,7 +29,7 @@ pub(super) fn order_without(roots: &[Expression], skips: impl Fn(&Expression) ->
     sorted
 }
 
-/// Returns an expression in which nodes are replaced. `others` has pairs of an old and a new node.
+/// Returns `root` with some of its nodes replaced. `others` lists the replacements as `(old, new)` pairs.
 pub fn replaced(root: &Expression, others: &[(Expression, Expression)]) -> Expression {
     let others: BTreeMap<_, _> = others.iter().map(|(old, new)| (Arc::as_ptr(old), new)).collect();
     let roots = std::slice::from_ref(root);

@@ -12,7 +12,7 @@ use super::program::{Leaf, Program, Step, TILE};
 const NEAR: isize = 16;
 /// The maximum number of extra elements that are computed after a tile.
 pub(super) const MORE: usize = 2 * NEAR as usize;
-/// The maximum number of operations in a program that is searched. The search takes quadratic time.
+/// Programs with more operations than this are not searched for shared work, because the search takes quadratic time.
 const OPERATIONS: usize = 256;
 
 /// A computation shared by values that begin at different offsets in a row.
@@ -112,8 +112,8 @@ fn find_shared(program: &Program, row: usize) -> (Vec<Shared>, Vec<Position>) {
     (shared, positions)
 }
 
-/// Returns the offset in elements from leaf `one` to leaf `other` within a row, if both leaves read rows of the same
-/// memory in the same way.
+/// Returns the offset from leaf `one` to leaf `other` along a row, in elements. Returns `None` unless both
+/// leaves read rows of the same memory in the same way.
 fn distance(one: &Leaf, other: &Leaf, size: usize) -> Option<isize> {
     let (memory, others) = (one.strided_memory()?, other.strided_memory()?);
     // The elements between two leaves are read too, so both leaves have to lie in the same memory.

@@ -71,8 +71,8 @@ pub(super) fn with_unit(bytes: usize) -> String {
     if power == 0 { format!("{bytes} {unit}") } else { format!("{amount:.1} {unit}") }
 }
 
-/// An observer, which is called regularly on the thread that waits for the results. It receives the finished
-/// fraction of the current pass. An error cancels the computation.
+/// A progress callback. It is called regularly on the thread that waits for the results, with the fraction of
+/// the current pass that is done. If it returns an error, the computation is cancelled.
 pub type ComputeObserver<'a> = dyn Fn(f64) -> Result<(), FunctionFailure> + Sync + 'a;
 
 /// One pass: a program over a box, the boundaries of its tasks, and the destinations of its results.
@@ -88,15 +88,15 @@ const TASK: usize = 1 << 16;
 const TASKS: usize = 128;
 /// The number of elements that NumPy's functions receive at a time.
 const CALL: usize = 1 << 17;
-/// The last axis is divided into at most one piece per `ROW` elements. This keeps rows in memory long, which matters
-/// because the CPU reads ahead only within a row.
+/// When the last axis is split into tasks, it gets at most one part per `ROW` elements. Long rows matter
+/// because the CPU prefetches only within a row.
 pub(super) const ROW: usize = 4096;
 
-/// The maximum number of elements in a task that is aligned to chunks, unless the chunks themselves are larger.
-/// The limit is needed because a broadcast or a shuffle may leave long pieces in the grid.
+/// The maximum number of elements in a chunk-aligned task, unless the chunks themselves are larger. The limit
+/// is needed because a broadcast or a shuffle may leave the grid's boundaries far apart.
 const GRID_TASK: usize = 1 << 21;
 
-/// Returns the tasks of a piece that reads chunks on this grid.
+/// Returns the task boundaries for a piece that reads chunks. `grid` holds the chunk boundaries.
 pub(super) fn cuts_on_grid(piece: &ProgramPiece, grid: &Cuts) -> Cuts {
     let calls = piece.sites.iter().map(|site| site.node.as_call()).filter(|call| call.has_chunks());
     let chunk = calls.map(|call| largest(&call.cuts)).max().unwrap_or(0);
@@ -117,8 +117,8 @@ pub(super) fn cuts(piece: &ProgramPiece, reduced: &[bool], whole: Option<usize>,
     let mut left = if piece.sites.is_empty() { (size / TASK).clamp(1, TASKS) } else { size.div_ceil(CALL) };
     // Cut the outer axes only at tile boundaries. If an input is transposed, a partial tile wastes cache lines.
     let tile = piece.programs[0].tile(&piece.programs[0].within);
-    // Divide the axes that are not reduced first, because dividing a reduced axis means that the tasks' results have to
-    // be merged.
+    // Split the non-reduced axes before the reduced ones. If a reduced axis is split, the tasks' results have
+    // to be merged.
     for wants_reduced in [false, true] {
         for (dim, length) in shape.iter().enumerate() {
             if left <= 1 || reduced[dim] != wants_reduced || whole == Some(dim) {
@@ -154,8 +154,8 @@ impl Runner<'_> {
         self.trim_cache()?;
         let tasks = box_count(&pass.cuts);
         // Starting a thread costs as much as a few hundred thousand additions, so estimate the work first.
-        // Constants do not count as steps, because they are not loaded per element. A pass that reads only
-        // constants still writes or reduces each element, which takes about a quarter of the time of a step.
+        // Constants do not count as steps, because they are not loaded per element. Even a pass that reads
+        // only constants must write or reduce each element, so it counts as a quarter of a step.
         let steps = |program: &Program| {
             let constants = program.leaves.iter().filter(|leaf| leaf.is_constant()).count();
             program.steps.len().saturating_sub(constants)
@@ -195,7 +195,7 @@ impl Runner<'_> {
             // After an error, the caller does not wait for the threads. Each one stops before its next tile or call.
             watched(jobs, self.settings.watch, share).inspect_err(|_| batch.stop())?;
         }
-        // Clear the cache's schedule, because its compiled inputs keep the memory of earlier results alive.
+        // Clear the cache's schedule. It holds compiled programs, which would keep earlier results in memory.
         self.cache.expect(VecDeque::new(), BTreeMap::new(), 0);
         batch.outcome()
     }
@@ -205,7 +205,7 @@ impl Runner<'_> {
         let SolveSettings { threads, remote_threads, .. } = self.settings;
         // Fail if there is not even memory for one task.
         drop(self.budget.reserve(order.task_bytes, "a block with its inputs")?);
-        // Threads that only wait for the network must not fill the memory with their chunks.
+        // Limit the number of threads that wait for the network, so that the chunks they fetch do not fill the memory.
         let waiting = remote_threads.min(self.budget.room_for_chunks() / order.task_bytes.max(1));
         let wanted = if order.is_remote { threads.max(waiting) } else { threads };
         let threads = wanted.min(order.tasks.len()).min(self.budget.left() / order.task_bytes.max(1)).max(1);
@@ -256,7 +256,7 @@ impl Batch {
     /// Runs tasks until none is left. An error stops all threads.
     fn work(&self, watch: Option<&ComputeObserver<'_>>) {
         if let Err(error) = self.run_tasks(watch) {
-            // Record the error before stopping the other threads, so that their `Stopped` cannot come first.
+            // Record the error before stopping the other threads. Otherwise their `Stopped` could be recorded instead.
             self.failed.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert(error);
             self.stop();
         }
@@ -298,8 +298,8 @@ impl Batch {
         let region = region(cuts, task);
         if !piece.sites.is_empty() {
             pause()?;
-            // Free the previous task's results only after this call. Otherwise the allocator would return their
-            // pages to the system, and faulting them in again takes as long as calling a simple function.
+            // Free the previous task's results only after this call. If they were freed earlier, the allocator would
+            // return their pages to the OS. Faulting the pages back in takes as long as calling a simple function.
             buffers.results = piece.call_sites(&region, self.cache.reader())?;
         }
         // Each task has its own accumulators, so the result does not depend on which thread runs the task.

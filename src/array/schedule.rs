@@ -1,8 +1,8 @@
-//! The schedule of a computation that reads chunks: a dry run (the rehearsal) counts how often each chunk is
-//! read.
+//! Schedules a computation that reads chunks. A dry run (`Schedule::rehearse`) counts how often each chunk
+//! will be read.
 //!
-//! Passes that do not depend on each other run as one batch, such as the mean of each month. Their tasks are
-//! interleaved so that the readers of a chunk follow each other, and the chunk can be freed early.
+//! Independent passes, such as those that compute the mean of each month, run as one batch. Their tasks are
+//! interleaved so that the tasks that read a chunk run back to back. The chunk can then be freed early.
 
 #![forbid(unsafe_code)]
 
@@ -19,7 +19,7 @@ use super::run::{Pass, with_unit};
 pub(super) struct BatchOrder {
     /// Each task, as the index of its pass and its index within that pass. The tasks of each pass keep their order.
     pub(super) tasks: Vec<(usize, usize)>,
-    /// The chunks that the batch makes, each after its inputs.
+    /// The chunks that the batch fetches or computes. Each chunk is listed after its inputs.
     pub(super) chunks: VecDeque<ChunkId>,
     /// The peak memory, in bytes, that the functions of any one task need.
     pub(super) task_bytes: usize,
@@ -53,7 +53,7 @@ impl Schedule {
         Self { tallies: Some(BTreeMap::new()), ..Self::default() }
     }
 
-    /// Orders the tasks of a batch, and counts their reads.
+    /// Orders the tasks of a batch, and counts how often they read each chunk.
     pub(super) fn rehearse(&mut self, passes: &[Pass]) -> &BatchOrder {
         self.first_rank = self.demands.len();
         let mut order = BatchOrder::default();
@@ -98,8 +98,8 @@ impl Schedule {
         }
     }
 
-    /// Counts the reads that [`ProgramPiece::call_sites`] will make for a box, and returns the peak memory use. A
-    /// result stays in memory until its last reader has returned; inputs stay only during their call.
+    /// Counts the chunk reads that [`ProgramPiece::call_sites`] will make for a box, and returns the peak memory use.
+    /// A function's result stays in memory until its last reader returns. Its inputs are freed when the call ends.
     fn visit(&mut self, piece: &ProgramPiece, region: &Bounds, order: &mut BatchOrder) -> usize {
         let mut results = BTreeMap::new();
         let (mut held, mut most) = (0, 0);
@@ -180,7 +180,7 @@ pub(super) fn counted(number: usize, noun: &str) -> String {
 /// The priority of a pass's next task; the lowest runs first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Fit {
-    /// The number of chunks that the task still has to make, or `usize::MAX` if none of its chunks exists yet.
+    /// The number of chunks that the task needs and that do not exist yet, or `usize::MAX` if all of them are missing.
     missing: usize,
     /// When the task was queued, so that passes of equal priority take turns.
     since: usize,
@@ -191,7 +191,7 @@ struct Fit {
 #[derive(Default)]
 struct Heads {
     queue: BTreeSet<Fit>,
-    /// For each queued pass, its entry in `queue`, and its number of missing chunks (never `usize::MAX`).
+    /// Maps each queued pass to its entry in `queue` and its actual number of missing chunks (never `usize::MAX`).
     fits: BTreeMap<usize, (Fit, usize)>,
     /// For each chunk that has not been made, the passes whose next task needs it.
     waiting: BTreeMap<ChunkId, Vec<usize>>,

@@ -30,7 +30,7 @@ pub(super) struct Folding {
     fold: Fold,
     pub(super) loops: ReductionLoops,
     reduced: Vec<bool>,
-    /// The memory of the result. It is `None` in the first pass of running sums, which needs each task's own cells.
+    /// The result's memory. It is `None` in the first pass of a cumulative sum, which keeps each task's cells separate.
     output: Option<Arc<Buffer>>,
     pub(super) cells: Mutex<TaskCells>,
 }
@@ -42,7 +42,7 @@ pub(super) struct TaskCells {
     of_tasks: BTreeMap<usize, Vec<u64>>,
     /// The cells of the whole result. The cells of the first `next` tasks have been merged into them.
     merged: Vec<u64>,
-    /// Replaces `merged` if the cells are in a file.
+    /// Used instead of `merged` if the cells are stored in a file.
     pub(super) in_file: Option<Buffer>,
     /// The memory reservation for `merged`.
     pub(super) reserved: Option<Reserved>,
@@ -151,7 +151,7 @@ struct AxisGroup {
 }
 
 impl Folding {
-    /// Returns the state of a reduction of elements of the type `input`.
+    /// Creates the state for a reduction whose input elements have the type `input`.
     pub(super) fn new(fold: Fold, input: DType, reduced: Vec<bool>, output: Option<Arc<Buffer>>) -> Self {
         let loops = fold.loops(input).expect("expressions are built only for reductions that have loops");
         Self { fold, loops, reduced, output, cells: Mutex::default() }
@@ -191,7 +191,7 @@ impl Folding {
             cell += (tile.start[dim] - state.start[dim]) as isize * state.steps[dim];
             let index_step = state.index_steps[dim];
             index += tile.start[dim] as isize * index_step;
-            // An axis of length one needs no loop, and must not keep its neighbours from merging.
+            // Skip axes of length one. They need no loop, and could prevent the axes on either side from being merged.
             if length == 1 {
                 continue;
             }
@@ -210,8 +210,8 @@ impl Folding {
                 _ => groups.push(group),
             }
         }
-        // The `rows` loop needs contiguous cells. The cells of a tile that is one element wide, such as the last
-        // of 33 columns, are not contiguous. The elements of such a tile are reduced one at a time.
+        // The `rows` loop needs contiguous cells. A tile that is one element wide, such as the last of 33
+        // columns, has gaps between its cells. Such a tile is reduced one element at a time.
         let is_row = groups.last().is_some_and(|last| last.is_reduced || last.cell_step == 1);
         let inner = if is_row { groups.pop() } else { None };
         let inner = inner.unwrap_or(AxisGroup { length: 1, is_reduced: true, cell_step: 0, index_step: 1 });
@@ -225,8 +225,8 @@ impl Folding {
                 Operand { start: index_words.as_ptr().cast(), is_scalar: false },
             ];
             let planes = self.planes(&mut state.cells, state.plane, cell as usize);
-            // SAFETY: the tile has `inner.length` elements from here on, and the task has a cell for each element that
-            // is not reduced.
+            // SAFETY: the tile has `inner.length` elements starting at `element`. The task has a cell for
+            // each index along the non-reduced axes.
             unsafe { kernel(&inputs, &planes, inner.length) }
             element = element.wrapping_add(inner.length * size);
             for (axis, group) in groups.iter().enumerate().rev() {
@@ -256,7 +256,7 @@ impl Folding {
         cuts.iter().zip(&self.reduced).any(|(cuts, reduced)| *reduced && cuts.len() > 2)
     }
 
-    /// Collects the cells of a finished task. The last task to finish writes the result.
+    /// Collects the cells of a finished task. If tasks share cells, the last task to finish writes the result.
     pub(super) fn end_task(&self, cuts: &[Vec<usize>], task: usize, state: SinkState<'_>) {
         let lock = || self.cells.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(output) = &self.output else {
@@ -287,8 +287,8 @@ impl Folding {
         axes.map(|(range, is_reduced)| if *is_reduced { 0..1 } else { range }).collect()
     }
 
-    /// Merges the cells of finished tasks in task order, and stops at the first unfinished task. `shape` is the
-    /// shape of all cells.
+    /// Merges the cells of finished tasks in task order, and stops at the first unfinished task. `shape` is
+    /// the shape of the full array of cells.
     fn merge(&self, shape: &[usize], cuts: &[Vec<usize>], all: &mut TaskCells) {
         let (size, planes) = (shape.iter().product::<usize>(), self.loops.planes);
         let outer = strides(shape, 1);
@@ -299,7 +299,7 @@ impl Folding {
         if all.next == 0 {
             merged.chunks_mut(size.max(1)).zip(self.loops.initial).for_each(|(plane, word)| plane.fill(word));
         }
-        // Floating-point addition is not associative, so any other order could change the last bits.
+        // Merge in task order. Floating-point addition is not associative, so another order could change the last bits.
         while let Some(mut cells) = all.of_tasks.remove(&all.next) {
             let mut rows = self.cell_box(region(cuts, all.next));
             all.next += 1;
@@ -332,7 +332,7 @@ impl Folding {
                 let before = task - box_count(&cuts[axis + 1..]);
                 let mut carry = carries[before].clone();
                 let total = Operand { start: totals[before].as_ptr().cast(), is_scalar: false };
-                // SAFETY: a task's carry and its total have equally many words, and a scan's elements are words.
+                // SAFETY: a task's carry and its total have the same length, and each scan element is one word.
                 unsafe { (self.loops.rows)(&[total], &[carry.as_mut_ptr().cast()], carry.len()) };
                 carry
             });
@@ -358,8 +358,8 @@ unsafe fn scan<T: Copy>(
     let cells = unsafe { slice::from_raw_parts_mut(state.cells.as_mut_ptr().cast::<T>(), state.cells.len()) };
     let outer = strides(state.shape, 1);
     let inner = strides(&tile.lengths, 1);
-    // The inner loop runs along the last axis instead of `axis` if the rows are at least as long or fill a cache
-    // line. The sums in a row are independent of each other, so that loop is vectorized.
+    // Run the inner loop along the tile's last axis if that axis is at least as long as `axis`, or fills a
+    // cache line. The sums in a row are independent of each other, so this loop is vectorized.
     let last = outer.len() - 1;
     let is_across = axis != last && tile.lengths[last] >= tile.lengths[axis].min(8);
     let along = if is_across { last } else { axis };
