@@ -36,9 +36,9 @@ def __dir__() -> list[str]:
     return __all__
 
 
-# The spectrum of real input is symmetric, so `_TO_HALF` transforms return half of it, and `_FROM_HALF` take half.
+# Real input has a symmetric spectrum. `_TO_HALF` transforms return half of it, and `_FROM_HALF` ones accept half.
 _TO_HALF, _FROM_HALF = ("rfft", "ihfft"), ("irfft", "hfft")
-# For shorter lines of real numbers, the complex transform is as fast as the real one.
+# For real input shorter than this, the complex transform is as fast as the real transform.
 _LONG_LINE = 64
 _Transform = Callable[..., NDArray]
 _Lengths = Mapping[int, int | None]
@@ -161,7 +161,7 @@ def fft_wrap(
     transform.__doc__ = (
         f"Apply :func:`numpy.fft.{kind}` lazily.\n\n>>> lazy = da.fft.{kind}(da.ones((4, 4), chunks=2))"
     )
-    # Only NumPy's own functions are registered, so that a user's wrapper changes nothing for other code.
+    # Register only NumPy's own functions for dispatch, so that wrapping another function does not affect other code.
     return like(fft_func)(transform) if module is np.fft else transform
 
 
@@ -219,7 +219,7 @@ def rfftfreq(
 def _shifted(x: ArrayLike, axes: Axes, sign: int) -> Array:
     x = elementwise.asarray(x)
     shifted_axes = axes_of(axes, x.ndim)
-    # For an odd length, the shift back is not the same as a second shift forward.
+    # `sign` matters for odd lengths, where a second forward shift would not undo the first.
     return roll(x, [sign * (known_shape(x)[one] // 2) for one in shifted_axes], shifted_axes)
 
 

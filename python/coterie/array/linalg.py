@@ -45,7 +45,7 @@ __all__ = [
     "solve_triangular", "svd", "svd_compressed", "svdvals", "tensordot", "trace", "tsqr", "vecdot", "vector_norm",
 ]  # fmt: skip
 
-# A function of NumPy's or SciPy's on matrices. It returns an array, or several.
+# A NumPy or SciPy function that takes matrices and returns one or more arrays.
 _Function = Callable[..., Any]
 # The number of elements in a piece of a tall matrix. A piece of this size stays in the cache while it is factorized.
 _PIECE = 1 << 17
@@ -180,8 +180,8 @@ def _factors(a: Array) -> tuple[Callable[[Array | None], Array], Array]:
     """Factorize a matrix, and return `(times, R)`: `times(None)` returns Q, and `times(m)` returns `Q @ m`."""
     rows, columns = known_shape(a)[-2:]
     least = min(rows, columns)
-    # Make each piece at least four times as tall as it is wide. Its R factor then has at most a quarter of
-    # its rows, so the recursion below ends after a few levels.
+    # Make each piece at least four times as tall as it is wide. The R factor then has at most a quarter as
+    # many rows as the piece, so the recursion below ends after a few levels.
     height = max(_PIECE // max(columns, 1), 4 * columns)
     if rows <= height or a.ndim > 2:
         q, r = _results(_without_threads(np.linalg.qr, a), "qr", [a], [(rows, least), (least, columns)])
@@ -408,7 +408,7 @@ def _solved(
         x = _in_place(lambda a, b: _lapack(routine, a, b, overwrite_b=True, **flags)[-1], routine, a, right)
     else:
         batch, size = np.broadcast_shapes(a.shape[:-2], b.shape[:-2]), a.shape[-1]
-        # _results() cuts only a single array into pieces, so each matrix is joined with its right-hand side.
+        # Concatenate each matrix with its right-hand side, because `_results` can process only one array in pieces.
         both = concatenate([elementwise.broadcast(one, (*batch, *one.shape[-2:])) for one in (a, right)], -1)
         x = _result(lambda both: function(both[..., :size], both[..., size:]), name, [both], right.shape[-2:])
     return x[..., 0] if b.ndim == 1 else x
@@ -565,7 +565,7 @@ def norm(x: ArrayLike, ord: Any = None, axis: Axes = None, keepdims: bool = Fals
         return norms if keepdims else norms.squeeze(axes)
     if ord not in (2, -2, "nuc"):
         raise ValueError("Invalid norm order for matrices.")
-    # Singular values come in descending order, so the norms 2 and -2 are the first and the last one.
+    # `ord=2` is the largest singular value, and `ord=-2` is the smallest. `svdvals` returns the largest first.
     values = svdvals(moveaxis(x, axes, (-2, -1)))
     norms = values.sum(axis=-1) if ord == "nuc" else values[..., 0 if ord == 2 else -1]
     return norms[tuple(None if one in axes else slice(None) for one in range(x.ndim))] if keepdims else norms

@@ -224,7 +224,7 @@ def _value_for(a: Array, value: object = None) -> NDArray:
     """Return the fill value to use: the given one, that of the array, or the default for its dtype."""
     value = masking.fill_of(a, a.dtype) if value is None else value
     if value is None:
-        # As in NumPy, the default wraps around in small integer types.
+        # As in NumPy, the default fill value wraps around if an integer dtype is too small for it.
         return np.asarray(np.ma.default_fill_value(a.dtype)).astype(a.dtype)
     return np.asarray(value, a.dtype)
 

@@ -45,7 +45,7 @@ __all__ = [
     "uniform",
 ]
 
-# The parameters of the distributions that NumPy draws, with their defaults; `size` and `chunks` follow them.
+# The parameters and defaults of each distribution that is delegated to NumPy. `size` and `chunks` come after these.
 _PARAMETERS = {
     "beta": "a b",
     "binomial": "n p",
@@ -87,7 +87,7 @@ _OPTIONS: dict[str, dict[str, object]] = {
 }
 # The distributions of whole numbers.
 _WHOLE = {"binomial", "geometric", "hypergeometric", "logseries", "negative_binomial", "poisson", "zipf"}
-# The number of elements in a block that NumPy draws at a time.
+# The approximate number of elements per block. Each block is drawn by one NumPy call.
 _BLOCK = 1 << 17
 # The shape to draw. With None, it is the broadcast shape of the parameters.
 _Size: TypeAlias = ShapeLike | None

@@ -27,7 +27,7 @@ from coterie.bag._storage import Options, Paths
 from coterie.bag._tasks import Call, Expression, Task, as_returned, call, concrete, joined, once, pieces
 from coterie.exceptions import ConfigError
 
-# Pickles of release 0.3.0 look for these names here.
+# Pickles written by release 0.3.0 expect these names in this module.
 _tuple = as_tuple
 __getattr__ = import_on_use(
     __name__,
@@ -97,7 +97,7 @@ class Bag(Lazy):
     """
 
     def __init__(self, expressions: Iterable[Expression]) -> None:
-        # Mark each call as a partition, which tells `shared` that the call returns elements that can be stored.
+        # Mark each `Call` as a partition. This tells `shared` that its result consists of elements that can be stored.
         self._expressions = tuple(
             part._replace(is_partition=True) if type(part) is Call and not part.is_partition else part
             for part in expressions
@@ -536,8 +536,8 @@ class Bag(Lazy):
         if not isinstance(other, Bag):
             other = Bag([as_expression(other if hasattr(other, "dask") else list(other))])
         keeps_mine, keeps_others = how in ("left", "outer"), how in ("right", "outer")
-        # A broadcast join: each partition looks up its elements in the whole of `other`. This does not work for right
-        # and outer joins, because no partition knows which elements of `other` are unmatched in all partitions.
+        # A broadcast join: each partition looks up its elements in all of `other`. This does not work for right
+        # and outer joins, because a partition cannot know which elements of `other` were matched elsewhere.
         if other.npartitions == 1 and not keeps_others:
             table = once(expressions_of(other)[0])
             return chained(self, keys.looked_up, table, others, mine, keeps=keeps_mine)
@@ -663,7 +663,7 @@ def by_key(pairs: Bag, merge: keys.Merge, split_every: SplitEvery, npartitions: 
     """Merge the values of each key across all partitions of a bag of pairs."""
     if positive(npartitions, "npartitions") > 1:
         return shuffled(pairs, merge, npartitions)
-    # A single partition needs no shuffle: the partitions' results are merged in a tree.
+    # With one output partition, no shuffle is needed: the input partitions are merged in a tree.
     return Bag([tree(expressions_of(pairs), split_every, functools.partial(call, keys.merged, merge))])
 
 

@@ -139,8 +139,8 @@ class ClusterRun(Run):
             needed = tasks.dependencies(later)
             self._done = {task: streams for task, streams in self._done.items() if task in needed}
         reports, self._reports = self._reports, []
-        # Get a handle for each stream that is still needed. Otherwise a later graph would recompute the stream, with
-        # different elements if functions draw random numbers.
+        # Get a handle for each stream that is still needed. Otherwise a later graph would recompute the
+        # stream, and get different elements if the user's functions draw random numbers.
         kept = {leaf: None for leaf in leaves(itertools.chain(*self._done.values())) if type(leaf) is Held}
         with tasks.located():
             handles = self._engine.start([*reports, *(held.source for held in kept), *sources])
@@ -278,7 +278,7 @@ class ClusterRun(Run):
 
     def _sharing(self, expressions: Sequence[Expression]) -> Sequence[Expression]:
         """Extract the arguments that several expressions share, so that they are pickled only once."""
-        # Arguments of the same set of expressions go into one pickle, so that an object they share is not duplicated.
+        # Pickle arguments together if the same expressions use them, so that objects they share are not duplicated.
         groups = defaultdict[frozenset[int], list[object]](list)
         for leaf, users in tasks.common_leaves(expressions):
             if type(leaf) not in (Piece, Held, Stored, int, bool, type(None)):

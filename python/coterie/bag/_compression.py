@@ -18,7 +18,7 @@ from typing import IO, Any
 
 from coterie.exceptions import ConfigError
 
-# The magic number of each compression format. The second form of zstd is a skippable frame.
+# The magic number of each compression format. The second alternative for zstd matches a skippable frame.
 _MAGIC = {
     "gzip": rb"\x1f\x8b",
     "bz2": rb"BZh[1-9](1AY&SY|\x17rE8P\x90)",

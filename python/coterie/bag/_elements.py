@@ -23,7 +23,7 @@ from coterie.bag._known import FLAT, Lines, not_blank
 from coterie.bag._tasks import Part, Whole, here, skip, unstored
 from coterie.exceptions import ConfigError
 
-# Pickles of release 0.3.0 look for these names here.
+# Pickles written by release 0.3.0 expect these names in this module.
 __getattr__ = import_on_use(
     __name__, dict.fromkeys(("cuts", "ordered", "ranges", "sample"), "coterie.bag._sorting")
 )
@@ -44,14 +44,14 @@ class Skips(NamedTuple):
 class Pairing(IntEnum):
     """How `zipped` checks that skipped elements do not misalign partitions. Later members are stricter."""
 
-    #: No partition skips independently of the others.
+    #: No partition skips elements independently of the others.
     PLAIN = auto()
-    #: One partition skips elements, which may make the lengths differ. They are compared as soon as an
-    #: element is skipped, because `take` may stop before the end.
+    #: One partition skips elements, which may make the lengths differ. The lengths are compared at the first
+    #: skipped element, because `take` may stop before the end.
     LENGTHS_AT_GAP = auto()
-    #: One partition skips at unknown positions, so the lengths are compared before the first pair.
+    #: One partition skips elements at unknown positions, so the lengths are compared before any pair is yielded.
     LENGTHS_FIRST = auto()
-    #: Several partitions skip, and must do so at the same positions.
+    #: Several partitions skip elements, and must do so at the same positions.
     SAME_GAPS = auto()
 
 
@@ -158,7 +158,7 @@ def flattened(elements: Iterable[Iterable[object]], skips: Skips = NONE) -> Part
     return itertools.chain.from_iterable(_loop(list, elements, skips))
 
 
-# Replaces bytes that cannot be decoded. It is a lone surrogate, which never occurs in valid text.
+# The placeholder for bytes that cannot be decoded. It is a lone surrogate, which never occurs in valid text.
 _UNDECODED = "\udcff"
 codecs.register_error("coterie.mark", lambda error: (_UNDECODED, error.end))
 
@@ -342,7 +342,7 @@ def reduced(function: Function, part: Part) -> Iterator[object]:
     """Yield the result for a partition, or nothing if the partition is empty."""
     iterator = iter(part := unstored(part))
     for first in itertools.islice(iterator, 1):
-        # Pass on a `Whole` only if it has a length. Without one, it may be readable only once, and `first` is gone.
+        # A `Whole` without a length may be an iterator that has already yielded `first`, so do not pass it on.
         is_whole = type(part) is Whole and isinstance(part.value, Sized)
         yield function(part if is_whole else itertools.chain((first,), iterator))
 
@@ -385,7 +385,7 @@ def largest_of_all(count: int, key: Function | None, parts: Iterable[Iterable[An
     return heapq.nlargest(count, itertools.chain.from_iterable(parts), key)
 
 
-# A base value, the number of values, the sum of their differences from the base, and the sum of the squared differences.
+# A base value, the number of values, `sum(value - base)`, and `sum((value - base) ** 2)`.
 Moments = tuple[Any, int, Any, Any]
 
 
@@ -454,7 +454,7 @@ def mean(sums: Moments) -> object:
     base, count, total, _ = sums
     if not count:
         raise ValueError("an empty bag has no mean")
-    # The only division comes last, so the sums of integers stay exact until then.
+    # Divide only once, at the end, so that integer sums stay exact until then.
     return (base * count + total) / count
 
 

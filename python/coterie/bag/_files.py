@@ -17,7 +17,7 @@ from coterie.bag._compression import decompressed, peeked
 from coterie.bag._storage import Options, opened
 from coterie.bag._tasks import here
 
-# Pickles of release 0.3.0 look for `write` here.
+# Pickles written by release 0.3.0 expect `write` in this module.
 __getattr__ = import_on_use(__name__, {"write": "coterie.bag._writing"})
 
 # The magic numbers of binary formats that are often mistaken for text, each with advice for the error message.
@@ -26,7 +26,7 @@ _FOREIGN = {
     rb"(?s).{257}ustar(\x0000|  \x00)": "a tar archive: read its members with 'tar://*::ARCHIVE'",
     rb"PAR1\x15": "a Parquet file: use read_parquet",
 }
-# The encodings that a byte-order mark indicates; the longer marks first.
+# Maps each byte-order mark to its encoding. Longer marks come first.
 _MARKS = {
     b"\xff\xfe\x00\x00": "utf-32",
     b"\x00\x00\xfe\xff": "utf-32",
@@ -53,7 +53,7 @@ class Text(NamedTuple):
     options: Options = None
     with_path: bool = False
     name: str | None = None
-    #: Whether the part goes on to the end of the file, which may have grown since it was cut.
+    #: Whether the part extends to the end of the file. The file may have grown since it was cut into parts.
     is_last: bool = False
 
     @property
@@ -70,7 +70,7 @@ class Text(NamedTuple):
     @contextlib.contextmanager
     def open(self) -> Iterator[IO[bytes]]:
         """Open the whole file as decompressed bytes."""
-        # A part reads all its bytes in one request, so it needs little read-ahead.
+        # Use little read-ahead for a part of a file, because the whole part is read in one request.
         with opened(self.path, self.options, *[_STEP] * (self.end is not None)) as file:
             yield decompressed(file, self.compression, self.shown)
 
@@ -87,8 +87,8 @@ def cut(text: Text, length: int | None, size: int) -> list[Text]:
     if any(delimiter.startswith(delimiter[at:]) for at in range(1, len(delimiter))):
         return [text._replace(end=length, is_last=True)]
     starts = range(0, length, size)
-    # The cuts are plain byte offsets. Each worker advances its start and end offsets to the next line start, so
-    # neighboring parts agree, and the file need not be read now.
+    # Cut at plain byte offsets, so that the file need not be read now. Each worker later moves both of its
+    # offsets to the start of the next line, so neighboring parts agree on their boundary.
     return [text._replace(start=at, end=min(at + size, length), is_last=at == starts[-1]) for at in starts]
 
 
@@ -198,7 +198,7 @@ def _next_line(file: IO[bytes], at: int, text: Text) -> int:
         return 0
     delimiter = text.line_end
     line_end = re.compile(re.escape(delimiter) if text.delimiter else rb"\n|\r(?=[^\n])")
-    # Start one delimiter before `at`, so that a line which starts exactly at `at` is found.
+    # Back up by the length of a delimiter, so that the search also finds a line that starts exactly at `at`.
     at, data = max(0, at - len(delimiter)), b""
     file.seek(at)
     while more := file.read(_STEP):

@@ -52,7 +52,7 @@ def check(key: object, *, is_last_read: bool = False) -> None:
     """Raise an error for a key that is not equal to itself, because its values could never be grouped."""
     # Tuples compare their items by identity first, so a tuple that contains NaN equals itself until it is pickled.
     if key != key or (isinstance(key, tuple) and any(part != part for part in key)):  # noqa: PLR0124 - the test for NaN
-        # Name no line in the error, because keys are usually checked after grouping, when later lines have been read.
+        # Omit the line number from the error. Keys are usually checked after grouping, when the reader has moved on.
         if not is_last_read:
             here.location = None
         raise ValueError(
@@ -73,8 +73,8 @@ def combined(add: Add, elements: Part, *, are_pairs: bool = False) -> Iterable[P
 def _combined(add: Add, elements: Part, *, are_pairs: bool) -> Iterator[Pair]:
     iterator = iter(elements)
     groups: Groups = {}
-    # Elements are added in batches, so that the loop over them stays inside `add`. A key may then be yielded
-    # more than once, which is harmless, as the next step merges equal keys.
+    # Add elements in batches, so that the per-element loop runs inside `add`. `groups` may be flushed between
+    # batches, so a key may be yielded more than once. That is harmless, as the next step merges equal keys.
     for first in iterator:
         if are_pairs:
             check_pair(first)
@@ -107,7 +107,7 @@ def merged(merge: Merge, *parts: Stored) -> Iterable[Pair]:
     batches = itertools.chain.from_iterable(part.batches() for part in parts)
     if merge in (sum, total) and (words := merged_words(batches)) is not None:
         return Batched([words])
-    # Multiply by 2 rather than by `GROWTH`, because the parts mostly have the same keys, which merging deduplicates.
+    # Estimate the memory with a factor of 2, not `GROWTH`. The parts share most keys, so merging shrinks the data.
     if 2 * sum(part.size for part in parts) > here.budget:
         groups = _regrouped((key, (number, value)) for number, (key, value) in enumerate(pairs))
         return _in_order((rows[0][0], (key, merge([value for _, value in rows]))) for key, rows in groups)
@@ -161,7 +161,7 @@ def gather(merge: Merge, *parts: Stored, level: int = 0) -> Iterator[Pair]:
     """Merge the pairs of some keys. If they do not fit into memory, divide them further, and merge part by part."""
     size = sum(part.size for part in parts) * GROWTH
     pairs = itertools.chain.from_iterable(parts)
-    # The levels are limited, because dividing does not help if a single key has most of the values.
+    # Limit the recursion depth, because dividing does not help if a single key has most of the values.
     if size <= here.budget or level == _LEVELS:
         return _merged(lambda packed: merge(bag_unpacked(packed)), _grouped(pairs))
     count = min(size // here.budget + 2, _PARTS)

@@ -67,8 +67,8 @@ _NEXT: dict[Stage, list[tuple[tuple[Step, ...], Stage]]] = {
 _BLOCK = 1 << 20
 # The block size for JSON. It is small, so that the parsed objects are still in the CPU cache when they are used.
 _VALUES_BLOCK = 1 << 15
-# How many distinct words are counted in memory before the counts are passed on, and how many words the Python fallback
-# counts at a time.
+# `_WORDS_MAX` is how many distinct words are counted in memory before the counts are passed on.
+# `_PLAIN_WORDS_MAX` is how many words the Python fallback counts at a time.
 _WORDS_MAX, _PLAIN_WORDS_MAX = 1 << 18, 1 << 20
 
 
@@ -190,8 +190,8 @@ class Lines:
 
     def _completed(self, rows: Iterable[object]) -> Iterator[object]:
         for row in rows:
-            # A `bytes` row is a line that the compiled parser gave up on (no JSON value has that type).
-            # Python's parser reads or rejects it.
+            # No JSON value has the type `bytes`, so such a row is a line that the compiled parser gave up on.
+            # Python's parser either parses that line or raises an error.
             if type(row) is not bytes:
                 yield row
             elif not_blank(line := row.decode()) or not_blank not in self._steps:

@@ -26,7 +26,7 @@ from coterie.exceptions import ConfigError
 if TYPE_CHECKING:
     from coterie._engine.graph import Task as GraphTask
 
-# Maps the key of each delayed object from `delayed_parts` to its item. The object's own graph keeps that item alive.
+# The items that `delayed_parts` has wrapped, by Dask key. Each delayed object's graph keeps its item alive.
 _DELAYED: weakref.WeakValueDictionary[str, Item] = weakref.WeakValueDictionary()
 
 
@@ -268,8 +268,8 @@ def _prepare(items: list[Item], settings: Settings, name: str) -> _Prepared:
     parts = [expressions_of(item)[0] for item in items]
     with running(parts, **settings) as run:
         prepared = run.prepared(shared(parts))
-    # Fail if the result differs from an earlier run. Dask reruns this task if a worker dies, but keeps the
-    # partitions that it computed from the earlier result.
+    # Fail if the result differs from that of an earlier run. If a worker dies, Dask reruns this task but
+    # keeps the partitions that it computed from the earlier result, so the two results would be mixed.
     stored = dict.fromkeys(leaf for leaf in leaves(prepared) if type(leaf) is Stored)
     checksums = (zlib.crc32(blob) for one in stored for blob in one.pickles())
     if "distributed" in sys.modules and import_module("coterie._engine.dask").has_changed(name, checksums):

@@ -23,9 +23,9 @@ Result = TypeVar("Result")
 
 # Functions that can reduce the values of a key incrementally, each with the function that merges its partial results.
 _STEPWISE: dict[object, keys.Merge] = {min: min, max: max, any: any, all: all, len: sum}
-# How many partitions' sums are merged at a time. It exceeds the default, because compiled code merges them quickly.
+# How many partitions are merged at a time when summing. This is above the default, as the compiled merge is fast.
 _MERGED = 32
-# The minimum and maximum bytes of a file that one task reads.
+# The minimum and maximum number of bytes that one task reads from a file.
 _PART = (1 << 18, 1 << 24)
 
 
@@ -92,7 +92,7 @@ def _bag(inputs: Any, options: Options) -> Bag:
         if not any(isinstance(one, (str, os.PathLike)) for one in inputs):
             return from_sequence(inputs)
     files = find(inputs, options)
-    # About four parts for each core, so that none idles for long while the last part is read.
+    # Aim for about four parts per core, so that no core idles for long while the last part is read.
     size = min(max(sum(file.size or 0 for file in files) // (4 * cpus.available()), _PART[0]), _PART[1])
     parts = []
     for path, name, length in files:

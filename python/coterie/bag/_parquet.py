@@ -22,7 +22,7 @@ if TYPE_CHECKING:
 
 Row = dict[str, object]
 
-# How many rows become a row group.
+# The number of rows in a row group.
 _ROWS = 1 << 16
 _FLOAT32_MAX = 3.4028235677973366e38
 _NULL = "__HIVE_DEFAULT_PARTITION__"
@@ -94,7 +94,7 @@ def records(
         names = [*table.schema_arrow.names, *counted]
         constants = {name: value for name, value in (constants or {}).items() if name not in names}
         for column in columns or ():
-            # The column a.b is a field of the column a.
+            # A name such as `a.b` refers to the field `b` of the column `a`.
             if column not in [*names, *constants] and column.split(".")[0] not in names:
                 raise ValueError(f"{path} has no column {column!r}, only {', '.join([*names, *constants])}")
         if columns is not None:

@@ -13,7 +13,7 @@ from coterie.bag._tasks import Call, Expression, Piece, Task, call, exchanged, j
 # How many results are merged at a time: False means all, and None means `_SPLIT`.
 SplitEvery = int | Literal[False] | None
 _SPLIT = 8
-# The maximum number of streams in a whole shuffle, and per task. Each stream costs the caller some bookkeeping.
+# The maximum number of streams per shuffle and per task. Each stream adds bookkeeping in the calling process.
 _STREAMS, _FAN_OUT = 1 << 14, 256
 
 
@@ -57,7 +57,7 @@ def sized(parts: Sequence[Expression], sizes: Sequence[int], size: int) -> list[
     """Divide and join partitions, so that each has about `size` bytes. `sizes` are their current pickled sizes."""
     groups: list[list[Expression]] = []
     room = 0.0
-    # Large partitions are divided first. Then neighbors are joined while they fit, which keeps the order.
+    # Divide large partitions first, and then join neighbors as long as they fit in `size`. This keeps the order.
     for part, whole in zip(parts, sizes, strict=True):
         share = max(1, -(-whole // size))
         length = whole / share

@@ -21,7 +21,7 @@ from coterie.bag._plans import positive
 from coterie.bag._storage import File, Options, Paths, find
 from coterie.bag._tasks import Call, call, here
 
-# Pickles of release 0.3.0 look for `_records` here.
+# Pickles written by release 0.3.0 expect `_records` in this module.
 _records = _parquet.records
 
 

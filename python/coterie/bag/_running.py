@@ -78,7 +78,7 @@ def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) 
             budget = max(1 << 20, memory // runtime.processes)
             run = Run(
                 budget,
-                # This map advances only while it is read, and is canceled when it is dropped.
+                # This `map` is lazy: it makes progress only while it is iterated. Dropping it cancels the work.
                 lambda work, expressions: IMapIterator(Feed(runtime_for_call(workers), work, expressions)),
                 # Workers of a cluster cannot open this machine's temporary file, so their results travel in messages.
                 shares_files=runtime.cluster is None,
@@ -88,7 +88,7 @@ def running(expressions: Sequence[Expression], /, **settings: Unpack[Settings]) 
 
             budget = max(memory // workers.size, TASK_MEMORY if limit is None else 1 << 20)
             if limit is None:
-                # Use at most 25 % of a worker's memory: Dask fills 70 % with results, and kills the worker at 95 %.
+                # Use at most 25% of a worker's memory. Dask fills up to 70% with results, and kills the worker at 95%.
                 budget = int(min(budget, workers.memory / 4))
             run = ClusterRun(workers, budget, settings.get("progress") or False)
         try:

@@ -24,8 +24,8 @@ def shared(expressions: Iterable[Expression], tasks: dict[Task, Task] | None = N
     expressions = list(expressions)
     tasks = {} if tasks is None else tasks
     nodes, uses = in_order(expressions, tasks)
-    # Calls are identified by `id`: they are tuples, whose hash would walk the whole expression and fail at a list or dict.
-    # `nodes` keeps them alive, so no id is reused.
+    # Key each `Call` by its `id`, because hashing it would walk the whole expression and fail at a list or
+    # dict. `nodes` keeps every `Call` alive, so no id is reused.
     made: dict[int, Any] = {}
     depths: dict[int, int] = {}
 
@@ -58,8 +58,8 @@ def in_order(
     """Return the calls and tasks of expressions in dependency order, and how often each is needed."""
     nodes: list[Call | Task] = []
     uses = Counter[int]()
-    # A stack replaces recursion, as a chain may be longer than Python's recursion limit. A node is pushed a
-    # second time, marked as complete, beneath its inputs.
+    # Use an explicit stack, because a chain of calls may exceed Python's recursion limit. Each node is pushed
+    # again with `is_complete` set, below its inputs, so that it is popped after them.
     waiting = [(expression, False) for expression in expressions]
     while waiting:
         node, is_complete = waiting.pop()

@@ -10,7 +10,7 @@ from coterie.bag._tasks import Extent, Spill, Stored, batches, dump, here, keep
 
 T = TypeVar("T")
 
-#: How much more memory objects take than their pickles.
+#: The estimated ratio of an object's size in memory to its pickled size.
 GROWTH = 8
 
 

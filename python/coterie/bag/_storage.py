@@ -32,8 +32,8 @@ Options = Mapping[str, Any] | None
 #: Matches the directory that holds a file's drafts (temporary files), or a draft written by release 0.3.0. In
 #: either case, a group captures the file's name.
 DRAFTS = re.compile(r"\.(.+)\.unfinished|(.+)\.\d+\.unfinished")
-#: Matches the URL of an object store. Such a store needs no directories to be created, and `::` in its URLs is part of
-#: the key.
+#: Matches the URL of an object store. Object stores do not require creating directories, and a `::` in such a
+#: URL is part of the object's key.
 OBJECT_STORE = re.compile(r"(s3a?|gcs|gs|abfss?|az)://")
 # Matches the marker and metadata files that Hadoop and Spark write into an output directory.
 _MARKER = re.compile(r"_(SUCCESS|(common_)?metadata|(started|committed)_\d+)")
@@ -70,7 +70,7 @@ class Disk:
         return {path: self.info(path) for path in glob.glob(pattern, recursive=True) if os.path.exists(path)}
 
     def find(self, path: str, **_: object) -> dict[str, Info]:
-        # Unlike glob(), this raises an error for a directory that cannot be read.
+        # Unlike `glob`, this method raises an error if a directory cannot be read.
         names = (name for name in os.listdir(path) if not _is_hidden(f"{name}/", (".", "_")))
         paths = [os.path.join(path, name) for name in names]
         entries = {each: self.info(each) for each in paths}
@@ -147,7 +147,7 @@ def opened(path: str, options: Options, read_ahead: int = 1 << 23) -> Iterator[I
     system, inner, *_ = locate(path, options)
     is_web = "http" in system.protocol
     with contextlib.ExitStack() as stack:
-        # Let the running task close the file if it fails while a suspended generator still holds the file.
+        # Register the file, so that a failing task can close it even if a suspended generator still holds it.
         if here.files is not None:
             here.files.append(stack)
         if is_web and not _has_ranges(system, inner):
@@ -207,15 +207,15 @@ def find(paths: Paths, options: Options = None, hidden: tuple[str, ...] = (".", 
 def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[File]:
     path = absolute(name)
     system, inner, before, after = locate(path, options)
-    # Bypass caching file systems. They would look for a file in the listing of its directory, which a web server may
-    # forbid.
+    # Bypass fsspec's caching file systems. They look up a file by listing its directory, which a web server
+    # may forbid.
     while any(kind.__name__ == "CachingFileSystem" for kind in type(system).__mro__):
         system = system.fs
     # For a relative name, `base` is the working directory. It is left out of the pattern and of the reported names.
     base = "" if "://" in path else path.removesuffix(os.path.expanduser(name))
     own = inner.removeprefix(base)
-    # Some web servers respond to any URL, so a successful request does not rule out a pattern. In a web URL, `?` starts
-    # a query and is not a wildcard.
+    # Some web servers respond to any URL, so `exists` cannot tell a real file from a pattern. In a web URL,
+    # `?` starts the query string and is not a wildcard.
     is_web = "http" in system.protocol
     is_pattern = "*" in own.partition("?")[0] if is_web else glob.has_magic(own)
     # A name that looks like a pattern, such as `[1].txt`, may be a real file.
@@ -243,7 +243,7 @@ def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[Fil
             return
         entries = _below(system, inner)
     for each, info in sorted(entries.items()):
-        # Object stores may have an empty object for each directory.
+        # Skip the empty objects that object stores may use as directory markers.
         if (info["type"] == "file" or info.get("islink")) and not each.endswith("/"):
             url = before + each + after
             yield File(url, url.removeprefix(base), info["size"])
@@ -251,7 +251,7 @@ def _files(name: str, options: Options, hidden: tuple[str, ...]) -> Iterator[Fil
 
 def _is_directory(system: AbstractFileSystem, path: str, info: Info) -> bool:
     scheme = system.protocol if isinstance(system.protocol, str) else system.protocol[0]
-    # In an object store, an empty object may have the name of a directory.
+    # In an object store, an empty object may be a directory marker and not a file.
     if info["type"] == "file" and info["size"] == 0 and OBJECT_STORE.match(f"{scheme}://"):
         return any(each.startswith(f"{path}/") for each in system.find(path))
     return bool(info["type"] == "directory")
@@ -262,8 +262,8 @@ def _below(system: AbstractFileSystem, directory: str) -> dict[str, Info]:
     entries = _visible(system.find(directory, detail=True), directory, (".", "_"))
     parents = set(map(os.path.dirname, entries))
     entries = {path: info for path, info in entries.items() if info["size"] or path not in parents}
-    # A second run with a different compression leaves the first run's part files behind, so look for duplicates. The
-    # part numbers may have different numbers of leading zeros.
+    # Look for duplicates, because rewriting a directory with a different compression leaves the old part
+    # files behind. Ignore leading zeros in the part numbers, as the padding may differ.
     copies: dict[tuple[str, str], tuple[str, str]] = {}
     for path in sorted(entries):
         parent, name = os.path.split(stem := without_ending(path))

@@ -36,12 +36,12 @@ Part = Iterable[object]
 Extent = bytes | memoryview | tuple[int, int]
 # Pickles whose total size is below this are not worth writing to a file.
 _SMALL = 1 << 12
-# Linux writes at most about 2 GiB in one call, so pickles of half that size or more stay in memory.
+# Pickles of this total size or more stay in memory, because Linux writes at most about 2 GiB in one call.
 _HUGE = 1 << 30
 # The size of the pickles that a stream is divided into.
 _PICKLE = 1 << 20
 _NO_CALLS = frozenset[int]()
-# How many skipped elements have their error shown in the warning.
+# The maximum number of errors that the warning about skipped elements shows.
 REASONS = 3
 #: For each `Skips.number`: how many elements were skipped, and the errors of the first few.
 Skipped = dict[int, tuple[int, list[str]]]

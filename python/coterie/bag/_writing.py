@@ -41,7 +41,7 @@ class Output:
         self, path: Paths, count: int, name_function: NameFunction, options: Options, ending: str
     ) -> None:
         self._options = options
-        # Matches the file names that the pattern gives for any partition number. By default, it matches nothing.
+        # A regex for the file names that the path pattern can produce. The initial value matches nothing.
         self._numbered = re.compile("(?!)")
         if isinstance(path, (list, tuple)):
             if len(path) != count:
@@ -212,7 +212,7 @@ def draft_text(
             out = stack.enter_context(io.TextIOWrapper(out, encoding, newline="\n"))
         end, before = (b"\n", b"") if encoding is None else ("\n", "")
         for element in elements:
-            # Write each line end just before the next element, because it is not known which element is the last.
+            # The last element is not known in advance, so delay each newline until the next element arrives.
             out.write(before)
             out.write(element)
             before = end

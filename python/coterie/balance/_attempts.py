@@ -21,7 +21,7 @@ _log = logging.getLogger("coterie.balance")
 _ADDRESS = re.compile(r"(?:(https?)://)?((?:\[[0-9a-fA-F:.]+\]|[^\s:/@?#\[\]]+)(?::(\d{1,5}))?)/?")
 # RFC 9110, section 9.2.2.
 _IDEMPOTENT = frozenset({"GET", "HEAD", "PUT", "DELETE", "OPTIONS", "TRACE"})
-# Another backend may succeed after these statuses. A 500 is more likely caused by the request.
+# After these statuses, a retry on another backend may succeed. A 500 is more likely the request's fault.
 _RETRIED_STATUSES = frozenset({502, 503, 504})
 #: The number of failures in a row after which adapters and proxies consider a backend down.
 FAILURES = 3
@@ -42,7 +42,7 @@ class Settings(Generic[_Request]):
         self.balancer: Balancer[str] = backends
         self.attempts, self.key = attempts, key
         self._pid = os.getpid()
-        # Other processes register the addresses of a service, so one invalid address must not stop this process.
+        # A service's addresses come from other processes, so an invalid one must not raise an error here.
         self._follows_service = service_of(self.balancer) is not None
         self._unusable: set[str] = set()
         for backend in () if self._follows_service else self.balancer.backends:

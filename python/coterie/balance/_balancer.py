@@ -478,7 +478,7 @@ os.register_at_fork(after_in_child=_leave_parent)
 def checked_seed(seed: int | None) -> int | None:
     if seed is None:
         return None  # The compiled class draws a random seed, and draws a new seed in each forked child.
-    # Any integer is a seed, as for `random.seed`; the generator takes its low 64 bits.
+    # Like `random.seed`, accept any integer. The generator uses only the low 64 bits.
     return checked_whole("seed", seed) & (2**64 - 1)
 
 

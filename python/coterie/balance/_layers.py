@@ -201,8 +201,8 @@ class Trusted(_Layer[Backend]):
             )
         labels = {} if labels is None else labels
         find = labels.get if isinstance(labels, Mapping) else labels
-        # Check all labels first. A function in `require` may raise an exception, and once the layer is built, it
-        # cannot be removed from the shared balancer.
+        # Check all labels before building the layer, because a function in `require` may raise an exception.
+        # Once built, the layer cannot be removed from the shared balancer.
         refusals = [(backend, _refusal(require, find(backend))) for backend in below.backends]
         self = cls._build(below=below)
         self._below, self._require, self._labels = below, dict(require), find
@@ -242,7 +242,7 @@ def _refusal(require: Mapping[str, object], labels: Labels | None) -> str | None
         if callable(wanted):
             if not wanted(value):
                 return f"label {name!r} is {value!r}, which its rule refuses"
-        # Compare a string as a whole, because `in` would accept any substring.
+        # Do not treat a string as a collection, because `in` would accept any substring.
         elif isinstance(wanted, Collection) and not isinstance(wanted, (str, bytes, Mapping)):
             if value not in wanted:
                 return f"label {name!r} is {value!r}, not one of {sorted(map(repr, wanted))}"

@@ -321,7 +321,7 @@ class Hashed(Balancer[Backend]):
         weight = self._checked_weight(backend, weight)
         with self._changes:
             # Change the ring first, so that it rejects a duplicate node or an unsupported weight before the backend
-            # table changes. Picks see the node only after `_place`, and by then it has a slot in the table.
+            # table changes. `pick` sees the node only after `_place`, when the node has a slot in the table.
             self._ring.add_node(backend, weight)
             try:
                 self._insert(backend, weight, False)
@@ -339,8 +339,8 @@ class Hashed(Balancer[Backend]):
             )
         with self._changes:
             if weighted:
-                # A ring cannot change a weight in place. Picks keep the old placement until `_place`, so they
-                # never see the node missing.
+                # A ring cannot change a weight in place, so remove the node and add it again. `pick` uses the
+                # old placement until `_place` runs, so it never sees the ring without the node.
                 self._ring.remove_node(backend)
                 self._ring.add_node(backend, weight)
             self._weigh(backend, weight)

@@ -43,7 +43,7 @@ _Path = str | os.PathLike[str]
 _BUFFER_MAX = 100 * 2**20
 # The timeout that stands for no limit: ten years, in seconds.
 _FOREVER = 3e8
-# Seconds that a closing proxy waits for the first request of a client that has connected already.
+# How many seconds a closing proxy waits for a connected client to send its first request.
 _FIRST_REQUEST_WAIT = 1.0
 
 
@@ -410,7 +410,7 @@ class Proxy(_coterie.Proxy):
         """Return whether a closing proxy has a request to wait for."""
         # Check for new connections first. In the other order, a request that begins between the checks would be missed.
         expects_request = time.monotonic() < closing_since + _FIRST_REQUEST_WAIT and self._has_newcomers()
-        # `_counters` returns None if the proxy is closed or belongs to the parent process. Then `stats` is outdated.
+        # If the proxy is closed or belongs to the parent process, `_counters` returns None and `stats` is stale.
         return bool(self.stats().requests_open and self._counters()) or expects_request
 
     def __enter__(self) -> Self:

@@ -173,7 +173,7 @@ def _attempts(settings: Settings[httpx.Request], request: httpx.Request) -> Atte
 def _retry_after(error: httpx.TransportError, request: httpx.Request, attempts: Attempts) -> bool:
     # `error.request` raises a `RuntimeError` if no request is attached to the error yet, as is usual.
     with contextlib.suppress(RuntimeError):
-        # Do not retry an error of another request, such as a download that supplies this request's body.
+        # Do not retry if the error came from another request, such as a download that supplies this request's body.
         if error.request is not request:
             return False
     return attempts.retry_after_error(is_unsent=isinstance(error, _UNSENT))

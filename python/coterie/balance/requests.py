@@ -22,8 +22,8 @@ __all__ = ["Adapter"]
 # Each backend has its own connection pool. With the default limit of 10 pools, a service with more backends would keep
 # losing its connections.
 _POOLS_MAX = 1024
-# `is_connecting` stays set in a thread whose connection or handshake has failed. The exceptions of the requests library
-# do not show whether the failure happened while connecting.
+# Exceptions from the requests library do not show whether a failure happened while connecting. So each thread
+# tracks this in `_attempt.is_connecting`, which stays true if the connection or handshake fails.
 _attempt = threading.local()
 
 

@@ -49,7 +49,7 @@ def read(text: str) -> Iterator[tuple[str, Record]]:
             except ValueError as error:
                 raise ConfigError(f"line {line}, column {name!r}: {error}") from None
         yield f"line {line}", record
-    # Whether "," or "." separates decimals or thousands can be decided only after all times have been read.
+    # A "," or "." may be a decimal mark or a thousands separator. This is decided after all times are read.
     times.check()
 
 
@@ -102,14 +102,14 @@ class _Times:
     """Parses the times of one table, which must all use the same number format."""
 
     def __init__(self) -> None:
-        # The first cell of each form. The forms are "whole" (as in 12), "thousands" (1,200, which is ambiguous) and
-        # "decimal" (1,2). The keys "," and "." hold the first cell that contains this mark.
+        # Maps each number format to the first cell that used it. The formats are "whole" (12), "decimal" (1,2)
+        # and "thousands" (1,200, which is ambiguous). The keys "," and "." map to the first cell with that mark.
         self.seen: dict[str, str] = {}
 
     def read(self, cell: str) -> Decimal | datetime:
         if not (number := NUMBER.fullmatch(cell)):
             return _date(cell)
-        # Use a `Decimal`, because a float would round nanoseconds since 1970, which could make operations overlap.
+        # Use a `Decimal`, because a float would round a nanosecond timestamp, which could make operations overlap.
         value = Decimal(cell.replace(",", "."))
         # Spreadsheets save a long number as 1.7E+18, without its last digits.
         if value and int(value.as_tuple().exponent) > 0:

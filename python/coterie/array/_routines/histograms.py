@@ -50,8 +50,8 @@ def bincount(
         raise ValueError(f"weights has the shape {arrays[-1].shape}, but x has {x.shape}")
     unresolved: Unresolved = AwaitsElements(np.bincount, arrays, {"minlength": minlength})
     if ranking.is_large(x):
-        # The counts of the pieces can be added only if they all have the same length. The first pass tries `minlength`,
-        # and finds the greatest element. A second pass is needed if that element does not fit.
+        # The pieces' counts can be added only if they have equal lengths. The first pass counts into `minlength`
+        # bins and finds the greatest element. A second pass is needed if that element is beyond the last bin.
         def count(arrays: list[Array], first: list[NDArray]) -> Array:
             greatest, counts = first
             return asarray(counts) if int(greatest) < minlength else _counts(arrays, int(greatest) + 1, dtype)
@@ -98,11 +98,11 @@ def histogram(
         return _histogram_between(a, bins, range, weights, density)
     if weights is not None and weights.shape != a.shape and not is_unresolved([a, weights]):
         raise ValueError("weights should have the same shape as a.")
-    # All pieces are counted between the same edges, so that their counts can be added.
+    # Use the same bin edges for all pieces, so that their counts can be added.
     a, edges, limits = _edges(a, bins, range, weights)
     size = len(edges) - 1
 
-    # If NumPy would compute in double precision, the engine gives the same counts in a fraction of the time.
+    # `array_bins` is much faster than NumPy, and gives the same counts whenever NumPy would use double precision.
     is_exact = a.dtype == float or (a.dtype.kind in "iu" and a.dtype.itemsize < 8)
     is_native = np.ndim(bins) == 0 and is_exact and edges.dtype == float
 

@@ -163,7 +163,7 @@ def _field(x: Array, key: Any) -> Array:
 
 def _get_by_flag(x: Array, parts: list[Any]) -> Array:
     """Return the elements for an index with scalar booleans, each of which masks a new axis of length one."""
-    # For each part, how many axes of `x` it indexes. A scalar boolean indexes none, and gets a new axis instead.
+    # Count the axes of `x` that each part indexes. A scalar boolean indexes none, so it gets a new axis.
     counts = [part.ndim if _is_mask(part) else 1 for part in parts if part is not None]
     axes = [slice(None) if count else None for count in counts for _ in range(max(count, 1))]
     inner = [part.reshape(1) if _is_mask(part) and not part.ndim else part for part in parts]
@@ -184,7 +184,7 @@ def _get_lazy(x: Array, parts: list[Any]) -> Array:
         if (picked := _get_masked(x, parts[0])) is not None:
             return picked
     elif selection is not None and not lazy and parts and _is_whole(parts[0]):
-        # Allow at most one index array or integer, because a combination of them could move the masked axis.
+        # Allow at most one index array or integer, because two or more could move the masked axis.
         if sum(map(_is_advanced, parts)) < 2:
             # The index leaves the masked axis alone, so it can be applied before the mask, which stays lazy.
             values = get(selection.values, tuple(parts))
@@ -198,7 +198,7 @@ def _get_lazy(x: Array, parts: list[Any]) -> Array:
         filled = template_of(tuple(parts))
         chunks = list(_same_shape(x, *parts).chunks)
         if sum(map(_is_advanced, parts)) == 1:
-            # With a single index array, the result's axes that come from that array keep its chunks.
+            # If there is only one index array, the result uses its chunks for the corresponding axes.
             chunks[lazy[0] : lazy[0] + arrays[1].ndim] = arrays[1].chunks
         # Lazy indices may point anywhere, so NumPy gets the whole array.
         return calls.whole(lambda x, *indices: x[filled(indices)], name, arrays, tuple(chunks), x.dtype)
@@ -254,7 +254,7 @@ def _pick(x: Array, parts: list[Any], advanced_first: bool) -> Array:
     Several index arrays are combined point by point. With `advanced_first`, their axes always come first.
     """
     parts = _without_masks(parts, x)
-    # As in NumPy, if the key has an index array, its integers count as index arrays too. This affects the axis order.
+    # As in NumPy, integers count as index arrays if the key also has an array. This affects the axis order.
     has_array = any(isinstance(part, np.ndarray) and part.ndim for part in parts)
     tables: dict[int, NDArray] = {}
     chunks: list[tuple[int, ...]] = []
@@ -284,13 +284,13 @@ def _pick(x: Array, parts: list[Any], advanced_first: bool) -> Array:
     first = 0 if is_separated else positions[0]
     before, after = chunks[:first], chunks[first:]
     if len(grid) > 1 and (own := _own_axes(tables, len(grid))) is not None:
-        # Each index array varies along only one axis, as those of np.ix_() do, so they need not be broadcast.
+        # No broadcasting is needed, because each index array varies along only one axis, as with np.ix_().
         axes = [_shifted(one, first, len(grid)) for one in axes]
         for axis, table in tables.items():
             axes[axis], parts_along = _outer(table.reshape(-1), first + own[axis], x.chunks[axis])
             grid[own[axis]] = parts_along if table.size > 1 else grid[own[axis]]
         return view_of(x, axes, [*before, *grid, *after])
-    # List all points along one new axis, which shifts the later axes by one. Reshape the new axis afterwards.
+    # Put all selected points on one new axis, which shifts the later axes by one. That axis is reshaped below.
     axes = [_shifted(one, first, 1) for one in axes]
     for axis, table in tables.items():
         axes[axis] = (first, np.ascontiguousarray(np.broadcast_to(table, common_shape)).reshape(-1))
@@ -326,8 +326,8 @@ def _outer(table: NDArray, along: int, parts: tuple[int, ...]) -> tuple[ViewAxis
     start = int(table[0])
     if len(table) == 1:
         return start, (1,)
-    # If a key has two lists, xarray expands the key's slices to arrays. Turn such arrays back into slices, so that the
-    # chunks are kept.
+    # When a key has two lists, xarray converts the slices in that key to index arrays. Convert them back to
+    # slices to preserve the chunks.
     step = int(table[1]) - start
     if step and (np.diff(table) == step).all():
         return (along, start, step), chunking.selected(parts, range(start, int(table[-1]) + step, step))
@@ -544,7 +544,7 @@ def take(a: ArrayLike, indices: ArrayLike, axis: int | None = 0, mode: str = "ra
     >>> da.take(da.arange(10) * 2, [1, 3]).compute()
     array([2, 6])
     """
-    # Only `_take` is registered for `np.take`, because NumPy flattens the array by default and this function does not.
+    # `np.take` dispatches to `_take` and not to this function, because NumPy flattens the array by default.
     return _take(a, indices, axis=axis, mode=mode)
 
 

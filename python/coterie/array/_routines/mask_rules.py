@@ -21,7 +21,7 @@ from coterie.array._core.types import ArrayLike, Axes
 from coterie.array._routines import creation, elementwise, indexing, reductions
 from coterie.array._routines.masking import data_of, fill_of, filled, make, mask_of
 
-# This package's implementation of a NumPy function, which a rule calls with arrays that have no mask.
+# This package's implementation of a NumPy function. Mask rules call it with unmasked arrays.
 _Routine = Callable[..., Array]
 
 # ── Elementwise functions ────────────────────────────────────────────────────────────────────────────────────────────
@@ -45,7 +45,7 @@ def _elementwise(
     if ufunc in _FINITE:
         mask = mask | ~elementwise.apply(np.isfinite, data)
     elif domain is not None and len(given) == 2:
-        # The ufuncs of two operands with a domain are divisions. Mask where the quotient would overflow.
+        # Only divisions have two operands and a restricted domain. Mask the quotients that would overflow.
         first, second = (elementwise.apply(np.absolute, one) for one in given)
         mask = mask | (first * np.finfo(float).tiny >= second)
     elif domain is not None:
@@ -111,7 +111,7 @@ def _multiplied(
     """Multiply matrices, skipping masked elements. A result is masked if all its terms have a masked factor."""
     pair = [elementwise.asarray(one) for one in (first, second)]
     data = routine(*(filled(one, 0) for one in pair), *args, **kwargs)
-    # The same product of ones and zeros counts the terms in which neither factor is masked.
+    # Repeat the product on the inverted masks, to count the terms in which neither factor is masked.
     terms = routine(*(elementwise.astype(~mask_of(one), float) for one in pair), *args, **kwargs)
     return make(data, terms == 0)
 

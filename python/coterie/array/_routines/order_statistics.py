@@ -43,7 +43,7 @@ def _ranked(
         q = q if np.isscalar(q) else np.array(q)
         function = functools.partial(function, q=q, method=method)
     axes = axes_of(cast("Axes", axis), a.ndim)
-    # Strings keep the array's dtype, because a trial call would give only the width of its own result.
+    # For strings, keep the array's dtype. A trial call's dtype would only be wide enough for the trial's result.
     dtype = a.dtype if a.dtype.kind in "SU" else np.asarray(function(np.ones((1,) * a.ndim, a.dtype))).dtype
     q_shape: Shape = () if q is None else np.shape(q)
     chunks = (*((length,) for length in q_shape), *reductions.reduced_chunks(a, axes, keepdims))
@@ -240,7 +240,7 @@ def _along_top(a: Array, k: int, axis: int, as_indices: bool) -> Array:
     name, dtype = ("argtopk", np.dtype(np.int64)) if as_indices else ("topk", a.dtype)
     (one,) = axes_of(axis, a.ndim)
     length = min(abs(k), a.shape[one])
-    # Work piece by piece only if `k` is small. Otherwise the best `k` of all pieces would be a large part of the array.
+    # Work piece by piece only if `k` is small. Otherwise, taking `k` from each piece would keep much of the array.
     if not (a.ndim == 1 and ranking.is_large(a) and 0 < length < calls.PIECE // 4):
         return calls.along(lambda block: _top(block, k, one, as_indices), name, a, [one], [length], dtype)
     # The `k` greatest elements of the array are among the `k` greatest of its pieces.

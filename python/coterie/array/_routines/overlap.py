@@ -110,13 +110,13 @@ def map_overlap(
     borders = [borders_of(*settings, x.ndim) for x, *settings in zip(arrays, depths, boundaries, strict=True)]
     arrays = _aligned(arrays, borders, align_arrays, allow_rechunk)
     plan = Plan(func, *map(_widened, arrays, borders), **kwargs)
-    # Results are trimmed by the borders of the first array that has the most axes. Letters count axes from the end.
+    # The first array with the most axes decides how much is trimmed. `plan.letters` numbers axes from the end.
     most = max(range(len(arrays)), key=lambda index: arrays[index].ndim)
     edges = dict(enumerate(reversed(borders[most])))
     edges = {one: edge for one, edge in edges.items() if (edge.before or edge.after) and one in plan.letters}
     if not trim:
-        # Without trimming, the function may return the extended blocks or trim them itself. The engine needs the block
-        # lengths in advance, so a trial call finds them, unless `chunks=` gives them.
+        # With `trim=False`, the function may or may not trim the extended blocks itself. The engine needs the
+        # block lengths in advance, so find them with a trial call unless the caller passed `chunks=`.
         if kwargs.get("chunks") is None and edges and not _keeps(plan, edges):
             plan.chunks = [
                 arrays[most].chunks[-1 - letter] if letter in edges else parts
@@ -139,7 +139,7 @@ def _keeps(plan: Plan, edges: dict[int, Border]) -> bool:
     """Whether a function leaves the added elements in its result, judging by a trial with small blocks."""
 
     def shape(letters: Sequence[int]) -> tuple[int, ...]:
-        # These blocks are longer than their borders, so the result is not empty if the function trims them.
+        # Make each trial block longer than its borders, so that something is left if the function trims it.
         return tuple(2 * (edges[one].before + edges[one].after) + 3 if one in edges else 1 for one in letters)
 
     given = [arg if letters is None else np.zeros(shape(letters), arg.dtype) for arg, letters in plan.pairs]

@@ -20,7 +20,7 @@ from coterie.array._routines.shapes import broadcast_to, concatenate, diagonal
 __all__ = ["diag", "pad", "tril", "triu"]
 
 
-# The modes of `pad` that fill a border with one number for each line, and the methods that compute it.
+# Maps each `pad` mode that fills the border with a statistic to the array method that computes the statistic.
 _SUMMARIES = {"mean": "mean", "maximum": "max", "minimum": "min"}
 
 
@@ -48,7 +48,7 @@ def pad(array: ArrayLike, pad_width: Any, mode: Any = "constant", **kwargs: Any)
         return calls.whole(lambda x: np.pad(x, widths, mode, **kwargs), "pad", [array], whole, array.dtype)
     constants = np.broadcast_to(kwargs.get("constant_values", 0), (array.ndim, 2))
     padded = array.copy()
-    # Each axis pads the result of the earlier axes, which fills the corners as NumPy does.
+    # Pad the axes one after another, which fills the corners in the same way as NumPy.
     for axis, (before, after) in enumerate(widths):
         parts = [padded]
         for side, width in enumerate((before, after)):

@@ -59,7 +59,7 @@ class _OneThread:
     def __enter__(self) -> None:
         with self._lock:
             self._inside += 1
-            # The thread count is process-wide, so only the first thread saves it. A later one would save the value 1.
+            # The OpenBLAS thread count is process-wide. Only the first caller saves it, as later ones would read 1.
             if self._inside == 1:
                 self._before = [(put, get()) for get, put in _openblas(limits.loaded())]
                 for put, _ in self._before:
@@ -115,7 +115,7 @@ def _product(
     dtype: DTypeLike | None = None,
 ) -> Array:
     kind = np.dtype(dtype) if dtype is not None else np.result_type(*(array.dtype for array in arrays))
-    # NumPy's products of whole arrays use all CPUs. Arrays that are not in memory are read in pieces instead.
+    # NumPy uses all CPUs when it multiplies whole arrays. Multiply in pieces only if an array is not in memory.
     if all(map(_is_stored, arrays)) or kind.kind == "b":
         return calls.whole(function, name, arrays, tuple(chunks), kind)
     single_threaded = functools.partial(alone, function)
@@ -140,7 +140,7 @@ def matmul(a: ArrayLike, b: ArrayLike) -> Array:
     batch = [(length,) for length in np.broadcast_shapes(a.shape[:-2], b.shape[:-2])]
     rows = [] if a.ndim == 1 else [a.chunks[-2]]
     columns = [] if b.ndim == 1 else [b.chunks[-1]]
-    # Batch axes are numbered from the last one, where broadcasting aligns both arrays.
+    # Number the batch axes from the end, because broadcasting aligns arrays at their last axes.
     numbers = range(len(batch))[::-1]
     letters = [
         [*numbers[len(batch) - max(a.ndim - 2, 0) :], *["row"] * len(rows), "inner"],
@@ -276,7 +276,7 @@ def _einsum_axes(subscripts: str, arrays: list[Array]) -> tuple[list[str], str, 
         raise ValueError(
             f"einsum: {subscripts!r} has {len(terms)} terms, but {len(arrays)} arrays were given"
         )
-    # The axes that "..." stands for get unused letters, counted from the last axis.
+    # Assign an unused letter to each axis that "..." stands for, starting from the last axis.
     spare = "".join(letter for letter in string.ascii_letters if letter not in subscripts)
     pairs = zip(terms, arrays, strict=True)
     covered = [spare[: x.ndim - len(term.replace("...", ""))] if "..." in term else "" for term, x in pairs]

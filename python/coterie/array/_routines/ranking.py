@@ -26,7 +26,7 @@ from coterie.array._core.running import thread_count
 from coterie.array._core.types import Chunks, DType, NDArray
 
 _T = TypeVar("_T")
-# For each method, how it rounds a position in the sorted array. None interpolates between both neighbours.
+# How each method rounds a position in the sorted array. None means interpolating between the two neighbours.
 METHODS: dict[str, Callable[[NDArray], NDArray] | None] = {
     "linear": None,
     "midpoint": None,
@@ -56,8 +56,8 @@ def _pieces(array: NDArray, start: int = 0) -> Iterator[tuple[int, NDArray]]:
 def _fold(function: Callable[[NDArray, int], _T], merge: Callable[[_T, _T], _T], array: NDArray) -> _T:
     """Call a function for the elements of each piece, and join the results in their order."""
     count, pieces = max(thread_count(), 1), _pieces(array)
-    # Results are joined like carries in a binary counter: two results are joined only if they cover equally many
-    # pieces, so no result is copied often.
+    # Join two results only if they cover the same number of pieces, much as a binary counter carries. This
+    # way, no result is copied many times.
     joined: list[tuple[int, _T]] = []
     with ThreadPoolExecutor(count) as threads:
         # Submit only a few pieces per thread at a time, because `map` queues all work at once and keeps the results.
@@ -111,8 +111,8 @@ def of_all(array: Array, name: str, q: Any, method: str, chunks: Chunks, dtype: 
     array = array.astype(array.dtype.newbyteorder("="))
     least = 1 if name.startswith("nan") else array.size
     ranks = Ranks(functools.partial(_wanted, q, method), functools.partial(_statistic, q, method, least))
-    # A larger sample narrows the range around each rank, so the second pass keeps fewer elements. This fraction
-    # makes the sample about as large as all the kept elements, which keeps the total memory near its minimum.
+    # A larger sample narrows the range around each rank, so the second pass keeps fewer elements. `share` is chosen
+    # so that the sample and the kept elements are about equal in size, which roughly minimizes the total memory.
     share = (15 * np.size(q)) ** (2 / 3) / array.size ** (1 / 3)
     if is_large(array) and array.size > 8 * calls.PIECE and 0 < share <= _SAMPLED:
         return in_two_passes(array, name, ranks, share, chunks, dtype)
@@ -193,8 +193,8 @@ def _at(array: NDArray, span: _Span, ranks: list[int]) -> NDArray:
         return span.known[ranks]
     by_rank: dict[int, object] = {}
     near = dict.fromkeys(ranks, span)
-    # Each round is one pass over the array for all ranks. The sample suggests a narrow span for each rank,
-    # and the pass counts exactly. So a bad sample costs another round, but never gives a wrong result.
+    # Each round makes one pass over the array. The sample suggests a narrow span for each rank, and the pass
+    # checks it with exact counts. A bad sample therefore costs another round, but never gives a wrong result.
     while near:
         wanted = {rank: _narrowed(one, rank) for rank, one in near.items()}
         spans = sorted(set(wanted.values()))
@@ -378,7 +378,7 @@ def distinct(
         values, first, where = np.unique(both, return_index=True, return_inverse=True)
         merged = [values]
         if return_index:
-            # This is the least index, because `one` is the earlier part and unique() finds first occurrences.
+            # This keeps the smallest index, because `one` precedes `other` and unique() finds first occurrences.
             merged.append(np.concatenate([one[1], other[1]])[first])
         if return_counts:
             counts = np.zeros(len(values), np.int64)

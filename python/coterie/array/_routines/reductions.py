@@ -148,7 +148,7 @@ def _over_windows(
 
 def _windows_along(function: _Function, x: Array, axis: int, length: int) -> Array:
     """Reduce the windows that slide along one axis."""
-    # Each block also reads the next `length - 1` elements. Blocks of at least four windows keep this overhead small.
+    # Each block reads `length - 1` extra elements. To limit this overhead, make blocks at least `4 * length` long.
     cuts = calls.long_cuts(x, axis, 4 * length, x.shape[axis] - length + 1)
     spans = arguments.spans_along(x, axis, [(start, end + length - 1) for start, end in pairwise(cuts[axis])])
     join = functools.partial(_joined, _JOINING[function], axis, length)
@@ -187,7 +187,7 @@ def _before_selection(
     if selection is None or is_unresolved([selection.values, selection.mask]):
         return None
     if (chosen := settings.get("where")) is not None:
-        # If `where` was selected by the same mask as `x`, use its unfiltered values too.
+        # If `where` is `w[mask]` with the same mask, replace it by `w`, just as `x` is replaced by `y`.
         inner = selection_of(asarray(chosen))
         if inner is None or not is_same(inner.mask, selection.mask) or chosen.ndim != x.ndim:
             return None
@@ -228,8 +228,8 @@ def _fold(x: Array, name: str, axes: _Axes, keepdims: bool, dtype: DTypeLike, fu
         transposed = transposed.view([x.shape[one] for one in order], [(one, 0, 1) for one in order])
     expression = transposed.fold(name, [one in axes for one in order]) if is_native else None
     if expression is None:
-        # Reduce each chunk, and then the results of the chunks. This is correct only for sums, products, minima and
-        # maxima, so the other reductions call `_fold` only with dtypes that the engine supports.
+        # Reduce each chunk, and then reduce those results. This is correct only for sums, products, minima
+        # and maxima. Other reductions never get here, because they pass only dtypes that the engine supports.
         name, first = function.__name__, functools.partial(function, axis=axes, keepdims=True)
         last = functools.partial(function, axis=axes, keepdims=keepdims)
         # Drop empty chunks, which have no minimum or maximum.
@@ -289,7 +289,7 @@ def _total(
     """Add or multiply elements."""
     kind = sum_dtype(x.dtype, dtype)
     x = _filled(x, where, ufunc.identity)
-    # As in NumPy, dtype= converts the elements before they are combined, so each float is truncated.
+    # As in NumPy, convert to `dtype` before reducing. An integer dtype therefore truncates each float.
     x = x if dtype is None else astype(x, kind)
     if ufunc is np.add and (wide := _WIDER.get(x.dtype.char)):
         # Sum in a wider type, because NumPy adds the rows of a block one by one without widening them. In float16,
@@ -883,7 +883,7 @@ def _scanned(x: Array, axis: int | None, dtype: DTypeLike | None, function: _Fun
         x = _filled(x, ~elementwise.apply(np.isnan, x), neutral)
     kind = sum_dtype(x.dtype, dtype)
     wide = {"f": np.dtype(float), "i": np.dtype(np.int64), "u": np.dtype(np.uint64)}.get(kind.kind, kind)
-    # The engine scans only 64-bit numbers. Converting integers back to their dtype wraps them as in NumPy.
+    # The engine scans only 64-bit numbers. Integers wrap around as in NumPy when they are cast back to their dtype.
     is_native = kind.itemsize != 2 and wide.kind in "iuf"
     if is_native and streams:
         # Convert each block to the wide type only when it is scanned, which takes less memory.
@@ -1066,7 +1066,7 @@ def reduction(
     first = functools.partial(chunk, axis=axes, keepdims=True)
     last = functools.partial(aggregate, axis=axes, keepdims=keepdims)
     arrays = [x] if weights is None else [x, shapes.broadcast_to(weights, x.shape, x.chunks)]
-    # The engine can hold the results if each chunk gives one array element. Other results are kept as objects.
+    # If each chunk reduces to one element, the results fit in an ordinary array. Otherwise, box them as objects.
     if concatenate and output_size == 1 and not is_unresolved(arrays):
         partial = _each_reduced(first, label, arrays, axes)
         result = calls.whole(last, label, [partial], reduced_chunks(x, axes, keepdims), dtype)
@@ -1076,7 +1076,7 @@ def reduction(
         def aggregated(_block: object, boxes: list[NDArray]) -> object:
             return last(_unboxed(boxes[0], tuple(sorted(axes)), join))
 
-        # Give each reduced axis a letter that the input lacks, so that each call gets all boxes along that axis.
+        # Give each reduced axis a new label in the output, so that `aggregated` gets all boxes along that axis.
         kept = [("new", one) if one in axes else one for one in range(x.ndim) if keepdims or one not in axes]
         chunks = [(output_size,) if isinstance(one, tuple) else x.chunks[one] for one in kept]
         inputs = [(_each_boxed(first, label, arrays), range(x.ndim))]

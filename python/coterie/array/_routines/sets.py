@@ -109,8 +109,8 @@ class _Distinct(Unresolved):
 
     def step(self, resolver: Resolver) -> Sequence[Array | NDArray]:
         (ar,) = self.inputs
-        # Limit the number of distinct values, because merging needs several arrays with eight bytes for each.
-        # Booleans and float16, which `ranking.sorts` rejects, have so few possible values that they need no limit.
+        # Limit the number of distinct values, because merging needs several arrays of eight bytes per value.
+        # `ranking.sorts` is false for booleans and float16, which have too few possible values to need a limit.
         most = resolver.limit / 128 if ranking.sorts(ar.dtype) else math.inf
         with contextlib.suppress(ranking.TooManyError):
             if ranking.is_large(ar) and not (self._index or self._counts):
@@ -118,7 +118,7 @@ class _Distinct(Unresolved):
             if ranking.is_large(ar) and not self._index and running.engine_for([ar]) is not None:
                 return _counted_by_pieces(ar)
             return ranking.distinct(resolver.compute(ar), self._index, self._counts, most)
-        # Do not sort in an `except` block, whose traceback would keep the pieces found so far in memory.
+        # Sort outside the `with` block. In an `except` block, the traceback would keep the partial results in memory.
         return self._by_sorting(resolver, ar.ravel())
 
     def _by_sorting(self, resolver: Resolver, flat: Array) -> list[Array]:

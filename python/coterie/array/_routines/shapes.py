@@ -165,7 +165,7 @@ def reshape(
     if order not in ("C", "A", "K"):
         raise ValueError(f"order must be one of 'C', 'F', 'A' and 'K', not {order!r}")
     if is_unresolved(x):
-        # Flattening leaves a 1-D array unchanged, so that a reduction of `y[mask].ravel()` can still read `y` itself.
+        # A 1-D array is already flat. Keep it as is, so that reducing `y[mask].ravel()` can still read `y` directly.
         return x.copy() if lengths == [-1] and x.ndim == 1 else dispatch(np.reshape, x, tuple(lengths))
     if lengths.count(-1) > 1:
         raise ValueError("can only specify one unknown dimension")
@@ -217,7 +217,7 @@ def reshape_blockwise(x: ArrayLike, shape: ShapeLike, chunks: Any = None) -> Arr
     """
     x = asarray(x)
     lengths = [int(length) for length in as_shape(shape)]
-    # If one length is -1, the negated product of all lengths is the product of the other ones.
+    # If one length is -1, then `-math.prod(lengths)` is the product of the other lengths.
     lengths = [x.size // -math.prod(lengths) if length == -1 else length for length in lengths]
     if math.prod(known_shape(x)) != math.prod(lengths):
         raise ValueError(f"cannot reshape array of size {x.size} into shape {tuple(lengths)}")
@@ -341,7 +341,7 @@ def coarsen(
     if not trim_excess and any(length % factor for length, factor in zip(x.shape, factors, strict=True)):
         raise ValueError(f"Coarsening factors {axes} do not align with array shape {x.shape}.")
     whole = x[tuple(slice(count * factor) for count, factor in zip(counts, factors, strict=True))]
-    # Split each axis into a group axis and an axis within the group. The latter is then reduced.
+    # Split each axis into two, of lengths `count` and `factor`, and reduce the second one.
     groups = reshape(whole, [length for pair in zip(counts, factors, strict=True) for length in pair])
     reduced = asarray(reduction(groups, axis=tuple(range(1, 2 * x.ndim, 2)), **kwargs))
     chunks = []
@@ -662,8 +662,8 @@ def insert(arr: ArrayLike, obj: Any, values: object, axis: int | None = None) ->
     indices = np.where(indices < 0, indices + np.int64(length), indices)
     values = asarray(values, arr.dtype)  # raises an error for integers that do not fit the dtype
     values = values[(None,) * (arr.ndim - values.ndim)]
-    # As in NumPy, with a scalar index the first axis of `values` becomes the insertion axis. If there is only one
-    # index, all values are inserted there.
+    # As in NumPy, if the index is a scalar, the first axis of `values` is moved to `axis`. If there is only
+    # one index, all values are inserted at that index.
     if np.ndim(obj) == 0 and not isinstance(obj, slice):
         values = moveaxis(values, 0, axis)
     each = values.shape[axis] if len(indices) == 1 else 1
@@ -687,7 +687,7 @@ def delete(arr: ArrayLike, obj: Any, axis: int | None = None) -> Array:
     arr, axis = with_axis(arr, axis)
     left = np.delete(np.arange(arr.shape[axis]), np.asarray(obj) if isinstance(obj, Array) else obj)
     runs = np.split(left, np.flatnonzero(np.diff(left) != 1) + 1) if left.size else []
-    # Join a few runs as slices, which need no index for each element. For many runs, use a single index array.
+    # If there are few runs, concatenate slices, which need no index per element. Otherwise, use one index array.
     if len(runs) > 64:
         return arr[key_along(axis, left)]
     parts = [arr[key_along(axis, slice(int(run[0]), int(run[-1]) + 1))] for run in runs]
@@ -706,7 +706,7 @@ def repeat(a: ArrayLike, repeats: Any, axis: int | None = None) -> Array:
         return a[key_along(axis, np.repeat(np.arange(a.shape[axis]), np.asarray(repeats)))]
     if repeats < 0:
         raise ValueError("repeats may not contain negative values.")
-    # The repetitions are a broadcast axis that is merged with its neighbour, so no index array is needed.
+    # Broadcast along a new axis of length `repeats`, and then merge it into `axis`. This needs no index array.
     wide = broadcast_to(expand_dims(a, axis + 1), (*a.shape[: axis + 1], repeats, *a.shape[axis + 1 :]))
     chunks = list(a.chunks)
     chunks[axis] = tuple(length * repeats for length in chunks[axis]) if repeats else (0,)

@@ -63,13 +63,13 @@ def sliding_window_view(
         shape[one] -= length - 1
         if shape[one] < 1:
             raise ValueError("window shape cannot be larger than input array shape")
-        # Leading chunks that are shorter than a window, such as padding, join the next one, as in Dask.
+        # As in Dask, merge leading chunks (such as padding) into the next chunk if they are shorter than a window.
         cuts = np.unique([0, *(min(cut, shape[one]) for cut in chunking.cuts(chunks[one]) if cut >= length)])
         chunks[one] = tuple(np.diff(cuts).tolist())
     if 0 in lengths:
         return creation.zeros((*shape, *lengths), dtype=x.dtype)
-    # The result stacks views of the array, one for each offset within a window. The offset axes come first
-    # here, so that neighbours in the array stay adjacent in memory, and are moved to the end below.
+    # Stack one view of the array for each offset within a window. Put the offset axes first for now, so that
+    # neighbouring elements stay adjacent in memory. A later step moves those axes to the end.
     parts = []
     for offsets in np.ndindex(*lengths):
         starts = [0] * x.ndim

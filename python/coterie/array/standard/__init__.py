@@ -37,8 +37,8 @@ __all__ = [
     "unique_values",
 ]
 
-# The names inherited from `coterie.array`. That package fills in this dict, because it imports this module for
-# `Array.__array_namespace__`, so importing the names here would be circular.
+# The names inherited from `coterie.array`, which fills in this dict. Importing them here would be circular,
+# because `coterie.array` imports this module for `Array.__array_namespace__`.
 _inherited: dict[str, object] = {}
 
 
