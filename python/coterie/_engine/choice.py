@@ -26,7 +26,7 @@ class Chosen(NamedTuple):
     """The setting of a `use_engine` block."""
 
     engine: Engine | None
-    #: The argument of `use_engine`. It is used to reopen the engine if that has been closed.
+    #: The argument that was passed to `use_engine`. If the engine is closed, this is used to reopen it.
     name: object
     #: The process that has entered the block.
     process: int

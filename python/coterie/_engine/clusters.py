@@ -18,7 +18,7 @@ from coterie._engine.graph import Handle, Polled, Task
 from coterie._pool.progress import Watcher
 from coterie.exceptions import CoterieError, UnavailableError
 
-# How many seconds the size of a cluster is cached.
+# How long the size of a cluster is cached, in seconds.
 _SIZE_AGE = 1.0
 #: The end of each message that reports lost data.
 PERSIST_AGAIN = "If the computation uses persisted data, they are lost: persist them again"

@@ -46,13 +46,13 @@ _ERROR_INTERVAL = 2.0
 # A shared argument smaller than this many bytes is embedded in each task, so that the task need not wait for another
 # worker.
 _SMALL = 1 << 14
-# Graphs hold only bytes and functions of the standard library, because a worker dies if it cannot unpickle a task,
-# and the scheduler unpickles all tasks.
+# Graphs contain only standard library functions and bytes, which any process can unpickle. The scheduler
+# unpickles every task, and a worker dies if it cannot unpickle one.
 _ENTER = task_spec.Task(None, pkgutil.resolve_name, ENTRY)
 _ASK_VERSIONS = "'Python %d.%d' % __import__('sys').version_info[:2] + ' and coterie ' + __import__('coterie').__version__"
 # The `close` methods of the client and the cluster, if this module has created those objects.
 _Closers = Sequence[Callable[[], object]]
-# A function and its first arguments.
+# A function, followed by its leading arguments.
 _Entry = tuple[Any, ...]
 
 
@@ -254,7 +254,7 @@ class DaskCluster(Cluster):
         if future.status == "cancelled":  # for example, after the workers have restarted
             raise UnavailableError(f"the Dask cluster no longer has the input of a task. {PERSIST_AGAIN}")
         if future.client is not self._client:
-            # Wait for the other client's task, or this graph could reach the scheduler before that task.
+            # Wait for the other client's task. Otherwise this graph could reach the scheduler before that task does.
             future.exception()  # blocks until the task has ended
         return future.key
 

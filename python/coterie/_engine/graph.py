@@ -182,7 +182,7 @@ def calls(sources: Iterable[Source]) -> Iterator[tuple[Task, Parcel, list[Source
     """Yield each task of a graph after its dependencies, with its pickled call and those dependencies."""
     dump = Dumper(Main())
     seen: set[Task] = set()
-    # Each entry has the dependencies of a task that are not visited yet, the task, its arguments, and all dependencies.
+    # Each entry holds a task's unvisited dependencies, the task itself, its arguments, and all its dependencies.
     stack: list[tuple[Iterator[Source], Task | None, list[object], list[Source]]]
     stack = [(iter(sources), None, [], [])]
     # Use an explicit stack instead of recursion, because a graph may be thousands of tasks deep.

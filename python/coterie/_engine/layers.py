@@ -57,7 +57,7 @@ class Layer(Mapping[Hashable, object]):
     def __reduce__(self) -> tuple[object, ...]:
         try:
             tasks = self.remote() if "distributed" in sys.modules else ""
-        # Defer the error to the tasks, because here Dask would only report that it cannot pickle the graph.
+        # Let the tasks raise the error. If it were raised here, Dask would only say that it cannot pickle the graph.
         except ConfigError as error:
             own = (key for key, task in self._tasks.items() if not is_future(task))
             return dict, (dict.fromkeys(own, (functools.partial(refuse, str(error)),)),)

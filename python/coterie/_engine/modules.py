@@ -26,7 +26,7 @@ from coterie.exceptions import ConfigError
 
 # On a worker: the modules that clients have sent, by their digest.
 received: weakref.WeakValueDictionary[str, Modules] = weakref.WeakValueDictionary()
-# Keeps the most recently received modules alive, for tasks that were submitted before a global changed.
+# Keeps recently received modules alive. A task that was submitted before a global changed needs the older version.
 _recent: collections.deque[Modules] = collections.deque(maxlen=32)
 # `_importing.depth` counts a worker thread's nested imports of the script's modules.
 _importing = threading.local()
@@ -46,7 +46,7 @@ class _Imported(NamedTuple):
     module: ModuleType
     spec: ModuleSpec
     source: tuple[str, str]
-    #: The globals that each function of the module assigns.
+    #: One set for each function in the module: the names of the globals that the function assigns.
     groups: list[set[str]]
 
 
@@ -205,7 +205,7 @@ def _spec(name: str) -> Any:
     return object.__getattribute__(module, "__dict__").get("__spec__") if is_module else None
 
 
-# What a module's file lacks: its code as it was imported, and its current globals
+# Module state that the source file does not show: the code as it was imported, and the current globals
 
 
 def _fingerprint(value: object) -> object:

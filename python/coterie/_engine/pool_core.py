@@ -35,7 +35,7 @@ from coterie.exceptions import ConfigError, UnavailableError, WorkerDiedError
 
 # A function or initializer larger than this many bytes is sent only once.
 _LARGE = 1 << 18
-# Items are pickled before their submission only while the pending pickles have fewer bytes than this.
+# Items are pickled ahead of submission until the pending pickles add up to this many bytes.
 _AHEAD = 64 << 20
 # Seconds between two checks of the size of the cluster while items wait.
 _TICK = 1.0
@@ -102,8 +102,8 @@ class RemoteCore(Starter):
         self.engine = self._open()
         #: The number of tasks that can run at a time.
         self.size: int = options.processes or self.engine.size
-        # The lock is reentrant, because the garbage collector may drop a job while it is held. The cluster is never
-        # called with the lock held.
+        # The lock is reentrant, because the garbage collector may drop a job while the lock is held. No
+        # request is sent to the cluster under the lock.
         self.changed = threading.Condition()
         self.waiting: OrderedDict[tuple[int, int], _Chunk] = OrderedDict()
         self.running: set[_Chunk] = set()
@@ -142,7 +142,7 @@ class RemoteCore(Starter):
     def expected_size(self) -> int:
         """The number of workers for which to divide a map."""
         if self._options.processes is None:
-            # If the cluster is unavailable, the tasks report that or reconnect.
+            # Ignore an unavailable cluster here. The tasks will either reconnect or report the error.
             with contextlib.suppress(UnavailableError):
                 return max(self.engine.size, _EXPECTED if self.engine.is_elastic else 1)
         return self.size

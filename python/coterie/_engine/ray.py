@@ -53,7 +53,7 @@ def connect(engine: str, processes: int | None) -> Cluster:
                 f"this program is already connected to a Ray cluster other than {engine}; engine='ray' uses that cluster"
             )
         if cluster is None:
-            # Either the program connected to Ray itself, or an earlier engine has not closed its connection yet.
+            # Either the program called `ray.init` directly, or an earlier engine has not closed its connection yet.
             cluster = named["ray"] = RayCluster(None, _opened := _opened and object())
         return cluster
     try:
@@ -212,7 +212,7 @@ class RayCluster(Cluster):
         def ended(future: Future[object]) -> None:
             reference = references.pop()
             if future.cancelled():
-                # With force, Ray kills the worker, and so also ends a task that is in compiled code.
+                # `force=True` kills the worker, which stops the task even if it is running compiled code.
                 ray.cancel(reference, force=True)
 
         references[0].future().add_done_callback(arrived)

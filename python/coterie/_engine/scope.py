@@ -14,7 +14,7 @@ if TYPE_CHECKING:
 
 #: The `choice.Chosen` of the enclosing `use_engine` block, if any.
 chosen: ContextVar[object] = ContextVar("engine", default=None)
-#: `retries` and `resources` for each task that is started, if the computation has them.
+#: The computation's `retries` and `resources` options, if any. They apply to each task that it starts.
 task_options: ContextVar[Mapping[str, Any]] = ContextVar("task_options", default=MappingProxyType({}))
 
 

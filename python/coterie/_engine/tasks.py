@@ -23,7 +23,7 @@ Parcel = tuple[bytes, list[bytearray]]
 #: The function that starts each task. Keep this name and its first parameter, so that any worker can compare versions.
 ENTRY = "coterie._engine.graph:enter"
 VERSIONS = f"Python {sys.version_info[0]}.{sys.version_info[1]} and coterie {version()}"
-#: The id of this process, if it has opened a cluster. Workers may be threads in this process.
+#: The id of this process, if it has opened a cluster. Tasks use it to detect that they run in the client's process.
 client_process = 0
 
 

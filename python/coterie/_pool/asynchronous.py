@@ -51,7 +51,7 @@ class _LoopQueue:
     """
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        # The reference is weak, because the pool keeps this queue in a mapping whose key is the loop.
+        # The pool keeps this queue in a weak mapping keyed by the loop. A strong reference would keep the loop alive.
         self._loop = weakref.ref(loop)
         self._lock = threading.Lock()
         self._waiting: deque[tuple[_Future, bool, Any]] = deque()
@@ -214,7 +214,7 @@ class Pool:
         self._pool = synchronous.Pool(*args, **settings)
         self._lock = threading.Lock()
         self._queues = weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, _LoopQueue]()
-        # For each event loop, the single calls whose results it awaits.
+        # For each event loop, the individual calls (as opposed to maps) whose results it awaits.
         self._calls = weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, Calls[_Future]]()
 
     def __repr__(self) -> str:
@@ -235,7 +235,7 @@ class Pool:
         loop, queue = asyncio.get_running_loop(), self._queue_of_loop()
         with self._lock:
             calls = self._calls.get(loop)
-            # In a notebook the pool may have a new runtime, which does not know the old `Calls`.
+            # In a notebook, the pool's runtime may have been replaced. The old `Calls` then has to be replaced too.
             if calls is None or runtime.listeners.get(calls.job.id) != calls.notify:
                 calls = self._calls[loop] = Calls(runtime, queue.put)
                 # Once the loop is gone, no task can receive these results: cancel the calls.

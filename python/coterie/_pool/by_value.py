@@ -42,7 +42,7 @@ _USES = ("LOAD_GLOBAL", "STORE_GLOBAL")
 _EVALUATING = frozenset({"eval", "evaluate", "query"})
 _GENERATORS = (("random", "Random"), ("numpy.random", "Generator"), ("numpy.random", "RandomState"))
 
-# For each class that was sent or received, the id of the process that defined it; None if it was received.
+# Maps each class that this process has sent to the id of the process that defined it. Received classes map to None.
 _origins: weakref.WeakKeyDictionary[type, int | None] = weakref.WeakKeyDictionary()
 
 
@@ -51,7 +51,7 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
 
     def __init__(self, file: io.BytesIO, main: Main, take: Take | None, reducers: Reducers) -> None:
         self._main = main
-        # The functions that this pickle may run: `_sent` holds those sent by value, and `_known` those sent by name.
+        # The functions reachable from this pickle. Those in `_sent` are sent by value, and those in `_known` by name.
         self._sent: set[FunctionType] = set()
         self._known: set[FunctionType] = set()
         # Set the dispatch table before `super().__init__`, which is the only place where a pickler reads it.
@@ -88,7 +88,7 @@ class Pickler(cloudpickle.CloudPickler):  # type: ignore[misc,unused-ignore]
         self._choose_globals(thing, reduced[2][1]["__globals__"])
         assigned, neighbour, kept = globals_of(self._sent | self._known, "STORE_GLOBAL"), None, []
         may_conflict = assigned and is_of_main(thing)
-        # If functions sent by value and functions sent by name use the same assigned global, they need one namespace.
+        # Functions sent by value and by name must share a namespace if both use a global that some function assigns.
         if may_conflict and assigned & globals_of(self._sent, *_USES) & globals_of(self._known, *_USES):
             neighbour = min(self._known, key=lambda each: each.__qualname__)
             kept = sorted(globals_of(self._known, "STORE_GLOBAL"))
@@ -128,7 +128,7 @@ def _global_generator(thing: Any) -> Reduced | None:
         for module in map(sys.modules.get, ("random", "numpy.random")):
             if module is not None and getattr(module, name, None) is thing:
                 return getattr, (module, name)
-    # SciPy's distributions hold NumPy's global generator.
+    # Handle the generator object too, because SciPy's distributions refer to NumPy's global generator.
     elif type(thing).__name__ == "RandomState" and thing is sys.modules["numpy.random"].rand.__self__:
         return getattr, (sys.modules["numpy.random"].rand, "__self__")
     return None

@@ -25,7 +25,7 @@ _VALUES = frozenset(
 )
 # An object of one of these types is constant if all its parts are constant.
 _COMPOSITES = (FunctionType, BuiltinFunctionType, MethodType, functools.partial, tuple, frozenset)
-# A string, bytes or tuple of at least this length is sent only once per chunk, although it is immutable.
+# Strings, bytes and tuples are immutable, but from this length on they are still sent only once per chunk.
 _LONG = 4096
 
 

@@ -56,7 +56,7 @@ class SharedCopies:
         self._function: tuple[bytes, memoryview] | None = None
         # The buffers that the previous chunk of a map used.
         self._of_last_chunk: set[Key] = set()
-        # For each thread that is in `unchanged`: the buffers known to match their copies, and the buffers it has sent.
+        # For each thread in an `unchanged` block: the buffers known to match their copies, and the buffers sent so far.
         self._scopes: dict[int, tuple[Collection[Key], set[Key]]] = {}
 
     @contextlib.contextmanager

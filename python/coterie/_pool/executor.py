@@ -176,7 +176,7 @@ class Future(concurrent.futures.Future[R]):
 
     def _receive(self, failed: bool, value: Any) -> None:
         calls, self._calls = self._calls, None
-        # Ignore the error of a broken executor if a worker thread still runs the call: `_run` will set its result.
+        # If the executor broke but a worker thread is still running the call, ignore the error. `_run` sets the result.
         if self._state == _base.FINISHED or (
             calls and calls.runtime.threads and calls.job.runners(self._index)
         ):
@@ -198,7 +198,7 @@ class _ExecutorCalls(Calls[Future[Any]]):
         # In a notebook: the calls of earlier cells, which keep running on their own workers.
         replaced = () if previous is None else (*previous.earlier, previous)
         self.earlier: list[_ExecutorCalls] = [each for each in replaced if each.runtime.is_alive()]
-        # Why the executor was shut down, and why its workers were ended; None until that happens.
+        # `closed` is why the executor was shut down, and `ended` is why its workers were stopped. Both start as None.
         self.closed: str | None = None
         self.ended: str | None = None
         super().__init__(self.runtime, Future._receive)  # noqa: SLF001 - private so that users cannot set a future's result
@@ -410,8 +410,8 @@ class Executor(concurrent.futures.Executor):
 
     def _use(self, calls: _ExecutorCalls) -> None:
         _unfinished.add(calls)
-        # Calls that were submitted are still run after the executor was garbage-collected, as in
-        # `concurrent.futures`.
+        # As in `concurrent.futures`, calls that are already submitted still run even if the executor is
+        # garbage collected.
         self._finalizer = weakref.finalize(self, _ExecutorCalls.leave, calls, "the executor is gone")
         self._finalizer.atexit = False
         self._calls = calls
@@ -484,7 +484,7 @@ class Executor(concurrent.futures.Executor):
             raise ValueError("buffersize must be None or > 0")
         calls = self._check()
         deadline = None if timeout is None else time.monotonic() + timeout
-        # Subclasses and tqdm replace `submit` to count the calls, so each item must then pass through `submit`.
+        # Subclasses and tqdm may replace `submit` to count calls. In that case, pass every item through `submit`.
         if getattr(self.submit, "__func__", None) is not Executor.submit:
             futures = (self.submit(fn, *call) for call in zip(*iterables))  # noqa: B905 - as `map` does
             return _results_of(deque(itertools.islice(futures, buffersize)), futures, deadline)

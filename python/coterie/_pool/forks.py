@@ -9,7 +9,7 @@ prevents a fork only if it belongs to OpenMP. The other libraries that leave the
 Arrow, TBB) either restart those threads in a child or work without them.
 """
 
-# The unnamed threads of other libraries are not identified, because that would rely on private, unstable symbols.
+# There is no attempt to tell which other library owns an unnamed thread. That would need private, unstable symbols.
 from __future__ import annotations
 
 import functools
@@ -31,7 +31,7 @@ _HARMLESS = ("coterie", "jemalloc_bg_thd", "ZMQbg/", "polars-ooc-clea")
 # A running thread may be about to set its name, to exit, or to sleep, so it is watched for this many ticks of CPU
 # time before it counts as busy. For comparison, OpenBLAS's threads spin for about 10 ticks before they sleep.
 _BUSY_TICKS = 25
-# The longest wait, in seconds, for running native threads. The limit is reached if they get no CPU time.
+# How long to wait for native threads that are running, in seconds. The wait times out if they get no CPU time.
 _TIMEOUT = 10.0
 # Bytes at the top of a sleeping thread's stack that are searched for return addresses.
 _STACK_BYTES = 4096
@@ -131,7 +131,7 @@ class Status:
         # The name is in parentheses, and may itself contain spaces and parentheses.
         self.name, _, rest = stat.partition("(")[2].rpartition(")")
         fields = rest.split()
-        #: "S" while it sleeps, "Z" when it has ended.
+        #: "S" if the thread or process is sleeping, "Z" if it has ended.
         self.state = fields[0]
         #: The CPU time that it has used: the user and system time, which are fields 14 and 15.
         self.ticks = int(fields[11]) + int(fields[12])
@@ -154,7 +154,7 @@ def blocking_fork() -> list[str]:
     first_ticks: dict[int, int] = {}
     asleep: set[int] = set()
     while suspects := _suspects():
-        # A suspect is a real obstacle once it was asleep in two consecutive checks, or has run for `_BUSY_TICKS`.
+        # A suspect prevents the fork if it is asleep in two consecutive checks, or has run for `_BUSY_TICKS`.
         is_settled = all(
             task in asleep
             if each.state == "S"

@@ -184,8 +184,8 @@ class Dumper:
             if not self.main.is_pool and b"__main__" in bytes(by_name[:_SEARCHED_BYTES]):
                 # The pickle refers to ``__main__`` by name, perhaps to a class that workers do not have.
                 again = LeftOut(is_large, self._share)
-                # If pickling by value fails, for example on a lock among a function's globals, keep the pickle by name,
-                # which may still work.
+                # Pickling by value may fail, for example if a function's globals include a lock. In that case
+                # keep the first pickle, which may still work.
                 with contextlib.suppress(Exception):
                     pickled, left_out = self._by_value(thing, again), again
         return (pickled, left_out.views) if left_out.views else pickled
@@ -196,7 +196,7 @@ class Dumper:
     def function(self, function: object) -> tuple[bytes, list[memoryview]]:
         """Return the pickle of a function, and the shared buffers that it refers to."""
         left_out = LeftOut(self._is_shared, functools.partial(self._share, at_once=True))
-        # A function is likely to be called more than once, so its arrays are shared at once.
+        # A function is likely to be called repeatedly, so share its arrays the first time that it is sent.
         reducers = self._with_array_reducer(functools.partial(self._reduce_array, at_once=True))
         try:
             pickled = bytes(dump_by_name(function, left_out, reducers))

@@ -20,8 +20,8 @@ from coterie._pool.starters.templates import Template
 from coterie._pool.worker import rebuild_error
 from coterie.exceptions import TaskError, TaskTimeoutError, WorkerDiedError
 
-# The pools that have open file descriptors. A forked child must close them, or they would not report end of file until
-# the child exits. The references are strong, so that the child's garbage collector cannot collect a pool first.
+# The pools that have open file descriptors. A forked child must close the descriptors, or readers would not see
+# EOF until the child exits. The references are strong, so that the child cannot garbage collect a pool first.
 _open: set[Host] = set()
 # Seconds for which the garbage collector waits for the workers of an unreferenced pool.
 _COLLECTOR_TIMEOUT = 1.0

@@ -24,7 +24,7 @@ class Record:
 
     def __init__(self, *, is_worker: bool) -> None:
         self.is_worker = is_worker
-        # Maps a module's name to the initializer's namespace for it, and the names that the initializer has set there.
+        # Maps a module's name to a pair: the initializer's namespace for that module, and the names it has set there.
         self.namespaces: dict[str, tuple[Namespace, set[str]]] = {}
         # The closure variables that the initializer has set, keyed by the address of their cells in the pool's process.
         self.cells: dict[int, CellType] = {}
@@ -34,7 +34,7 @@ class Record:
 
 
 _of_process = Record(is_worker=False)
-#: A worker of a cluster serves several pools, so each task there sets the record of its own pool.
+#: The record of the current task's pool. Each task sets this on a cluster, where a worker serves several pools.
 of_task: ContextVar[Record | None] = ContextVar("record", default=None)
 # For each closure that was sent by value, the addresses that its cells have in the pool's process. Inherited closures
 # need no entry, because a fork preserves addresses.
@@ -101,7 +101,7 @@ def _copy_to_imported_module(namespace: Namespace, names: set[str]) -> Namespace
     module = sys.modules.get(home := module_name(namespace))
     if module is None or vars(module) is namespace:
         return namespace
-    # In a spawned worker, the globals of the script's functions are a different dict from the module's own.
+    # In a spawned worker, the `__globals__` of the script's functions is not the same dict as `vars(module)`.
     functions = [value for value in vars(module).values() if type(value) is FunctionType]
     targets = [each.__globals__ for each in functions if module_name(each.__globals__) == home]
     for target in (vars(module), *targets):

@@ -32,8 +32,8 @@ _LENGTH_MAX = 1 << 24
 # The interval in seconds between checks of a feed whose results are not being read. `_PAUSE_MIN` applies while results
 # arrive, and `_PAUSE_MAX` while they do not.
 _PAUSE_MIN, _PAUSE_MAX = 0.005, 0.05
-# Seconds after which a paused feed with finite input resumes, because the program may be waiting for the tasks' side
-# effects.
+# If its input is finite, a paused feed resumes after this many seconds. The program may be waiting for the
+# tasks' side effects instead of their results.
 _STALL_TIMEOUT = 1.0
 # Containers whose iterators never block and run no user code, so that any thread may read many items at once.
 _CONTAINERS: tuple[Iterable[object], ...] = ([], (), range(0), set(), {}, {}.values(), {}.items(), "", b"")
@@ -112,7 +112,7 @@ class Feed:
         # `sys.maxsize` until the input has ended.
         self._begun: defaultdict[int, list[object]] = defaultdict(list)
         self._count = sys.maxsize
-        # Whether all input has been submitted, and the exception that ended the input, if any.
+        # `is_sealed` says whether all input has been submitted. `error` is the exception that ended the input, if any.
         self.is_sealed = False
         self.error: BaseException | None = None
         # `reading` is held while the reader waits, `_drawing` while items are taken from the input, `_offering` while
@@ -128,7 +128,7 @@ class Feed:
         # Used by `_count_ahead`. `_depth` is the number of items that keeps the workers busy between two checks.
         # `_result_size` is the size of a result in bytes, which is a guess until a result has been collected.
         self._depth, self._result_size = self._window_min, 1 << 16
-        # How many results were read, and when that number last changed.
+        # The number of results read so far, and the time at which that number last changed.
         self._read, self._read_at = 0, time.monotonic()
         runtime.feeds[self.job.id] = self
 
@@ -291,7 +291,7 @@ class Feed:
         for item in items:
             if type(item) in _CONSTANTS or has_threads:
                 drawn.append(item)
-            # Copy an item only if the chunk size is 1. Objects that a chunk's items share must keep their identity.
+            # Copy an item only if the chunk size is 1. In a larger chunk, objects that items share must stay shared.
             elif (snapshot := pool_snapshot(item, size == 1)) is not None:
                 drawn.append(snapshot)
             else:
@@ -404,7 +404,7 @@ class IMapIterator(multiprocessing.pool.IMapIterator, Generic[R]):  # type: igno
 
         Ctrl-C during the wait ends the whole map and interrupts its running tasks, unless the workers ignore it.
         """
-        # There may be millions of results, and most of them need only `popleft`, which needs no lock.
+        # Fast path: there may be millions of results, and most are fetched with a single lock-free `popleft`.
         while True:
             try:
                 value = self._ready.popleft()
@@ -449,7 +449,7 @@ class IMapIterator(multiprocessing.pool.IMapIterator, Generic[R]):  # type: igno
 
     def __del__(self) -> None:
         feed = self._feed
-        # Let the map finish unobserved if it can. Without a background thread, nothing would submit the unread input.
+        # Let the map finish on its own if possible. Only a background thread could submit any remaining input.
         if feed.in_background or (feed.is_sealed and feed.is_exhausted):
             feed.abandon()
         else:

@@ -12,8 +12,8 @@ _ipython_cell: object | None = None
 def cell() -> object | None:
     """Return a token that changes each time a cell runs; None outside a notebook's cells."""
     if is_marimo():
-        # marimo has no public hook, so this uses a private module. If that module is missing, pools in marimo keep
-        # their workers.
+        # marimo has no public hook, so this uses a private module. If that module is missing, pools in marimo
+        # do not replace their workers when a new cell runs.
         contexts = sys.modules.get("marimo._runtime.context.types")
         is_kernel = threading.current_thread() is threading.main_thread()
         context = getattr(contexts, "safe_get_context", lambda: None)() if is_kernel else None

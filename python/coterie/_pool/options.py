@@ -10,7 +10,7 @@ from typing import Any
 from coterie._pool import cpus
 from coterie.exceptions import ConfigError
 
-# Upper bound of settings in bytes or threads: more than any machine has.
+# The upper bound for settings such as byte sizes and thread counts. It exceeds the capacity of any machine.
 _SANE = 1 << 47
 _SIZES = ("retries", "memory_limit", "blas_threads")
 # How deeply pools may be nested.

@@ -367,7 +367,7 @@ class Pool(multiprocessing.pool.Pool):
         """
         runtime = self._check_running()
         if isinstance(thing, (bytes, bytearray, memoryview)):
-            # The shared memory holds plain bytes, whatever the format and shape of a view.
+            # Cast to plain bytes, because the shared memory does not preserve a view's format or shape.
             return runtime.shared_copy(memoryview(thing).cast("B"))
         body, views = runtime.host.dumps.parted(thing)
         if not views:

@@ -22,7 +22,7 @@ class Main:
     ``__main__`` are then pickled by value. So, as in multiprocessing, a task cannot return a lambda from a module.
     """
 
-    # Globals that workers have inherited and that cannot be pickled, like locks. Maps `id` to the name and the object.
+    # Unpicklable globals, such as locks, that workers have inherited. Maps each object's `id` to its name and value.
     inherited: Mapping[int, tuple[str, object]] = {}
     # Like `inherited`, but for arrays whose memory the workers share with this process.
     shared: Mapping[int, tuple[str, object]] = {}

@@ -247,7 +247,7 @@ class Backlog(View):
         self._prefix = prefix
         self.items: dict[bytes, StoredItem] = {}
         self.consumers: set[str] = set()
-        #: The items whose tickets this consumer has deleted, or has found missing.
+        #: The items whose ticket keys (see `choosers`) this consumer has deleted or found missing.
         self.without_ticket: set[bytes] = set()
         # Each item is in one of three collections: `_held` if it names a consumer, `_free` if it is due, and `_later`
         # if it is not yet known to be due.

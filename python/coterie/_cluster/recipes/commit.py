@@ -165,7 +165,7 @@ def _answers(coordinator: Any, participants: Sequence[object], timeout: float | 
     except Exception as error:  # noqa: BLE001 - any error counts as a missing answer
         _warn("the coordinator has not received all answers", error)
         received = None
-    # A single value counts for all participants. Check for a string, which would be split into letters below.
+    # A single answer applies to all participants. Handle strings here, or `list` would split them into letters.
     if received is None or isinstance(received, str | bool):
         return [received] * len(participants)
     if isinstance(received, Mapping):

@@ -114,7 +114,7 @@ class Consumer(LocalCopy):
         # each item that is on its last try.
         self._taken: dict[tuple[bytes, int], StoredItem] = {}
         self._last_tries: dict[tuple[bytes, int], object] = {}
-        # The pending requests for items, and those that got no answer but may have taken an item.
+        # `_open_requests` are pending requests for items. `_lost_requests` got no response, but may have taken an item.
         self._open_requests, self._lost_requests = set[object](), set[object]()
         #: The items whose `done` or `give_back` call failed, each with the thread or task that made the call.
         self.unfinished = weakref.WeakKeyDictionary[TakenItem, object]()
@@ -170,8 +170,8 @@ class Consumer(LocalCopy):
             if self._events is not None:
                 self._events += len(batch)
                 if self._events > _EVENTS_MAX and not self._waiting:
-                    # Pause the events by watching a key that never changes. The event reader must keep running,
-                    # because it keeps this object alive for a while after the last use.
+                    # Pause the events by watching a key that never changes. Do not stop the event reader,
+                    # because it keeps this object alive for a while after its last use.
                     self._replace_watch(Entry(*batch[-1][1]).mod_revision, is_prefix=False)
                     self._events = None
 

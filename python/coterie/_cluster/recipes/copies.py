@@ -31,7 +31,7 @@ class _Closable(Protocol):
 _T = TypeVar("_T")
 
 _copies: weakref.WeakValueDictionary[int, LocalCopy] = weakref.WeakValueDictionary()
-# By id: the objects to reset in a forked child, each with its reset function and the id of its client's core.
+# The objects to reset in a forked child, keyed by id. Each entry also has a reset function and the client core's id.
 _resets: dict[int, tuple[Callable[[], object], Callable[[Any], None], int]] = {}
 
 
@@ -81,7 +81,7 @@ class LocalCopy(Uncopied):
     """The state of a local copy of all keys with a prefix. Its subclass `Follower` reads the keys and their events."""
 
     _condition_type: ClassVar[type[tasks.Condition | threads.Condition]]
-    #: Whether this copy stays open for `LINGER` seconds after its last use, because programs reopen it for each use.
+    #: Whether this copy stays open for `LINGER` seconds after its last use. This suits copies that are reopened often.
     lingers = False
     #: `is_forked`: whether this copy was inherited from the parent process or from an event loop that has ended.
     #: `was_open`: whether the copy was still open at that point.

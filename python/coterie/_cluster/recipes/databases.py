@@ -29,8 +29,8 @@ from typing import Literal, NamedTuple
 from coterie._base.exports import public
 from coterie.exceptions import UnknownOutcomeError
 
-# Seconds for which a canceled task keeps working. Cleanup then takes up to two more seconds: one more call to
-# the databases, one write to the cluster, the release of a lock, and two waits for canceled calls to end.
+# How long a canceled task keeps working, in seconds. Cleanup then takes up to two more seconds. It calls the
+# databases once more, writes to the cluster, releases a lock, and waits twice for canceled calls to end.
 _GRACE = 3.0
 #: The timeout of each cleanup step after the grace period, in seconds.
 LAST_STEP = 0.5
@@ -140,7 +140,7 @@ class Threads:
 
     def __init__(self) -> None:
         self._idle, self._all = deque[_Inbox](), list[_Inbox]()
-        # The helper threads do not refer to this object, so it can be garbage collected, which stops them.
+        # The helper threads hold no reference to this object, so it can be garbage collected. That stops the threads.
         weakref.finalize(self, _dismiss, self._all).atexit = False
 
     def together(

@@ -56,7 +56,7 @@ class _Reader:
         self._files, self._needs_files = dict[str, str](), False
 
     def describe_classes(self, kinds: list[type]) -> list[object]:
-        # Skip the classes that `describe` only names: those of libraries, and those that were already described.
+        # Skip library classes and classes that were already described. For those, `describe` returns only a name.
         parts: list[object] = [each for kind in kinds if not isinstance(each := self.describe("", kind), str)]
         for path, package in self._files.items() if self._needs_files else ():
             if (module := code_in(path)) is not None:
@@ -73,7 +73,7 @@ class _Reader:
     def describe(self, name: str, value: object, names: Iterable[str] = ()) -> object:
         if isinstance(value, CodeType):
             constants = [self.describe("", each) for each in value.co_consts]
-            # The names of parameters count, because calls may use them.
+            # Include the parameter names, because callers may pass arguments by keyword.
             shape = value.co_names, value.co_varnames, value.co_argcount, value.co_flags & 0x2C
             return value.co_code, value.co_exceptiontable, shape, constants
         if isinstance(value, ModuleType | type | FunctionType):
@@ -177,7 +177,7 @@ class _Reader:
         ]
         fields = [self.describe("", each) for each in declared]
         for name, field in model_fields(kind).items():
-            # Each instance gets a copy of the default, so it is a constant.
+            # The default counts as a constant, because each instance gets its own copy of it.
             constants = name, field.default, field.validation_alias, *field.metadata
             functions = field.default_factory, *(getattr(each, "func", None) for each in field.metadata)
             fields += self.describe("FIELD", constants), self.describe("", functions)
@@ -193,7 +193,7 @@ class _Reader:
         # A `Field` holds its constraints in its own `metadata`.
         metadata = [inner for each in metadata for inner in getattr(each, "metadata", [each])]
         functions = [each.func for each in metadata if hasattr(each, "func")]
-        # Sort the functions, because `typing` may return an equal union in a different order from its cache.
+        # Sort the functions. `typing` caches unions, so the order of a union's members is not reliable.
         functions.sort(key=lambda each: getattr(each, "__qualname__", ""))
         constraints = sorted(digest_of(each, self._home) or type(each).__name__ for each in metadata)
         return constraints, self.describe("", (*functions, *_classes_in([hint])))
@@ -256,7 +256,7 @@ def _parts_of(hints: list[Any]) -> list[Any]:
 
 def _classes_in(hints: list[object]) -> list[type]:
     classes = [hint for hint in _parts_of(hints) if isinstance(hint, type)]
-    # Sorted, because `typing` may return an equal union in another order from its cache.
+    # Sort the classes. `typing` caches unions, so the order of a union's members is not reliable.
     return sorted(classes, key=lambda kind: kind.__qualname__)
 
 

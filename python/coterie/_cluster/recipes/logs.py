@@ -54,7 +54,7 @@ from coterie.exceptions import ConfigError, CoterieError, StoppedError, UnknownO
 _SAVE_DELAY, _SAVE_RATE = 0.1, 250_000
 # After seeing a process that runs different code, assume for this many seconds that it is still running.
 _MIXED = 60.0
-# Seconds without progress after which a closing client or an exiting program gives up a snapshot.
+# When a client closes or the program exits, a snapshot is abandoned after this many seconds without progress.
 _SILENCE = 2.0
 
 
@@ -71,7 +71,7 @@ class Behind(NamedTuple):
 class Writer(NamedTuple):
     """The last known state of the key `writer`."""
 
-    #: The tag of the code that may add calls; None if the key does not exist, and empty if all callers are stopped.
+    #: The tag of the code that is allowed to add calls. None if the key does not exist; empty if no code may add calls.
     tag: bytes | None
     revision: int
 
@@ -81,7 +81,7 @@ class Answer(NamedTuple):
 
     caller: Caller
     outcome: Outcome
-    #: A state that the caller stores before it returns.
+    #: A snapshot that the caller must store before it returns.
     saved: Saved | None = None
 
 
@@ -124,7 +124,7 @@ class Progress:
 
     def __init__(self, clock: Callable[[], float], owner: Callable[[], object]) -> None:
         self._clock, self._owner, self._latest = clock, owner, -inf
-        # The threads or tasks, as `owner` returns them, that are inside `computing` and inside `saving`.
+        # The threads or tasks that are inside a `computing` or a `saving` block. `owner` identifies them.
         self._computing, self._saving = list[object](), list[object]()
 
     def note(self) -> None:
@@ -171,7 +171,7 @@ class CallLog:
         #: `revision`: the log is known up to this revision. `created`: the revision that created the object.
         #: `announced`: the revision that announced its latest snapshot. Each is 0 if there is none yet.
         self.revision = self.created = self.announced = 0
-        #: The number of commands in the latest snapshot, and the number in the last migration that this process stored.
+        #: The command counts of the latest snapshot and of the last migration that this process stored.
         self.stored = self.stored_migration = -1
         self.writer = Writer(None, 0)
         self.behind: Behind | None = None
@@ -179,17 +179,17 @@ class CallLog:
         self.needs_read = False
         #: Whether the copy is behind or stopped, so that reads need a check.
         self.is_troubled = False
-        #: The cache of reads since the last change.
+        #: Cached read results. They are valid until the next change.
         self.items, self.attributes = Items(), dict[str, object]()
         # `_is_open` is false during the initial load, when the calls that precede a migration may still be missing.
         self._is_open = self._is_stopped = False
         # The calls that the latest snapshot does not contain.
         self._calls: list[Entry] = []
-        # The snapshot whose parts were incomplete at the previous read.
+        # The snapshot that had missing parts when the log was last read.
         self._incomplete: Snapshot | None = None
         self._mixed_until = 0.0
         self._id, self._numbers = uuid.uuid4().hex, itertools.count()
-        # The calls that wait while this process sends earlier calls. They are then sent together in one key.
+        # Calls queue up here while this process is sending earlier ones. They are then sent together in one key.
         self._unsent: deque[tuple[bytes, Caller]] = deque()
         self._is_sending = False
         #: For each key that was sent but not yet applied, the callers that are waiting for it.
@@ -415,7 +415,7 @@ class CallLog:
         try:
             outcomes = self.replica.apply(revision, batch, is_ours=key in self.callers, tag=tag)
         except CannotFollowError as error:
-            # Save the state before this batch, because its sender may be waiting for a snapshot of the earlier calls.
+            # Save the state as it was before this batch. The batch's sender may be waiting for that snapshot.
             if commands == self.replica.commands and self._has_unsaved_comparisons():
                 self._effects.snapshots += filter(None, [self._snapshot(revision - 1)])
             self._fall_behind(revision, error)
@@ -424,7 +424,7 @@ class CallLog:
             return
         # If other processes may be unable to apply these calls, each caller stores a snapshot before it returns.
         is_urgent = self._is_mixed() or any(isinstance(each.error, LOCAL_ERRORS) for each in outcomes)
-        # Only the process whose call completes the interval saves the state, so a snapshot usually has one writer.
+        # A periodic snapshot usually has one writer: the process whose call reaches the snapshot interval.
         is_due = self.replica.is_at_snapshot() and not self.is_in_doubt()
         saved = self._snapshot(revision) if is_urgent or is_due else None
         for caller, outcome in zip(callers, outcomes, strict=True):
@@ -503,7 +503,7 @@ class CallLog:
 
     def snapshot(self) -> Saved | None:
         """Return the present state; None if this process cannot store it."""
-        # Date the initial state before the creation of `kind_key`. Otherwise earlier releases would skip that key.
+        # Give the initial state a revision older than `kind_key`. Otherwise earlier releases would skip that key.
         revision = self.revision if self.replica.commands else self.created - 1
         return None if self.behind or not self.created else self._snapshot(revision)
 

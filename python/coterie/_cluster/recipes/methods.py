@@ -25,7 +25,7 @@ _CONTAINER = ["getitem", "len", "contains", "iter", "reversed"]
 _COMPARISONS = ["eq", "ne", "lt", "le", "gt", "ge"]
 # Operators that change their left side.
 _IN_PLACE = {"__setitem__", "__delitem__", *(f"__i{name}__" for name in _ARITHMETIC)}
-#: The operators that a shared object has if its class has them.
+#: The operators that a shared object supports, provided that its class defines them.
 OPERATORS: Final = [
     *(f"__{name}__" for name in (*_CONTAINER, *_COMPARISONS, "bool", "int", "call")),
     *(f"__{side}{name}__" for name in _ARITHMETIC for side in ("", "r")),
@@ -88,7 +88,7 @@ def reads(method: _F) -> _F:
     ...     print(bank.balance("bob"))
     3
     """
-    # An attribute, unlike a registry entry, survives `functools.wraps` and pickling by value.
+    # Mark the method with an attribute. A registry entry would not survive `functools.wraps` or pickling by value.
     method._coterie_reads = True  # type: ignore[attr-defined]  # noqa: SLF001 - on the user's function
     return method
 
@@ -149,7 +149,7 @@ def portable_arguments(kind: type, name: str, args: Arguments) -> Arguments:
     if IMMUTABLE.issuperset(map(type, args)):
         return args
     iterates = name in _ITERATING and not issubclass(kind, set)
-    # Only built-in methods count, because a user-defined method may expect a set, and must get it unchanged.
+    # Convert arguments only for built-in methods. A user-defined method may expect a set, so it must get one.
     if (iterates or name.endswith("update")) and _is_built_in(kind, name):
         args = tuple(list(each) if isinstance(each, _UNPICKLABLE) else each for each in args)
     is_slice = name == "__setitem__" and type(args[0]) is slice and not issubclass(kind, set)

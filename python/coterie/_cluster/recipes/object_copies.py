@@ -33,9 +33,9 @@ class ObjectCopy(LocalCopy):
         follower = weakref.proxy(self)
         self.log.items.read = lambda key: follower.read_item(key)  # noqa: PLW0108 - a bound method would form a cycle
         self._progress = progress
-        # While a snapshot is scheduled: the function that starts it at once.
+        # If a snapshot is scheduled, this function starts it immediately.
         self._save_now: Callable[[], None] | None = None
-        # Whether this process is deleting calls that a snapshot contains, and whether it has ever done so.
+        # Whether this process is currently deleting the calls that a snapshot covers, and whether it has ever done so.
         self._is_deleting = self._has_deleted = False
 
     def check(self) -> None:
@@ -82,8 +82,8 @@ class ObjectCopy(LocalCopy):
                 self.changed.notify_all()
 
     def _take_events(self, events: list[Event]) -> None:
-        # This process's own calls arrive twice, as an answer and as an event. Skip the duplicate quickly, because the
-        # caller may need the GIL.
+        # Each call from this process arrives twice: in the response and as a watch event. Skip the duplicate
+        # quickly, because the calling thread may be waiting for the GIL.
         if events[-1].revision > self.revision:
             super()._take_events(events)
 

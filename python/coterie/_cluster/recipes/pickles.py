@@ -154,7 +154,7 @@ class _Classes:
         self.whole, self._imports, self.unconverted, self._problem = kind, imports, unconverted, problem
         self._shapes, self.changed = json.loads(shapes_in(data) or "{}"), dict[type, Shape]()
         self.keys: dict[int, tuple[object, set[object]]] = {}
-        # The classes of the module that defines the shared object's class, by name.
+        # Classes that are defined in the same module as the shared object's class, keyed by name.
         self._at_home: dict[str, object] = {}
 
     def persistent_load(self, name: str) -> object:
@@ -183,14 +183,14 @@ class _Classes:
     def _compared(self, kind: Any, name: str) -> object:
         """Compare a class's shape with the stored one, and return the class or its stand-in."""
         shape = shape_of(kind) if isinstance(kind, type) else None
-        # A value that was stored while its class was a plain class has no shape. It is matched by attribute name.
+        # No shape is stored if the class was a plain class at the time. Such values are matched by attribute name.
         stored = self._shapes.get(name, UNKNOWN if shape and shape[0] not in ("enum", "tuple") else shape)
         if stored == shape:
             return kind
         forms = {stored[0], shape[0] if shape else ""}
         is_another_kind = stored is not UNKNOWN and len(forms) > 1 and forms & {"enum", "tuple", "model"}
         if (migration := self.unconverted) is not None and migration.makes_stand_ins:
-            # Skip `can_hold` for the shared object's own class, which gets a subclass that accepts any attribute.
+            # Skip `can_hold` for the shared object's own class. That class is subclassed to accept any attribute.
             if is_another_kind or (shape and kind is not self.whole and not can_hold(kind, stored)):
                 return migration.stand_in(kind, stored)
         elif is_another_kind:
@@ -227,7 +227,7 @@ class _DigestPickler(_StorePickler):
 
     def __init__(self, stream: io.BytesIO, home: str | None) -> None:
         super().__init__(stream, 4)
-        # Fast mode turns off the memo, which would make the bytes depend on whether equal parts are one object.
+        # Fast mode turns off the memo. With the memo, the bytes would depend on object identity, not just equality.
         self.fast, self._home = True, home
 
     def persistent_id(self, value: object) -> object:

@@ -53,7 +53,7 @@ _CODECS: dict[str, tuple[Callable[[object, type], bytes], Callable[[bytes, type]
     "json": (plain.dumps, plain.loads),
 }
 
-#: Exceptions that are more often caused by the local process than by the object and the arguments.
+#: Exceptions that usually point to a problem in the local process, rather than in the object or the arguments.
 LOCAL_ERRORS: Final = (ImportError, MemoryError, NameError, OSError, RecursionError)
 
 #: The minimum number of commands between two snapshots. A large state is saved less often: only when the commands since
@@ -63,7 +63,7 @@ _BYTES_PER_COMMAND = 256
 # Large commands trigger a snapshot earlier: once their total size exceeds both this many bytes and twice the size of
 # the state.
 _LOG_BYTES_MIN = 1 << 20
-# The largest state, in bytes, that is checked for changes by read methods. Up to this size, the check is cheap.
+# The size limit, in bytes, for checking whether a read method has changed the state. Up to this size, that is cheap.
 _CHECKED_BYTES_MAX = 2048
 
 #: A no-op call that works for every class, and that earlier releases can apply too.
@@ -111,7 +111,7 @@ class _Reads:
     """
 
     def __init__(self) -> None:
-        #: The read methods that have run since the last change.
+        #: The names of the read-only methods that have run since the last change.
         self.unchecked: set[str] = set()
         #: The read methods that may have changed the state, each mapped to the command count at the time it last ran.
         self.suspects: dict[str, int] = {}
@@ -167,8 +167,8 @@ class Replica:
         self._is_built_in = self.tag.endswith(".")
         #: False for a built-in class without a version, which behaves the same in all releases of a program.
         self.has_code = self.tag != "0."
-        # Track the declared attributes, because the stored state alone cannot distinguish a new attribute from one that
-        # a method has deleted.
+        # Track the declared attributes. If the stored state lacks an attribute, nothing else shows whether
+        # the attribute is new or a method has deleted it.
         self._declared = set(attributes_of(self.state))
         self._class_containers = class_containers(self.state)
         #: Whether calls are applied on a best-effort basis even if they came from different code, as during a replay.
@@ -202,7 +202,7 @@ class Replica:
         # For each method called since the last snapshot, the revision of its most recent call.
         self._called: dict[str, int] = {}
         self._reads, self._has_warned = _Reads(), False
-        # An object that cannot be stored is refused here, and not at the first snapshot.
+        # If the object cannot be stored, reject it now instead of failing at the first snapshot.
         if state_digest(self.checked(self.saved()), self.kind.__module__) != self._digest():
             raise ConfigError(
                 f"a {self.kind.__name__} cannot be shared with codec={codec!r}, which does not store all of it"
@@ -371,10 +371,10 @@ class Replica:
                 self._check_fields(command, call, _STORE_IT)
             is_same = self.is_forced or not self._runs_comparisons(calls)
         if self._migrates(version):
-            # Coterie releases without tags did not store the initial state, so start from the factory's state.
+            # Coterie releases that predate tags did not store the initial state, so use the state from the factory.
             if is_same and not (tag or self.commands or self._unmigrated or self.state):
                 self._unmigrated = _Unmigrated(0, self.saved(), None, [])
-            # This code's methods expect the state after the migration, but the calls were made on the state before it.
+            # The methods in this process expect the migrated state, but these calls were made before the migration.
             if not is_same or self._unmigrated is None or self._unmigrated.version != version:
                 raise CannotFollowError(f"{reason}, and must come before the migration", _STORE_IT)
         elif not (self.is_forced or (is_same and (self.is_of_earlier_version or not self.commands))):
@@ -418,7 +418,7 @@ class Replica:
                 return pickles.loads(data, self.kind, unconverted)
             return self._loads(data, self.kind)
         except Exception as error:
-            # A dict never inspects its values, so only the entry whose value cannot be unpickled needs to fail.
+            # A dict never inspects its values. If one value cannot be unpickled, the other entries can still be used.
             if self.kind is not dict or self._codec != "pickle":
                 raise
             value = pickles.loads_partly(data, self.kind, unconverted, error)
@@ -513,7 +513,7 @@ class Replica:
             return False
         self._reads.check(self.commands, self.saved)
         suspects = self._reads.suspects
-        # This process has the digest of an earlier state only if it expected a snapshot of that state.
+        # This process has the digest of an earlier state only if a snapshot was due at that point.
         digest = self._digest() if is_present else self._digests.get(snapshot.commands)
         if digest and snapshot.digest and digest != snapshot.digest and not self._is_partial:
             if not self.commands or self._has_other_shapes(snapshot):
@@ -707,8 +707,8 @@ class Replica:
         kind: type = self.kind
         leftovers = [name for name in removed if name in stored]
         methods = [name for name in leftovers if inspect.isfunction(class_attribute(kind, name))]
-        # Fail here, because a renamed attribute would be reset to its initial value, and a stored attribute would hide
-        # a method of the same name.
+        # Fail here. Otherwise a renamed attribute would be reset to its initial value, or a stored attribute
+        # would hide a method of the same name.
         if (new and removed and not is_migrated) or methods:
             instead = f"the methods {methods}" if methods else new
             raise StoppedError(
@@ -750,7 +750,7 @@ class Replica:
         if value is self.state:
             return WHOLE
         if isinstance(value, Iterator):
-            # An iterator would read the state later, while other commands change it.
+            # Copy the items now. Otherwise the iterator would read the state later, while other commands change it.
             return iter(copy_of(list(value)))
         if isinstance(value, (KeysView, ItemsView, ValuesView)):
             return _view_of(value)

@@ -45,7 +45,7 @@ _Client = TypeVar("_Client")
 
 #: For each client that `connect` has created: its process id, and a function that creates an equivalent client.
 origins = weakref.WeakKeyDictionary[object, tuple[int, Callable[[], object]]]()
-# The clients that replace those of the parent in a forked child, by process id.
+# In a forked child, each inherited client gets a replacement. Maps a client to its replacements, by process id.
 _heirs = weakref.WeakKeyDictionary[object, dict[int, object]]()
 
 
@@ -57,7 +57,7 @@ class Cache(Generic[_Client]):
     ) -> None:
         self._origin, self._home, self._ttl, self._age_max = client, home, ttl, ttl + stale
         self._budget, self._keys, self._is_closed = budget, keys, False
-        # In an outage: the id of the process that waits for its end. A plain flag would stay set in a forked child.
+        # The id of the process that is waiting for an outage to end. A plain flag would stay set in a forked child.
         self._waiting: int | None = None
         # The results that were computed during the outage. The dict is replaced, not cleared, so that calls in progress
         # cannot refill it.
@@ -75,7 +75,7 @@ class Keys:
             self._signature = inspect.signature(function, follow_wrapped=False)
         names = [] if self._signature is None else [*self._signature.parameters]
         if not all(name in names for name in ignore):
-            # The wrapped function's signature is not used, because a decorator may add or drop arguments.
+            # Only the wrapper's own signature is used, because a decorator may add or drop arguments.
             advice = "; put `cached` below the other decorators" if hasattr(function, "__wrapped__") else ""
             raise refused("ignore", ignore, f"some of the function's parameters, which are {names}{advice}")
         self._ending = _ending_of(function) + ",".join(sorted(ignore)).encode()
@@ -90,7 +90,8 @@ class Keys:
             raise ConfigError(
                 "an argument cannot be pickled or contains itself, so the call cannot be cached: name it in `ignore`"
             )
-        # Put the classes' shapes into the suffix. The key has only an enum's value, which a new release may reassign.
+        # Add the shapes of the arguments' classes to the suffix. The key identifies an enum member only by
+        # its value, and a new release may give that value to another member.
         return self._home + digest, self._ending + _shapes_digest([*args, *named.values()])
 
     def _bind(self, signature: inspect.Signature, args: Arguments, named: Keywords) -> inspect.BoundArguments:
@@ -132,7 +133,7 @@ class Call:
         """Load `result` from `stored` and return its age in seconds, or infinity if no usable result is stored."""
         if stored is None or (age := _age_of(stored)) >= self._age_max:
             return inf
-        # Also accept a bare pickle, which ends with a period. Earlier releases neither write nor read a suffix.
+        # Also accept a pickle without a suffix, which ends with a period. Earlier releases do not use suffixes.
         if not stored.endswith((b".", self._ending)):
             return inf
         try:
@@ -233,7 +234,7 @@ class Method:
 
     @property  # type: ignore[misc]
     def __class__(self) -> type:
-        # Pretend to be a function, so that `inspect`, pydantic and other frameworks treat this object as a method.
+        # Pretend to be a function. `inspect`, pydantic and other frameworks treat a function in a class as a method.
         return FunctionType
 
     def __eq__(self, other: object) -> bool:

@@ -20,9 +20,9 @@ from coterie.exceptions import ConfigError, CoterieError, StoppedError, UnknownN
 
 log = logging.getLogger("coterie.client")
 
-# The grace period, in seconds, for which an address stays listed if its key vanishes just after an outage. The outage
-# may have ended the lease of a live process, which needs a moment to register again. If the list becomes empty,
-# balancers keep its last addresses for the same time.
+# If an address's key vanishes just after an outage, the address stays listed for this grace period, in
+# seconds. The outage may have ended the lease of a live process, which needs a moment to register again. If
+# the list becomes empty, balancers keep its last addresses for the same period.
 _REPRIEVE = 2.0
 # The maximum interval between checks of a service's registrations, in seconds. A check contacts the cluster only
 # after a problem.
@@ -96,8 +96,8 @@ class ServiceCopy(LocalCopy):
         self._refusal: CoterieError | None = None
 
     def fail(self, failure: CoterieError) -> None:
-        # Log an unexpected failure, because no caller would receive the error for balancers and registrations.
-        # A `StoppedError` is expected after a close or a fork, but not if the cluster was "put back" from a backup.
+        # Log an unexpected failure, because balancers and registrations have no caller to receive the error. A
+        # `StoppedError` is expected after a close or a fork, but not if the cluster was "put back" from a backup.
         is_unexpected = self.failure is None and (
             not isinstance(failure, StoppedError) or "put back" in str(failure)
         )
@@ -161,7 +161,7 @@ class Roster:
         self._backends_until = inf
         #: Until this time, the cluster is considered to be recovering from an outage.
         self.unsettled_until = 0.0
-        #: While a probe waits for its response: the time at which the wait counts as an outage.
+        #: If the pending probe has no response by this time, the cluster is considered to be down.
         self.answer_due = inf
         #: The balancers to update. A layer is listed before the balancer that it wraps, because the layer also has to
         #: check new backends.
@@ -248,7 +248,7 @@ class Roster:
         for change, address in changes:
             try:
                 change(address)
-            # The error may come from the program's own code, such as the labels of a `Trusted` layer.
+            # The error may come from user code, such as the `labels` function of a `Trusted` layer.
             except BaseException as error:
                 is_done = (address in balancer.backends) == (address in now)
                 if is_done and isinstance(error, (ConfigError, UnknownNodeError)):

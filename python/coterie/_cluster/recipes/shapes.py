@@ -23,7 +23,7 @@ from typing import Any, ClassVar, Self
 #: A shape is the form in which a class pickles its instances (such as "dict" or "slots"), followed by its
 #: field names. For an enum, a checksum of its members replaces the field names.
 Shape = list[str]
-#: For values that were stored without a shape.
+#: The placeholder shape for values that were stored without one.
 UNKNOWN: Shape = ["unknown"]
 
 
@@ -49,7 +49,7 @@ def shape_of(kind: type) -> Shape | None:
         return ["model", *defaults_of(kind), *model.__private_attributes__, *extra]
     if not dataclasses.is_dataclass(kind):
         return None
-    # A class with custom pickling is responsible for its stored values.
+    # A class with custom pickling gets no shape, because it is responsible for loading its own stored values.
     is_pickled_as_usual = all(
         getattr(kind, name) is getattr(object, name) for name in ("__reduce__", "__reduce_ex__")
     )
@@ -216,13 +216,13 @@ class ShapeUnpickler(pickle._Unpickler):  # noqa: SLF001 - the version in Python
 
     stack: list[Any]
     metastack: list[list[object]]
-    #: Each dict and set by its id, with the keys that it has received.
+    #: Maps the id of each unpickled dict or set to that container and the keys added to it so far.
     keys: dict[int, tuple[object, set[object]]]
     #: The stored shape of each class whose shape has changed.
     changed: dict[type, Shape]
-    #: The class of the shared object, which gets new attributes from its factory.
+    #: The class of the shared object. The object's factory supplies the values of any new attributes.
     whole: type
-    #: Collects the values that do not fit their classes, ahead of a migration.
+    #: Before a migration, this collects the values that do not fit their classes.
     unconverted: Unconverted | None
 
     def _reduce(self) -> None:
