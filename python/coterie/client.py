@@ -91,7 +91,7 @@ __all__ = [
     "reads",
 ]
 
-# Pickles refer to these classes through this module, which is why `coterie` always imports it.
+# Pickles name this module as the location of these classes, so `coterie` always imports this module.
 _VALUES = ("Entries", "Entry", "Event", "Leader", "LockInfo", "MemberInfo", "Status", "TransactionResult")
 __getattr__ = import_on_use(
     __name__,

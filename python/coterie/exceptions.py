@@ -477,7 +477,7 @@ def __getattr__(name: str) -> object:
         """
 
     TaskTimeoutError.__qualname__ = name
-    # Threads that arrive here together must all get the same class.
+    # Use `setdefault`, so that threads that run this code concurrently all get the same class.
     return globals().setdefault(name, TaskTimeoutError)
 
 

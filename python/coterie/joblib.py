@@ -86,7 +86,7 @@ _MAX_NBYTES = 1 << 20
 _OF_CLUSTERS = ("engine", "resources", "retries")
 # How many times a call on a cluster runs again after its worker has died, as with Dask's backend.
 _RETRIES = 3
-# How many large arguments stay on a cluster for later calls.
+# The maximum number of large arguments that are cached on a cluster for later calls.
 _KEPT = 16
 
 
@@ -97,8 +97,8 @@ class _MappedFiles:
         self, max_nbytes: float | None, temp_folder: str | None, mmap_mode: str | None, pool: Pool
     ) -> None:
         self.settings = (max_nbytes, temp_folder, mmap_mode)
-        # joblib always passes these settings, so only a value other than its default shows that the user
-        # wants files.
+        # joblib passes these settings even if the user did not set them. So assume that the user wants
+        # memory-mapped files only if a setting differs from its default.
         wants_files = self.settings != (_MAX_NBYTES, None, "r")
         self._largest = max_nbytes if wants_files and max_nbytes is not None else float("inf")
         self._copies = runtime_of(pool).copies
@@ -136,8 +136,8 @@ class _MappedFiles:
                 # joblib's reducer scrambles a view whose memory order differs from the file's, or that has negative
                 # strides.
                 return reduce(array) if is_in_order else _reduce_view(array, mapped)
-            # Share the array at once, because many calls are likely to use the same array, such as the training
-            # samples.
+            # Share the array the first time it is sent, because many calls are likely to use the same array,
+            # such as the training samples.
             shared = self._copies.reduce_array(array, at_once=True)
             return shared or array.__reduce_ex__(pickle.HIGHEST_PROTOCOL)
 
@@ -185,8 +185,8 @@ class _Call:
         self._reduced: Reduced | None = None
 
     def __reduce__(self) -> Reduced:
-        # Cache the result, because the pool pickles a function a second time if its pickle mentions `__main__`, as
-        # scikit-learn's warning filters do.
+        # Cache the result, because the pool pickles a function again if the first pickle mentions `__main__`.
+        # That happens with scikit-learn's warning filters, for example.
         if self._reduced is None:
             data, buffers = self._files.dump(self._call)
             self._reduced = load, (data, *buffers)

@@ -63,10 +63,10 @@ _NO_RESULT = {
     "canceled": "was canceled",
     "unknown": "is unknown: it is past its result_ttl, its failure was retried or discarded, or the store was full when it ended",
 }
-# Seconds between two attempts in an outage, and the longest time between two checks for due periodic tasks.
+# The retry interval during an outage, in seconds. Also the longest wait between checks for due periodic tasks.
 _INTERVAL = 1.0
-# A shell script that kills its process group when its stdin closes, which happens when the job process ends
-# for any reason. The script detaches into the background, so that it survives when the pool kills that
+# A shell script that kills its process group when its stdin closes. Stdin closes when the job process exits
+# for any reason. The script detaches into the background, so that it survives when the pool kills the job
 # process's descendants.
 _WATCHDOG = "trap '' TERM; exec 3<&0 >/dev/null 2>&1; (read _ <&3; kill -9 0) &"
 # The registered tasks, keyed by module, qualified name and task name. A worker process looks up a function by this key,
@@ -344,7 +344,7 @@ class _Worker:
         # The error, or None, of each thread that has ended.
         self._ends: list[BaseException | None] = []
         self._wakeups: SimpleQueue[None] = SimpleQueue()
-        # The lease that results share, and the time until which it is used for new results.
+        # The lease shared by stored results, and the time after which new results need a new lease.
         self._result_lease = 0, -inf
 
     def run(self) -> None:
@@ -447,7 +447,7 @@ class _Worker:
             call = json.loads(item.value)
             task, args, kwargs = self._store.tasks[call["task"]], call["args"], call["kwargs"]
         except (ValueError, LookupError, TypeError):
-            # Fail only this try, because a worker of a later release may know the task.
+            # Fail only this attempt, because a worker that runs a later release may know the task.
             name, outcome = "job", _Outcome("failed", f"no registered task matches {item.value[:200]!r}")
         else:
             name, outcome = task.name, self._call(task, args, kwargs)
@@ -458,8 +458,8 @@ class _Worker:
             try:
                 item.done()
             except LockLostError:
-                # The job succeeded, but an outage made the queue count this try as failed. Remove the job so
-                # that it is not retried, and delete any record of its failure.
+                # The job succeeded, but an outage made the queue count this attempt as failed. Remove the job
+                # so that it is not retried, and delete any record of its failure.
                 failure = self._store.key("failed", job)
                 self._store.commit([], [*self._store.keys.removal(stored), ("delete", failure, False)])
         elif outcome.kind == "postponed":
@@ -499,7 +499,7 @@ class _Worker:
                 time.sleep(_INTERVAL)
                 continue
             except QuotaError:
-                # The job still counts as done, because finishing jobs frees space.
+                # Mark the job as done even without its result, because finishing a job frees space in the store.
                 _log.warning("the result of %s is dropped, because the store is full", job)
             except RequestError as error:
                 return _Outcome("failed", f"the result cannot be stored: {error}")
@@ -545,13 +545,13 @@ def _start_process(client: list[Client], modules: list[str]) -> None:
     worker_client[:] = client
     for module in modules:
         import_module(module)
-    # The worker decides when jobs end, so a terminal's Ctrl-C must not reach them or their subprocesses.
+    # Start a new session, so that Ctrl-C does not reach jobs or their subprocesses. The worker decides when jobs end.
     os.setsid()
     # systemd sends SIGTERM to all processes. Ignore it with an empty handler instead of `SIG_IGN`, which a job's
     # subprocesses would inherit.
     signal.signal(signal.SIGTERM, lambda *_: None)
-    # Restore the default handler in a forked child. Block SIGTERM during the fork, so that the child cannot lose
-    # a signal to the empty handler.
+    # Restore the default handler in a forked child. Block SIGTERM during the fork, so that the empty handler
+    # cannot swallow a signal meant for the child.
     os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
     unblock = functools.partial(signal.pthread_sigmask, signal.SIG_UNBLOCK, [signal.SIGTERM])
     block = functools.partial(signal.pthread_sigmask, signal.SIG_BLOCK, [signal.SIGTERM])

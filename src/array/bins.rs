@@ -2,7 +2,7 @@
 
 /// The number of elements whose bins are estimated together.
 const GROUP: usize = 256;
-/// Adding this constant rounds a small number to an integer, which is then in the lowest bits of the sum.
+/// Adding this constant rounds a small number to an integer, and leaves that integer in the sum's lowest bits.
 const ROUNDER: f64 = (1_u64 << 52) as f64;
 
 /// Counts the elements in each bin between consecutive `edges`. The last bin includes its upper edge.
@@ -26,11 +26,12 @@ pub fn count_in_bins(elements: &[f64], edges: &[f64]) -> Vec<i64> {
 fn count_by_estimates(elements: &[f64], edges: &[f64]) -> Vec<i64> {
     let [low, .., high] = *edges else { return Vec::new() };
     let bins = edges.len() - 1;
-    // The first and the last slot are for the elements outside of the edges.
+    // There is one slot per bin, plus a slot at each end for out-of-range elements.
     let mut slots = vec![0; bins + 2];
     let (factor, last) = (bins as f64 / (high - low), (bins + 1) as f64);
-    // `position` maps the middle of each bin to the index of its slot, and is monotonic despite rounding. No edge
-    // maps within `certain` of an index. So an element that maps this close to an index belongs to that slot.
+    // `position` maps the middle of each bin to its slot index, and is monotonic despite rounding. Every
+    // edge's position is more than `certain` away from any slot index. So if an element's position is within
+    // `certain` of a slot index, the element belongs to that slot.
     let position = |element: f64| (element - low) * factor + 0.5;
     let errors = edges.iter().enumerate().map(|(number, edge)| (position(*edge) - 0.5 - number as f64).abs());
     let certain = 0.499_999 - errors.max_by(f64::total_cmp).unwrap_or(0.0);
@@ -46,7 +47,7 @@ fn count_by_estimates(elements: &[f64], edges: &[f64]) -> Vec<i64> {
             margins |= (certain - (position - (rounded - ROUNDER)).abs()).to_bits();
             estimates[at] = rounded.to_bits() - ROUNDER.to_bits();
         }
-        // The sign bit tells whether any margin is negative. `certain` is nan if `factor` overflows.
+        // The sign bit of `margins` is set if any estimate is uncertain. `certain` is nan if `factor` overflows.
         if certain > 0.0 && margins >> 63 == 0 {
             estimates[..group.len()].iter().for_each(|slot| slots[*slot as usize] += 1);
         } else {
@@ -56,7 +57,7 @@ fn count_by_estimates(elements: &[f64], edges: &[f64]) -> Vec<i64> {
     slots[1..=bins].to_vec()
 }
 
-/// Counts a group of elements with the steps of NumPy's `histogram`.
+/// Counts a group of elements using the same algorithm as NumPy's `histogram`.
 fn count_by_edges(group: &[f64], edges: &[f64], counts: &mut [i64]) {
     let last = counts.len() - 1;
     let (low, high) = (edges[0], edges[last + 1]);
@@ -64,13 +65,13 @@ fn count_by_edges(group: &[f64], edges: &[f64], counts: &mut [i64]) {
     // The estimates are computed in a separate loop, because that loop can be vectorized and the corrections cannot.
     let mut guesses = [0_u32; GROUP];
     for (guess, element) in guesses.iter_mut().zip(group) {
-        // The cast saturates and turns nan into 0, so any element may be estimated; those outside of the
-        // edges are skipped below.
+        // The cast saturates and turns nan into 0, so it is safe for any element. Out-of-range elements are
+        // skipped below.
         *guess = ((element - low) / width * scale) as i32 as u32;
     }
     for (&guess, &element) in guesses.iter().zip(group) {
         if element >= low && element <= high {
-            // The upper edge itself is estimated one bin too high.
+            // Clamp the guess, because it is one bin too high for an element that equals the last edge.
             let guess = (guess as usize).min(last);
             let is_above = usize::from(element >= edges[guess + 1] && guess != last);
             let is_below = usize::from(element < edges[guess]);

@@ -1,4 +1,4 @@
-//! Boxes of indices, and an index that finds the boxes that intersect a region.
+//! Boxes of array indices, and a spatial index for finding the boxes that intersect a region.
 
 #![forbid(unsafe_code)]
 
@@ -76,7 +76,7 @@ pub(super) fn region(cuts: &[Vec<usize>], number: usize) -> Region {
 pub(super) struct BoxIndex {
     /// The axis along which the boxes differ most.
     axis: usize,
-    /// The boxes that are short along `axis`, as sorted pairs of the box's start along `axis` and its index.
+    /// The boxes that are short along `axis`, as sorted pairs of (start along `axis`, index of the box).
     short: Vec<(usize, usize)>,
     /// The greatest length of a short box.
     length: usize,

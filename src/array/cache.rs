@@ -3,10 +3,10 @@
 //! [`super::schedule`] counts the reads of each chunk in advance. A chunk that will be read again stays in memory while
 //! there is room, and otherwise goes to the spill file.
 //!
-//! If a thread needs a chunk that another thread is making, it makes the next chunk of the schedule instead of idling.
-//! This cannot deadlock. Each chunk has a higher rank than its inputs, and a thread begins or waits for a chunk only if
-//! its rank is lower than that of every chunk that the thread is already making. The chunks of a source have no
-//! inputs, so a thread may begin them at any time.
+//! A thread does not idle while another thread makes a chunk that it needs. It makes the next scheduled chunk
+//! instead. This cannot deadlock, because each chunk has a higher rank than its inputs. A thread begins or
+//! waits for a chunk only if that chunk ranks lower than every chunk that the thread is already making. The
+//! chunks of a source have no inputs, so a thread may begin them at any time.
 
 #![forbid(unsafe_code)]
 #![expect(
@@ -47,7 +47,7 @@ pub(super) struct Demand {
     pub(super) reads: usize,
     /// The bounding box of these reads.
     pub(super) region: Region,
-    /// The chunk's position in an order in which each comes after its inputs.
+    /// The chunk's position in a topological order: every chunk comes after its inputs.
     pub(super) rank: usize,
 }
 
@@ -70,8 +70,8 @@ enum State {
 /// The approximate throughput of writing to the spill file and reading back, in bytes per second.
 const SPILL_RATE: f64 = 1e9;
 
-/// The memory limit for cached chunks if the computation reads sources, which may be of any size. A low limit
-/// costs little, because spilling a chunk takes about as long as allocating new pages for it.
+/// The memory limit for cached chunks when the computation has sources, since a source can be of any size. A
+/// low limit costs little, because spilling a chunk takes about as long as allocating new pages for it.
 const HELD_OF_FILES: usize = 128 << 20;
 
 #[derive(Default)]
@@ -80,7 +80,7 @@ struct Entries {
     /// `held` is the size in bytes of the chunks that are cached in memory, and `room` is its limit.
     held: usize,
     room: usize,
-    /// `upcoming` lists the chunks that the running passes will make, in order of rank. `arrays` can make them.
+    /// The chunks that the running passes will make, in order of rank. `arrays` holds the arrays that they belong to.
     upcoming: VecDeque<ChunkId>,
     arrays: ChunkedArrays,
     /// How many more chunks may be made ahead of their first read.
@@ -94,7 +94,7 @@ pub(super) struct ChunkCache {
     entries: Mutex<Entries>,
     changed: Condvar,
     spill: SpillFile,
-    /// If the cached chunks exceed this many bytes, the spill file is preferred, even if there is room in memory.
+    /// Once the cached chunks reach this many bytes, further chunks are spilled if possible, even if memory has room.
     preferred: usize,
 }
 
@@ -235,8 +235,8 @@ impl<'a> ChunkReader<'a> {
         }
     }
 
-    /// Makes an absent chunk, and releases the lock meanwhile. After an error, the chunk stays `InProgress`, and the
-    /// batch wakes its waiters with [`ChunkCache::stop`].
+    /// Makes an absent chunk, without holding the lock during the work. After an error, the chunk stays `InProgress`.
+    /// The batch of tasks then calls [`ChunkCache::stop`] to wake the threads that are waiting for the chunk.
     fn make(self, mut guard: Lock<'a>, array: &ChunkedArray, chunk: usize, ahead: bool) -> Result<Lock<'a>> {
         let id = array.id(chunk);
         let (demand, state) = guard.chunks.get_mut(&id).ok_or(UNPLANNED)?;

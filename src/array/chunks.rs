@@ -1,6 +1,6 @@
-//! Arrays that come in chunks: sources, such as files, and the results of functions on blocks. This module
-//! finds which chunks a box needs; [`super::cache`] ensures that each is made once. Several chunks are either
-//! *joined* (their bounding box is copied) or *gathered* (only the needed elements are copied).
+//! Chunked arrays: sources, such as files, and the results of blockwise functions. This module finds the chunks
+//! that a box needs, and [`super::cache`] ensures that each is made once. If a box needs several chunks, they
+//! are either *joined* (the bounding box is copied) or *gathered* (only the needed elements are copied).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -18,7 +18,7 @@ use super::site::{SiteResult, filled};
 /// A bounding box of up to this many elements is read in one piece, even if few of them are needed.
 const DENSE: usize = 1 << 14;
 
-/// A source or a function on blocks, with the compiled inputs of that function.
+/// Either a source, or a blockwise function together with its compiled inputs.
 pub(super) struct ChunkedArray {
     pub(super) node: Expression,
     pub(super) inputs: Vec<ProgramPiece>,
@@ -30,16 +30,16 @@ pub(super) struct ChunkRead {
     pub(super) chunk: usize,
     /// The bounding box of the needed elements in the array.
     pub(super) region: Region,
-    /// For each axis of the box that reads, the indices at which it reads this chunk. Empty if the chunks are joined
-    /// instead of gathered.
+    /// For each axis of the output box, the indices whose elements come from this chunk. Empty if the chunks
+    /// are joined instead of gathered.
     picks: Vec<Arc<[usize]>>,
 }
 
-/// The reads from all chunks that one box needs.
+/// All the chunk reads that are needed to fill one output box.
 pub(super) struct Reading {
     pub(super) reads: Vec<ChunkRead>,
-    /// The box of the array into which the chunks are joined. `None` if the elements are gathered directly
-    /// into the reading box instead.
+    /// The region of the array that the joined chunks fill. `None` if the elements are instead gathered
+    /// directly into the output box.
     joined: Option<Region>,
     /// The number of elements in the result.
     pub(super) size: usize,
@@ -50,7 +50,7 @@ impl ChunkedArray {
         (Arc::as_ptr(&self.node).addr(), chunk)
     }
 
-    /// Returns each compiled input, with the input's box that the block `chunk` needs.
+    /// Returns each compiled input, paired with the region of that input that is needed to compute `chunk`.
     pub(super) fn inputs_of(&self, chunk: usize) -> impl Iterator<Item = (&ProgramPiece, Region)> {
         self.inputs.iter().zip(self.node.input_regions(&coordinates(&self.node.as_call().cuts, chunk)))
     }
@@ -67,8 +67,8 @@ impl ChunkedArray {
         Ok(Chunk { block: self.node.checked_call(&coordinates(&call.cuts, chunk), &region, inputs)?, region })
     }
 
-    /// Returns the chunk reads for the box `reader`, which reads the array at `axes`. `reader` must have
-    /// length 1 along every axis that `axes` does not refer to.
+    /// Returns the chunk reads that fill the output box `reader`. `axes` maps the box's indices to the
+    /// array's indices. `reader` must have length 1 along every axis that `axes` does not refer to.
     pub(super) fn reading(&self, axes: &[Axis], reader: &Bounds) -> Reading {
         let cuts = &self.node.as_call().cuts;
         let around = read_region(axes, reader);
@@ -96,7 +96,7 @@ impl ChunkedArray {
     fn scattered(&self, axes: &[Axis], reader: &Bounds) -> Vec<ChunkRead> {
         let cuts = &self.node.as_call().cuts;
         let coordinate = |cuts: &[usize], index: usize| cuts.partition_point(|cut| *cut <= index) - 1;
-        // For each axis of the box `reader`, group the indices by the chunk that they read.
+        // For each axis of the box `reader`, group the indices by the chunk that their elements come from.
         let grouped = |(dim, range): (usize, &Range<usize>)| {
             let mut groups: BTreeMap<usize, Vec<usize>> = BTreeMap::new();
             for k in range.clone() {
@@ -121,7 +121,7 @@ impl ChunkedArray {
         reads
     }
 
-    /// Returns the elements that a box reads at `axes`.
+    /// Returns the elements for the output box `region`. `axes` maps the box's indices to the array's indices.
     pub(super) fn read(&self, axes: &[Axis], region: &Bounds, reader: ChunkReader<'_>) -> Result<SiteResult> {
         let Reading { reads, joined, .. } = self.reading(axes, region);
         // A single chunk is used in place, without a copy.
@@ -135,7 +135,7 @@ impl ChunkedArray {
             if joined.is_some() {
                 copy_box(&read.region, &chunk.block, &chunk.region, &buffer, target);
             } else {
-                // SAFETY: the buffer was made for the reading box, and only this thread has it.
+                // SAFETY: the buffer was made for the output box, and only this thread has it.
                 unsafe { gather(read, chunk, axes, region, buffer.start()) }
             }
         })?;
@@ -149,12 +149,12 @@ impl ChunkedArray {
 /// Copies the elements that `read` picks from a chunk to their positions in the box `reader`.
 ///
 /// # Safety
-/// `target` has room for the reading box, in C order.
+/// `target` has room for the box `reader`, in C order.
 unsafe fn gather(read: &ChunkRead, chunk: &Chunk, axes: &[Axis], reader: &Bounds, target: *mut u8) {
     let Block { memory, dtype, .. } = &chunk.block;
     assert_eq!(common(&read.region, &chunk.region), read.region, "a chunk lacks elements that are read");
     let from = || axes.iter().zip(&chunk.region).zip(&memory.strides);
-    // The offset in the chunk for the index `k` along `dim`. With `None`, the offset of the fixed axes.
+    // The offset in the chunk for index `k` along `dim`. If `dim` is `None`, the total offset along the fixed axes.
     let offset = |dim: Option<usize>, k: usize| -> isize {
         let along = from().filter(|((axis, _), _)| axis.dim() == dim);
         along.map(|((axis, range), stride)| (axis.index(k) - range.start) as isize * stride).sum()
@@ -195,7 +195,7 @@ unsafe fn scatter(from: *const u8, to: *mut u8, offsets: &[Vec<[isize; 2]>], siz
     }
 }
 
-/// Whether the elements that a box reads at `axes` form a contiguous box in the array.
+/// Returns whether `axes` maps an output box to a contiguous box in the array.
 fn is_box(axes: &[Axis]) -> bool {
     axes.iter().enumerate().all(|(at, axis)| match axis {
         Axis::Fixed(_) => true,
@@ -230,7 +230,7 @@ fn span(values: &[usize], index: impl Fn(usize) -> usize) -> Range<usize> {
     values.iter().map(|value| index(*value)).map(|index| index..index + 1).reduce(hull).unwrap_or(0..0)
 }
 
-/// Returns the bounding box of the array elements that `region` reads at `axes`. `region` must not be empty.
+/// Returns the bounding box of the array elements that `axes` maps `region` to. `region` must not be empty.
 pub(super) fn read_region(axes: &[Axis], region: &Bounds) -> Region {
     let one = |axis: &Axis| match axis {
         Axis::Fixed(at) => *at..*at + 1,

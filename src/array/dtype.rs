@@ -17,7 +17,7 @@ pub enum DType {
     U64,
     F32,
     F64,
-    /// Elements of this many bytes that the engine does not interpret: complex numbers, dates, text, records.
+    /// A type that the engine does not interpret: complex numbers, dates, text or records. Holds the size in bytes.
     Opaque(u32),
 }
 

@@ -37,7 +37,7 @@ def text_of(source: str | os.PathLike[str], *, otherwise: str | None = None) -> 
             return text
     content = Path(source).read_bytes()
     try:
-        # Detects UTF-8, UTF-16 or UTF-32 by the byte-order mark or by the position of zero bytes.
+        # Detect UTF-8, UTF-16 or UTF-32 from the byte-order mark or from the positions of zero bytes.
         return content.decode(json.detect_encoding(content)).removeprefix("\ufeff")
     except UnicodeDecodeError as error:
         if otherwise is not None:
@@ -132,7 +132,7 @@ def _is_missing(value: object) -> bool:
 
 def without_empty_cells(columns: Columns) -> Columns:
     """In a table of strings, as `csv.DictReader` reads it, replace empty cells by the default values."""
-    # If the times are not strings, the table was not read as plain text, so an empty string is a real value.
+    # Empty strings mean missing values only in a table read as text. In such a table, the times are strings too.
     if not any(isinstance(time, str) for time in columns["start"]):
         return columns
     return {

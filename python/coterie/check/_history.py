@@ -204,8 +204,8 @@ class History(Sequence[Operation]):
         >>> print(check.linearizable(check.History.from_csv(table)))
         Linearizable: an order explains all 2 operations (register).
         """
-        # Fall back to Latin-1 for the single-byte encodings that Windows spreadsheets use. It decodes any
-        # byte, and distinct values stay distinct.
+        # Windows spreadsheets use single-byte encodings, so fall back to Latin-1. Latin-1 can decode any
+        # byte, and it keeps distinct values distinct.
         return cls._of_located(_csv.read(_formats.text_of(source, otherwise="latin-1")))
 
     @classmethod

@@ -91,8 +91,8 @@ def _is_independent(events: Sequence[Event]) -> bool:
         return False
     reads = [event.value[1] for event in calls if event.operation in _READS]
     swaps = [event.value[1] for event in calls if event.operation == "cas"]
-    # Pairs alone prove nothing, because the value of a swap is always a pair. Only a read of [key nil] shows that the
-    # values have keys.
+    # A compare-and-swap has a pair as its value even without keys, so pairs alone prove nothing. Only a read
+    # whose value is `[key nil]` shows that the values have keys.
     return bool(reads) and all(value is None for value in reads) and all(map(_is_pair, swaps))
 
 
@@ -112,12 +112,12 @@ def _of_key(event: Event) -> Event:
 
 # ── Lines and maps ──────────────────────────────────────────────────────────────────────────────────────────────
 
-# `PROCESS :TYPE :OP VALUE ERROR`, perhaps after the prefix of a logger.
+# Matches `PROCESS :TYPE :OP VALUE ERROR`, with an optional logger prefix.
 _LINE = re.compile(
     r"(?:[A-Z]{4,5}\s.*?-\s+(?:jepsen\.util\s+)?)?(\S+)\s+:(invoke|ok|fail|info)\s+:(\S+)(?:\s+(.*))?"
 )
 _LOGGED = re.compile(r"(?:TRACE|DEBUG|INFO|WARN|ERROR|FATAL)\s", re.MULTILINE)
-# The beginning of EDN maps, or of a list of them, perhaps after comments.
+# Matches the start of a text that holds EDN maps or a list of maps. Leading comments are allowed.
 _MAPS = re.compile(r"(?:\s|,|;[^\n]*(?:\n|$))*(?:[\[({]|#[a-z])")
 
 
@@ -248,7 +248,7 @@ def _scalar(kind: str | None, token: str, line: int) -> object:
     if kind == "character":
         return _ESCAPES.get(token[1:], token[1:])
     try:
-        # EDN escapes as JSON does, but allows line breaks in a string.
+        # EDN strings use the same escape sequences as JSON strings, but may also contain line breaks.
         return json.loads(token, strict=False)
     except ValueError as error:
         raise ConfigError(f"line {line}: {token[:40]} is not an EDN string: {error}") from error

@@ -63,7 +63,7 @@ class Recording:
             problem = "has already ended" if self._state == "ended" else "has not begun"
             raise StoppedError(f"this operation {problem}")
         self._state = "ended"
-        # Copy the result before reading the clock, so that the copy has no changes from after the end time.
+        # Copy the result before reading the clock, so that changes made after the end time are not recorded.
         result = _copied(result)
         now = self._recorder._clock()
         # Update the row under the lock, so that `history` never sees an outcome without its result and its end.

@@ -52,7 +52,7 @@ def bars(operations: Sequence[Operation], roles: Sequence[str]) -> list[Bar]:
     marks = sorted({(start, 0) for start in starts} | {(end, 1) for end in ends if end is not None})
     column = {mark: index for index, mark in enumerate(marks)}
     laid_out = []
-    # For each process, the last occupied column in each of its own lanes, which count from 0.
+    # Maps each process and lane to the last occupied column. Each process numbers its lanes from 0.
     taken: dict[object, dict[int, int]] = {}
     for operation, role, start, end in zip(operations, roles, starts, ends, strict=True):
         first = column[start, 0]
@@ -186,7 +186,7 @@ def text(laid_out: Sequence[Bar]) -> str:
     margin = max(map(len, names), default=0) + 2
     offsets = list(accumulate(widths, initial=margin))
     lines = list(names)
-    # The bars of a lane come from left to right, and do not overlap.
+    # Within a lane, the bars are ordered from left to right and do not overlap.
     for bar in laid_out:
         end = offsets[-1 if bar.last is None else bar.last]
         fill = "┄" if bar.role == "perhaps" else "─"

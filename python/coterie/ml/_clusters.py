@@ -17,7 +17,8 @@ from coterie.ml._rows import Rows
 
 # The size in bytes of the sample from which the initial centers are found.
 _SAMPLE = 1 << 23
-# A sample, and the moments of all rows. The sample is a list of row blocks and, with weights, a list of weight blocks.
+# A sample, and the moments of all rows. The sample holds a list of row blocks, plus a list of weight blocks
+# if the rows are weighted.
 _Sample = tuple[tuple[list[NDArray], ...], Moments]
 
 
@@ -161,7 +162,7 @@ def _distance(
 ) -> _Distances:
     x, distances = _compared(x, middle, centers)
     nearest = distances.min(axis=0) + np.einsum("ij,ij->i", x, x)
-    # Rounding can make the expanded square slightly negative.
+    # Rounding errors in |x|² - 2c·x + |c|² can make a squared distance slightly negative.
     np.maximum(nearest, 0, out=nearest)
     worst = int(nearest.argmax())
     inertia = nearest.sum() if weight is None else nearest @ weight

@@ -49,7 +49,7 @@ class PCA(OnChunks, decomposition.PCA, blockwise=("transform", "inverse_transfor
     def fit(self, X: Any, y: Any = None) -> Self:
         """Fit the model; see :class:`sklearn.decomposition.PCA`."""
         wanted = self.n_components
-        # Every value but "mle" is supported. For "mle", the error message lists these examples.
+        # Only "mle" is unsupported. In that case, pass examples of supported values for the error message.
         counts = (None, 0.95, 10) if wanted == "mle" else (wanted,)
         if self._does_not_support(X, svd_solver=("auto", "full", "covariance_eigh"), n_components=counts):
             return super().fit(X, y)  # type: ignore[no-any-return]

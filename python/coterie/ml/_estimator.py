@@ -42,7 +42,7 @@ class OnChunks:
 
     engine: str | Pool | None
     memory_limit: float | str | None
-    # The parameters of scikit-learn's class for which every value is supported on chunked arrays.
+    # The scikit-learn parameters that may have any value when the input is a chunked array.
     _supported: ClassVar[tuple[str, ...]]
     # The default of each parameter of scikit-learn's class.
     _defaults: ClassVar[dict[str, object]]
@@ -249,7 +249,8 @@ def _blockwise(method: _Method) -> _Method:
         whole = X.rechunk({1: -1})
         shape = {"drop_axis": 1} if example.ndim == 1 else {"chunks": (X.chunks[0], (example.shape[1],))}
         result = whole.map_blocks(block, dtype=example.dtype, **shape)
-        # Compute the result on the model's cluster by default, but not on its pool, which may be closed by then.
+        # If the model's engine is a cluster, compute the result there by default. Do not use a pool this way,
+        # because it may be closed before the result is computed.
         is_cluster = self.engine is not None and not isinstance(self.engine, Pool)
         if is_cluster and not is_unresolved(result):
             function_of(result).home = Home(self.engine)

@@ -51,7 +51,7 @@ class LinearRegression(OnChunks, linear_model.LinearRegression, blockwise=("pred
             self._check_finite(factor, rows, "X", "y", "sample_weight")
         # Least squares on the small triangular factor has the same solution as on all rows.
         coef, _, self.rank_, self.singular_ = linalg.lstsq(*np.hsplit(factor, [width]), cond=self.tol)
-        # The coefficients are for centered columns, so the plane passes through the means.
+        # The fit used centered columns, so choose the intercept that puts the fitted plane through the means.
         intercept = (mean[width:] - mean[:width] @ coef).astype(X.dtype)
         is_single = y.ndim == 1
         self.coef_ = (coef[:, 0] if is_single else coef.T).astype(X.dtype)

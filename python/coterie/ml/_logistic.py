@@ -100,8 +100,8 @@ class LogisticRegression(
         X, y, sample_weight = self._checked(X, y, sample_weight)
         has_lazy_labels = isinstance(y, Array)
         if has_lazy_labels:
-            # Create `rows` before counting the labels. If the rows stay in memory, labels from the same file are then
-            # read only once, together with the rows.
+            # Create `rows` before counting the labels. If the rows are cached in memory and the labels come
+            # from the same file, the labels are then read only once, together with the rows.
             rows = self._rows(X, y, sample_weight, keeps=True)
             with self._rows(*rows.arrays[1:]) as labels:
                 classes, counts = labels.total(_counted, merge=_joined)
@@ -185,7 +185,7 @@ class LogisticRegression(
                 latest[free.tobytes()] = loss, gradient, *(_definite(one, outputs) for one in hessians)
             return latest[free.tobytes()]
 
-        # The L-BFGS options are scikit-learn's, so that both stop at the same point.
+        # Use scikit-learn's L-BFGS options, so that this solver stops at the same point as scikit-learn's.
         extra = {"max_trust_radius": np.inf} if is_newton else {"maxls": 50, "ftol": 64 * np.finfo(float).eps}
         self.loss_curve_ = []
         solution = optimize.minimize(

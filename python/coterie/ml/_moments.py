@@ -12,8 +12,8 @@ from coterie.ml._rows import Rows
 
 # If the reciprocal condition number is below this, the Gram matrix has lost half of its significant digits.
 _LEAST_CONDITION = float(np.sqrt(np.finfo(float).eps))
-# The sum of squared deviations is computed as the difference of two sums. That difference keeps 13 significant digits
-# if it is at least this fraction of the sum of squares.
+# The sum of squared deviations is computed by subtracting two sums. The result keeps 13 significant digits as
+# long as it is at least `_LEAST_SHARE` times the sum of squares.
 _LEAST_SHARE = 1e-3
 
 

@@ -31,8 +31,8 @@ if TYPE_CHECKING:
 
 _T = TypeVar("_T")
 _Merge = Callable[[_T, _T], _T]
-# The size in bytes of the rows that a function gets in one call. It is small enough that they stay in the CPU
-# cache while the function reads them several times.
+# How many bytes of rows are passed to a function in one call. This is small enough for the rows to stay in
+# the CPU cache while the function reads them several times.
 _IN_CACHE = 1 << 21
 # The size in bytes of the block of rows that a thread reads at a time. A chunk of a file may be larger: see `_cuts`.
 _BLOCK = 1 << 23
@@ -82,7 +82,7 @@ def stored_order(array: object) -> NDArray | None:
     while isinstance(last, Map):  # skip elementwise operations, such as a conversion to floats
         last = operations[last.inputs[0]]
     for axis in last.axes if isinstance(last, View) else ():
-        # An entry of length 2 is an index array: an axis of the result, and the source index of each element along it.
+        # A pair stands for indexing with an array. It holds the result's axis and each element's source index.
         if isinstance(axis, tuple) and len(axis) == 2 and axis[0] == 0:
             table = np.asarray(axis[1])
             if len(table) == len(array) and (table[1:] < table[:-1]).any():
@@ -119,8 +119,8 @@ class Rows:
         if engine is not None and memory_limit is not None:
             raise ConfigError("memory_limit applies only to this machine; it cannot be combined with engine=")
         self._engine, self._limit, self._keeps = engine, memory_limit, keeps
-        # Used only with an engine. `_pieces` holds each piece's task or handle. `_cuts` holds, for each
-        # piece, the index of its first block and the bounds of its blocks.
+        # These two are used only with an engine, which splits the blocks into pieces. For each piece, `_pieces`
+        # holds its task or handle, and `_cuts` holds the index of its first block and its block boundaries.
         self._pieces: list[Any] | None = None
         self._cuts: list[tuple[int, list[int]]] = []
         self._is_given = [array is not None for array in arrays]
@@ -146,7 +146,7 @@ class Rows:
         room = _free_memory() if memory_limit is None else limit
         fits = engine is None and not is_small and size <= room / 2
         if keeps and fits and any(map(_has_calls, self._arrays)):
-            # The block ranges do not change, so the sums are merged in the same order as without persist().
+            # persist() keeps the block ranges, so it does not change the order in which sums are merged.
             self._arrays = list(persist(*self._arrays, memory_limit=memory_limit))
             self._limit = None if memory_limit is None else limit - size
 
@@ -189,7 +189,7 @@ class Rows:
 
         def block(index: tuple[int, ...], _region: object, blocks: list[NDArray]) -> NDArray:
             tree.add(index[0], call(blocks))
-            # The engine only reads the blocks and runs the calls on its threads, so the result is a dummy.
+            # Return a dummy: the results go to `tree`. The engine is used only to read blocks and run calls on threads.
             return np.zeros(1, bool)
 
         inputs = [(array, [(0, self._ranges), *[None] * (array.ndim - 1)]) for array in self._arrays]
@@ -310,7 +310,7 @@ class _MergeTree(Generic[_T]):
 
     def __init__(self, merge: _Merge[_T]) -> None:
         self._merge = merge
-        # The results that wait for a sibling, each with its index in its level. The key is (level, parent's index).
+        # Results whose sibling is not ready yet. Maps (level, parent's index) to (index in the level, result).
         self._waiting: dict[tuple[int, int], tuple[int, _T]] = {}
 
     def update(self, other: _MergeTree[_T]) -> None:
@@ -320,10 +320,10 @@ class _MergeTree(Generic[_T]):
 
     def add(self, number: int, value: _T, level: int = 0) -> None:
         """Add the result of a block, or of a subtree. Several threads may call this at once."""
-        # Siblings have the same key. `setdefault` is atomic, so only the later of the two merges them.
+        # Siblings have the same key. `setdefault` is atomic, so only the second sibling to arrive does the merge.
         while self._waiting.setdefault((level, number >> 1), (number, value))[0] != number:
             _, other = self._waiting.pop((level, number >> 1))
-            # The earlier rows always come first.
+            # Always pass the result for the earlier rows as the first argument.
             value = self._merge(other, value) if number & 1 else self._merge(value, other)
             level, number = level + 1, number >> 1
 

@@ -68,7 +68,7 @@ class StandardScaler(OnChunks, preprocessing.StandardScaler):  # type: ignore[mi
         count, mean, squares = moments
         is_whole = np.all(count == np.floor(count)) and weights is None
         seen = count.astype(np.int64) if is_whole else count
-        # As in scikit-learn, this is one number unless missing elements make the columns differ.
+        # As in scikit-learn, store a single count, unless missing values give the columns different counts.
         self.n_samples_seen_ = seen[0] if np.ptp(seen) == 0 else seen
         with np.errstate(all="ignore"):
             mean, variance = np.where(count > 0, mean, np.nan), squares / count

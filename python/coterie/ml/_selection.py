@@ -55,7 +55,7 @@ def train_test_split(
     lengths = {array.shape[0] if hasattr(array, "shape") else len(array) for array in inputs}
     if len(lengths) > 1:
         raise ValueError(f"Found input variables with inconsistent numbers of samples: {sorted(lengths)}")
-    # scikit-learn splits the row indices, so a seed selects the same rows as for data in memory.
+    # Let scikit-learn split the row indices, so that a seed selects the same rows as with in-memory data.
     indices = model_selection.train_test_split(np.arange(*lengths), **settings)
     return [_taken(array, rows) for array in inputs for rows in indices]
 
@@ -90,7 +90,7 @@ def accuracy_score(
     if not is_chunked(y_true, y_pred):
         return float(metrics.accuracy_score(y_true, y_pred, normalize=normalize, sample_weight=sample_weight))
     *inputs, sample_weight = with_known_rows(asarray(y_true), asarray(y_pred), sample_weight)
-    # A column of labels counts as a vector, as in scikit-learn.
+    # As in scikit-learn, treat labels of shape (n, 1) as a vector.
     true, pred = (one[:, 0] if one.shape[1:] == (1,) else one for one in inputs)
     if true.shape != pred.shape:
         raise ValueError(f"y_true and y_pred must have the same shape, not {true.shape} and {pred.shape}")

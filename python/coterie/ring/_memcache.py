@@ -48,7 +48,7 @@ class MemcacheHasher:
         try:
             self._ring.add_node(node, self._weights.get(node, 1))
         except ConfigError:
-            # Several threads of a client may bring a dead server back at once.
+            # Ignore a duplicate: several of the client's threads may re-add a dead server at the same time.
             if node not in self._ring:
                 raise
 

@@ -115,7 +115,8 @@ class Ring(_coterie.Ring, Generic[Node]):
     laws: ClassVar[Laws]
     _name: Callable[[Node], str]
     _settings: dict[str, object]
-    # The service that the ring was built from, and its addresses at that time. A `Hashed` balancer follows the service.
+    # The service that the ring was built from, and the service's addresses at that time. A `Hashed` balancer
+    # uses this to track changes to the service.
     _source: tuple[object, list[Node]] | None
 
     if TYPE_CHECKING:
@@ -152,7 +153,7 @@ class Ring(_coterie.Ring, Generic[Node]):
         if names != texts:
             _warn_of_addresses(next(pairs[i][0] for i, text in enumerate(texts) if text != names[i]), 4)
             counts = Counter(names)
-            # If names differ only in their memory addresses, keep the addresses in the names.
+            # Keep the memory address in a name if the name would not be unique without it.
             names = [short if counts[short] == 1 else text for short, text in zip(names, texts, strict=True)]
         if isinstance(nodes, (set, frozenset)):
             # The iteration order of a set differs between processes, so sort its nodes by name.

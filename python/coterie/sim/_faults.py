@@ -548,8 +548,8 @@ class Swarm:
 
     def _early(self, seed: int, members: int, horizon: float, start: float) -> Iterator[Fault]:
         """Draw the faults that begin at the first moment."""
-        # Multiply the seed by the golden ratio, which spreads consecutive seeds evenly over 64 bits. So even in a test
-        # with few seeds, about the share `early` of the runs has early faults.
+        # Multiplying by the golden ratio spreads consecutive seeds evenly over 64 bits. So the fraction of
+        # runs with early faults is close to `self.early`, even in a test with few seeds.
         if seed_of(seed * 0x9E37_79B9_7F4A_7C15) >= (self.early or 0.0) * 2**64:
             return
         # Invert the seed, so that these draws differ from those of the simulation and of the swarm's other faults.
@@ -594,9 +594,9 @@ def aimed(trace: Iterable[Row], seed: int) -> Fault | None:
     inputs = [row for row in trace if row.verb in {"receive", "request", "expire"}]
     if not inputs:
         return None
-    # Each input has six choices: three crash its process, and the others delay, drop or duplicate its
-    # message. An input that is not a message always gets a crash. The multiplier comes from the square root
-    # of 2: it spreads consecutive seeds evenly, and independently of the golden ratio in `Swarm._early`.
+    # There are six choices per input: three crash its process, and the others delay, drop or duplicate its
+    # message. An input that is not a message always gets a crash. The multiplier is derived from the square root
+    # of 2. It spreads consecutive seeds evenly, and is independent of the golden ratio used in `Swarm._early`.
     number = seed_of(seed * 0x6A09_E667_F3BC_C908) * 6 * len(inputs) >> 64
     row, kind = inputs[number // 6], number % 6
     random = _coterie.SimRandom(seed_of(~seed))

@@ -55,8 +55,8 @@ def kind_of(error: BaseException) -> tuple[str, ...]:
         return _type_and_line(error)
     if error.__cause__ is not None:
         return (error.invariant, *_type_and_line(error.__cause__))
-    # Compare only the messages of the simulation itself, which begin with the seed. The message of a history check
-    # differs in each run.
+    # Use the error text only if it comes from the simulation itself, in which case it begins with the seed.
+    # The error text of a history check differs in each run.
     detail = str(error).partition(f"{error.invariant}: ")[2] if str(error).startswith("seed ") else ""
     # Mask ids, terms and times, which differ between two runs that fail for the same reason.
     return (error.invariant, re.sub(r"[\w.\\]*\d[\w.\\]*", "#", detail))
@@ -107,8 +107,8 @@ def smallest(
 
     def time_of(plan: Sequence[Fault], within: float) -> float | None:
         world = fails(plan, within)
-        # An assertion of the test may fail merely because the run was cut short. So such a failure counts only if a
-        # full-length run with these faults fails too, and an equally short run without faults passes.
+        # The test's own assertions may fail merely because the run was cut short. Count such a failure only
+        # if a full-length run with these faults also fails, and an equally short run without faults passes.
         if world and within < seconds and failure_of(world) is None:
             is_early = fails(plan, math.inf) is None or (len(plan) > 0 and fails((), within) is not None)
             return None if is_early else world.now

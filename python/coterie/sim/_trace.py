@@ -15,7 +15,7 @@ from coterie.sim._diagram import drawing, story, terminal
 from coterie.sim._diagram.choice import choose
 from coterie.sim._rows import COLUMNS, MarkedStep, Row, VerbName
 
-# Events whose effect lasts, such as a crash or a new role. A slice of a trace needs the earlier ones to draw its start.
+# Events with a lasting effect, such as a crash or a new role. They determine the initial state of a later slice.
 _LASTING = frozenset({"start", "crash", "begin", "end", "become"})
 
 
@@ -173,7 +173,7 @@ class Trace(Sequence[Row]):
             # A violation belongs to the last row, so the slice keeps it only if the slice includes that row.
             is_end = len(self) - 1 in range(len(self))[index]
             part = Trace(table, before=self._before, violation=self._violation if is_end else None)
-            # Keep the crashes, roles and faults from before the slice, because a diagram starts from their state.
+            # Keep the crashes, roles and faults from before the slice. A diagram needs them for its initial state.
             verbs = self._columns["verb"][:first] if step > 0 else []
             lasting = [number for number, verb in enumerate(verbs) if verb in _LASTING]
             for name, values in self._columns.items():

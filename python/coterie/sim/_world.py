@@ -27,8 +27,8 @@ from coterie.sim._trace import Diagram, Trace
 # The number of events in the diagram that a notebook shows for a simulation.
 _COMPACT = 60
 
-# While a failure is being shrunk, a test may try this many times to advance past the end of its simulation before it is
-# stopped. A loop with a fixed count stays below the limit, but one that waits for a condition may never end.
+# During shrinking, a test is stopped after this many attempts to advance past the end of its simulation. A
+# loop with a fixed count stays below the limit, but a loop that waits for a condition might never end.
 _WAITS_MAX = 10_000
 
 
@@ -272,7 +272,7 @@ class World(_coterie.SimWorld):
         __tracebackhide__ = True
         end = self.now + _span(seconds)
         while not predicate(self):
-            # While a failure is shrunk, time stops at `Script.until`, and this loop would never end.
+            # During shrinking, time stops at `Script.until`. Return at that point, or this loop would never end.
             if self.now >= min(end, self._script.until):
                 return False
             self._advance(min(self.now + every, end))
@@ -288,7 +288,7 @@ class World(_coterie.SimWorld):
         end = min(end, self._script.until)
         if self._violated is not None:
             raise self._violated
-        # The compiled simulation knows nothing of the user's invariants, so it runs from one check to the next.
+        # The compiled simulation cannot check the user's invariants, so run it only until the next check is due.
         while due := [invariant for invariant in self._script.invariants if invariant.due <= end]:
             following = min(due, key=lambda invariant: invariant.due)
             if following.due > self.now:
@@ -600,7 +600,7 @@ class World(_coterie.SimWorld):
             trace, now = self.trace, self.now
         except StoppedError:  # the simulation is running
             return title
-        # A trace with "send" rows comes from `record=True`, and has about eight rows for each event that is drawn.
+        # Only `record=True` produces "send" rows. Such a trace has about eight rows for each event in the diagram.
         count = _COMPACT * (8 if "send" in trace.columns()["verb"] else 1)
         return f"<div>{title}{trace[-count:].plot(end=now, events=_COMPACT)._repr_html_()}</div>"
 
@@ -715,7 +715,7 @@ def replay(build: Callable[[], World], seconds: float) -> str:
     runs = []
     for _ in range(2):
         world = build() if callable(build) else None
-        # Reject a simulation that `build` has returned before, because it would always agree with itself.
+        # `build` must return a new simulation each time. Comparing a simulation with itself would always succeed.
         if not isinstance(world, World) or world in runs:
             raise ConfigError(
                 "build must be a function that creates a new World, such as `lambda: sim.World(…)`"
@@ -759,7 +759,7 @@ def _taking_id(factory: Callable[..., object]) -> Callable[[int], object]:
         needed = ", ".join(signature.parameters)
         raise ConfigError(f"{name}({needed}) needs more than the id of the member; {advice}") from None
     parameter = signature.parameters[given]
-    # Reject the factory, because a parameter such as `timeout=0.5` would silently get the member ids 1, 2, 3.
+    # Reject a parameter with a default, such as `timeout=0.5`, which would silently receive the member's id.
     if given != "id" and parameter.default is not None and parameter.default is not parameter.empty:
         default = f"{given}={parameter.default!r}"
         raise ConfigError(f"{name} would get the id of the member instead of `{default}`; {advice}")

@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 
 # The default time for shrinking a failure, in seconds.
 SHRINK = 30.0
-# The number of last events that a report shows.
+# How many of the most recent events a report shows.
 EVENTS = 16
 # The kinds of events that a report leaves out; the saved trace has them.
 MINOR = frozenset({"set", "cancel", "synced", "link"})
@@ -256,7 +256,7 @@ class _NotRunError(ConfigError):
     """The test is a coroutine or a generator function, whose body a call does not run."""
 
 
-# The types that a function returns if calling it does not run its body.
+# Calling an async or generator function returns one of these types without running the function's body.
 _LAZY: dict[type, str] = {
     Awaitable: "a coroutine",
     AsyncGenerator: "an asynchronous generator",
@@ -331,13 +331,13 @@ class _Test:
                 world.run(self.seconds)
             world.check()
         except TimeIsUp:
-            # The run was cut short for shrinking, and has not failed by then.
+            # Shrinking cut the run short before any failure occurred.
             return world, None
         except _NotRunError:
             # The test is defined wrongly, whatever the seed, so there is no failure to shrink.
             raise
         except BaseException as error:
-            # `pytest.fail` raises a failure that is not an `Exception`. Skips and Ctrl-C propagate.
+            # Also catch `pytest.fail`, whose error does not derive from `Exception`. Let skips and Ctrl-C propagate.
             outcomes = sys.modules.get("_pytest.outcomes")
             if isinstance(error, Exception) or (outcomes and isinstance(error, outcomes.fail.Exception)):
                 return world, error

@@ -221,7 +221,7 @@ def _elect(nodes: Sequence[Node]) -> Node | None:
         if not node.running:
             core.crash(member)
     elected = core.elect()
-    # Each election runs in a new core, whose terms start over, so add the nodes' highest term so far.
+    # Each election uses a new `TextbookElection`, whose terms start over. Offset them by the highest term so far.
     before = max(node.term for node in nodes)
     leader = None if elected is None else nodes[elected[0] - 1]
     for node in nodes:
@@ -355,7 +355,7 @@ class DistributedSystem:
         for index, node in enumerate(self.nodes):
             if not node.running:
                 group.crash(index)
-        # Counting the votes has picked the winner. Run Paxos, so that a majority of the nodes accepts it.
+        # The vote count has already decided the winner. Run Paxos to get a majority of the nodes to accept it.
         decided = group.propose(winner)
         for node in running:
             node.votes = [node.votes[0], *votes] if node.voted else votes

@@ -111,7 +111,7 @@ class Paxos(Group):
         """
         numbered = []
         for index, value in proposals:
-            # The core agrees on a value's sequence number instead of the value, so that values may be any objects.
+            # Propose each value's sequence number instead of the value itself, so that a value can be any object.
             self._values.append(value)
             number = len(self._values)
             numbered.append((index + 1, number))

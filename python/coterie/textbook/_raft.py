@@ -12,9 +12,9 @@ from coterie.textbook._group import Group, call_if_defined, index_of
 
 __all__ = ["Follower", "Leader", "Observer", "Raft", "raft"]
 
-# Time limit of each call in simulated seconds. A cluster without faults needs less.
+# The time limit for each call, in simulated seconds. Without faults, a call finishes sooner.
 TIMEOUT = 30.0
-# A node's initial role "leader" or "follower" only makes it a voter, because an election decides who leads.
+# The initial roles "leader" and "follower" both just mean "voter", because an election decides the leader.
 VOTERS, OBSERVERS = frozenset({"leader", "follower", "voter"}), frozenset({"observer", "learner"})
 
 
@@ -104,7 +104,7 @@ class Raft(Group):
     def voted_for(self) -> Any:
         """The node that a majority has elected in the current term; None if there is none."""
         leader = self._world.leader
-        # A leader that is cut off may still lead in an earlier term.
+        # A partitioned leader may still consider itself the leader of an earlier term.
         is_current = leader is not None and self._world.nodes[leader].term == self.current_term
         return self.leader if is_current else None
 

@@ -13,12 +13,12 @@ from coterie.textbook._group import call_if_defined, listed
 
 __all__ = ["RaftFollower", "RaftLeader"]
 
-#: A message with the positions of its sender and its receiver in the list of nodes.
+#: (sender, receiver, message). The sender and the receiver are given as positions in the list of nodes.
 Sent = tuple[int, int, messages.Message]
 
 
 def _encoded(value: object) -> bytes:
-    # A string is encoded instead of pickled, so that it is readable when a message is printed.
+    # Encode strings as UTF-8 instead of pickling them, so that they are readable in printed messages.
     return value.encode() if isinstance(value, str) else pickle.dumps(value)
 
 
@@ -50,7 +50,7 @@ class _Machines:
         """Carry out a machine's effects: keep its messages, its timers and the committed values."""
         for effect in [*effects, *machine.flush(self._now)]:
             match effect:
-                # A machine learns that its records are durable when its promise to itself comes back.
+                # Deliver a node's promise to itself right away. That tells the node that its records are durable.
                 case protocol.Promise(to, message) if to == machine.id:
                     self._act(machine, machine.receive(self._now, to, message))
                 case protocol.Send(to, message) | protocol.Promise(to, message):

@@ -72,7 +72,7 @@ impl<'a> JsonReader<'a> {
         self.all(b']', element)
     }
 
-    /// Reads a value that is not wanted.
+    /// Reads a value and discards it.
     pub fn skip(&mut self) -> Option<()> {
         match self.token()? {
             JsonToken::Object => self.members(|reader, _| reader.skip()),
@@ -180,8 +180,8 @@ impl<'a> JsonReader<'a> {
         // Scan eight bytes at a time, until the first quote, backslash or control character.
         while let Some(bytes) = self.text.as_bytes().get(self.at..)?.first_chunk() {
             let bytes = u64::from_le_bytes(*bytes);
-            // Sets the high bit of each byte below `limit`. A borrow may also mark later bytes, but only the first
-            // mark is used.
+            // Sets the high bit of each byte that is less than `limit`. A borrow in the subtraction may also
+            // mark later bytes, but only the first mark is used.
             let below = |bytes: u64, limit: u64| bytes.wrapping_sub(limit * ONES) & !bytes & (0x80 * ONES);
             let marks =
                 below(bytes ^ (0x22 * ONES), 1) | below(bytes ^ (0x5c * ONES), 1) | below(bytes, 0x20);
@@ -197,7 +197,7 @@ impl<'a> JsonReader<'a> {
         Some(self.text[start..self.at - 1].into())
     }
 
-    /// Reads the rest of a string that begins at `start`, byte by byte.
+    /// Reads the rest of a string byte by byte. `start` is the offset at which the string begins.
     #[inline(never)]
     fn rest_of_string(&mut self, mut start: usize) -> Option<Cow<'a, str>> {
         let mut decoded = String::new();
@@ -222,7 +222,7 @@ impl<'a> JsonReader<'a> {
         }
     }
 
-    /// Reads an escape sequence after its backslash.
+    /// Reads an escape sequence whose backslash has been consumed.
     fn escaped(&mut self) -> Option<char> {
         let byte = *self.text.as_bytes().get(self.at)?;
         self.at += 1;

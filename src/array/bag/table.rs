@@ -1,4 +1,4 @@
-//! A hash table for short texts as keys.
+//! A hash table whose keys are short strings.
 
 use hashbrown::HashTable;
 use xxhash_rust::xxh3::xxh3_64;
@@ -13,8 +13,8 @@ pub struct TextTable<V> {
 
 #[derive(Debug)]
 struct Entry<V> {
-    /// The key's first eight bytes. Most keys fit in eight bytes, so a lookup need not read the key's text, which
-    /// halves the lookup time.
+    /// The key's first eight bytes. Most keys fit in eight bytes, so most lookups need not read the key's
+    /// text. This halves the lookup time.
     start: u64,
     /// The key's offset in the text of all keys.
     at: usize,
@@ -78,8 +78,8 @@ fn hash(key: &str, start: u64) -> u64 {
     if key.len() > 8 {
         return xxh3_64(key.as_bytes());
     }
-    // `start` contains the whole key. XORing the two halves of the product mixes all of the key's bits into both the
-    // high and the low bits of the hash, because the hash table uses both.
+    // `start` contains the whole key. The hash table uses both the high and the low bits of the hash, so XOR
+    // the two halves of the product to mix every bit of the key into both.
     let product = u128::from(start ^ 0x9e37_79b9_7f4a_7c15) * 0xa076_1d64_78bd_642f;
     (product >> 64) as u64 ^ product as u64
 }

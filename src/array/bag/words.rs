@@ -54,7 +54,7 @@ fn marks(block: &[u8]) -> u64 {
             // No sum carries into the next byte, because all bytes of ASCII are below 0x80.
             let at_least = |least: u64| bytes + (0x80 - least) * ONES;
             let spaces = (at_least(0x09) & !at_least(0x0e) | at_least(0x1c) & !at_least(0x21)) >> 7 & ONES;
-            // The multiplication gathers the eight bits in the highest byte of the product.
+            // The multiplication packs the eight flags, one from each byte, into the highest byte of the product.
             marks << 8 | spaces.wrapping_mul(0x0102_0408_1020_4080) >> 56
         });
     }
@@ -63,8 +63,8 @@ fn marks(block: &[u8]) -> u64 {
     block.iter().rev().fold(0, |marks, byte| marks << 1 | u64::from(is_mark(*byte)))
 }
 
-/// Returns the length of the space that begins at a marked byte, if there is one. Spaces are defined as in
-/// Python's `str.isspace`: Unicode whitespace and four control characters.
+/// If a whitespace character begins at the marked byte `at`, returns its length in bytes. As in Python's
+/// `str.isspace`, whitespace means Unicode whitespace plus four control characters.
 fn space_length(text: &str, at: usize) -> Option<usize> {
     if text.as_bytes()[at].is_ascii() {
         return Some(1);

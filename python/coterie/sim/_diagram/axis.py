@@ -14,7 +14,7 @@ from math import log1p
 from statistics import median
 
 NANOSECOND = 1e-9
-#: Steps between round times, in nanoseconds, the greatest first.
+#: The intervals whose multiples count as round times, in nanoseconds and in descending order.
 ROUND: list[int] = [
     *(hours * 3600 * 10**9 for hours in (10_000, 1_000, 100, 24, 10, 1)),
     *(seconds * 10**9 for seconds in (1800, 600, 300, 60, 30, 10, 5, 1)),
@@ -81,7 +81,7 @@ class Axis:
         span = max(last - first, 1)
         if first < 1_000 * span or len(self.times) < 2:
             return "", [clock(tick, last) for tick in ticks]
-        # For a short span late in a long run, count from a round time before it, to keep the labels short.
+        # If a short span lies late in a long run, keep the labels short by making them relative to a round base time.
         step = next((step for step in reversed(ROUND) if step >= span), ROUND[0])
         base = first // step * step
         return f"{clock(base, first)} +", [clock(tick - base, span) for tick in ticks]

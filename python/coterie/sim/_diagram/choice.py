@@ -14,7 +14,7 @@ from math import log
 from coterie.sim._diagram.story import Band, Mark, Message, Moment, Part, Story, shape_of
 from coterie.sim._rows import MarkedStep
 
-#: An event is near a turning point if fewer than this many events lie between the event and that point.
+#: An event counts as near a turning point if fewer than `NEAR` other events separate the two.
 NEAR = 20
 
 
@@ -86,7 +86,7 @@ def most_informative(
     shapes = [shape_of(item) for item in items]
     counts = Counter(shapes)
     most = log(len(items) + 1)
-    # Measure distances in events rather than in seconds, because the time axis also spaces by events.
+    # Measure distances in events rather than seconds, because the spacing of the time axis is also based on events.
     moments = [item.at for item in items]
     turning = [bisect(moments, time) for time in times]
     marked = None if mark is None else bisect(moments, mark[1])

@@ -278,7 +278,7 @@ class Drawing:
             since = self.x(message.promised)
             extra += f'<path class="v" d="M{since:.1f} {y - 3:.1f}H{x:.1f}"/><path class="s" d="M{x - 2.5:.1f} {y - 2.5:.1f}h5v5h-5z"/>'
         line = f"M{x:.1f} {y:.1f}L{to:.1f} {down:.1f}"
-        # The second, wide and transparent line makes the tooltip easier to hit.
+        # The second line is wide and transparent. It makes the arrow easier to hover over for its tooltip.
         path = f'<path d="{line}"/>{extra}<path class="t" d="{line}"/>'
         return titled(self.title(message), path, kind + (" b" if shape_of(message) in self.beats else ""))
 
@@ -316,7 +316,7 @@ class Drawing:
     def mark(self, mark: Mark) -> str:
         x, y = self.x(mark.at), self.y[mark.node]
         if mark.kind != "expire":
-            # Stack up to three marks at the same position, so that they do not cover each other.
+            # If marks share a position, stack up to three of them vertically, so that they do not overlap.
             y += 10 * min(self.marks[mark.node, round(x / 9)], 2)
             self.marks[mark.node, round(x / 9)] += 1
         verb, kind, path = {

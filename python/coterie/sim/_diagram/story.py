@@ -30,9 +30,9 @@ class Message:
     #: The index of its row in the trace. The field is named `place`, here and in the classes below, because pickles of
     #: earlier releases use that name.
     place: int
-    #: For a promise, the time at which it was made. It is sent later, once the disk has synced.
+    #: The time at which the message was promised, if it was. Such a message is sent only after the disk has synced.
     promised: float | None = None
-    #: Whether the message was received, and had already been received before.
+    #: Whether this is a duplicate delivery of a message that was already received.
     again: bool = False
 
     @property
@@ -143,7 +143,7 @@ class Story:
         self._roles: dict[int, Part] = {}
         self._faults: list[Band] = []
         self._healed: set[int] = set()
-        # Messages by (sender, receiver, text). A key in `_received` also has the time of sending.
+        # Both are keyed by (sender, receiver, text). The keys in `_received` also include the send time.
         self._in_flight: defaultdict[tuple[int, int, str], deque[Message]] = defaultdict(deque)
         self._received: set[tuple[int, int, str, float]] = set()
 
@@ -171,7 +171,7 @@ class Story:
     def _read_message(self, row: Row, node: int, peer: int) -> None:
         if row.verb == "receive":
             message, was_in_flight = self._land(row, peer, node, "received", row.text)
-            # Without recording, rows have no text, so use the fingerprint instead.
+            # Rows have no text unless the simulation was recorded, so fall back to the fingerprint.
             key = (peer, node, row.text or row.fingerprint, message.sent)
             # A process may send the same message twice, so a message that has its own "send" row is not a duplicate.
             message.again = node != peer and key in self._received and not was_in_flight
@@ -238,7 +238,7 @@ class Story:
         self.items.append(message)
         waiting = self._in_flight[sender, receiver, sent_text]
         for index, other in enumerate(waiting):
-            # A promise leaves only after the disk has synced, so it was made before it was sent.
+            # A promised message is sent only after the disk has synced, so its promise time is before its send time.
             if other.sent == sent or (other.promised is not None and other.promised < sent):
                 message.promised = other.promised
                 del waiting[index]

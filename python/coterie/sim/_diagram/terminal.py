@@ -20,7 +20,7 @@ MARKS = {"expire": "alarm"}
 
 #: The width of the column with the times, including the gap after it, in characters.
 TIME = 14
-#: The width of a process's column. If there is no room for the minimum, each event is a line of text instead.
+#: The width limits of a process's column. If the minimum does not fit, each event is printed as a line of text.
 COLUMN_MIN, COLUMN_MAX = 8, 24
 
 
