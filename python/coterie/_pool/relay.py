@@ -38,7 +38,7 @@ _numbers = itertools.count()
 # Socket type that preserves message boundaries. macOS has no SOCK_SEQPACKET, but its datagrams keep their
 # order between two sockets of one machine.
 _KIND = socket.SOCK_SEQPACKET if sys.platform == "linux" else socket.SOCK_DGRAM
-# A timeout in seconds. It limits a worker's wait on a full socket, and a closing pool's wait for a log handler.
+# How many seconds a worker waits on a full socket, and how long a closing pool waits for a log handler.
 _TIMEOUT = 1.0
 # A worker sends this once it is ready for tasks.
 READY = b"R"
@@ -62,7 +62,7 @@ class Relay:
         self._lock = threading.RLock()
         self._listener: PoolListener | None = None
         self._datagram_count = 0
-        # Whether `admit` was called, so that workers have to wait for their turn.
+        # Whether `admit` has been called. If so, a worker must wait to be admitted before it starts working.
         self.has_limit = False
         self._parts: dict[tuple[int, int], list[bytes]] = {}
 
@@ -92,7 +92,7 @@ class Relay:
         handled, is_marked = -1, False
         while self._listener is not None:
             is_marked = is_marked or self._send_end_marker()
-            # Wait as long as records are still being handled. Give up if there is no progress, because the log handler
+            # Keep waiting while the listener makes progress. Give up if it makes none, because a log handler
             # may be deadlocked, for instance on a lock that is already held.
             if self._listener.join(_TIMEOUT) or handled == self._datagram_count:
                 break
@@ -166,7 +166,7 @@ class WorkerRelay:
     # A pipe through which the worker reports that it is ready, before it runs any user code; -1 if the pool does not
     # wait for that report.
     report = -1
-    # Whether the worker is a new interpreter because forking was unsafe. If so, it gets the program's log levels.
+    # True if forking was unsafe, so the worker is a new interpreter. It is then sent the program's log levels.
     replaces_fork = False
     # Set in a worker that forwards log records: the level of each logger by name, and whether the forwarder should
     # replace the root logger's handlers.
@@ -262,7 +262,7 @@ def _forward_records(out_socket: socket.socket, levels: dict[str, int], has_root
             except Exception:  # noqa: BLE001 - as all handlers do
                 self.handleError(record)
 
-    # Use `lastResort`, because a handler on the root logger would keep `basicConfig` from working.
+    # Install the forwarder as `lastResort`, because `basicConfig` does nothing if the root logger has a handler.
     logging.lastResort = Forwarder()
     if has_root_handlers:
         logging.root.addHandler(logging.lastResort)

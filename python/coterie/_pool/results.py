@@ -42,7 +42,7 @@ class AsyncResult(multiprocessing.pool.AsyncResult, Generic[R]):  # type: ignore
     # Whether the pool was terminated before the result arrived.
     _is_lost = False
     _job: PoolJob | None = None
-    # The index of a single call within its job.
+    # The call's index within its job, if this is the result of one call and not of a map.
     _index: int | None = None
 
     def __init__(
@@ -69,7 +69,7 @@ class AsyncResult(multiprocessing.pool.AsyncResult, Generic[R]):  # type: ignore
         return self._has_ended() and not self._is_lost
 
     def _has_ended(self) -> bool:
-        # With callbacks, only the pool's thread takes the result.
+        # If there are callbacks, only the pool's thread may fetch the result.
         if self._callback_done is not None:
             return self._callback_done.is_set()
         return self._runtime is None or self._arrive(0.0)
@@ -111,7 +111,7 @@ class AsyncResult(multiprocessing.pool.AsyncResult, Generic[R]):  # type: ignore
         except BaseException as error:
             runtime, job = self._runtime, self._job
             if runtime is None or job is None:
-                # The call has finished, so it raised this exception itself, even if it is a `KeyboardInterrupt`.
+                # The call has finished, so the exception came from the call, even if it is a `KeyboardInterrupt`.
                 raise
             if isinstance(error, KeyboardInterrupt) and not runtime.ignores_ctrl_c(job):
                 try:
@@ -188,7 +188,7 @@ class CallResult(AsyncResult[R]):
         runtime = cast("Runtime", self._runtime)
         try:
             function, item = runtime.prepare(func, args, kwds)
-            # Without callbacks the caller fetches the result itself, and the pool's thread need not run Python.
+            # If there are no callbacks, the caller fetches the result, so the pool's thread runs no Python code.
             if self._callback_done is None:
                 self._job, self._index = runtime.calls, runtime.calls.offer_call(function, item, waits)
                 runtime.unread.add(self._index)
@@ -227,7 +227,7 @@ class MapResult(AsyncResult[list[R]]):
     _count, _chunksize = 0, 1
     # Whether the thread that waits for the map also submits its items.
     _is_fed = False
-    # Whether the input is a list, tuple or range. Any other input might refill one buffer for each item.
+    # Whether the input is a list, tuple or range. Other iterables might reuse one buffer for all their items.
     _is_list = False
 
     @property
@@ -325,8 +325,8 @@ class MapResult(AsyncResult[list[R]]):
         except KeyboardInterrupt:
             raise  # the waiting caller interrupts the running tasks: see `_get_or_interrupt`
         except BaseException as error:
-            # End the map if its input raised the exception. Iterating over a list cannot fail, so with a list the
-            # exception came from a signal handler, and the map can continue.
+            # End the map if the exception came from its input iterator. Iterating over a list cannot fail, so
+            # if the input is a list, a signal handler raised the exception and the map can continue.
             if self._is_fed and not self._is_list:
                 self._drop()
                 self._receive(True, error)

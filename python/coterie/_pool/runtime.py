@@ -92,7 +92,7 @@ class Runtime:
         self.cluster: ClusterCore | None = remote
         self.processes: int = options.processes or remote.size
         self.new_map: Callable[..., PoolMap] = PoolMap if self.cluster is None else self.cluster.new_map
-        # Numbers the pool's calls, so that with a seed the same program draws the same random numbers.
+        # Gives each call a number, so that a seeded program draws the same random numbers on every run.
         self.call_numbers: Iterator[int] = itertools.count() if previous is None else previous.call_numbers
         self.owner = os.getpid()
         self.progress, self.name = options.progress or False, options.name
@@ -100,7 +100,7 @@ class Runtime:
         # For each job id, the function that the pool's thread calls when results arrive, or when no more will.
         self.listeners: dict[int, Callable[[Runtime], None]] = {}
         self.feeds: weakref.WeakValueDictionary[int, OpenFeed] = weakref.WeakValueDictionary()
-        # The single calls whose results may still be requested, and the results that `terminate` has saved.
+        # `unread`: single calls whose results may still be requested. `_saved`: results saved by `terminate`.
         self.unread: set[int] = set()
         self._saved: dict[int, list[tuple[int, bool, object]]] = {}
         self.threads, self.copies = options.backend == "thread", host.copies
@@ -115,8 +115,8 @@ class Runtime:
             memory_limit=options.memory_limit,
         )
         define, threads = self.core.define, self.threads  # the lambda below must not keep `self` alive
-        # Defines a function that workers find by name. Evicting one from this cache is safe at any time, because
-        # unfinished calls keep their own function defined.
+        # Caches the definitions of functions that workers look up by name. An entry can be evicted at any
+        # time, because an unfinished call keeps its own definition alive.
         self._cached_function = functools.lru_cache(_FUNCTIONS_MAX)(
             lambda func, style: define(style, func if threads else bytes(dump_by_name(func)))
         )
@@ -152,8 +152,8 @@ class Runtime:
         self._choose = functools.partial(choose_starter, options, files, relay)
         if not is_late:
             return self._choose()
-        # An executor starts its workers with the first call, because web applications create it before they
-        # define their functions. By then, native threads may make forking unsafe, so fork a reserve template now.
+        # An executor starts its workers on the first call, because web applications create the executor before they
+        # define their functions. Native threads may make forking unsafe by then, so fork a reserve template now.
         needs_reserve = chosen_method(options.context) is None and forks.is_single_threaded()
         return self._choose(is_reserve=True) if needs_reserve else Starter()
 
@@ -196,8 +196,8 @@ class Runtime:
         cell = notebooks.cell()
         if cell is None or cell is self.cell:
             return False
-        # Keep the current workers for a call from a callback, because it continues earlier work. The callback thread is
-        # recognized by its blocked signals. New workers would also inherit those blocked signals.
+        # If a callback makes the call, keep the current workers, because the call continues earlier work. The
+        # callback thread can be recognized because it blocks signals. New workers would also inherit its signal mask.
         return signal.SIGINT not in signal.pthread_sigmask(signal.SIG_BLOCK, [])
 
     def retire(self, successor: Runtime) -> None:
@@ -296,7 +296,7 @@ class Runtime:
         """Return the function for a map with chunk size `size`, and the map's `Chunks` if items may share objects."""
         if self.cluster is not None:
             return self._function(func, style), None
-        # If each item is its own chunk, it must not see the changes that other items make to the function's state.
+        # With one item per chunk, no item may see the changes that other items make to the function's state.
         is_fresh = size <= 1 and not self.threads and not is_constant(func, self.host.starter.main)
         function = self._function(func, style, is_fresh=is_fresh, fails_once=fails_once)
         if self.threads or size <= 1:
@@ -350,7 +350,7 @@ class Runtime:
         """Return a single call's function, and the call's item."""
         args, kwds = tuple(args), dict(kwds)
         if self.threads:
-            # The function is sent along with its arguments, so that nothing refers to it after the call.
+            # Pass the function as an argument instead of caching it, so that nothing refers to it after the call.
             return self._cached_function(operator.call, CALL), ((func, *args), kwds)
         # Send a single positional argument by itself, which is cheaper than pickling `(args, kwds)`.
         style, item = (ONE, args[0]) if len(args) == 1 and not kwds else (CALL, (args, kwds))
@@ -433,7 +433,7 @@ class Calls(Generic[T]):
         self._receivers: dict[int, T] = {}
         # Results that arrived before their receivers were registered.
         self._early: dict[int, tuple[bool, object]] = {}
-        # Cancelled calls whose worker was killed: their results, which still arrive, are dropped.
+        # Calls that were cancelled by killing their worker. Their results still arrive, and are dropped.
         self._killed: set[int] = set()
         runtime.listeners[self.job.id] = self.notify
 

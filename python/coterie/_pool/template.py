@@ -35,8 +35,8 @@ _RUNS_ATEXIT = hasattr(popen_fork, "atexit")
 class Plan:
     """The input of a template: the pool's settings, and the identity of the pool's process."""
 
-    # Both are set when a template is launched. `numbers` holds the process numbers (used in names and identities) of
-    # the first workers, which the template starts immediately. `sentinel` is the pipe that workers watch.
+    # Both fields are set when a template is launched. `numbers` holds the process numbers (used in names and
+    # identities) of the initial workers, which start immediately. `sentinel` is the pipe that workers watch.
     numbers: tuple[int, ...]
     sentinel: int
 
@@ -54,8 +54,8 @@ class Plan:
 
 def serve(channel: socket.socket, plan: Plan) -> None:
     """Fork and reap workers on request until the channel is closed, then end those that are left."""
-    # The template and the workers are in the program's process group, so that tasks can use the terminal. They
-    # therefore receive Ctrl-C too. Ignore it, because the pool's process decides when to interrupt tasks.
+    # The template and the workers stay in the program's process group, so that tasks can use the terminal. As
+    # a result, Ctrl-C reaches them too. Ignore it, because the pool's process decides when to interrupt tasks.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})  # `FreshTemplate` starts with it blocked
     signal.signal(signal.SIGTERM, signal.SIG_IGN)  # The template exits together with the pool's process.
@@ -90,7 +90,7 @@ def serve(channel: socket.socket, plan: Plan) -> None:
     else:  # end of file: the pool's process has closed the channel, or has died
         for child in workers:  # A suspended worker would not exit on its own.
             os.kill(child, signal.SIGKILL)
-    # Reap all workers. If the pool's process dies meanwhile, they end by themselves.
+    # Reap all workers. If the pool's process dies in the meantime, the workers exit on their own.
     with contextlib.suppress(ChildProcessError):
         while True:
             os.waitpid(-1, 0)
@@ -99,14 +99,14 @@ def serve(channel: socket.socket, plan: Plan) -> None:
 
 def fork() -> int:
     """Fork as multiprocessing does."""
-    # Let the child share the resource tracker, which recent Python versions do only on request. A worker's
-    # own tracker would remove the shared memory that tasks have opened as soon as the worker exits.
+    # Let the child share the parent's resource tracker. Recent Python versions do so only on request. If a
+    # worker had its own tracker, the shared memory that its tasks opened would be removed when the worker exits.
     intent = getattr(sys.modules.get("multiprocessing.resource_tracker"), "_fork_intent", SimpleNamespace())
     intent.preserve_fd = True
     try:
         with warnings.catch_warnings():
-            # Python 3.12 and later warn about forking with threads, even threads that survive a fork, such as
-            # jemalloc's.
+            # Python 3.12 and later warn when a process with threads forks, even if the threads are fork-safe,
+            # as jemalloc's are.
             warnings.simplefilter("ignore", DeprecationWarning)
             return os.fork()
     finally:
@@ -114,7 +114,7 @@ def fork() -> int:
 
 
 def _start(channel: socket.socket, plan: Plan, worker: int, number: int, mask: Iterable[int]) -> int:
-    # Block SIGTERM across the fork. The template ignores it, so the worker would lose one that arrives early.
+    # Block SIGTERM during the fork. The worker starts out ignoring it, like the template, and could miss it.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGTERM})
     try:
         child = fork()
@@ -147,7 +147,7 @@ def _process(plan: Plan, worker: int, number: int) -> Any:
     # Workers appear as children of the pool's process, not of the template.
     process._identity = (*plan.identity, number)  # noqa: SLF001 - multiprocessing has no public way to set it
     process._parent_pid, process._parent_name = plan.parent_id, plan.parent_name  # noqa: SLF001 - the same
-    # Tasks may start child processes, which multiprocessing forbids in a daemonic process.
+    # Tasks may need to start child processes, and multiprocessing forbids that in a daemonic process.
     process.daemon = False
     process.name = plan.worker_name(number)
     return process

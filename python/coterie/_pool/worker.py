@@ -99,8 +99,8 @@ def _dump_error(error: BaseException) -> bytes:
         with contextlib.suppress(Exception):
             return dump_by_value(error, Main(is_pool=True))
         if error.__traceback__ is not None:
-            # With tblib installed the traceback is pickled too, and may be too deep for that. Drop it: its
-            # text is sent anyway.
+            # If tblib is installed, the traceback is pickled too, and it may be too deep to pickle. Drop the
+            # traceback, because its text is sent anyway.
             with contextlib.suppress(Exception):
                 error.__traceback__ = error.__cause__ = error.__context__ = None
                 return bytes(dump_by_name(error))
@@ -135,10 +135,10 @@ class WorkerSetup:
         # How many workers share the CPUs.
         self.sharers = cpus.sharers * workers
         if threads is None:
-            # A single worker may use as many threads as this process.
+            # If there is only one worker, it may use as many threads as this process.
             is_unlimited = workers == 1 or limits.is_decided()
             threads = 0 if is_unlimited else max(1, cpus.available() // workers)
-        # How many threads each numeric library may use; 0 leaves the libraries' own settings.
+        # How many threads each numeric library may use. If 0, the libraries keep their own settings.
         self.threads = threads
         if threads:
             limits.loaded()  # forked workers inherit the result of this search
@@ -215,7 +215,7 @@ def _handle_signals(channel: PoolWorkerChannel, setup: WorkerSetup) -> object:
     # Keep ignoring SIGINT if the program does. Some programs ignore it while they create a pool, so that the workers
     # inherit that setting.
     signal.signal(signal.SIGINT, signal.SIG_IGN if setup.sigint is signal.SIG_IGN else interrupted)
-    # A terminal's Ctrl-C reaches workers too, so SIGINT was ignored or blocked until this handler was installed.
+    # SIGINT was ignored or blocked until now, because Ctrl-C in the terminal also reaches the workers.
     signal.pthread_sigmask(signal.SIG_UNBLOCK, {signal.SIGINT})
     return interrupted
 

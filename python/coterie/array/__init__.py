@@ -147,8 +147,8 @@ __all__ += _ufuncs.__all__
 
 __array_api_version__ = "2024.12"
 
-# Do not register the functions in `_array_api` with NumPy. In released versions, as in Dask, calls such as
-# `np.sort(x)` compute eagerly, and programs rely on that.
+# Do not register the functions in `_array_api` with NumPy. Calls such as `np.sort(x)` compute eagerly in Dask
+# and in earlier releases of this package, and programs rely on that.
 _register_by_name({name: globals()[name] for name in __all__ if name not in _array_api.__all__})
 standard._inherited.update(  # noqa: SLF001 - a public module, which must not show this name
     {name: globals()[name] for name in (*__all__, "fft", "__array_api_version__", "__array_namespace_info__")}

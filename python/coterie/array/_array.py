@@ -166,7 +166,7 @@ class Array(base.BaseArray):
     def __len__(self) -> int:
         if not self.chunks:
             raise TypeError("len() of a zero-dimensional array")
-        # Only the first length has to be known, so len() works if a mask selects along another axis.
+        # Only the first axis needs a known length, so `len()` still works after a boolean index on another axis.
         length = self.shape[0]
         # `known_shape` raises an error if the length is unknown.
         return base.known_shape(self)[0] if math.isnan(length) else int(length)
@@ -437,7 +437,7 @@ class Array(base.BaseArray):
                 return elementwise.apply(np.reciprocal, self)
             if other == 0.5 and is_float:
                 return elementwise.apply(np.sqrt, self)
-            # With a float exponent, an integer array must give a float result, which `np.square` would not.
+            # An integer array raised to a float exponent must give floats, but `np.square` would give integers.
             if other == 2 and (is_float or type(other) is int):
                 return elementwise.apply(np.square, self)
             if other in (1, 3, 4) and (is_float or (type(other) is int and self.dtype.kind != "b")):
@@ -686,7 +686,7 @@ base.register_array_class(Array)
 
 
 def _unpickled(expression: bytes) -> Array:
-    # Looking up `__array_function__` usually installs the hooks, but xarray does not do so when it unpickles an object.
+    # The hooks are usually installed when xarray looks up `__array_function__`, but unpickling skips that lookup.
     xarray_hooks.install()
     return pickle.loads(expression)  # noqa: S301 - a part of the caller's own pickle
 

@@ -32,7 +32,7 @@ class ByContext(Starter):
         super().__init__()
         self.main = Main() if notebooks.is_marimo() else ImportedMain()
         self._context, self.setup, self._kind = context, setup, kind
-        # Blocking an empty set only reads this thread's mask, which workers should inherit.
+        # Save this thread's signal mask for the workers to inherit. Blocking an empty set changes nothing.
         self._mask = signal.pthread_sigmask(signal.SIG_BLOCK, [])
         self._pipe = list(os.pipe())
         self.sentinel = self._pipe[0]
@@ -44,8 +44,8 @@ class ByContext(Starter):
             # kill a worker that is just starting.
             mask = signal.pthread_sigmask(signal.SIG_SETMASK, {*self._mask, signal.SIGINT})
             undo.callback(signal.pthread_sigmask, signal.SIG_SETMASK, mask)
-            # Hide a `__main__.__file__` that does not exist on disk, because a child would fail to import it. A program
-            # that is read from the standard input has such a path.
+            # Hide `__main__.__file__` if that file does not exist, because a child would fail to import it.
+            # This happens when the program is read from standard input.
             main = vars(sys.modules["__main__"])
             if main.get("__file__") is not None and not _has_main_file():
                 undo.callback(main.update, __file__=main.pop("__file__"))

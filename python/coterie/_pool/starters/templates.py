@@ -23,7 +23,7 @@ from coterie._pool.template import LEAVE, REAP, REPLY, REQUEST, START, UNKNOWN, 
 # A child sends this instead of `READY` if it was forked while another thread was importing a module. That
 # module is only half initialized in the child.
 _IMPORT = b"I"
-# The modules of locks, events and queues, which processes share by inheritance.
+# The modules that define locks, events and queues. Processes share such objects by inheriting them.
 _INHERITED = {"_thread", "threading", "queue", "_queue"} | {
     f"multiprocessing.{name}" for name in ("connection", "queues", "sharedctypes", "synchronize")
 }
@@ -90,13 +90,13 @@ class Template(Starter):
     def __init__(self, plan: Plan, *, starts_early: bool = True) -> None:
         super().__init__()
         self._plan, self.starts_early, self._pid = plan, starts_early, 0
-        # Workers watch the read ends of these pipes. The pipes report end of file when this process exits, for whatever
-        # reason. The pipes of earlier templates stay open, because their workers would end otherwise.
+        # Workers watch the read ends of these pipes, which report end of file when this process exits for any
+        # reason. The pipes of earlier templates stay open, because closing them would make their workers exit.
         self._alive: list[int] = []
-        # The template starts the first workers without a request. Their process ids arrive on the channel in
-        # this order; each entry is the worker's index and its process number.
+        # The index and process number of each initial worker, which the template starts without being asked.
+        # The workers' process ids arrive on the channel in the same order.
         self._numbers: deque[tuple[int, int]] = deque()
-        # Process ids of first workers that were read from the channel before `start` asked for them.
+        # The process ids of initial workers, if they were read from the channel before `start` asked for them.
         self._begun: dict[int, int] = {}
         self._channel, theirs = socket.socketpair()
         try:
@@ -117,8 +117,8 @@ class Template(Starter):
             theirs.close()
             os.close(plan.sentinel)
         if self._numbers:
-            # List this object as a child in place of the first workers, so that the pool opens without waiting for
-            # their process ids. `multiprocessing.active_children` calls `_popen.poll()` of each child.
+            # Register this object as a child in place of the initial workers, so that the pool can open before
+            # their process ids arrive. `multiprocessing.active_children` calls `_popen.poll()` on each child.
             _children().add(self)
 
     def _create_process(self, theirs: socket.socket) -> None:
@@ -151,7 +151,7 @@ class Template(Starter):
             if (pid := self._begun.pop(worker, None)) is None:
                 number = _next_number()
                 pid = self._register_worker(worker, number, self._ask(START, worker, number))
-        # The template answers a failed fork with the negated errno.
+        # If the fork failed, the template replies with the negated errno.
         if pid < 0:
             raise OSError(-pid, f"a worker could not be forked: {os.strerror(-pid)}")
         return pid
@@ -187,7 +187,7 @@ class Template(Starter):
             self._channel.sendall(REQUEST.pack(LEAVE, 0, 0))
 
     def _ask(self, verb: bytes, worker: int, number: int) -> int:
-        # The process ids of the first workers come before the reply to this request.
+        # The template sends the process ids of the initial workers before it replies to this request.
         self._read_first_pids()
         # Ignore a failed send: `_read_reply` reports that the template has died.
         with contextlib.suppress(OSError):
@@ -292,7 +292,7 @@ class ForkedTemplate(Template):
         report = b""
 
         def tasks() -> list[str]:
-            # The template has sent the first worker's process id, unless it is stuck itself.
+            # Unless the template itself is stuck, it has already sent the first worker's process id.
             worker = self._receive(socket.MSG_PEEK | socket.MSG_DONTWAIT)
             return [f"/proc/{pid}" for pid in (self._pid, worker) if pid is not None]
 

@@ -38,7 +38,7 @@ class BaseArray:
 
     # This class has no `__slots__`, because they would prevent subclassing both this class and Dask's array class.
 
-    # The priority is the same as Dask's. `is_operand()` defers an operation to any class with a higher priority.
+    # The priority is the same as Dask's. `is_operand()` lets any class with a higher one handle the operation.
     __array_priority__ = 11
 
     chunks: Chunks
@@ -47,8 +47,8 @@ class BaseArray:
 
 
 # At run time, `Array` in this module is an alias of `BaseArray`. Every `BaseArray` instance is an `Array`, so
-# `isinstance()` works with either. The alias lacks `Array`'s methods, so call them on an instance, not on the
-# class. This import is the package's only cycle: the routines return an `Array`, whose methods are routines.
+# `isinstance()` works with either. The alias lacks `Array`'s methods, so call them on an instance, not on the class.
+# This import is the package's only cycle: the routines return an `Array`, and `Array` uses the routines as methods.
 if TYPE_CHECKING:
     from coterie.array._array import Array
 else:
@@ -95,7 +95,7 @@ def assign(array: BaseArray, other: BaseArray) -> None:
     refuse_in_trace()
     state, new = state_of(array), state_of(other)
     state.node, state.unresolved = new.node, new.unresolved
-    # The dtype of `array` may lack the string width or the time unit, which `other` has.
+    # Take the dtype from `other`, because the dtype of `array` may lack the string width or the time unit.
     if array.dtype.kind in "SUMm":
         array.dtype = other.dtype
     # Clear `token` and `windows`, which describe the old elements. Otherwise Dask would mistake this array for the old

@@ -38,7 +38,7 @@ def _computing(function: Function, *arguments: object) -> NDArray:
 def as_numpy(block: ArrayBlock | NDArray, dtype: DType) -> NDArray:
     """View memory of the engine as a NumPy array, without a copy."""
     array = np.asarray(block)
-    # The engine knows dates, text, records and complex numbers only as raw bytes.
+    # The engine stores dates, text, records and complex numbers as raw bytes.
     return array if array.dtype == dtype else array.view(dtype)
 
 
@@ -149,7 +149,7 @@ def whole(
     def apply(_block: Block, _region: Region, blocks: list[NDArray]) -> object:
         with np.errstate(all="ignore"):  # the engine's own loops do not warn either
             result = np.asarray(function(*blocks))
-        # The inputs may be borrowed memory of a user's array, so a result that is a view of them is copied.
+        # Copy a result that is a view, because the inputs may borrow the memory of a user's array.
         return result if result.base is None or overwrites else result.copy()
 
     inputs = [(array, [None] * array.ndim) for array in arrays]
@@ -193,8 +193,8 @@ def in_pieces(
     row = sum(array.size // array.shape[axis] for array, axis in cut_inputs)
     if longest is None or row * lengths[longest] <= PIECE:
         return whole(function, name, arrays, chunks, dtype)
-    # Each array proposes cuts at the block boundaries of its source. Use the proposal with the fewest cuts,
-    # so that the longest blocks are not split.
+    # Each array suggests cut points at the block boundaries of its source. Use the array with the fewest cut
+    # points, so that the longest blocks are not split.
     parts = min((node(array).cuts(axis, max(PIECE // row, 1)) for array, axis in cut_inputs), key=len)
     pieces = list(pairwise(parts))
     cuts = [[0, sum(parts)] for parts in chunks]
@@ -266,7 +266,7 @@ def function_of(array: Array) -> BlockFunction:
 def _is_transposed(array: Array) -> bool:
     """Whether a matrix is the transpose of another one. That other matrix is faster to compute, row by row."""
     operation = last_operation(node(array)) if array.ndim == 2 else None
-    # Each entry is a result axis, a start and a step. This particular list swaps the two axes.
+    # Each entry is `(result_axis, start, step)`. This particular list swaps the two axes.
     return isinstance(operation, View) and operation.axes == [(1, 0, 1), (0, 0, 1)]
 
 

@@ -144,7 +144,7 @@ def common(candidates: Iterable[Shape]) -> Shape:
     """Return chunks that have a boundary wherever any of the candidates has one."""
     different = set(candidates)
     divided = {chunks for chunks in different if len(chunks) > 1}
-    # If only one candidate has several chunks, use it. This needs no sums, so it also works for unknown lengths.
+    # If only one candidate has several chunks, use it. No lengths are added up, so they may be unknown.
     if len(divided) == 1:
         return divided.pop()
     if not divided:
@@ -175,7 +175,7 @@ def joined(chunks: Chunks, size: int) -> Chunks:
         parts = result[axis]
         if room > 1:
             result[axis] = tuple(sum(parts[start : start + room]) for start in range(0, len(parts), room))
-            # Once this axis is a single chunk, the leftover factor is used to merge chunks along the preceding axis.
+            # If this axis has become a single chunk, use any remaining `room` to merge along the preceding axis.
             room //= len(parts)
     return tuple(result)
 
@@ -213,13 +213,13 @@ def reshaped(chunks: Chunks, shape: Sequence[int], merges: bool = True) -> Chunk
     lost = len(old) - len(new)
     if not merges and all(old) and 0 < lost < len(old) and old[lost + 1 :] == new[1:]:
         return (chunks[lost] * math.prod(old[:lost]), *chunks[lost + 1 :])
-    # Count the leading and the trailing axes that keep their length.
+    # Count how many leading axes and how many trailing axes keep their length.
     first = sum(takewhile(bool, map(operator.eq, old, new)))
     last = sum(takewhile(bool, map(operator.eq, reversed(old[first:]), reversed(new[first:]))))
     middle = new[first : len(new) - last]
     # In general the old chunks are not rectangular in the new shape, so only the number of chunks is kept.
     blocks = math.prod(len(parts) for parts in chunks[first : len(chunks) - last])
-    # The first axis that has more than one element is divided.
+    # Split the first axis that has more than one element.
     divided = next((axis for axis, length in enumerate(middle) if length > 1), 0)
     parts: list[tuple[int, ...]] = [(length,) for length in middle]
     if middle:

@@ -48,7 +48,7 @@ def progress_bars() -> Iterator[Callable[[int, int | None], None] | None]:
     if callbacks is None or not bars:
         yield None
         return
-    # The bars count tasks, so each percent is reported as one task.
+    # Dask's progress bars count tasks, so report each percent of progress as one task.
     state = {"finished": range(0), "ready": range(100), "waiting": range(0), "running": range(0)}
 
     def call(position: int, *args: object) -> None:
@@ -62,7 +62,7 @@ def progress_bars() -> Iterator[Callable[[int, int | None], None] | None]:
             state.update(finished=range(task + 1), ready=range(task + 1, 100))
             call(_POSTTASK, task, None, {}, state, 0)
 
-    # As in Dask, deactivate the callbacks meanwhile, so that nested computations do not start the bars again.
+    # As in Dask, deactivate the callbacks while computing, so that nested computations do not restart the bars.
     with callbacks.local_callbacks():
         call(_START, {})
         call(_START_STATE, {}, state)

@@ -21,7 +21,7 @@ from coterie.exceptions import InternalError
 Block = tuple[int, ...]
 #: The start and the end of a block along each axis.
 Region = tuple[tuple[int, int], ...]
-#: A `Span` that is the whole axis, or that has explicit ranges.
+#: A `Span` without the int form: either None for the whole axis, or explicit ranges.
 BlockSpan = tuple[int, Sequence[tuple[int, int]]] | None
 #: Like `ViewAxis`, but the indices may be a list, which is how the engine returns them.
 ListedAxis = ViewAxis | tuple[int, list[int]]
@@ -51,9 +51,9 @@ class BlockFunction:
     has_passes = False
     #: The reader that the function calls, if it reads from a file or another object.
     reader: Reader | None = None
-    #: The Dask array that the function computes as a whole.
+    #: If the function computes a whole Dask array, this is that array.
     dask_array: object = None
-    #: The cluster on which the function's result is computed by default.
+    #: The default cluster for computing the function's result.
     home: Home | None = None
     #: Set only if the function reads from an object store or a web server. The engine tests whether this attribute
     #: exists, and then uses more threads.
@@ -177,7 +177,7 @@ class Call(NamedTuple):
     dtype: str
     #: The bounds of the blocks along each axis.
     cuts: list[list[int]]
-    #: Whether the engine may choose other blocks: the function is elementwise, or has no input and reads a source.
+    #: Whether the engine may choose other blocks. True for an elementwise function, or a source read with no inputs.
     is_elastic: bool
     #: Whether the function neither changes nor keeps its inputs.
     borrows: bool

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
     from coterie._engine.graph import Engine, Source
 
-#: All `Home` objects in this process. If there are none, no expression has to be searched for one.
+#: All `Home` objects in this process. While this set is empty, `homes_of` can skip searching the expressions.
 alive: weakref.WeakSet[Home] = weakref.WeakSet()
 
 
@@ -35,7 +35,7 @@ class Persisted(Home):
 
     engine: Engine
     pieces: Mapping[tuple[int, ...], Source]
-    #: The futures of Dask that hold the elements, if Dask's client has computed them.
+    #: The Dask futures that hold the elements, if a Dask client computed them.
     futures: Sequence[Future]
 
     def __reduce__(self) -> NoReturn:

@@ -19,9 +19,9 @@ from coterie.array._core.resolver import Unresolved
 from coterie.array._core.types import DType, Function
 from coterie.array._core.unresolved import Part, promise
 
-# Trial values for an unknown length. Length 0 reveals that the length of `x[:10]` depends on that of `x`, and
-# length 1 reveals the same for `x[-9:9]`. Length 1 also broadcasts against any other length. The large values
-# are for functions that fail on short arrays.
+# Trial values for an unknown length. Length 0 reveals that the length of `x[:10]` depends on the length of
+# `x`, and length 1 reveals the same for `x[-9:9]`. Length 1 also broadcasts against any other length. The
+# large values are for functions that fail on short arrays.
 _LENGTHS = (5040, 0, 1, 2520)
 
 
@@ -57,7 +57,7 @@ def _example(array: Array, length: int, is_object: bool) -> Array:
     """Return a lazy array like `array`, but with `length` elements along each axis of unknown length."""
     if not is_unresolved(array) and not is_object:
         return array
-    # The engine cannot hold objects. Integers give the same shapes, and `call_on_ones` gives the dtypes.
+    # The engine cannot hold objects, so use integers, which give the same shapes. `call_on_ones` finds the dtypes.
     dtype = np.dtype(int) if is_object and array.dtype.kind not in "biuf" else array.dtype
     # Keep the number of chunks, because it determines the number of chunks in the result.
     chunks = [

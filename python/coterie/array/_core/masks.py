@@ -11,7 +11,7 @@ from coterie.array._core.resolver import Resolver, Unresolved
 from coterie.array._core.types import DType, DTypeLike, NDArray
 from coterie.array._core.unresolved import promise
 
-# A function on chunks returns masked elements as records with these two fields.
+# A function that is called on chunks returns masked elements as records with these two fields.
 MASKED = ("_data", "_mask")
 
 

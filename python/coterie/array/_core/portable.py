@@ -18,7 +18,7 @@ from coterie.array._core.stored import is_from, library_lock, protocols_of
 _LOCKS = (type(threading.Lock()), type(threading.RLock()))
 # Locks cannot be pickled, so every lock is unpickled as this one.
 _lock = threading.RLock()
-# The stack that closes the files that unpickling opens, if there is one.
+# The `ExitStack` that will close any files opened during unpickling, or None.
 _closer: ContextVar[contextlib.ExitStack | None] = ContextVar("closer", default=None)
 
 

@@ -18,7 +18,7 @@ class Unresolved:
     """How to compute an array for which the engine has no expression yet."""
 
     def __init__(self, *inputs: object) -> None:
-        # Copy the inputs, so that later assignments to the caller's arrays do not change this one.
+        # Copy the inputs, so that later assignments to the caller's arrays do not change the result.
         self.inputs = map_arrays(lambda array: array.copy(), inputs)
         self.needs = [one for one in map(unresolved_of, arrays_in(self.inputs)) if one is not None]
         for one in self.needs:
@@ -95,8 +95,8 @@ class Resolver:
             if missing := [one for one in top.needs if one not in self._resolved]:
                 stack += missing
                 continue
-            # A step may return another unresolved array. The step then stays on the stack until that array is
-            # resolved, so cache the step's result to avoid running it twice.
+            # A step may return another unresolved array, and then stays on the stack until that array is
+            # resolved. Cache the step's result, so that the step does not run twice.
             if top not in steps:
                 steps[top] = top.step(self)
             result = steps[top]
@@ -127,7 +127,7 @@ class Resolver:
         if (unresolved := unresolved_of(array)) is None:
             return array
         resolved: Array = self._resolved[unresolved]
-        # The promised lengths must be right, because an expression such as `x / len(x)` may already have used them.
+        # Check the lengths that were declared in advance, because an expression like `x / len(x)` may have used them.
         pairs = zip(array.shape, resolved.shape, strict=False)
         if array.ndim == resolved.ndim and any(old != new and not math.isnan(old) for old, new in pairs):
             raise ValueError(
@@ -165,7 +165,7 @@ class Resolver:
     def compute(self, things: object) -> Any:
         """Compute the arrays among arguments, whose lengths are known."""
         arrays = {id(one): one for one in arrays_in(things)}
-        # They are computed together, so that inputs which they share are read once.
+        # Compute the arrays together, so that shared inputs are read only once.
         missing = {key: one for key, one in arrays.items() if key not in self._memory}
         computed = dict(zip(missing, self._compute(*missing.values()), strict=True))
         computed |= {key: self._memory[key][1] for key in arrays.keys() - missing.keys()}

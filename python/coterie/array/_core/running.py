@@ -169,7 +169,7 @@ def compute(
             warnings.warn(message, RuntimeWarning, stacklevel=2)
         from coterie.array._core.cluster import running as cluster  # noqa: PLC0415 - only clusters need it
 
-        # Nested computations, such as that of an unknown length, use the same engine.
+        # Nested computations, such as finding an unknown length, use the same engine.
         with scheduling, choice.use_engine(remote):
             return _results(args, lambda nodes: cluster.compute(nodes, remote, progress), {"engine": remote})
     if not (threads or num_workers) and (num_workers := dask_settings.num_workers()):

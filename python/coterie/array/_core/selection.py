@@ -31,7 +31,7 @@ class Filtered(Unresolved):
             return _selected_remotely(values, kept, resolver)
         # Compute the mask first, so that only the selected elements need to be computed.
         flags = resolver.compute(mask)
-        # A chunk is as long as the number of elements that the mask selects from it.
+        # The length of each result chunk is the number of elements that the mask selects from the input chunk.
         cuts = itertools.pairwise(chunking.cuts(mask.chunks[0]))
         counts = tuple(int(np.count_nonzero(flags[start:end])) for start, end in cuts)
         # If many elements are selected, an array of their indices would take too much memory.

@@ -20,7 +20,7 @@ from coterie.array._core.types import DType, NDArray
 
 # The value for a missing element, for each kind of dtype that has one.
 _MISSING = {"f": np.nan, "c": np.nan, "M": "NaT", "m": "NaT", "S": b"", "U": ""}
-# The attributes by which a netCDF variable says that elements may be missing.
+# The attributes that a netCDF variable uses to declare that elements may be missing.
 _DECLARES_MISSING = ("_FillValue", "missing_value", "valid_min", "valid_max", "valid_range")
 
 
@@ -54,7 +54,7 @@ def exact(block: NDArray, dtype: DType, name: str) -> NDArray:
         return block
     with np.errstate(all="ignore"):
         converted = block.astype(dtype)
-    # A narrower type is accepted if all elements of this block survive the conversion.
+    # A narrower dtype is accepted if converting to it changes no element of this block.
     rounds = dtype.kind in "fc" and (block.dtype.hasobject or np.can_cast(block.dtype, dtype, "same_kind"))
     if not rounds and not np.can_cast(block.dtype, dtype, "safe") and not np.array_equal(converted, block):
         raise TypeError(
@@ -92,7 +92,7 @@ def dtype_of(source: Any) -> DType:
     may_miss = isinstance(empty, np.ma.MaskedArray) and any(
         hasattr(source, name) for name in _DECLARES_MISSING
     )
-    # A missing integer becomes nan. float32 holds all integers of 16 bits, and float64 those of 32.
+    # A missing integer becomes nan. float32 can hold every 16-bit integer, and float64 every 32-bit integer.
     return np.result_type(actual, np.float32) if may_miss and actual.kind in "iu" else actual
 
 
@@ -104,8 +104,8 @@ class Reader:
     dtype: DType
     #: The lock that a thread holds while it reads. True stands for the lock that all files share.
     lock: object
-    #: Reads a part: ``getitem(source, slices)``. If it has the parameters `asarray` and `lock`, it gets both, and
-    #: acquires the lock itself.
+    #: The function that reads a part, called as ``getitem(source, slices)``. If it has the parameters
+    #: `asarray` and `lock`, both are passed, and the function acquires the lock itself.
     getitem: Callable[..., Any] | None
     #: If False, a part that is not a NumPy array is refused. Otherwise it is converted.
     asarray: bool | None
@@ -129,7 +129,7 @@ class Reader:
                     f"reading {self._name} gives {type(block).__name__}, and chunks can only be NumPy arrays; "
                     "leave out asarray=False to convert them"
                 )
-            # The conversion is still under the locks, because a lazy object reads its file only now.
+            # Hold the locks during the conversion, because a lazy object does not read its file until now.
             block = block if isinstance(block, np.ndarray) else np.asarray(block)
         shape = tuple(end - start for start, end in region)
         if block.shape != shape:

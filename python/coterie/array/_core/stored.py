@@ -23,7 +23,7 @@ _XARRAY_NETCDF_MODULES = (*_XARRAY_HDF5_MODULES, "xarray.backends.scipy_")
 
 #: The number of threads that read from an object store. It may exceed the CPU count, because they mostly wait.
 REMOTE_THREADS = 16
-# Small chunks are read together up to this many bytes, because each read takes a fraction of a millisecond.
+# Small chunks are batched into reads of up to this many bytes, because each read takes a fraction of a millisecond.
 _SHORT_READ = 1 << 20
 # The largest read in bytes. Longer reads are no faster, and take more memory.
 _LONG_READ = 1 << 23
@@ -53,7 +53,7 @@ def unwrapped(source: object) -> Any:
 def lock_of(thing: object) -> AbstractContextManager[object]:
     """Return the lock that a thread has to hold while it reads from an object, or writes to it."""
     inner = _layers(thing)[-1]
-    # Of xarray's backends, all but those for netCDF are thread-safe.
+    # All of xarray's backends are thread-safe, except the netCDF ones.
     unsafe = _XARRAY_NETCDF_MODULES if is_from(inner, "xarray.backends") else ("xarray", *_HDF5_MODULES)
     return library_lock if is_from(inner, *unsafe) else nullcontext()
 

@@ -25,8 +25,8 @@ from coterie.array._core.expressions import Block, BlockFunction, Call, Fold, Ma
 from coterie.array._core.threads import inside
 from coterie.array._core.types import DType, NDArray
 
-# These instructions depend only on their operands, and have no side effects. The names are
-# those of several versions of Python. A function with any other instruction is not traced.
+# These bytecode instructions depend only on their operands, and have no side effects. The list covers several
+# Python versions. A function that uses any other instruction is not traced.
 _INSTRUCTIONS = frozenset(
     """
     BINARY_OP BINARY_SLICE BINARY_SUBSCR BUILD_LIST BUILD_SLICE BUILD_TUPLE CACHE CALL CALL_KW COMPARE_OP COPY
@@ -90,7 +90,7 @@ def _outside(function: object, callers: tuple[object, ...] = ()) -> list[object]
     name = getattr(function, "__name__", "")
     if name in _ATTRIBUTES and getattr(np, name, None) is function:
         return [function]
-    # Other callables have no bytecode to check, and following a recursive function would never end.
+    # Refuse other callables, which have no bytecode to check. Also refuse recursion, or this check would never end.
     if type(function) is not types.FunctionType or function in callers or function.__kwdefaults__:
         raise _NotTraceableError
     code, defaults = function.__code__, function.__defaults__
@@ -121,7 +121,7 @@ def is_traceable(function: object) -> bool:
 
 # With more operations than this, NumPy's loops over whole blocks are almost as fast as the traced expression.
 _STEPS = 1000
-# The expression for a kind of block, and the placeholders for its inputs.
+# A trace: the expression that computes one kind of block, and the placeholders for the expression's inputs.
 _Trace = tuple[ArrayNode, list[ArrayNode]]
 
 
@@ -150,7 +150,7 @@ class Traced(BlockFunction):
         arrays = [calls.as_numpy(one, kind) for one, kind in zip(blocks, self.dtypes, strict=True)]
         shape = tuple(end - start for start, end in region)
         if (traced := self.trace(block, shape, [one.shape for one in arrays])) is None:
-            # The function may change its arguments, which are the caller's memory here.
+            # Pass copies, because the function may change its arguments, and these arrays are the caller's memory.
             return self.call(block, region, [one.copy() for one in arrays])
         expression, placeholders = traced
         return array_replace(expression, list(zip(placeholders, map(ArrayNode.memory, arrays), strict=True)))
@@ -188,8 +188,8 @@ class Traced(BlockFunction):
         if (expression := state_of(result).node) is None:
             return None
         operations = operations_of(expression)
-        # The trace needs a loop, because its result would otherwise share an input block's memory. It must have
-        # no calls: if the engine has to call NumPy anyway, one call of the whole function is faster.
+        # The trace must contain a `Map` or a `Fold`, or its result would share an input block's memory. It must
+        # contain no `Call`: if the engine has to call NumPy anyway, it is faster to call the whole function once.
         has_loop = any(isinstance(one, (Map, Fold)) for one in operations)
         has_call = any(isinstance(one, Call) and one.function is not _PLACEHOLDER for one in operations)
         return (expression, inputs) if has_loop and not has_call and len(operations) <= _STEPS else None

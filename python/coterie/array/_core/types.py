@@ -10,10 +10,10 @@ import numpy as np
 if TYPE_CHECKING:
     import numpy.typing as npt
 
-    # An argument that `asarray` converts. Our arrays and those of Dask, xarray, Zarr and h5py match through
-    # their method `__array__`. Unlike NumPy's alias, this one accepts lists of any Python objects.
+    # Any argument that `asarray` can convert. Our arrays and Dask, xarray, Zarr and h5py arrays match because
+    # they have an `__array__` method. Unlike NumPy's alias, this one accepts lists of any Python objects.
     ArrayLike: TypeAlias = npt.ArrayLike | Sequence[Any]
-    # An argument that `np.dtype` converts. Add `| None` where the dtype is optional.
+    # Any argument that `np.dtype` can convert. Add `| None` where the dtype is optional.
     DTypeLike: TypeAlias = npt.DTypeLike
 else:
     # Importing `numpy.typing` would slow down startup, but `typing.get_type_hints` needs both names to exist.
@@ -49,6 +49,6 @@ Casting: TypeAlias = Literal["no", "equiv", "safe", "same_kind", "same_value", "
 # How a view reads one axis of its input. An int is a fixed index, `(result_axis, start, step)` is a slice,
 # and `(result_axis, indices)` is an index array.
 ViewAxis: TypeAlias = int | tuple[int, int, int] | tuple[int, NDArray]
-# Which part of an input axis each block of the result reads. None means the whole axis. An int names a result
-# axis, and means the block's own range along it. `(result_axis, ranges)` gives an explicit range for each block.
+# The part of an input axis that each result block reads. None means the whole axis. An int is a result axis, and
+# selects the block's own range along that axis. `(result_axis, ranges)` gives an explicit range for each block.
 Span: TypeAlias = int | tuple[int, Sequence[tuple[int, int]]] | None

@@ -87,7 +87,7 @@ def from_dask(x: Any) -> Array:
     """
 
     def read(source: Any, part: tuple[slice, ...]) -> object:
-        # The engine's other threads read other chunks meanwhile, so Dask must not start threads of its own.
+        # The engine's other threads are busy with other chunks, so Dask must not start threads of its own.
         return source[part].compute(scheduler=dask_tasks.ALONE)
 
     if isinstance(x, Array):  # our arrays also pass for Dask arrays
@@ -190,9 +190,9 @@ def from_delayed(
     def first(block: Block, blocks: list[NDArray], /) -> NDArray:
         return np.expand_dims(fitting(call(block, blocks), tuple(shape), "from_delayed"), 0)
 
-    # The engine computes a single-block array before everything else, and keeps it. To avoid that, the delayed object
-    # becomes the first of two blocks: it is then computed on demand, in parallel with other objects, and dropped
-    # afterwards. Nothing can request the second block.
+    # The engine computes a single-block array before everything else, and keeps it in memory. To avoid that,
+    # make the delayed object the first of two blocks. It is then computed on demand, in parallel with other
+    # objects, and dropped afterwards. The second block is never requested.
     return call_blocks(first, "from_delayed", inputs, range(len(shape) + 1), [(1, 1), *chunks], kind)[0]
 
 
@@ -374,8 +374,8 @@ class _Task:
         self._x, self._part = x, part
 
     def __call__(self) -> object:
-        # Use only this thread for a part, because Dask's other threads compute the other parts. Do the same
-        # on the main thread, because a task runs there only if the user chose a scheduler without threads.
+        # When computing one part, use no extra threads, because Dask's other threads compute the other parts.
+        # Do the same on the main thread, where a task runs only if the user chose a scheduler without threads.
         is_alone = self._part is not None or threading.current_thread() is threading.main_thread()
         with inside(deep=is_alone or this_thread.deep):
             return self._computed()
@@ -493,7 +493,7 @@ def _rebuilt(
     def each(function: Callable[[tuple[object, ...]], object]) -> object:
         return deepmap(lambda key: function((name, *key[1:])), keys(x))  # type: ignore[no-untyped-call]
 
-    # `results` holds elements, futures or tasks, depending on which Dask function calls this, and on its scheduler.
+    # `results` holds elements, futures or tasks. That depends on the calling Dask function and its scheduler.
     name = (rename or {}).get(name, name)
     first = results[name, *(0,) * x.ndim]
     if isinstance(first, np.ndarray):

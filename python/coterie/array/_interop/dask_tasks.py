@@ -36,7 +36,7 @@ class _Needs:
         self.new: weakref.WeakSet[Source] = weakref.WeakSet()
         self.gone: list[_Inputs] = []  # the tasks of sources that no longer exist
         self.counts: Counter[Hashable] = Counter()  # how many sources need each task
-        # For each task, the tasks that use its result; None stands for a source itself.
+        # Maps each task to the tasks that use its result. None means that a source uses the result directly.
         self.dependents: dict[Hashable, Counter[Hashable]] = defaultdict(Counter)
 
     def shared(self, source: Source) -> dict[Hashable, int]:
@@ -45,15 +45,15 @@ class _Needs:
             for one in list(self.new):
                 self.new.discard(one)
                 self._count(one.inputs, 1)
-                # A finalizer may run at any moment, even while this thread holds the lock. So it only notes
-                # the tasks, and they are subtracted below.
+                # A finalizer may run at any moment, even while this thread holds the lock. So the finalizer
+                # only adds the tasks to `gone`, and the loop below updates the counts.
                 weakref.finalize(one, self.gone.append, one.inputs)
             while self.gone:
                 self._count(self.gone.pop(), -1)
             return {
                 key: count
                 for key in source.inputs
-                # If all of a task's dependents are needed by as many sources, share the dependents' results instead.
+                # Skip a task if every source that needs it also needs all its dependents. Share their results instead.
                 if (count := self.counts[key]) > 1
                 and any(self.counts[dependent] < count for dependent in self.dependents.get(key, ()))
             }

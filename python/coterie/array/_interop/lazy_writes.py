@@ -18,8 +18,8 @@ from coterie.array._interop.dask import planned
 if TYPE_CHECKING:
     from coterie._engine.graph import Task
 
-# The function of each `_Writes` layer, by the key of its task. A graph cannot be searched for the layers themselves,
-# because Dask drops them when it merges graphs.
+# Maps the task key of each `_Writes` layer to the layer's function. Searching a graph for the layers would
+# not work, because Dask drops them when it merges graphs.
 _tasks: weakref.WeakValueDictionary[str, functools.partial[Any]] = weakref.WeakValueDictionary()
 
 
@@ -29,7 +29,7 @@ class _Writes(Layer):
     def __init__(self, arrays: Sequence[Array], targets: Sequence[object]) -> None:
         self.name, self.arrays = f"store-{uuid.uuid4()}", arrays
         self._task = _tasks[self.name] = functools.partial(running.compute, *arrays)
-        # With a distributed client, xarray closes a netCDF file after each write, under a lock of the whole cluster.
+        # With a distributed client, xarray holds a cluster-wide lock for each netCDF write, and then closes the file.
         self._is_shared = all(getattr(getattr(one, "datastore", None), "autoclose", False) for one in targets)
 
     def local(self) -> dict[Hashable, object]:

@@ -34,13 +34,13 @@ def svg(chunks: Chunks, size: int = 200) -> str:
     if len(shape) == 1:
         shape, chunks = (1, *shape), ((1,), *chunks)
     longest = max(shape)
-    # A side has at least an eighth of the full length, so that it stays visible.
+    # Draw each side at least an eighth as long as the longest one, so that it stays visible.
     height, width = (max(size * length / longest, size / 8) for length in shape)
     lines = []
     for axis, (side, parts) in enumerate(zip((height, width), chunks, strict=True)):
         cuts = chunking.cuts(parts)
         step = -(-len(cuts) // _LINES)
-        # The step may skip the last cut, which is the edge of the array.
+        # Always include the last cut, which is the edge of the array. `cuts[::step]` may skip it.
         for cut in {*cuts[::step], cuts[-1]}:
             at = side * cut / cuts[-1]
             ends = (0, at, width, at) if axis == 0 else (at, 0, at, height)

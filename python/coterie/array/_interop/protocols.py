@@ -226,7 +226,7 @@ def _cholesky(a: Array, *, upper: bool = False) -> object:
 def _lstsq(a: ArrayLike, b: ArrayLike, rcond: float | None = None) -> object:
     if rcond is not None:
         return NotImplemented
-    # NumPy solves in the common type, whose precision also decides the rank.
+    # NumPy solves in the common dtype of `a` and `b`. The precision of that dtype also affects the rank.
     a, b = elementwise.asarray(a), elementwise.asarray(b)
     dtype = np.result_type(*(one.dtype if one.dtype.kind in "fc" else float for one in (a, b)))
     x, residuals, rank, values = linalg.lstsq(a.astype(dtype), b.astype(dtype))
@@ -245,8 +245,8 @@ def _svd(a: Array, full_matrices: bool = True, compute_uv: bool = True, hermitia
     return linalg.svd(a, coerce_signs=False, full_matrices=full_matrices) if compute_uv else linalg.svdvals(a)
 
 
-# The functions of `numpy.linalg` that are lazy for Dask's arrays, with NumPy's arguments and meanings. One that returns
-# NotImplemented leaves the call to NumPy's version, which gets the computed arrays.
+# The `numpy.linalg` functions that are lazy for Dask arrays. Each implementation follows NumPy's signature
+# and semantics. If it returns NotImplemented, the arrays are computed and passed to NumPy's own function.
 _LINALG: dict[object, Function] = {
     np.linalg.cholesky: _cholesky,
     np.linalg.inv: linalg.inv,
@@ -288,10 +288,10 @@ def function(
     if function in _ABOUT_TYPES:
         # Empty arrays stand in for the real ones, so nothing is computed.
         return function(*map_arrays(lambda array: np.empty(0, array.dtype), args), **kwargs)
-    # `out` is handled here, so that it works for all functions, also for those that NumPy computes.
+    # Handle `out` here, so that it works for every function, including those that fall back to NumPy.
     out = given.arguments.pop("out", None)
-    # Our implementation may call NumPy's function on a block while another argument is still chunked. That call
-    # arrives here, and must go to NumPy, because our implementation would recurse forever.
+    # Our implementation may call NumPy's function on a block while another argument is still chunked. NumPy then
+    # dispatches the call back here. Pass it on to NumPy's own code, or our implementation would recurse forever.
     is_passed_on = this_thread.is_computing and not this_thread.deep
     is_unsupported = function in _LINALG and is_unresolved((args, kwargs))
     ours = None if is_passed_on or is_unsupported else _OWN.get(function) or IMPLEMENTATIONS.get(function)
@@ -325,7 +325,7 @@ def _call_ours(given: inspect.BoundArguments, ours: Callable[..., Any]) -> Any:
                 named[name] = value
             else:
                 args.append(value)
-        # Pass an optional argument unless it is our default. This includes NumPy's default, if ours differs.
+        # Pass an optional argument unless it is our default. So NumPy's default is passed if it differs from ours.
         elif value is not np._NoValue and value is not known.get(name, one).default:  # noqa: SLF001 - NumPy's marker for a missing argument
             named[name] = value
     if not any(one.kind is one.VAR_KEYWORD for one in known.values()):

@@ -104,7 +104,7 @@ def _chunk_manager(choose: _Function, /, *arrays: Any) -> object:
     Dask's manager also accepts our arrays, and xarray raises an error if two managers match.
     """
     chunked = [one for one in arrays if isinstance(one, Array) or dask.is_array_class(type(one))]
-    # An unknown size, which is nan, counts as the largest. In a tie, our array wins.
+    # An unknown size (nan) counts as the largest. If the sizes are equal, our array wins.
     sizes = [(one.size if one.size >= 0 else np.inf, isinstance(one, Array)) for one in chunked]
     if sizes and max(sizes)[1]:
         return sys.modules["xarray.namedarray.parallelcompat"].guess_chunkmanager("coterie")
@@ -204,7 +204,7 @@ def _write(write: _Function, /, *args: object, **settings: object) -> object:
     given = call.arguments
     if given.get("mode") == "w":
         data, target, *_ = given.values()
-        # Writing a netCDF file truncates all of it, so the group matters only for Zarr.
+        # Writing a netCDF file truncates the whole file, so the group matters only for Zarr.
         group = given.get("group") if write.__name__ == "to_zarr" else None
         options = given.get("kwargs", given).get("storage_options")
         for variable in _variables(data):

@@ -1,6 +1,6 @@
 """Reading and writing Zarr and HDF5 files by name, through the libraries `zarr` and `h5py`."""
 
-# Decompression takes over half of the time of most workflows, so a Zarr reader of our own would gain little.
+# A custom Zarr reader would gain little, because most workflows spend over half of their time on decompression.
 from __future__ import annotations
 
 import os
@@ -169,7 +169,7 @@ def to_hdf5(
     with h5py.File(_name(filename), "a") as file:
         targets = []
         for path, x in data.items():
-            # h5py refuses chunks for a scalar, and chunks of length 0.
+            # h5py does not accept chunks for a scalar dataset, nor chunks of length 0.
             stored = (x.chunksize if x.ndim and x.size else None) if chunks is True else chunks
             targets.append(file.require_dataset(path, known_shape(x), x.dtype, chunks=stored, **kwargs))
         storing.store(list(data.values()), targets)

@@ -93,7 +93,7 @@ def store(
         raise ValueError(f"there are {len(sources)} sources, but {len(each_region)} regions")
     held = threading.Lock() if lock is True else lock
     parts = [_region(*one) for one in zip(sources, targets, each_region, strict=True)]
-    # With compute=False, `in_two_steps` runs later. Copy the sources, so that assignments until then have no effect.
+    # With compute=False, `in_two_steps` runs later. Copy the sources, so that it does not see later assignments.
     copies = [source.copy() for source in sources]
 
     # Chunks are written in any order. If a target is also an input, a chunk could be overwritten before it is read.
@@ -101,7 +101,7 @@ def store(
     # A write that reads its own target stays in this process: a cluster reruns the tasks of a dead worker, and these
     # tasks would read their own output.
     stays_here = is_unsafe is not None
-    # A lazy write is later computed on the cluster that `settings` names.
+    # If the write is lazy, it will run on the cluster that is given in `settings`.
     is_named = settings.get("engine") is not None or settings.get("scheduler") is not None
     cluster = running.cluster_for([], settings) if is_named and not compute else None
     home = None if cluster is None else Home(cluster)
@@ -149,7 +149,7 @@ def _overwrites_input(sources: list[Array], targets: list[object], regions: list
                 for at, target in enumerate(targets):
                     if not _overlaps(read, target):
                         continue
-                    # The only safe overlap is an array that replaces its own source, each element in the same place.
+                    # An overlap is safe only if the array overwrites its own source, and no element changes position.
                     is_own = at == number and array is source and regions[at] is None
                     is_same_layout = _layout(read) == _layout(target)
                     if not (is_own and is_same_layout and _stays(steps, slot, source.shape)):
@@ -282,7 +282,7 @@ def _by_stored_chunks(source: Array, target: object, region: _Region) -> Array:
     for parts, (indices, size) in zip(source.chunks, written, strict=True):
         cuts = chunking.cuts(parts)
         if not isinstance(indices, range) or indices.step != 1:
-            # Such a region may touch any stored chunk, so a single writer takes the whole axis.
+            # Non-contiguous indices may touch any stored chunk, so a single writer handles the whole axis.
             cuts = [0, len(indices)]
         elif any((indices.start + cut) % size for cut in cuts[1:-1]):
             # The new chunks are about as long as the old ones, and begin where stored chunks do.
@@ -310,8 +310,8 @@ class _Writer:
     def writing(self, source: Array, stays_here: bool, home: Home | None) -> Array:
         """Return an array that writes `source` when it is computed."""
         target = self.target
-        # A netCDF variable writes its own missing value for masked elements. Other targets without masks are refused,
-        # because they would silently store the values hidden by the mask.
+        # A netCDF variable stores masked elements as its own missing value. Refuse any other target that does
+        # not support masks, because it would silently store the values hidden by the mask.
         has_masks = isinstance(target, np.ma.MaskedArray) or type(target).__module__.startswith("netCDF4")
         if is_masked(source) and not has_masks:
             raise refuse_mask(store)
@@ -320,7 +320,7 @@ class _Writer:
         letters = tuple(range(source.ndim))
         chunks = source.chunks if self.reads else [(1,) * len(parts) for parts in source.chunks]
         dtype = getattr(target, "dtype", source.dtype) if self.reads else np.dtype(bool)
-        # Write from this process unless the target is a shared store. A worker would only change its own copy.
+        # Write from this process unless the target is a shared store. Otherwise a worker would write to its own copy.
         stays_here = stays_here or self.shares or not is_shared_store(target)
         return call_blocks(
             write, "store", [(source, letters)], letters, chunks, dtype, stays_here=stays_here, home=home
@@ -367,7 +367,7 @@ def _check_fit(text: NDArray, dtype: Any) -> None:
 def _slice(indices: range | NDArray) -> slice | NDArray:
     if not isinstance(indices, range):
         return indices
-    # A range with a negative step may have the stop -1, which in a slice would mean the last element.
+    # A range with a negative step may have `stop == -1`, but in a slice, -1 means the last element.
     stop = indices.stop if indices.stop >= 0 else None
     return slice(indices.start, stop, None if indices.step == 1 else indices.step)
 
@@ -389,8 +389,8 @@ def to_npy_stack(dirname: str | os.PathLike[str], x: Array, axis: int = 0) -> No
     letters = tuple(range(x.ndim))
 
     def write(block: Block, blocks: list[NDArray]) -> object:
-        # Write a new file and rename it, because the array may be read from this same stack. A memory-mapped file stays
-        # readable after another file replaces it.
+        # Write a new file and rename it, because the array may be reading from the files that it replaces. A
+        # memory-mapped file stays readable after another file replaces it.
         with (unfinished := directory / f"{block[axis]}.npy.new").open("wb") as file:
             np.save(file, blocks[0])
         unfinished.replace(directory / f"{block[axis]}.npy")

@@ -74,7 +74,7 @@ def vecdot(x1: ArrayLike, x2: ArrayLike, /, *, axis: int = -1) -> Array:
     first, second = (shapes.moveaxis(one, axis, -1) for one in (x1, x2))
     if first.shape[-1] != second.shape[-1]:
         raise ValueError(f"the vectors have different lengths: {first.shape[-1]} and {second.shape[-1]}")
-    # Each pair of vectors is a row times a column, and matmul() broadcasts the other axes.
+    # Multiply each pair of vectors as a row and a column. `matmul()` broadcasts the other axes.
     return products.matmul(first.conj()[..., None, :], second[..., None])[..., 0, 0]
 
 
@@ -99,7 +99,7 @@ def _ordered(
     if math.isnan(x.size):
         return dispatch(_ordered, x, one, descending, stable, kind, as_indices)
     function: Callable[..., NDArray] = np.argsort if as_indices else np.sort
-    # Only the indices reveal the order of equal numbers, so values can use the quick, unstable sort.
+    # Stability matters only when indices are returned, so values can be sorted with the faster, unstable sort.
     is_quick = not as_indices and ranking.sorts(x.dtype)
     if x.ndim == 1 and x.size > calls.PIECE and is_quick:
         # To sort floats in descending order, negate them. Reversing would put nan first, but NumPy puts it last.
@@ -109,7 +109,7 @@ def _ordered(
         return -ordered if is_negated else ordered[::-1] if descending else ordered
 
     def order(block: NDArray) -> NDArray:
-        # To keep equal elements in order, a descending sort reverses the block before and after sorting.
+        # For a descending sort, reverse the block before and after sorting, so that equal elements stay in order.
         block = np.flip(block, one) if descending else block
         ordered = ranking.sorted_along(block, one) if is_quick else function(block, axis=one, stable=stable)
         if not descending:
@@ -122,7 +122,7 @@ def _ordered(
             is_complex = block.dtype.kind == "c"
             rank = 2 * np.isnan(values.real) + np.isnan(values.imag) if is_complex else np.isnan(values)
             ordered = np.take_along_axis(ordered, np.argsort(rank, axis=one, stable=True), one)
-        # The indices refer to the reversed line, so convert them back.
+        # The indices refer to the reversed block, so convert them back.
         return block.shape[one] - 1 - ordered if as_indices else ordered
 
     if x.dtype.hasobject:

@@ -30,11 +30,11 @@ from coterie.array._routines.masking import data_of, make, mask_of
 
 __all__ = ["apply_along_axis", "apply_over_axes", "blockwise", "map_blocks"]
 
-#: A name for each axis. Axes with the same letter correspond.
+#: A name ("letter") for each axis. Axes with the same letter are matched with each other.
 Letters = Sequence[Hashable]
-#: The arguments of a function on blocks: an `Array` or `Blocks` with its letters, or any other value with None.
+#: The arguments of a block function, as pairs: `(array, letters)` for an `Array` or `Blocks`, else `(value, None)`.
 Pairs = Sequence[tuple[Any, Letters | None]]
-#: The keyword arguments of a function on blocks.
+#: The keyword arguments of a block function.
 _Named = Mapping[str, object]
 _Chunks = Sequence[Shape]
 _Function = Callable[..., Any]
@@ -228,7 +228,7 @@ def call_blocks(
     engine. `stays_here` and `home` say where the calls run; see `BlockFunction`.
     """
     chunked = [(array, letters) for array, letters in pairs if letters is not None]
-    # Do this first, so that the numbers of blocks are checked for masked and unresolved inputs too.
+    # Compute the spans first, so that the block counts are also checked for masked and unresolved inputs.
     spans = [_spans(array, letters, out_ind, chunks) for array, letters in chunked]
     # Inputs that the engine cannot represent are converted below, and then passed to this function again.
     again = functools.partial(call_blocks, name=name, out_ind=out_ind, chunks=chunks, as_lists=as_lists)
@@ -302,7 +302,7 @@ def _after_inputs(function: _Function, pairs: Pairs, again: Callable[..., Array]
     for position, (array, letters) in enumerate(pairs):
         if letters is None or not is_unresolved(array):
             continue
-        # Count a copy, because `count()` stores the lengths in its argument, and a later computation may find others.
+        # Call `count()` on a copy. It stores the lengths in its argument, and they may differ in a later computation.
         counted = array.copy()
         if selection_of(array):
             running.count(counted)
@@ -411,7 +411,7 @@ def _collected(
 
         def keep(block: Block, _region: Region, given: list[NDArray]) -> NDArray:
             results[block] = np.asarray(call(block, given))
-            # The results are stored above, and the engine only provides the threads. Return a dummy element to it.
+            # The result is stored above, and the engine only provides the threads, so return a dummy element.
             return np.zeros((1,) * len(block), bool)
 
         adapted = calls.wrap(keep, name, dtypes, np.dtype(bool))
@@ -427,7 +427,7 @@ def _collected(
             for block, result in cluster.each_block(call, name, inputs, dtypes, blocks, engine):
                 results[block] = result
         joined: NDArray = np.block(results.tolist())
-        # Only fixed-width text needs the check in `exact`, because `astype` would silently truncate it.
+        # Use `exact` only for fixed-width text, which `astype` would silently truncate.
         is_text = dtype.kind in "SU" and not calls.is_open(dtype)
         joined = exact(joined, dtype, name) if is_text else joined.astype(dtype, copy=False)
         return joined, _chunks_of(results)
@@ -521,8 +521,8 @@ class Plan:
         chunks, drop_axis, new_axis = settings["chunks"], settings["drop_axis"], settings["new_axis"]
         self.func, self.kwargs, self.name = func, kwargs, name_of(func)
         self.enforce_ndim = settings["enforce_ndim"]
-        # As in Dask, a function asks for `block_id` or `block_info` by having a parameter of that name. The trial call
-        # passes None for them.
+        # As in Dask, `block_id` and `block_info` are passed only if the function has a parameter of that
+        # name. In the trial call, they are None.
         self._extra = {key: None for key in ("block_id", "block_info") if takes(func, key)}
         # The letter of an axis is its number counted from the end, because broadcasting aligns the last axes.
         self.pairs = [

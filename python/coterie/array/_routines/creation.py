@@ -241,7 +241,7 @@ def arange(
     start, stop, step = _with_time_unit(dtype, start, stop, step)
     if isinstance(start, np.datetime64) and not isinstance(stop, (np.datetime64, str)):
         stop = start + stop  # as in NumPy, `stop` is then a duration
-    # Let NumPy choose the dtype. Empty ranges at `start` and at `stop` give it without allocating any element.
+    # Let NumPy choose the dtype. Build empty ranges at `start` and at `stop`, so that no elements are allocated.
     kind = np.result_type(*(np.arange(*(one, one, step), dtype=dtype).dtype for one in (start, stop)))
     if kind.kind in "mM":
         return _dates(start, stop, step, kind, chunks)
@@ -254,7 +254,7 @@ def arange(
     if kind.kind in "iu":
         # This raises NumPy's error for integers that do not fit the dtype.
         np.array([start, start + step][:length], kind)
-    # As in NumPy, the step is the difference of the first two values, with the rounding errors of their dtype.
+    # As in NumPy, the step is the difference between the first two values, after they are rounded to the dtype.
     exact = np.dtype(np.float32) if kind == np.float16 else kind
     first, second = (np.asarray(value).astype(kind).astype(exact) for value in (start, start + step))
     values = elementwise.astype(_count(length, chunks, kind), exact)
@@ -325,7 +325,7 @@ def linspace(
         # Rounding may miss `stop`, so the last element is set to it, as in NumPy.
         values = elementwise.where(indices == num - 1, stop, values)
     if kind.kind in "iu":
-        # NumPy rounds down here, whereas the conversion would round negative numbers up.
+        # Round down, as NumPy does. `astype` alone would round negative numbers up.
         values = elementwise.apply(np.floor, values)
     values = elementwise.astype(values, kind)
     return (values, step) if retstep else values

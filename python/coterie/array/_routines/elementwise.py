@@ -36,8 +36,8 @@ _LOGICAL = frozenset({"logical_and", "logical_or", "logical_xor", "logical_not"}
 
 def is_operand(thing: object) -> bool:
     """Whether the operators accept an object. If not, Python tries that object's reflected operator."""
-    # Defer to objects of a higher priority, such as those of pandas and xarray, which handle other arrays themselves.
-    # NumPy's masked arrays are the exception, because they would compute this array eagerly.
+    # Defer to objects with a higher priority, such as pandas and xarray objects, which handle other arrays
+    # themselves. Do not defer to NumPy's masked arrays, because they would compute this array eagerly.
     priority = 0 if isinstance(thing, np.ma.MaskedArray) else getattr(thing, "__array_priority__", 0)
     if priority > Array.__array_priority__:
         return False
@@ -76,7 +76,7 @@ def chunks_of(arrays: Sequence[Array], shape: Sequence[int]) -> Chunks:
     chunks = []
     for axis, length in enumerate(shape, -len(shape)):
         candidates = [array.chunks[axis] for array in arrays if array.ndim >= -axis]
-        # An array that is broadcast along this axis does not affect its chunks.
+        # An array that is broadcast along this axis does not affect the result's chunks.
         chunks.append(chunking.common([parts for parts in candidates if sum(parts) == length] or [(length,)]))
     return tuple(chunks)
 
@@ -102,7 +102,7 @@ def apply(ufunc: np.ufunc, *operands: Any) -> Any:
     if is_unresolved(operands):
         pushed = push_down(functools.partial(apply, ufunc), operands, {})
         return dispatch(ufunc, *operands) if pushed is None else pushed
-    # NumPy chooses the loop, so the dtypes and errors are NumPy's. No element is computed for this.
+    # Let NumPy choose the ufunc loop, so that the dtypes and errors match NumPy's. This computes no elements.
     kinds: tuple[Any, ...] = tuple(one.dtype if isinstance(one, Array) else type(one) for one in operands)
     try:
         resolved = _resolved(ufunc, *kinds)
@@ -140,7 +140,7 @@ def _nodes(
     if name in _LOGICAL:
         resolved = (np.dtype(bool),) * len(resolved)
     nodes = [cast(array, kind) for array, kind in zip(arrays, resolved, strict=False)]
-    # The engine's loops need operands of one type, but NumPy picks two types to compare signed with unsigned integers.
+    # The engine's loops need operands of one dtype. NumPy's loops for comparing signed and unsigned integers use two.
     if ufunc.nout == 1 and None not in nodes and len(set(resolved[: ufunc.nin])) == 1:
         expression = ArrayNode.map(name, [node for node in nodes if node], list(shape))
         if expression is not None:
@@ -183,7 +183,7 @@ def cast(array: Array, dtype: DType) -> ArrayNode | None:
     """Convert an array to another type in the engine; return None if the engine lacks one of the types."""
     if array.dtype == dtype:
         return node(array)
-    # Cast only real numbers. The engine cannot tell dates from 8-byte complex numbers, and would not convert them.
+    # Cast only real numbers. Dates and 8-byte complex numbers look alike to the engine, so it would not convert them.
     if array.dtype.kind in "biuf" and dtype.kind in "biuf" and array.dtype.isnative and dtype.isnative:
         return node(array).cast(dtype.str)
     return None
@@ -382,7 +382,7 @@ def clip(
     clipped = asarray(a).copy()
     low, high = a_min if min is None else min, a_max if max is None else max
     if clipped.dtype.kind in "iu":
-        # Ignore a Python integer limit beyond the range of the dtype, because it would clip no element.
+        # Ignore a limit that is a Python integer outside the dtype's range, because it would clip nothing.
         low = None if type(low) is int and low <= np.iinfo(clipped.dtype).min else low
         high = None if type(high) is int and high >= np.iinfo(clipped.dtype).max else high
     # Apply the lower limit first, so that the upper limit wins if it is below the lower one, as in NumPy.

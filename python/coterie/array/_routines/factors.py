@@ -15,8 +15,8 @@ from coterie.array._routines.products import one_thread
 # The column counts for which Cholesky-QR is faster than Householder reflections. With fewer columns,
 # reflections are cheap. With more, LAPACK applies them as matrix products.
 _COLUMNS = range(4, 129)
-# The maximum norm of a column of R's inverse, with the piece's columns scaled to norm 1. The error of a product with
-# the inverse grows with this norm. Up to this limit, the error is at most about twice that of Householder reflections.
+# The maximum column norm of R's inverse, after the piece's columns are scaled to norm 1. Multiplying by the inverse
+# causes an error that grows with this norm. Up to this limit, it is at most about twice the Householder error.
 _GROWTH = 100
 # The minimum sum of squares in a column. It is far above the range where products underflow.
 _LEAST_SQUARES = 1e-250

@@ -18,8 +18,8 @@ from coterie.array._routines.elementwise import apply, astype
 
 __all__ = ["groupby_reduce"]
 
-# For each reduction: the ufunc that combines two elements, and its identity. The identity of min and max is the
-# greatest or least value of the dtype, so the table has only its sign.
+# For each reduction: the ufunc that combines two elements, and its identity. For min and max, the identity is
+# the greatest or least value of the dtype, so the table stores only the sign of that value.
 _FOLDS: dict[str, tuple[np.ufunc, float]] = {
     "all": (np.logical_and, 1),
     "any": (np.logical_or, 0),
@@ -30,7 +30,7 @@ _FOLDS: dict[str, tuple[np.ufunc, float]] = {
 }
 _SKIPPING_NAN = ("nanmax", "nanmean", "nanmin", "nanprod", "nanstd", "nansum", "nanvar")
 _NAMES = (*_FOLDS, "count", "mean", "std", "var", *_SKIPPING_NAN)
-# For complex numbers, durations and dates, the reductions that are supported besides "count".
+# The reductions that complex numbers, durations and dates support, in addition to "count".
 _POSSIBLE = {
     "c": ("all", "any", "mean", "prod", "std", "sum", "var"),
     "m": ("max", "mean", "min", "sum"),
@@ -105,8 +105,8 @@ def _numbered(labels: NDArray, expected: ArrayLike | None) -> tuple[NDArray, NDA
     groups = np.asarray(expected)
     if len(np.unique(groups)) < len(groups) or not len(groups):
         raise ValueError("expected_groups= must have labels that all differ")
-    # The groups keep the caller's order. For an unexpected label, the search finds a neighbour, which the
-    # comparison below rejects.
+    # The groups keep the caller's order. If a label is not in `groups`, `searchsorted` finds a neighbouring
+    # group, and the comparison below rejects it.
     order = np.argsort(groups)
     positions = order[np.minimum(np.searchsorted(groups, labels, sorter=order), len(groups) - 1)]
     codes[known] = np.where(groups[positions] == labels, positions, -1)
@@ -165,7 +165,7 @@ class _Groups:
             return sizes
         reduced = self._fold("min" if name == "mean" else name, ticks, known)
         if name == "mean":
-            # Average the offsets from the minimum, because floats would round the dates themselves.
+            # Average the offsets from the minimum, because the dates themselves would lose precision as floats.
             offsets = ticks - indexing.take(reduced, np.maximum(self._codes, 0), -1)
             reduced += astype(self._mean(offsets, apply(np.maximum, sizes, 1), known), np.int64)
         is_time = sizes >= (0 if name == "sum" else 1)
@@ -222,7 +222,7 @@ def group_runs(x: Array, axis: int, codes: NDArray) -> tuple[list[int], list[tup
     codes = codes[known]
     if x.size <= calls.PIECE or not known.size or np.any(codes[1:] < codes[:-1]):
         return None
-    # Each block begins with the group of the first element after a cut.
+    # Move each cut back to the start of the group that contains the first element after the cut.
     cuts = calls.block_cuts(x)[axis]
     firsts = np.unique(codes[np.minimum(np.searchsorted(known, cuts[:-1]), len(known) - 1)])
     bounds = [*known[np.searchsorted(codes, firsts)].tolist(), int(known[-1]) + 1]

@@ -207,7 +207,7 @@ def apply_gufunc(
     if len(dtypes) != len(outputs) or (several and each is not given):
         raise ValueError(f"{signature!r} has {len(outputs)} results, but there are dtypes for {len(dtypes)}")
     loops = max(counts, default=0)
-    # Loop axes are numbered from the last one, where broadcasting aligns them. Core axes use their names.
+    # Number the loop axes from the end, because broadcasting aligns the last axes. Core axes use their names.
     pairs = [(x, (*range(n)[::-1], *names)) for x, n, names in zip(arrays, counts, inner, strict=True)]
     # Each core axis becomes a single chunk. Rechunking costs nothing here, so `allow_rechunk` is not needed.
     lengths = lengths_of(pairs, align=True)
@@ -239,7 +239,7 @@ def apply_gufunc(
         return fitting(result[number] if several else result, of_block(chunks[number], block), label, _REMEDY)
 
     results = []
-    # A call of the engine has a single result, so the function runs once for each output.
+    # The engine supports only one result per call, so the function runs once for each output.
     for number, (out_ind, core_axes, dtype) in enumerate(zip(out_inds, output_axes, dtypes, strict=True)):
         function = functools.partial(call, number)
         one = call_blocks(function, label, inputs, out_ind, chunks[number], dtype, kwargs=kwargs)

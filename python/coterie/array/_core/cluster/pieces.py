@@ -61,7 +61,7 @@ class Request(NamedTuple):
     slot: int
 
 
-#: Lets a task request elements of a step, and returns their slot.
+#: Requests some elements of a step on behalf of a task, and returns the slot that will hold them.
 Ask = Callable[[Step, Job, Selection], int]
 
 
@@ -137,8 +137,8 @@ class Writer:
         step = self._step
         old = step.inputs[0].shape
         read, made = list(ix.everything(old)), list(ix.everything(step.shape))
-        # Each group of axes that the reshape merges or splits is treated as one flat axis. `flat` holds how many of its
-        # elements are read, and `kept` says which of those elements form the wanted rows in the new shape.
+        # Treat each group of merged or split axes as one flat axis. For each group, `flat` holds the number of
+        # elements that are read, and `kept` holds the range of them that forms the wanted rows in the new shape.
         flat: list[int] = []
         kept: list[Indices] = []
         for before, after in groups(old, step.shape):

@@ -32,12 +32,12 @@ from coterie.exceptions import ConfigError
 
 # The most pieces that one task reads in a shuffle, or merges in a reduction.
 FAN = 32
-# A size threshold in bytes. A smaller piece is sent whole to each task that needs part of it. A function is
-# copied into each task if all the copies together do not exceed this size.
+# A size threshold in bytes. A piece below this size is sent whole to each task that needs part of it. A
+# function is copied into each task if the total size of the copies does not exceed the threshold.
 SMALL = 1 << 18
-# The most bytes that a worker is expected to hold. A source that needs more is read again instead of kept.
+# The most bytes that a worker is expected to hold. A source that does not fit is not kept, but read again.
 _HELD = 2 << 30
-# A step gets tasks of its own if the requesting tasks need more than this many separate parts of it, on average.
+# A step gets its own tasks if, on average, each task that reads it requests more than this many separate parts.
 _PARTS = 16
 # Merging the pieces of these reductions needs the result of a second reduction, too.
 _ALSO = {"deviations": "sum", "where_minimum": "minimum", "where_maximum": "maximum"}
@@ -125,7 +125,7 @@ class Plan:
                 "Compute on this machine, or let the function open files and connections itself"
             ) from error
         size = size_of(parcel)
-        # With few tasks, avoid a shared input, because Dask would run them all on the worker that holds the input.
+        # If there are few tasks, avoid a shared input. Dask would run all of them on the worker that holds it.
         is_few = size <= SMALL and tasks <= 2 * self._steps.workers
         return parcel if is_few or size * tasks <= SMALL else Shared(parcel)
 
@@ -135,7 +135,7 @@ class Plan:
             return True
         largest = math.prod(max(np.diff(cuts).tolist()) for cuts in step.grid)
         most = max(ix.volume(request.selection) for request in requests)
-        # One request would leave the work of several pieces to a single worker.
+        # Check whether one request is so large that a single worker would do the work of several pieces.
         is_wide = most > 2 * largest and most / step.size * self._steps.pieces(step.stored) > 3
         if is_wide and not isinstance(step.operation, Memory):
             return True
@@ -157,7 +157,7 @@ class Plan:
         if not (step.is_source or isinstance(operation, (Fold, Scan)) or is_large_memory):
             return False
         done = [computed(step, request.selection) for request in requests]
-        # Compare the computed elements with the smallest box that contains them all.
+        # Estimate the repeated work: divide the number of computed elements by the volume of their bounding box.
         axes = zip(*done, strict=True)
         hull = math.prod(int(max(one[-1] for one in axis) - min(one[0] for one in axis)) + 1 for axis in axes)
         repeats = sum(map(ix.volume, done)) / hull
@@ -220,7 +220,7 @@ class Plan:
                 parts = (len(bounds) - 1) ** (1 - share) * (len(cuts) - 1) ** share
                 grid.append(steps.spaced(max(bounds, cuts, key=len), parts))
             before = [ix.volume(tuple(map(ix.blocks, grid, one.selection))) for one in wide]
-            # An extra stage gains nothing if all tasks read everything, or read scattered rows.
+            # An extra stage does not help if every task reads the whole array, or if the tasks read scattered rows.
             if 2 * max(before) > widest or 4 * steps.count(grid) < steps.count(step.grid):
                 return requests
             narrow = [one for one, count in zip(requests, counts, strict=True) if count <= FAN]
@@ -235,8 +235,8 @@ class Plan:
     def _rank(self, step: Step, ranks: Ranks, values: Step, requests: list[Request]) -> None:
         name = step.name
         pieces = [self.task(values.name, [(values, box)], numbers) for box in steps.boxes(values.grid)]
-        # A larger sample gives tighter bounds, with fewer elements to collect between them. This fraction
-        # makes the sample about as large as those elements, which keeps the total transfer small.
+        # A larger sample gives tighter bounds, so fewer elements between the bounds have to be collected. This
+        # fraction makes the sample about as large as the collected set, which keeps the total transfer small.
         share = min(5 / values.size ** (1 / 3), 1)
         samples = [Task(f"{name} sample", draw, one, share, seed) for seed, one in enumerate(pieces)]
         bounds = Task(f"{name} bounds", find_bounds, samples, ranks)
@@ -312,7 +312,7 @@ def _joined(step: Step, requests: list[Request]) -> list[Request]:
         for selection, members in sets:
             joined.append(Request(job, selection, job.slot()) if len(members) > 1 else members[0])
             for member in members if len(members) > 1 else ():
-                # Add 0.5 to the order, so that this view runs after the step's own instructions, which are added later.
+                # Add 0.5 so that this view sorts after the step's own instructions, although they are added later.
                 view = selecting(joined[-1].slot, ix.within(selection, member.selection))
                 job.program.add(step.number + 0.5, member.slot, view)
     return joined

@@ -49,7 +49,7 @@ class Gathered(NamedTuple):
 class Elastic(NamedTuple):
     """A call of an elementwise function or, if it has no inputs, a read from a source."""
 
-    #: The pickle of the call's function, name and cuts, or the index of that pickle among the task's inputs.
+    #: The call's pickled function, name and cuts. An int is the index of the task input that holds this pickle.
     pickled: Parcel | int
     inputs: list[int]
     shape: list[int]
@@ -180,7 +180,7 @@ def state(
     if name == "deviations":
         return [*arrays, np.asarray(float(np.prod([len(selection[axis]) for axis in axes])))]
     if name.startswith("where"):
-        # The index is a flat position along the reduced axes. Make it relative to the whole array instead of the piece.
+        # The index is a flat position along the piece's reduced axes. Convert it to a position in the whole array.
         inner = np.unravel_index(arrays[0].ravel(), [len(selection[axis]) for axis in axes])
         outer = [selection[axis][0] + one for axis, one in zip(axes, inner, strict=True)]
         index = np.ravel_multi_index(outer, [shape[axis] for axis in axes])

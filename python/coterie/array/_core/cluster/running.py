@@ -37,12 +37,12 @@ from coterie.array._core.types import Chunks, DType, NDArray
 if TYPE_CHECKING:
     from distributed import Future
 
-#: An expression is computed in this process if each of its arrays has fewer elements than this, and it has no
-#: functions to send.
+#: An expression is computed in this process if each of its arrays has fewer elements than this, and no
+#: function would have to be sent to the workers.
 FEW = 1 << 18
 #: Fetching more than this many bytes of intermediate data from a cluster causes a warning.
 PULLED = 1 << 26
-# The number of workers for which work is divided if the cluster is not known.
+# The number of workers to plan for when the cluster is not known.
 _ANY_SIZE = 8
 # A task handles up to `_JOINED` pieces, as long as each worker still gets `_TASKS_PER_WORKER` tasks.
 _TASKS_PER_WORKER, _JOINED = 32, 32
@@ -93,7 +93,7 @@ def compute(
         except UnpicklableError:
             if not is_small:
                 raise
-    # Unlike `nodes`, the rebuilt expressions do not run the nested computations again.
+    # Use `rebuilt` instead of `nodes`, because `nodes` would run the nested computations again.
     return array_compute([rebuilt[slot] for slot in results], 0)
 
 
@@ -275,8 +275,8 @@ def _partly_here(
     border = [slot for slot in sorted(needed - here) if not nodes[slot].is_memory]
     size = sum(parsed[slot].size * parsed[slot].itemsize for slot in border)
     if engine.is_local and size > 10 * steps.PIECE:
-        # Use this process's threads instead of the local pool. They run on the same CPUs and need little
-        # memory, whereas the pool would keep all these inputs in this process.
+        # Use this process's threads instead of the local pool. The threads run on the same CPUs and need
+        # little memory. With the pool, this process would have to hold all these inputs.
         return array_compute([nodes[slot] for slot in results], engine.size)
     try:
         kept = persist([nodes[slot] for slot in border], engine, progress)

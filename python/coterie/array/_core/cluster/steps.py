@@ -39,7 +39,7 @@ from coterie.array._core.expressions import (
 from coterie.array._core.homes import Persisted
 from coterie.array._core.types import Span
 
-#: For each axis the start of each piece, and the end of the last one.
+#: The piece boundaries along each axis: the start of every piece, followed by the end of the last one.
 Grid = list[list[int]]
 
 #: `PIECE` is the number of bytes that a task usually works on. `LEAST` is the minimum that is worth a task.
@@ -59,7 +59,7 @@ class Step:
     inputs: list[Step]
     shape: list[int]
     dtype: str
-    #: The name of its tasks on a dashboard.
+    #: The name that a dashboard shows for this step's tasks.
     name: str
     number: int = 0
     grid: Grid = field(default_factory=list)
@@ -223,7 +223,7 @@ class Steps:
             step.stored, step.grid = share * main.stored, _followed(step, main)
         if isinstance(operation, Call) and not operation.is_elastic:
             allowed = [sorted(set(cuts)) for cuts in operation.cuts]
-            # A function may take arbitrarily long, so if there are only a few blocks, each is worth its own task.
+            # The function may be slow, so if there are only a few blocks, each block is worth a separate task.
             busy = min(count(operation.cuts), _PIECES_PER_WORKER * self.workers) * LEAST
             if count(operation.cuts) == 1:
                 # One task computes the block, and the others receive its result.
@@ -245,7 +245,7 @@ def parsed(operations: Sequence[Operation]) -> tuple[list[Step], list[ArrayNode]
         nodes.append(node := operation.build(nodes))
         inputs = [steps[slot] for slot in inputs_of(operation)]
         name, shape = _name_and_shape(operation, inputs)
-        # A view, a reshape or a cast takes its input's name, which tells more on a dashboard.
+        # A view, a reshape or a cast takes its input's name, which is more informative on a dashboard.
         name = inputs[0].name if name in ("view", "reshape", "cast") and inputs else name
         steps.append(Step(operation, inputs, shape, node.kind, name, len(steps), node=node))
     return steps, nodes
