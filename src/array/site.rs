@@ -1,4 +1,4 @@
-//! The functions that a pass calls, and where it reads their results.
+//! Call sites: the functions that a pass calls, and how the pass locates their results.
 //!
 //! | function | is called for |
 //! |---|---|
@@ -23,13 +23,13 @@ use super::run::{ComputeError, Result};
 /// A function's result for one box.
 pub(super) struct SiteResult {
     pub(super) memory: ElementMemory,
-    /// Where the box reads the result.
+    /// Maps positions in the box to locations in `memory`.
     pub(super) address: Address,
 }
 
 impl SiteResult {
-    /// Wraps a block that covers `region` of a function's result. The pass has `ndim` axes, and reads the result at
-    /// `axes`.
+    /// Wraps a block that covers `region` of a function's result. The pass has `ndim` axes, and `axes` maps its
+    /// positions to indices in the result.
     pub(super) fn new(block: Block, axes: &[Axis], region: &Bounds, ndim: usize) -> Self {
         let mut address = Address::new(axes, &block.memory.strides, ndim);
         // The pass indexes the whole array, but the block begins at `region`, so subtract the offset of `region`.
@@ -37,7 +37,7 @@ impl SiteResult {
         Self { memory: block.memory, address }
     }
 
-    /// Like `new`, for a block whose axes are those of the pass. `region` is the box from [`CallSite::narrowed`].
+    /// Like `new`, but the block has the same axes as the pass. `region` comes from [`CallSite::narrowed`].
     pub(super) fn of_box(block: Block, axes: &[Axis], region: &Bounds) -> Self {
         let mut in_box = identity(region.len());
         for dim in (0..region.len()).filter(|dim| !varies(axes, *dim)) {
@@ -47,12 +47,12 @@ impl SiteResult {
     }
 }
 
-/// The results of a piece's functions for one box, keyed by site index.
+/// The results of all function calls that a [`ProgramPiece`] makes for one box, keyed by site index.
 pub(super) type SiteResults = BTreeMap<usize, SiteResult>;
 
 /// The inputs of a function.
 pub(super) enum SiteInputs {
-    /// Programs over the same box, which may read the results of earlier functions.
+    /// One program per input, run over the same box. The programs may read the results of earlier functions.
     Elementwise(Vec<Program>),
     /// The inputs of a source or a block function, shared by all its sites.
     Chunks(Arc<ChunkedArray>),
@@ -61,7 +61,7 @@ pub(super) enum SiteInputs {
 /// A function whose result a program reads.
 pub(super) struct CallSite {
     pub(super) node: Expression,
-    /// Where the box reads the result.
+    /// Maps positions in the box to indices in the function's result.
     pub(super) axes: Vec<Axis>,
     /// The part of the box that reads the result.
     pub(super) within: Region,
@@ -94,7 +94,7 @@ impl ProgramPiece {
         parts.filter(|(_, _, part)| count(part) > 0)
     }
 
-    /// Calls the functions whose results a box reads.
+    /// Calls each function whose result is needed for the box `region`.
     pub(super) fn call_sites(&self, region: &Bounds, reader: ChunkReader<'_>) -> Result<SiteResults> {
         let mut results = SiteResults::new();
         for (number, site, part) in self.sites_in(region) {
@@ -112,13 +112,13 @@ impl ProgramPiece {
     }
 }
 
-/// Whether any of the indices in `axes` depends on the axis `dim` of the reading box.
+/// Whether any index in `axes` varies along axis `dim` of the box.
 fn varies(axes: &[Axis], dim: usize) -> bool {
     axes.iter().any(|axis| axis.dim() == Some(dim))
 }
 
 impl CallSite {
-    /// Returns `region`, narrowed to one element along each axis on which the result does not depend.
+    /// Shrinks `region` to length 1 along each axis that does not affect the result.
     fn narrowed(&self, region: &Bounds) -> Region {
         let end = |dim: usize| if varies(&self.axes, dim) { region[dim].end } else { region[dim].start + 1 };
         (0..region.len()).map(|dim| region[dim].start..end(dim)).collect()
@@ -130,7 +130,7 @@ impl CallSite {
         Some((array, array.reading(&self.axes, &self.narrowed(region))))
     }
 
-    /// Returns the bytes of an elementwise function's result, and the bytes of the inputs that are computed for it.
+    /// Returns the size in bytes of an elementwise function's result, and of the inputs that must be computed for it.
     pub(super) fn elementwise_bytes(&self, region: &Bounds) -> [usize; 2] {
         let SiteInputs::Elementwise(programs) = &self.inputs else { return [0, 0] };
         let count = count(&self.narrowed(region));
@@ -157,8 +157,8 @@ impl CallSite {
     }
 }
 
-/// Computes a box of the programs' only result. With `may_borrow`, elements that are already in memory are
-/// not copied.
+/// Evaluates the programs over `region`, into one block. Each program must have a single result. With
+/// `may_borrow`, elements that are already in memory are not copied.
 pub(super) fn filled(
     programs: &[Program],
     region: &Bounds,
@@ -202,7 +202,7 @@ impl Program {
         (is_stored && self.results == [value]).then_some(source)
     }
 
-    /// Returns a box of the program's only result without a copy, if the program does nothing but read it.
+    /// Returns `region` of the program's single result without copying, if the program only loads stored elements.
     fn borrowed(&self, region: &Bounds, dtype: DType, results: &SiteResults) -> Option<Block> {
         let (memory, address) = match self.source()? {
             LeafSource::Memory(memory) => (memory, &self.leaves[0].address),

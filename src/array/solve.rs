@@ -1,8 +1,9 @@
 //! The scheduler: it divides expressions into passes over memory, and runs the passes in order.
 //!
 //! Elementwise operations share one pass, however many there are. A reduction ends a pass, and all
-//! expressions that need its result are computed in later ones. Reductions of the same boxes share a
-//! pass. If functions are called, the whole computation is rehearsed first: see [`super::schedule`].
+//! expressions that need its result are computed in later passes. Reductions over the same boxes share a pass.
+//! If the expressions call users' functions, the scheduler first does a dry run of the whole computation: see
+//! [`super::schedule`].
 
 #![forbid(unsafe_code)]
 
@@ -32,10 +33,10 @@ use super::spill::buffer_in_file;
 use super::split::split;
 use super::workers::{watched, with_deep_stack};
 
-/// The resources and the observer of a computation.
+/// A computation's resource limits and progress observer.
 #[derive(Clone, Copy)]
 pub struct SolveSettings<'a> {
-    /// The number of threads. With 0, everything runs on the calling thread, including functions.
+    /// The number of threads. With 0, all work runs on the calling thread, including users' functions.
     pub threads: usize,
     /// The number of threads for passes that read remote sources. Applies only if it exceeds `threads`.
     pub remote_threads: usize,
@@ -53,7 +54,7 @@ impl Default for SolveSettings<'_> {
     }
 }
 
-/// Computes expressions together, so that inputs which they share are read only once.
+/// Computes expressions together, so that shared inputs are read only once.
 pub fn compute(roots: &[Expression], settings: SolveSettings<'_>) -> Result<Vec<Block>> {
     with_plan(roots, settings, |plan, settings| {
         let mut schedule = Schedule::default();
@@ -80,7 +81,7 @@ pub fn explain(roots: &[Expression]) -> Result<String> {
     })
 }
 
-/// Plans a computation, and calls `body` with the plan, on a stack that is deep enough for it.
+/// Plans a computation, and passes the plan to `body`. Both run on a stack large enough for the expressions.
 fn with_plan<T: Send>(
     roots: &[Expression],
     settings: SolveSettings<'_>,
@@ -89,7 +90,7 @@ fn with_plan<T: Send>(
     let roots = with_loops(roots);
     let depth = roots.iter().map(|root| root.depth).max().unwrap_or(0);
     with_deep_stack(depth, settings.watch, |watch| {
-        // Optional intermediate results may have at most `room` bytes, so that the required ones still fit.
+        // Limit optional intermediate results to `room` bytes, so that the required results still fit in memory.
         let room = (settings.limit.unwrap_or(usize::MAX) / 2).min(machine_memory() / 8);
         let roots = split(&deduplicated(&roots), room);
         body(&Plan::new(&roots, room, true), SolveSettings { watch, ..settings })
@@ -105,14 +106,14 @@ struct Solver<'a> {
     is_rehearsal: bool,
     schedule: Schedule,
     grids: Grids,
-    /// The pending passes that call functions. They run together, and fill `batch_results`. `arrays` holds the
-    /// sources and block functions that they read.
+    /// The pending passes that call functions. They run together, and write their output to `batch_results`.
+    /// `arrays` holds the sources and block functions that these passes read.
     batch: Vec<Pass>,
     batch_results: Vec<(*const ExpressionNode, ElementMemory)>,
     arrays: ChunkedArrays,
     /// For [`explain`], a description of each pass.
     notes: Option<Vec<String>>,
-    /// The final results that are still to be computed in memory, with the bytes that each will need.
+    /// Maps each final result that has yet to be computed in memory to its size in bytes.
     results: BTreeMap<*const ExpressionNode, usize>,
     /// The expressions whose results are stored in files.
     in_files: BTreeSet<*const ExpressionNode>,
@@ -161,7 +162,7 @@ impl<'a> Solver<'a> {
 
     /// Computes expressions whose inputs are all ready.
     fn level(&mut self, results: &[Expression]) -> Result<()> {
-        // Expressions share a pass if they have one shape and read the same chunks in the same way.
+        // Expressions share a pass if they have the same shape and read the same chunks in the same way.
         let mut passes: Vec<Vec<Expression>> = Vec::new();
         let mut numbers = BTreeMap::new();
         for node in results {
@@ -312,7 +313,7 @@ impl<'a> Solver<'a> {
         bytes > left / 2 || bytes >= 1 << 16 && left - bytes < budget.total() / 4
     }
 
-    /// Reserves memory in the budget for a reduction's merged cells, or stores them in a file.
+    /// Counts a reduction's merged cells (its accumulators) against the memory budget, or stores them in a file.
     fn place_cells(&self, folding: &mut Folding, node: &Expression) -> Result<()> {
         let bytes = node.size() * folding.loops.planes * 8;
         let cells = folding.cells.get_mut().unwrap_or_else(PoisonError::into_inner);
@@ -339,7 +340,7 @@ impl<'a> Solver<'a> {
         } else {
             self.reserve(node, &what)?;
         }
-        // A rehearsal counts the memory against its budget, but does not allocate it.
+        // A dry run counts the memory against its budget, but does not allocate it.
         let buffer = Buffer::new(if self.is_rehearsal { 0 } else { bytes });
         buffer.map(Arc::new).ok_or_else(|| ComputeError::no_memory(bytes, &what))
     }
@@ -371,7 +372,7 @@ impl<'a> Solver<'a> {
     fn replace_by_copy(&mut self, memory: &mut ElementMemory, node: &Expression) -> Result<Option<Reserved>> {
         let copied = ExpressionNode::memory(memory.clone(), node.shape.clone(), node.dtype);
         self.one(&copied)?;
-        // Remove the entries of `copied`, because it is dropped on return, and another node may get its address.
+        // `copied` is dropped on return, and another node may reuse its address. So remove its map entries now.
         let address = Arc::as_ptr(&copied);
         *memory = self.done.remove(&address).ok_or(ComputeError::Internal("a copy was not made"))?;
         Ok(self.reserved.remove(&address))
@@ -382,7 +383,7 @@ impl<'a> Solver<'a> {
         let name = &call.name;
         let is_result = self.results.remove(&Arc::as_ptr(node)).is_some();
         // A function may overwrite the copy of its last input, and return that copy. If the copy is in a file, the
-        // result needs no memory. For such a function, the reservation is therefore decided after the call.
+        // result needs no memory. So wait until such a function returns before deciding whether to reserve memory.
         let has_same_shape = node.inputs.last().is_some_and(|input| input.shape == node.shape);
         let may_overwrite = !is_result && !call.borrows && has_same_shape;
         if !may_overwrite {
@@ -444,8 +445,8 @@ impl<'a> Solver<'a> {
         let none_reduced = vec![false; node.shape.len()];
         let mut piece = self.piece(&node.inputs)?;
         if !piece.sites.is_empty() {
-            // Functions return their results block by block, but the sums run through all blocks. So the
-            // elements are written first, and then replaced by their sums.
+            // Functions return their results block by block, but a running sum spans all blocks. So first write
+            // the elements to `output`, and then replace them with their running sums.
             let cuts = clipped(self.cuts(&piece, &node.inputs, &none_reduced), &region);
             let pass = Pass { piece, cuts, sinks: vec![Sink::Write(Arc::clone(&output))] };
             self.note(&pass, &node.inputs);
@@ -455,8 +456,8 @@ impl<'a> Solver<'a> {
             piece = self.piece(&[written])?;
         }
 
-        // If there are too few independent lines to keep all threads busy, divide `axis` itself. A first pass then
-        // computes the total of each piece, and a second pass starts each piece from the totals before it.
+        // If there are too few independent lines to keep all threads busy, divide `axis` itself into pieces. The first
+        // pass computes each piece's total. The second pass starts each piece from the total of the earlier pieces.
         let is_cut = node.size() / node.shape[axis].max(1) < 64;
         let cuts = if is_cut {
             cuts(&piece, &(0..node.shape.len()).map(|dim| dim != axis).collect::<Vec<_>>(), None, ROW)

@@ -1,4 +1,4 @@
-//! Sorting lines of 64-bit numbers, for CPUs on which NumPy's sort is slow.
+//! Sorts rows of 64-bit numbers. It is meant for CPUs on which NumPy's sort is slow.
 
 #![forbid(unsafe_code)]
 
@@ -6,10 +6,10 @@ use super::dtype::DType;
 
 const SIGN: u64 = 1 << 63;
 
-/// Sorts each line of `length` numbers, which are given as their bits. As in NumPy, nan comes last.
+/// Sorts each row of `length` numbers. `words` holds their bit patterns. As in NumPy, NaN comes last.
 ///
 /// # Panics
-/// If `length` is 0, or the numbers do not have 64 bits.
+/// If `length` is 0, or `dtype` is not a 64-bit number type.
 pub fn sort_lines(words: &mut [u64], length: usize, dtype: DType) {
     for line in words.chunks_mut(length) {
         match dtype {

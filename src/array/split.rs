@@ -22,7 +22,7 @@ use super::rewrite;
 use super::run::Result;
 use super::solve::{SolveSettings, compute};
 
-/// The number of elements in a block, if the shape allows it.
+/// The target number of elements in a block. Not every shape allows exactly this size.
 const BLOCK: usize = 1 << 19;
 
 /// Replaces large operations with functions on blocks. This applies to reshapes and running sums of more than `room`
@@ -51,8 +51,8 @@ pub(super) fn split(roots: &[Expression], room: usize) -> Vec<Expression> {
     })
 }
 
-/// Returns an expression as a function on the blocks of its own grid. Each block is then computed once, when
-/// it is needed, and can be read in any order.
+/// Wraps `node` in a block function that uses the node's own grid. Each block is then computed once, on
+/// demand, and the blocks can be read in any order.
 pub(super) fn in_blocks(node: &Expression) -> Option<Expression> {
     let cuts = block_grid(node)?;
     Some(blockwise("shared steps", node, cuts, same_blocks(node), |_, inputs| Some(Arc::clone(&inputs[0]))))
@@ -72,7 +72,7 @@ pub fn compute_block(expression: Expression) -> Result<Block> {
     Ok(compute(&[expression], SolveSettings::default())?.remove(0))
 }
 
-/// A function on blocks that the engine computes itself: a closure that builds the block's expression.
+/// A block function that the engine evaluates itself. The closure builds the expression for each block.
 struct EngineFunction<F>(F);
 
 impl<F: Fn(Vec<usize>, &[Expression]) -> Option<Expression> + Send + Sync + 'static> BlockFunction
@@ -85,11 +85,11 @@ impl<F: Fn(Vec<usize>, &[Expression]) -> Option<Expression> + Send + Sync + 'sta
     }
 }
 
-/// An input of a function, and for each of its axes the part that a block needs.
+/// A function's input, paired with the span that a block needs along each of the input's axes.
 type FunctionInput = (Expression, Vec<AxisSpan>);
 
-/// Returns an array with the type of `node` that is computed in the blocks of `cuts`. `build` receives the shape of
-/// a block and its inputs, and returns the block as an expression.
+/// Returns an array that is computed block by block, on the grid `cuts`. It has the element type of `node`.
+/// `build` receives a block's shape and inputs, and returns the block as an expression.
 fn blockwise(
     name: &str,
     node: &Expression,
@@ -112,13 +112,13 @@ fn along(node: &Expression, axis: usize, cuts: Vec<usize>) -> Cuts {
     all
 }
 
-/// Returns a single input, from which each block reads its own box.
+/// Returns an input list with just `input`. Each block of the result reads the matching region of `input`.
 fn same_blocks(input: &Expression) -> Vec<FunctionInput> {
     vec![(Arc::clone(input), (0..input.shape.len()).map(AxisSpan::Same).collect())]
 }
 
-/// Returns an input for blocks along the result's `axis`. Each block reads one of `ranges` along the input's axis
-/// `at`, and the full length of all other axes.
+/// Describes an input of a function whose result is split into blocks along `axis`. Block `i` reads `ranges[i]`
+/// along the input's axis `at`, and the full length of all other axes.
 fn input(expression: &Expression, at: usize, axis: usize, ranges: Vec<Range<usize>>) -> FunctionInput {
     let mut spans = vec![AxisSpan::All; expression.shape.len()];
     spans[at] = AxisSpan::Ranges(axis, ranges.into());
@@ -131,7 +131,7 @@ pub fn cuts(input: &Expression, axis: usize, length: usize, unit: usize) -> Vec<
     let (end, length) = (input.shape[axis], length.next_multiple_of(unit));
     let mut cuts = grid(input).map(|mut grid| grid.swap_remove(axis)).unwrap_or_default();
     cuts.retain(|cut| cut.is_multiple_of(unit) || *cut == end);
-    // Ignore the chunks if their usable boundaries are far apart, because the blocks could become arbitrarily large.
+    // Ignore the chunks if their usable boundaries are far apart. Otherwise a block could be arbitrarily large.
     if cuts.is_empty() || cuts.windows(2).any(|pair| pair[1] - pair[0] > 4 * length) {
         return (0..end).step_by(length).chain([end]).collect();
     }
@@ -143,13 +143,13 @@ fn ranges(cuts: &[usize]) -> Vec<Range<usize>> {
     cuts.windows(2).map(|pair| pair[0]..pair[1]).collect()
 }
 
-/// Splits a reshape into blocks along the first axis of each shape. The cuts are chosen so that each old
-/// block holds the same elements as one new block.
+/// Splits a reshape into blocks along the first axis of each shape. The cuts are chosen so that each input
+/// block holds the same elements as one output block.
 fn reshape(node: &Expression, below: &Expression) -> Option<Expression> {
     let first = |shape: &[usize]| shape.iter().position(|length| *length > 1);
     let (from, to) = (first(&below.shape)?, first(&node.shape)?);
     let (row, new_row) = (node.size() / below.shape[from], node.size() / node.shape[to]);
-    // Each block ends where a row ends in both shapes.
+    // Each cut must fall on a row boundary in both shapes.
     let old = cuts(below, from, BLOCK.div_ceil(row), new_row / common_divisor(row, new_row));
     let new = along(node, to, old.iter().map(|cut| cut * row / new_row).collect());
     let inputs = vec![input(below, from, to, ranges(&old))];
@@ -180,7 +180,7 @@ fn common_divisor(a: usize, b: usize) -> usize {
 
 fn scan(node: &Expression, fold: Fold, below: &Expression, axis: usize) -> Option<Expression> {
     let sums_of = move |_: Vec<usize>, inputs: &[Expression]| ExpressionNode::scan(fold, &inputs[0], axis);
-    // Blocks with whole lines along the axis are independent of each other.
+    // Blocks that span the full length of `axis` are independent of each other.
     if let Some(cuts) = block_grid(below).filter(|cuts| cuts[axis].len() == 2) {
         return Some(blockwise("running sums", node, cuts, same_blocks(below), sums_of));
     }
@@ -190,11 +190,11 @@ fn scan(node: &Expression, fold: Fold, below: &Expression, axis: usize) -> Optio
         return Some(blockwise("running sums", node, along(node, other, cuts), inputs, sums_of));
     }
     let lanes = node.size() / node.shape[axis];
-    // Blocks are at least as long as the square root of the axis length, so that the totals of all blocks together are
+    // Make each block at least as long as the square root of the axis length. The array of block totals is then
     // no larger than about one block.
     let cuts = cuts(below, axis, BLOCK.div_ceil(lanes).max(node.shape[axis].isqrt()), 1);
     let blocks = ranges(&cuts);
-    // A single block would get its inputs whole, and so would get its own total instead of an empty input.
+    // A lone block would be given whole inputs, so it would wrongly receive its own total as a starting value.
     if blocks.len() < 2 {
         return None;
     }

@@ -1,10 +1,10 @@
-//! Macros that compile loops for several CPUs and element types, and choose among them.
+//! Macros that compile a loop for several CPUs and element types, and select the right version.
 
 /// Defines a function that returns a loop. On x86-64 the loop is compiled with and without AVX2, FMA and
 /// BMI2, and the function returns the version that fits the CPU.
 ///
-/// The function takes closures without captures. `$loop` gets a [`LoopCall`](super::kernel::LoopCall) and
-/// these closures.
+/// The function's arguments must be non-capturing closures. `$loop` is called with a
+/// [`LoopCall`](super::kernel::LoopCall) and these closures.
 macro_rules! compiled_twice {
     ($(#[$doc:meta])* $pick:ident, $loop:ident, <$($type:ident),*>, ($($closure:ident: $bound:path),*)) => {
         $(#[$doc])*
@@ -16,7 +16,7 @@ macro_rules! compiled_twice {
                     inputs: &[Operand], outputs: &[*mut u8], count: usize,
                 ) {
                     let call = LoopCall { inputs, outputs, count, is_modern: true };
-                    // SAFETY: as the caller promises; closures without captures have no size.
+                    // SAFETY: the caller upholds the loop's contract, and non-capturing closures are zero-sized.
                     unsafe { $loop::<$($type),*>(call, $(zero_sized::<$closure>()),*) }
                 }
                 if is_modern() {
@@ -28,7 +28,7 @@ macro_rules! compiled_twice {
             ) {
                 // Every 64-bit ARM CPU has vector instructions and FMA.
                 let call = LoopCall { inputs, outputs, count, is_modern: cfg!(target_arch = "aarch64") };
-                // SAFETY: as the caller promises; closures without captures have no size.
+                // SAFETY: the caller upholds the loop's contract, and non-capturing closures are zero-sized.
                 unsafe { $loop::<$($type),*>(call, $(zero_sized::<$closure>()),*) }
             }
             plain::<$($type,)* $($closure),*>

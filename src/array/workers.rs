@@ -1,9 +1,9 @@
 //! Threads that run functions while the caller waits.
 //!
-//! A function, such as a file read or a matrix product, cannot be interrupted. So the caller only waits, and
-//! returns as soon as the observer cancels: after Ctrl-C, for example. The threads then end by themselves.
+//! A function, such as a file read or a matrix product, cannot be interrupted. So the caller only waits, and it
+//! returns as soon as the observer cancels (after Ctrl-C, for example). The threads then exit on their own.
 //!
-//! No thread is kept for a later computation, so the process can safely fork in between.
+//! Threads are not reused, so the process can safely fork between computations.
 
 #![forbid(unsafe_code)]
 
@@ -22,15 +22,15 @@ use super::run::{ComputeError, ComputeObserver, Result};
 /// The interval between calls of the observer.
 pub(super) const PROGRESS_INTERVAL: Duration = Duration::from_millis(20);
 
-/// The stack size of a thread that runs functions. Libraries expect at least a main thread's stack of 8 MiB:
-/// OpenBLAS overflows Rust's default of 2 MiB when it inverts a matrix. Unused pages take no memory.
+/// The stack size of a thread that runs functions. Libraries expect at least 8 MiB, as on a main thread. OpenBLAS
+/// overflows Rust's default 2 MiB stack when it inverts a matrix. Unused pages take no memory.
 const STACK: usize = 16 << 20;
 
 /// The lower 32 bits count the threads that run functions, and the upper 32 bits hold their process id. A forked child
 /// inherits the count but not the threads, so the child ignores a count that has another process's id.
 static RUNNING: AtomicU64 = AtomicU64::new(0);
 
-/// Counts a thread while it runs, even if it panics.
+/// A guard that counts a thread as running. Dropping it decrements the count, even after a panic.
 struct Running;
 
 impl Running {
@@ -50,7 +50,7 @@ impl Running {
 
 impl Drop for Running {
     fn drop(&mut self) {
-        // The count is 0 in a child process that a function has forked.
+        // Saturate, because a function may have forked, and the count is 0 in the child process.
         Self::count(|threads| threads.saturating_sub(1));
     }
 }
@@ -69,13 +69,13 @@ pub(super) fn watched(
         let thread = thread::Builder::new().name("coterie-array".into()).stack_size(STACK);
         let started = thread.spawn(move || {
             let _running = running;
-            // A panic leaves a part of the result unwritten, so the caller has to learn of it.
+            // A panic leaves part of the result unwritten, so it must be reported to the caller.
             if let Err(panic) = catch_unwind(AssertUnwindSafe(job)) {
                 let _ = ended.send(message(&*panic).into());
             }
             drop(ended);
         });
-        // Threads take their tasks from a shared counter, so a single thread is enough to do all of the work.
+        // Fail only if the first thread cannot start. Tasks come from a shared counter, so one thread is enough.
         if started.is_err() && number == 0 {
             return Err(ComputeError::no_memory(0, "a thread"));
         }
@@ -97,9 +97,9 @@ fn message(panic: &(dyn Any + Send)) -> &str {
     text.or_else(|| panic.downcast_ref::<&str>().copied()).unwrap_or("a thread of the engine panicked")
 }
 
-/// Calls `body`, which recurses through expressions of this depth. For very deep expressions it runs on a new
-/// thread with a large stack. The observer is always called on the caller's thread, because Python handles
-/// signals only on the main thread.
+/// Calls `body`, which recurses through expressions up to `depth` levels deep. If `depth` is large, `body` runs
+/// on a new thread with a large stack. The observer is always called on the caller's thread, because Python
+/// handles signals only on the main thread.
 #[expect(clippy::disallowed_methods, reason = "a stack of its own is a thread of its own")]
 pub(super) fn with_deep_stack<T: Send>(
     depth: usize,
@@ -107,13 +107,13 @@ pub(super) fn with_deep_stack<T: Send>(
     body: impl FnOnce(&ComputeObserver<'_>) -> Result<T> + Send,
 ) -> Result<T> {
     const FRAME: usize = 4096;
-    // Most expressions are shallow, so starting a thread for them is not worthwhile.
+    // Most expressions are shallow, and a shallow expression is not worth a new thread.
     if depth < 200 {
         return body(watch);
     }
     let (share, failure) = (AtomicU64::new(0), Mutex::new(None));
     let take_failure = || failure.lock().unwrap_or_else(PoisonError::into_inner).take().map_or(Ok(()), Err);
-    // The new thread's observer. `Relaxed` is enough: the share is only displayed, and publishes no other data.
+    // The new thread's observer. `Relaxed` is enough: `share` is only displayed, and publishes no other data.
     let relay = |progress: f64| {
         share.store(progress.to_bits(), Ordering::Relaxed);
         take_failure()

@@ -27,7 +27,7 @@ use super::errors;
 #[derive(Clone)]
 pub(super) struct ArrayNode(Expression);
 
-/// A Python object that owns memory. Its reference is released with the interpreter attached.
+/// A Python object that owns memory. Dropping this wrapper attaches to the interpreter to release the reference.
 struct Owner(Option<Py<PyAny>>);
 
 impl Owner {
@@ -42,7 +42,7 @@ impl Owner {
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        // At the end of the process there may be no interpreter: then the reference is leaked.
+        // The interpreter may already be gone at process exit. In that case, leak the reference.
         Python::try_attach(|_| drop(self.0.take()));
         std::mem::forget(self.0.take());
     }
@@ -90,8 +90,8 @@ fn parsed(kind: &str) -> DType {
     if [NATIVE, '|', '='].contains(&order) { DType::new(letter, bytes) } else { DType::Opaque(bytes) }
 }
 
-/// How a view indexes one input axis: with a start and a step along a result axis, with an array of indices
-/// along a result axis, or with a fixed index.
+/// How a view indexes one axis of its input. `Along` has a start and a step, and `Table` has an array of
+/// indices. Both map to an axis of the result. `Fixed` is a single index.
 #[derive(FromPyObject)]
 enum PyAxis<'py> {
     Along(usize, isize, isize),
@@ -108,7 +108,7 @@ fn axis(axis: PyAxis<'_>) -> PyResult<Axis> {
                 return Err(errors::internal("indices are not a one-dimensional array of 64-bit integers"));
             }
             let (start, strides) = memory.layout();
-            // SAFETY: the array has `shape[0]` elements, which its strides locate.
+            // SAFETY: the array has `shape[0]` elements, which are `strides[0]` bytes apart.
             let index = |k: isize| unsafe { start.offset(k * strides[0]).cast::<i64>().read_unaligned() };
             Axis::at(dim, (0..shape[0]).map(|k| index(k as isize) as usize).collect())
         }
@@ -116,8 +116,8 @@ fn axis(axis: PyAxis<'_>) -> PyResult<Axis> {
     })
 }
 
-/// The range of one input axis that a block reads: the whole axis, the block's own range along a result axis,
-/// or an explicit range for each block along a result axis.
+/// The range that a block reads along one axis of an input. It is the whole axis, or the block's own range along
+/// a given axis of the result (`Same`), or an explicit range for each block along that axis (`Ranges`).
 #[derive(FromPyObject)]
 enum PySpan {
     Ranges(usize, Vec<(usize, usize)>),
@@ -166,7 +166,7 @@ impl ArrayNode {
     /// Returns random numbers: uniform, normal, or integers below a bound.
     #[staticmethod]
     fn random(shape: Vec<usize>, law: &str, bound: u64, seed: u64, draw: u64) -> Self {
-        // Each draw from a seed gets its own stream, so that two arrays from the same generator are independent.
+        // Each `draw` number gets its own random stream, so that two arrays from the same generator are independent.
         let mut seeds = Random::new(Random::new(seed).nth(draw));
         Self(ExpressionNode::random(shape, law_of(law, bound), seeds.split()))
     }
@@ -316,7 +316,7 @@ impl BlockFunction for PyFunction {
             let result = self.0.bind(py).call1((PyTuple::new(py, block)?, region, inputs))?;
             Ok(result.extract().or_else(|_| ArrayNode::memory(&result))?.0)
         })?;
-        // A returned expression is computed without the interpreter, so other functions can run meanwhile.
+        // Compute the returned expression while detached from the interpreter, so that other functions can run.
         Ok(coterie_array::compute_block(expression)?)
     }
 
@@ -329,7 +329,7 @@ impl BlockFunction for PyFunction {
                 self.0.bind(py).call_method1("trace", arguments)?.extract()?;
             Ok(traced.map(|(node, inputs)| (node.0, expressions(inputs))))
         });
-        // If tracing fails, the function is called normally, and any error reaches the user from there.
+        // If tracing fails, the function is called normally, and that call reports any error to the user.
         traced.unwrap_or_default()
     }
 }
@@ -338,7 +338,7 @@ impl BlockFunction for PyFunction {
 fn observer(progress: Option<Py<PyAny>>) -> impl Fn(f64) -> Result<(), FunctionFailure> + Sync {
     let reported = Mutex::new(Instant::now());
     move |share| {
-        // The thread is detached while it computes, so Python handles Ctrl-C only here.
+        // The thread is detached from the interpreter while it computes, so Python can handle Ctrl-C only here.
         Python::attach(|py| {
             py.check_signals()?;
             let Some(progress) = &progress else { return Ok(()) };

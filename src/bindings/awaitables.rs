@@ -1,8 +1,8 @@
 //! Awaitables for blocking calls, such as starting or stopping a member.
 //!
-//! pyo3-async-runtimes completes the futures. Its Tokio runtime is not used, because that is global, does not
-//! survive a fork, and may call into an interpreter that is shutting down. Here each awaitable has one
-//! thread.
+//! The pyo3-async-runtimes crate completes the futures. Its Tokio runtime is not used, because that runtime is
+//! global, does not survive a fork, and may call into an interpreter that is shutting down. Instead, each
+//! awaitable gets its own thread.
 
 use std::any::Any;
 use std::cell::Cell;
@@ -45,7 +45,7 @@ pub(super) fn awaitable_join(py: Python<'_>) -> PyResult<()> {
 /// forked child ignore its parent's threads.
 static RUNNING: AtomicU64 = AtomicU64::new(0);
 
-/// Counts a thread in [`RUNNING`] while it lives.
+/// A guard that counts a thread in [`RUNNING`] until the guard is dropped.
 struct Running;
 
 impl Running {
@@ -71,7 +71,7 @@ thread_local! {
     static RUNS_TASK: Cell<bool> = const { Cell::new(false) };
 }
 
-/// The runtime: a task gets a new thread, which also runs the tasks that it spawns.
+/// A runtime that starts a new thread for each task. If a task spawns more tasks, they run on its thread.
 struct Threads;
 
 impl Runtime for Threads {

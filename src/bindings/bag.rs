@@ -77,7 +77,7 @@ pub(super) fn bag_json<'py>(
             None => values.value(&mut reader),
             Some(keys) => values.items(&mut reader, keys),
         };
-        // Anything after the value is an error, which Python has to raise with its own message.
+        // Trailing data after the value is an error. Leave the line to Python, which raises with its own message.
         if let Some(value) = row.filter(|_| reader.is_at_end()) {
             rows.append(value)?;
         } else {
@@ -127,7 +127,7 @@ pub(super) fn bag_json_sums<'py>(
     Ok(Some(pairs))
 }
 
-/// Makes Python objects of JSON values.
+/// Converts JSON values to Python objects.
 struct JsonValues<'a, 'py> {
     py: Python<'py>,
     /// The field names seen so far. The objects of a file mostly have the same names in the same order.
@@ -136,7 +136,7 @@ struct JsonValues<'a, 'py> {
     next: usize,
 }
 
-/// The maximum number of cached field names. With more names than this, they are probably data, not a schema.
+/// The maximum number of cached field names. If a file has more, the names are probably data, not a schema.
 const NAMES_MAX: usize = 64;
 
 impl<'a, 'py> JsonValues<'a, 'py> {
@@ -193,8 +193,8 @@ impl<'a, 'py> JsonValues<'a, 'py> {
 
     fn name(&mut self, name: Cow<'a, str>) -> Bound<'py, PyString> {
         let count = self.names.len();
-        // The search starts after the previous name, and usually succeeds at once. A cached string also has
-        // its hash computed already.
+        // The search starts after the previous name, so it usually succeeds at once. Reusing a cached string also
+        // saves Python from hashing it again.
         let mut indices = (self.next..count).chain(0..self.next);
         let Some(index) = indices.find(|index| self.names[*index].0 == name) else {
             let text = PyString::new(self.py, &name);
@@ -224,7 +224,7 @@ pub(super) fn bag_sums(
 ) -> PyResult<()> {
     let zero = PyInt::new(totals.py(), 0_i32).into_any();
     let (mut pairs, most) = (pairs.try_iter()?, most.unwrap_or(usize::MAX));
-    // The fast path needs an empty dict. An existing total may be a float, whose rounding depends on each addition.
+    // The fast path needs an empty dict: an existing total may be a float, which is rounded after each addition.
     let mut next =
         if totals.is_empty() { add_integers(totals, &mut pairs, most)? } else { next_pair(&mut pairs)? };
     while let Some((key, value)) = next {
@@ -255,13 +255,13 @@ fn add_integers<'py>(
     most: usize,
 ) -> PyResult<Option<Pair<'py>>> {
     let (mut sums, mut other) = (TextTable::<i64>::default(), None);
-    // No total can overflow as long as the sum of all absolute values fits.
+    // No total can overflow as long as the sum of all absolute values fits in an `i64`.
     let mut magnitudes = 0_i64;
     let (mut keys, mut batch) = (String::new(), Vec::with_capacity(BATCH));
     loop {
         for pair in pairs.by_ref().take(BATCH) {
             let pair = pair?;
-            // Subclasses may compare and add in their own way.
+            // Require exact types, because a subclass may override comparison or addition.
             if let Ok(tuple) = pair.cast_exact::<PyTuple>()
                 && tuple.len() == 2
                 && let (Ok(key), Ok(value)) = (tuple.get_borrowed_item(0), tuple.get_borrowed_item(1))
@@ -368,7 +368,7 @@ pub(super) fn bag_unpacked<'py>(parts: &Bound<'py, PyList>) -> PyResult<Bound<'p
 /// Unpacks a pair as Python does, whatever its type.
 #[inline]
 fn unpacked<'py>(pair: &Bound<'py, PyAny>) -> PyResult<Pair<'py>> {
-    // Only an exact tuple is read directly: a subclass may iterate in its own way.
+    // Only an exact tuple is read directly, because a subclass may override iteration.
     if let Ok(pair) = pair.cast_exact::<PyTuple>()
         && pair.len() == 2
     {

@@ -1,4 +1,4 @@
-//! A counter in a memory-mapped file, through which processes wake each other.
+//! A counter in a memory-mapped file. Processes use it to wake each other.
 
 use std::os::fd::{BorrowedFd, RawFd};
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -41,7 +41,7 @@ impl Bell {
 
     /// Ring the bell, and wake one waiting process.
     fn ring(&self) {
-        // The count changes first, so that a process which is about to wait sees it and does not sleep.
+        // Increment first, so that a process that is about to wait sees the new count and does not sleep.
         self.word().fetch_add(1, Ordering::SeqCst);
         system::wake_one(self.word());
     }

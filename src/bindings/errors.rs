@@ -24,7 +24,7 @@ pub(super) fn internal(what: &str) -> PyErr {
     InternalError::new_err(format!("{what}; this is a bug in coterie, please report it"))
 }
 
-/// Returns the error for a wrong setting.
+/// Returns the error for an invalid setting.
 pub(super) fn config(error: impl Display) -> PyErr {
     ConfigError::new_err(error.to_string())
 }
@@ -34,7 +34,7 @@ pub(super) fn no_thread(error: impl Display) -> PyErr {
     config(format!("no thread can be started: {error}"))
 }
 
-/// Returns an exception of class `E` with the fields that `fill` sets. If creating it fails, returns that error.
+/// Creates an exception of class `E`, whose fields are set by `fill`. If that fails, returns the resulting error.
 pub(super) fn with_fields<'py, E: PyTypeInfo>(
     py: Python<'py>,
     message: &str,
@@ -50,7 +50,7 @@ pub(super) fn unknown_node(node: &Bound<'_, PyAny>, message: &str) -> PyErr {
     with_fields::<UnknownNodeError>(node.py(), message, |fields| fields.set_item("node", node))
 }
 
-/// Converts the failure of a client's call.
+/// Converts a failed client call into a Python exception.
 pub(super) fn failure(py: Python<'_>, failure: &ClientFailure) -> PyErr {
     let message = failure.to_string();
     match failure {

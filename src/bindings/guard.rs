@@ -12,16 +12,16 @@ use pyo3::prelude::*;
 
 use super::errors;
 
-/// Runs a short `body` under `lock` while attached, so that `body` may move and clone references to Python
-/// objects. `body` must run no Python code and drop no object. Taking a free lock costs nanoseconds. If
-/// another thread holds the lock, this thread detaches, yields, and tries again.
+/// Runs a short `body` under `lock`. The thread stays attached to the interpreter, so `body` may move and clone
+/// references to Python objects. `body` must not run Python code or drop an object. Taking a free lock costs
+/// nanoseconds. If another thread holds the lock, this thread detaches, yields, and tries again.
 ///
-/// If a thread holds the interpreter while it waits for a lock, and the lock's owner waits for the interpreter (to log,
-/// or to drop an object), the two deadlock. So no thread ever waits for a lock while attached.
+/// A thread never waits for a lock while attached. That would deadlock if the lock's owner were waiting for the
+/// interpreter, for example to log or to drop an object.
 ///
-/// A thread also never holds a lock while detached, which rules out a blocking wait for the lock. CPython forks only
-/// while no other thread is running attached (it holds the GIL, or has stopped all threads). So a forked child
-/// never inherits a locked mutex.
+/// A thread also never holds a lock while detached, so it cannot detach and then block on the lock. This rule
+/// makes forking safe. CPython forks only while no other thread is running attached: the forking thread holds the
+/// GIL, or has stopped all other threads. So a forked child never inherits a locked mutex.
 #[inline]
 pub(super) fn attached<T: Send, R>(
     py: Python<'_>,
@@ -48,8 +48,8 @@ pub(super) fn collecting<T>(
     lock.try_lock().map_or(Ok(()), |held| body(&held))
 }
 
-/// Runs `body`, and converts a panic to `InternalError` instead of `PanicException`, which `except Exception` would not
-/// catch.
+/// Runs `body`, and converts a panic to `InternalError`. By default, a panic would raise `PanicException`, which
+/// `except Exception` does not catch.
 #[inline]
 pub(super) fn shielded<T>(body: impl FnOnce() -> PyResult<T>) -> PyResult<T> {
     // Any state that a panic leaves inconsistent is behind a poisoned lock, so no later call can see it.
@@ -61,7 +61,7 @@ fn message(payload: &(dyn Any + Send)) -> &str {
     formatted.or(payload.downcast_ref().copied()).unwrap_or("a panic without a message")
 }
 
-/// A value that only the process which created it may use.
+/// A value that may be used only in the process that created it.
 pub(super) struct ProcessBound<T> {
     /// `None` only while `drop` runs.
     value: Option<T>,
@@ -79,7 +79,7 @@ impl<T> ProcessBound<T> {
         self.value.as_ref().filter(|_| forks() == self.forks)
     }
 
-    /// Returns the value, which is a part of a client. Raises `StoppedError` in a forked child.
+    /// Returns the value, or raises `StoppedError` in a forked child. The message assumes that a client owns the value.
     pub(super) fn get(&self) -> PyResult<&T> {
         let message = "this client belongs to the process that this one was forked from; connect again";
         self.here().ok_or_else(|| errors::StoppedError::new_err(message))

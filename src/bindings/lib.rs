@@ -1,5 +1,5 @@
-//! The Python bindings. Only this crate uses `PyO3`, and no other crate depends on it. The code that the
-//! derive macros generate uses `words` and `guard`.
+//! The Python bindings. Only this crate uses `PyO3`, and no other crate depends on this one. The derive macros
+//! generate code that uses the `words` and `guard` modules.
 //!
 //! The compiled module `coterie._coterie` is flat; the Python modules add structure, documentation and types.
 

@@ -1,9 +1,9 @@
-//! Passes log records from Rust to Python's `logging`. That module is imported only for the first record: the
-//! import takes longer than starting a worker, and a program that never logs does not need it.
+//! Passes log records from Rust to Python's `logging`. That module is not imported until the first record arrives,
+//! because the import takes longer than starting a worker, and a program that never logs does not need it.
 //!
-//! The threads of members and clients never wait for the interpreter. If they did, a busy program would delay them, and
-//! a program would hang if it waited for a client's thread while exiting or while garbage-collecting the client. So a
-//! separate thread logs their records. Python threads log directly.
+//! Member and client threads never wait for the interpreter, so a separate thread logs their records. If they did
+//! wait, a busy program would delay them. A program would also hang if it waited for a client's thread while
+//! exiting or while garbage-collecting the client. Python threads log directly.
 
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -66,8 +66,8 @@ impl Log for LazyLogger {
     }
 
     fn log(&self, record: &Record<'_>) {
-        // SAFETY: the function may be called at any time. It returns null if this thread has never been one
-        // of Python's.
+        // SAFETY: the function may be called at any time. It returns null if this thread has never been a Python
+        // thread.
         if unsafe { ffi::PyGILState_GetThisThreadState() }.is_null() {
             LogSender::of_this_process().send(LogRequest::Record(LogRecord::of(record)));
         } else if let Some(logger) = self.get_or_create().filter(|logger| logger.enabled(record.metadata())) {
@@ -111,7 +111,7 @@ impl LogRecord {
     fn of(record: &Record<'_>) -> Self {
         Self {
             level: record.level(),
-            // Drop `_net` from the crate name, so that loggers keep their names from earlier releases: `coterie.node`.
+            // Drop `_net` from the crate name, so that logger names such as `coterie.node` match earlier releases.
             target: record.target().replacen("coterie_net::", "coterie::", 1),
             text: record.args().to_string(),
             module: record.module_path().map(str::to_owned),
@@ -145,7 +145,7 @@ impl LogSender {
     }
 
     fn send(&self, request: LogRequest) {
-        // A full queue drops the record, because the sender must never wait for the interpreter.
+        // If the queue is full, drop the record, because the sender must never wait for the interpreter.
         let _ = self.requests.try_send(request);
     }
 }

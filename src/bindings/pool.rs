@@ -1,4 +1,4 @@
-//! The pool for Python: its core object, and the loop of a worker.
+//! The pool's Python bindings: the core object and the worker loop.
 //!
 //! Code here may take the driver's lock while attached to the interpreter. The wait is always short, because the lock's
 //! holder never waits for the interpreter and touches no Python object. In a forked child the lock may stay held
@@ -63,24 +63,24 @@ pub(super) struct PoolCore {
     decoding: AtomicU64,
 }
 
-/// The Python object that the pool calls back, and the exception that prevented a worker from starting.
+/// The Python object that receives the pool's callbacks. `problem` holds the exception if a worker fails to start.
 struct PyHost {
     object: Py<PyAny>,
     problem: Mutex<Option<PyErr>>,
-    /// This reference is weak, because `PoolCore` shows the objects to the garbage collector only while it is their
-    /// sole owner.
+    /// This reference is weak, because `PoolCore` must be the table's only owner. Otherwise it does not let the
+    /// garbage collector visit the objects in the table.
     objects: Weak<Objects>,
 }
 
 impl PyHost {
-    /// Runs `body` with the host object, attached to the interpreter. Waits first while another thread forks.
+    /// Attaches to the interpreter and runs `body` with the host object. If another thread is forking, waits first.
     fn attach<R>(&self, body: impl FnOnce(&Bound<'_, PyAny>) -> R) -> R {
         let _inside = gate::enter();
         Python::attach(|py| body(self.object.bind(py)))
     }
 
-    /// Like `attach`, for callers that cannot handle an exception: reports it as unraisable, and returns
-    /// `None`.
+    /// Like `attach`, but for callers that cannot handle an exception. If `body` raises, reports the exception as
+    /// unraisable and returns `None`.
     fn report<R>(&self, body: impl FnOnce(&Bound<'_, PyAny>) -> PyResult<R>) -> Option<R> {
         self.attach(|host| body(host).map_err(|error| error.write_unraisable(host.py(), None)).ok())
     }
@@ -161,8 +161,8 @@ impl PoolCore {
             pool,
             objects,
             threads,
-            // With retries, workers copy their arguments, so that a worker that modifies an argument and then
-            // dies does not corrupt it for the next attempt.
+            // With retries enabled, workers copy their arguments. Otherwise a worker could modify an argument and
+            // then die, which would corrupt the argument for the next attempt.
             mode: if retries > 0 { PartMode::Kept } else { PartMode::Owned },
             host,
             held: HeldOffers::default(),
@@ -192,8 +192,8 @@ impl PoolCore {
     /// Starts any of the first `size` workers that are not running.
     fn populate(&self, py: Python<'_>, size: usize) -> PyResult<()> {
         let pool = self.ours()?;
-        // Detach, because starting a worker may have to wait until another thread has forked, and that thread needs
-        // the interpreter.
+        // Detach from the interpreter. Starting a worker may have to wait for another thread's fork, and that thread
+        // needs the interpreter.
         if py.detach(|| pool.populate(size)).is_err() {
             let problem = guard::attached(py, &self.host.problem, Option::take)?;
             return Err(problem.unwrap_or_else(|| StoppedError::new_err("no worker can be started")));
@@ -432,7 +432,7 @@ pub(super) fn pool_await_end(py: Python<'_>, process: i32, timeout: Option<f64>)
 }
 
 /// Returns shared memory with `limit` bytes for large buffers. The default is a quarter of the memory available to
-/// this process. If that cannot be mapped, for example because address space is limited, the pool gets less or none.
+/// this process. If the default cannot be mapped (say, address space is limited), the pool gets less or none.
 fn shared_memory(workers: usize, limit: Option<usize>) -> std::io::Result<PoolMemory> {
     if let Some(limit) = limit {
         return PoolMemory::shared(workers, limit);
@@ -465,7 +465,7 @@ impl PoolCore {
         }
     }
 
-    /// Adds an item that could not be encoded as an already failed item; returns its index.
+    /// Records an encoding error by adding an item that is already marked as failed. Returns the item's index.
     fn offer_error(&self, py: Python<'_>, job: JobId, error: &PyErr) -> PyResult<u64> {
         let handle = self.objects.put(error.value(py))?.to_le_bytes();
         Ok(self.pool.offer_finished(job, Some((BodyKind::ObjectError, &handle))))
@@ -483,8 +483,8 @@ impl PoolCore {
         Err(StoppedError::new_err("this pool belongs to the parent process; make a new one here"))
     }
 
-    /// Calls `each` with the index of every result, its value and whether it is a failure, until `each` returns
-    /// false.
+    /// Decodes the results in `run`, and calls `each(index, value, is_failure)` for each one. Stops early if `each`
+    /// returns false.
     fn decode<'py>(
         &self,
         py: Python<'py>,
@@ -510,7 +510,7 @@ impl PoolCore {
                 BodyKind::ObjectError => (self.objects.take(py, codec::word(body))?, true),
                 BodyKind::Died => (host.call_method1("died", (index, number(0), number(1)))?, true),
                 BodyKind::TimedOut => (host.call_method1("timed_out", (index, number(0)))?, true),
-                // A result that cannot be unpickled fails its own item, and not the others of the run.
+                // If a result cannot be unpickled, only that item fails. The other items in `run` are unaffected.
                 kind => match receiver.decode(kind, body) {
                     Ok(value) => (value, false),
                     Err(error) => (host.call_method1("cannot_load", (index, error.value(py)))?, true),
@@ -525,7 +525,7 @@ impl PoolCore {
     }
 }
 
-/// Returns the planted bug that `COTERIE_POOL_MUTANT` names. Only the soak test of a `mutants` build sets it.
+/// Returns the planted bug named by `COTERIE_POOL_MUTANT`. Only the soak test sets this, in a `mutants` build.
 #[cfg(feature = "mutants")]
 fn planted() -> Option<coterie_pool::scheduler::PoolMutant> {
     let name = std::env::var("COTERIE_POOL_MUTANT").ok()?;

@@ -1,4 +1,4 @@
-//! The entries of backups, from which Python builds the state of an archive.
+//! Decodes and encodes backup entries. Python uses them to build an archive's state.
 
 use bytes::Bytes;
 use coterie_core::store::{self, KeyEntry};

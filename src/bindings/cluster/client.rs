@@ -1,12 +1,12 @@
-//! A client for Python. Each call either blocks, detached from the interpreter and with regular checks for
-//! Ctrl-C, or resolves a future of an event loop.
+//! The client's Python bindings. Each call either blocks or resolves a future on an event loop. A blocking call
+//! detaches from the interpreter, and checks regularly for Ctrl-C.
 //!
 //! The threads of a client never wait for the interpreter. Results for an event loop are queued until the loop takes
 //! them, and results for a blocked thread are handed to that thread. So a thread that holds the GIL for a long time
 //! does not delay lease renewals.
 //!
-//! A forked child has none of the client's threads. There, all objects here refuse to work before they take
-//! any lock, and they leak their contents instead of dropping them.
+//! A forked child has none of the client's threads. In the child, every object in this module rejects calls
+//! before taking any lock, and leaks its contents instead of dropping them.
 
 mod convert;
 mod handles;
@@ -91,7 +91,7 @@ impl<'py> FromPyObject<'_, 'py> for CallMode<'py> {
 /// The result of a call, not yet converted to a Python object.
 type Finished<T> = Result<T, ClientFailure>;
 
-/// Converts the answer to a call to a Python object.
+/// Converts a call's answer into a Python object.
 type AnswerView<T> = fn(Python<'_>, T) -> PyReply;
 
 /// The caller that waits for the result of a call.
@@ -101,7 +101,7 @@ enum CallWaiter<T> {
 }
 
 impl<T: Send + 'static> CallWaiter<T> {
-    /// Hands the result to the caller, without the interpreter.
+    /// Hands the result to the caller, without attaching to the interpreter.
     fn finish(self, finished: Finished<T>) {
         match self {
             Self::Thread(sender) => drop(sender.send(finished)),
@@ -110,7 +110,7 @@ impl<T: Send + 'static> CallWaiter<T> {
     }
 }
 
-/// Converts the result of a call to a Python object or an exception.
+/// Converts a call's result into a Python object or an exception.
 fn show<T>(py: Python<'_>, finished: Finished<T>, view: AnswerView<T>) -> PyReply {
     view(py, finished.map_err(|failure| errors::failure(py, &failure))?)
 }
@@ -121,8 +121,8 @@ struct BlockedCall<T>(oneshot::Receiver<Finished<T>>);
 /// The failure of a call whose callback was dropped without being called.
 const NO_RESULT: ClientFailure = ClientFailure::Internal("a call has ended without a result");
 
-/// How long a thread may run the client's tasks itself while it waits for a lock or for watch events. By the end of
-/// this time, the client's background thread has taken the tasks back.
+/// How long a thread may run the client's tasks itself while it waits for a lock or for watch events. After
+/// this long, the client's background thread will have taken over the tasks again.
 const CALLER_WAIT: Duration = Duration::from_millis(3);
 
 /// How often a blocked main thread checks for signals.
@@ -137,13 +137,13 @@ impl<T: Send> BlockedCall<T> {
         (Self(receiver), CallWaiter::Thread(sender))
     }
 
-    /// Waits for the result. Returns `None` if there is none by `until`.
+    /// Waits for the result. Returns `None` if the deadline `until` passes first.
     fn wait(&mut self, py: Python<'_>, until: Instant) -> PyResult<Option<Finished<T>>> {
         self.start_and_wait(py, None, until, || {})
     }
 
-    /// Waits for the answer, and cancels the call at `until` or when a signal handler raises. `cancel` returns false if
-    /// it is too late to cancel, because the result has arrived or is on its way.
+    /// Waits for the answer. Cancels the call if the deadline `until` passes or a signal handler raises. `cancel`
+    /// returns false if it is too late to cancel, because the result has arrived or is on its way.
     fn wait_or_cancel(
         &mut self,
         py: Python<'_>,
@@ -181,7 +181,7 @@ impl<T: Send> BlockedCall<T> {
         let look_up = if is_main_thread() { SIGNAL_CHECK_INTERVAL } else { SIGNAL_CHECK_INTERVAL_LONG };
         let (mut start, mut finished) = (Some(start), None);
         loop {
-            // Python runs signal handlers only on an attached thread, so the wait is cut into slices.
+            // Wait in short intervals, because Python runs signal handlers only while the thread is attached.
             py.detach(|| {
                 let soon = until.min(client::now() + look_up);
                 wait(soon, &mut |context| {
@@ -205,7 +205,7 @@ impl<T: Send> BlockedCall<T> {
     }
 }
 
-/// Makes a call. If `to` is set, the result resolves its future. Otherwise this waits for the result.
+/// Makes a call. If `to` is set, the result resolves the future in `to`. Otherwise, blocks until the result arrives.
 fn call<T: Send + 'static>(
     py: Python<'_>,
     client: Option<&Client>,

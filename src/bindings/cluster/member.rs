@@ -1,4 +1,4 @@
-//! The bindings of members: Python passes settings, and receives a handle.
+//! Python bindings for cluster members. Python passes in the settings, and receives a handle.
 
 use std::collections::BTreeMap;
 use std::net::ToSocketAddrs;
@@ -19,8 +19,8 @@ use pyo3::types::{IntoPyDict, PyBool, PyBytes, PyDict, PyList};
 use super::client::ClientCore;
 use crate::errors;
 
-/// A type that a member's setting can have. `FromPyObject` cannot be used, because some of the types belong
-/// to other crates.
+/// A type that can be read from Python as a member setting. Some of these types belong to other crates, so this
+/// crate cannot implement `FromPyObject` for them.
 pub(crate) trait Setting: Sized {
     fn read(value: &Bound<'_, PyAny>) -> PyResult<Self>;
 }
@@ -72,7 +72,7 @@ fn pem(file: &Bound<'_, PyAny>) -> PyResult<Pem> {
     bytes.or_else(|_| file.extract().map(Pem::File))
 }
 
-/// Returns the addresses of a cluster's members, and what a client needs to authenticate to them.
+/// Returns the addresses of a cluster's members, with the credentials that a client needs to connect.
 pub(crate) fn endpoints(
     addresses: Vec<String>,
     cluster: String,
@@ -80,11 +80,11 @@ pub(crate) fn endpoints(
     tls: Option<&Certificates>,
 ) -> PyResult<Endpoints> {
     let tls = tls.map(Certificates::load).transpose().map_err(errors::config)?;
-    // A host name that does not resolve now is not treated as loopback, because it may later resolve to any address.
+    // If a host name fails to resolve, do not treat it as loopback: it may later resolve to any address.
     let is_loopback = |address: &String| {
         address.to_socket_addrs().is_ok_and(|mut resolved| resolved.all(|address| address.ip().is_loopback()))
     };
-    // Only the default secret depends on whether the addresses are loopback, so other clients skip the DNS
+    // Loopback matters only for the default secret, so a client with any other secret setting skips the DNS
     // lookup.
     let loopback =
         matches!(secret, SecretSource::Automatic) && tls.is_none() && addresses.iter().all(is_loopback);
@@ -330,8 +330,8 @@ pub(crate) fn read_certificates(pem: &[u8]) -> Vec<(Vec<u8>, Vec<u8>, i64)> {
 #[pyfunction]
 pub(crate) fn named_secret(user: &str, cluster: &str, secret: &Bound<'_, PyAny>) -> PyResult<String> {
     match SecretSource::read(secret)?.load(cluster, true).map_err(errors::config)? {
-        // Members derive named secrets from the cluster's secret, so they would reject a secret derived from another
-        // named secret.
+        // Members always derive a named secret directly from the cluster's secret. They would reject one that was
+        // derived from another named secret.
         Some(secret) if secret.user().is_none() => Ok(secret.named(user)),
         _ => Err(errors::config("secret: a named secret is made from the cluster's own secret")),
     }

@@ -32,7 +32,7 @@ pub(super) fn with_one<'py>(
 ) -> PyResult<Bound<'py, PyAny>> {
     let Some(vectorcall) = vectorcall() else { return function.call1((argument,)) };
     let (mut slots, no_keywords) = ([ptr::null_mut(), argument.as_ptr()], ptr::null_mut());
-    // SAFETY: the array holds one argument, preceded by a slot that the callee may overwrite and then restores. The
+    // SAFETY: the array holds one argument, preceded by a slot that the callee may temporarily overwrite. The
     // call returns a new reference, or null with an exception set.
     unsafe {
         let arguments = slots.as_mut_ptr().add(1);

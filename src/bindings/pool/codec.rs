@@ -1,7 +1,7 @@
-//! Encodes Python objects as messages, and decodes them. An exact int of 64 bits, float, str, bytes or `None`
-//! is sent by value, and so are small containers of these (`nested.rs`). Everything else, subclasses
-//! included, goes through pickle, which preserves its type. Large data is stored in the arena: message
-//! bodies, and pickle's out-of-band buffers.
+//! Encodes Python objects as messages, and decodes them. Objects of exactly these types are sent by value: 64-bit
+//! int, float, str, bytes and `None`. So are small containers of them (`nested.rs`). Everything else, including
+//! subclasses, goes through pickle, which preserves the type. Large message bodies and pickle's out-of-band
+//! buffers are stored in the arena.
 
 use std::collections::VecDeque;
 use std::ffi::c_int;
@@ -25,8 +25,8 @@ use pyo3::types::{IntoPyDict, PyByteArray, PyBytes, PyFloat, PyInt, PyMemoryView
 use super::super::{errors, guard};
 use super::nested;
 
-/// Objects that are passed between threads of this process, by handle. The lower half of a handle is a slot in the
-/// table. The upper half counts the uses of that slot, so a stale handle never refers to a later object.
+/// A table of objects that this process's threads pass to each other by handle. A handle's lower half is a slot
+/// index. Its upper half counts how often that slot has been used, so a stale handle never refers to a later object.
 #[derive(Default)]
 pub(super) struct Objects(Mutex<ObjectTable>);
 
@@ -71,7 +71,7 @@ impl Objects {
         guard::attached(py, &self.0, take).map(drop::<Vec<_>>)
     }
 
-    /// Returns an object without removing it from the table. This is for functions, which are called more than once.
+    /// Returns an object but leaves it in the table. Use this for functions, which are called repeatedly.
     pub(super) fn get<'py>(&self, py: Python<'py>, handle: u64) -> PyResult<Bound<'py, PyAny>> {
         let object = guard::attached(py, &self.0, |table| {
             let (own, object) = table.slots.get(handle as u32 as usize)?.as_ref()?;
@@ -88,7 +88,7 @@ impl Objects {
     }
 }
 
-/// An object that is sent by its value.
+/// An object that is sent by value.
 pub(super) enum PlainObject<'a> {
     Number(Number),
     Str(&'a str),
@@ -109,7 +109,7 @@ pub(super) fn plain<'a>(object: &'a Bound<'_, PyAny>) -> Option<PlainObject<'a>>
     object.cast_exact::<PyBytes>().ok().map(|bytes| PlainObject::Bytes(bytes.as_bytes()))
 }
 
-/// Returns the object as a number if it is exactly an int of 64 bits, a float, or `None`.
+/// Returns the object as a [`Number`] if it is a 64-bit int, a float, or `None`. Subclasses do not qualify.
 #[inline]
 pub(super) fn number(object: &Bound<'_, PyAny>) -> Option<Number> {
     if object.is_exact_instance_of::<PyInt>() {
@@ -173,7 +173,7 @@ impl LentBytes {
 pub(super) struct Sender<'a, 'py> {
     dumps: Bound<'py, PyAny>,
     arena: Option<&'a Arc<Arena>>,
-    /// Whether the reader takes over the extents in the arena, or copies them.
+    /// Whether the receiver takes ownership of the arena extents, or copies their contents.
     mode: PartMode,
     /// Whether some data did not fit into the arena.
     pub(super) is_crowded: bool,
@@ -188,8 +188,8 @@ impl<'a, 'py> Sender<'a, 'py> {
         Self { dumps, arena, mode, is_crowded: false, refuses_pickle: false, scratch: Vec::new() }
     }
 
-    /// Encodes the object, and passes `send` the kind and the body of its message, and the arena extents that the
-    /// message refers to.
+    /// Encodes the object as a message. Then calls `send` with the message's kind, its body, and the arena extents
+    /// that it refers to.
     #[inline]
     pub(super) fn pack<R>(
         &mut self,
@@ -228,8 +228,8 @@ impl<'a, 'py> Sender<'a, 'py> {
             return Err(PyValueError::new_err("this object cannot be sent by its value"));
         }
         let made = self.dumps.call1((object,))?;
-        // `dumps` returns the pickle as bytes or another buffer, or a pair of the pickle and its out-of-band
-        // buffers.
+        // `dumps` returns either the pickle alone (as bytes or another buffer), or a tuple of the pickle and its
+        // out-of-band buffers.
         if let Ok(bytes) = made.cast::<PyBytes>() {
             return Ok(self.pack_body(BodyKind::Pickle, bytes.as_bytes(), &[], send));
         }
@@ -241,7 +241,7 @@ impl<'a, 'py> Sender<'a, 'py> {
         Ok(self.pack_body(BodyKind::Pickle, body.bytes(), &buffers.collect::<PyResult<Vec<_>>>()?, send))
     }
 
-    /// Sends a parcel if the body goes into the arena or has buffers, and otherwise an ordinary message.
+    /// Sends a [`Parcel`] if the body goes into the arena or `buffers` is not empty. Otherwise sends the body as is.
     fn pack_body<R>(
         &mut self,
         kind: BodyKind,
@@ -259,8 +259,8 @@ impl<'a, 'py> Sender<'a, 'py> {
         send(BodyKind::Parcel, &Parcel { kind, body: part, buffers }.write(), kept)
     }
 
-    /// Returns a part for each buffer, and adds their extents to `kept`. A buffer that is already in a shared extent
-    /// is not copied.
+    /// Returns a message part for each buffer, and adds the buffers' extents to `kept`. A buffer that is already in a
+    /// shared extent is not copied.
     pub(super) fn place_buffers<'b>(
         &mut self,
         buffers: &'b [LentBytes],
@@ -299,7 +299,7 @@ pub(super) fn place(py: Python<'_>, arena: &Arc<Arena>, bytes: &[u8]) -> Option<
     Some(extent)
 }
 
-/// A copy of at least this many bytes runs detached, so that other threads can use the interpreter.
+/// When copying at least this many bytes, the thread detaches, so that other threads can use the interpreter.
 const DETACHED_COPY_MIN: usize = 1 << 18;
 
 /// Bytes in a pool's arena, which stay there as long as an object refers to them. Shared bytes are read-only.
@@ -327,8 +327,8 @@ impl PoolBuffer {
         let read_only = c_int::from(!matches!(this.held, ExtentKeeper::Own(_)));
         let start = this.held.base().as_ptr().wrapping_add(this.offset).cast();
         let length = this.length as ffi::Py_ssize_t;
-        // SAFETY: the bytes are inside the extent, which was checked when the extent was taken over. The view keeps
-        // this object alive, and this object keeps the bytes in place.
+        // SAFETY: the bytes are inside the extent; this was checked when ownership of the extent was taken. The view
+        // keeps this object alive, and this object keeps the bytes in place.
         let result = unsafe { ffi::PyBuffer_FillInfo(view, slf.as_ptr(), start, length, read_only, flags) };
         if result == 0 { Ok(()) } else { Err(PyErr::fetch(slf.py())) }
     }
@@ -339,9 +339,9 @@ pub(super) struct Receiver<'a, 'py> {
     loads: Bound<'py, PyAny>,
     /// The table of objects that are passed by handle; a worker process has none.
     pub(super) objects: Option<&'a Objects>,
-    /// In a worker process, the arena from which the worker takes over the extents of its arguments.
+    /// Set only in a worker process: the arena that holds the arguments. The worker takes ownership of their extents.
     pub(super) arena: Option<&'a Arc<Arena>>,
-    /// In the pool's process, the extents of the results to decode, in their order. The pool already owns them.
+    /// Used only in the pool's process: the extents of the pending results, in order. The pool already owns them.
     pub(super) extents: VecDeque<OwnedExtent>,
     nested: nested::Decoder,
 }
@@ -374,8 +374,8 @@ impl<'a, 'py> Receiver<'a, 'py> {
         let py = self.loads.py();
         let parcel =
             Parcel::read(message).ok_or_else(|| errors::internal("a message with buffers cannot be read"))?;
-        // Lend all parts even if one fails. Otherwise their extents would stay in `self.extents`, and the next result
-        // would get the wrong ones.
+        // Call `lend` on every part, even if one call fails. Otherwise the remaining extents would stay in
+        // `self.extents`, and the next result would get the wrong ones.
         let body = self.lend(&parcel.body);
         let buffers: Vec<_> = parcel.buffers.iter().map(|part| self.lend(part)).collect();
         let (body, buffers) = (body?, buffers.into_iter().collect::<PyResult<Vec<_>>>()?);
@@ -388,7 +388,7 @@ impl<'a, 'py> Receiver<'a, 'py> {
         self.loads.call((body,), Some(&[("buffers", buffers)].into_py_dict(py)?))
     }
 
-    /// Returns the part as an object that lends its bytes through the buffer protocol.
+    /// Wraps a message part in a Python object that exposes its bytes through the buffer protocol.
     fn lend(&mut self, part: &MessagePart<'_>) -> PyResult<Bound<'py, PyAny>> {
         let py = self.loads.py();
         let gone = || errors::internal("the shared memory of an item is missing");
@@ -412,7 +412,7 @@ impl<'a, 'py> Receiver<'a, 'py> {
     }
 }
 
-/// Returns the word at the start of a body: the bits of a number, or a handle. Zero if there is none.
+/// Returns the first 8 bytes of a body, which hold a number's bits or a handle. Returns 0 if the body is shorter.
 #[inline]
 pub(super) fn word(body: &[u8]) -> u64 {
     body.first_chunk().copied().map_or(0, u64::from_le_bytes)
@@ -422,7 +422,7 @@ pub(super) fn word(body: &[u8]) -> u64 {
 #[derive(Default)]
 pub(super) struct Encoded {
     pub(super) items: ItemOffer,
-    /// How many bytes and items the last batch had, to reserve memory for the next one.
+    /// The byte count and item count of the previous batch. They are used to preallocate the next batch.
     expected: (usize, usize),
 }
 
@@ -474,7 +474,7 @@ impl Encoded {
 
     /// Removes and returns the items of the batch.
     pub(super) fn take(&mut self) -> ItemOffer {
-        // The next batch of a map is likely to be as large as this one, so the size is saved to preallocate it.
+        // Save the size for preallocation, because a map's next batch is likely to be about as large.
         self.expected = (self.items.bytes.len(), self.items.starts.len());
         mem::take(&mut self.items)
     }

@@ -1,12 +1,12 @@
-//! The definition of a function that tasks call: a header, and then a pickle, a parcel or a handle.
+//! The encoded form of a task function: a header, followed by a pickle, a parcel or a handle.
 #![forbid(unsafe_code)]
 
 use pyo3::prelude::*;
 
 use super::super::errors::internal;
 
-/// How an item is passed: as the one argument, as all positional arguments, or as a pair of arguments and
-/// keywords.
+/// How an item is passed to the function: as `f(item)`, as `f(*item)`, or as `f(*args, **kwargs)` if the item
+/// is an `(args, kwargs)` pair.
 #[derive(Clone, Copy)]
 pub(super) enum CallStyle {
     One,
@@ -33,9 +33,9 @@ pub(super) struct DefinitionHeader {
     pub(super) is_parcel: bool,
     /// Whether the function is reloaded for each call, so that no call sees state changed by earlier calls.
     pub(super) is_fresh: bool,
-    /// Whether the function belongs to a map, which raises only one of its failures. The worker then encodes
-    /// only its first failure, and resends that encoding for later ones. This keeps a map whose items all
-    /// fail as fast as one that succeeds.
+    /// Whether the function belongs to a map. A map raises only one exception, however many items fail. So the
+    /// worker encodes only its first failure, and resends that encoding for later ones. A map in which every item
+    /// fails is then as fast as one that succeeds.
     pub(super) fails_once: bool,
 }
 

@@ -1,5 +1,5 @@
-//! Offers that wait until there is room: they are held as Python objects, and encoded when workers will soon
-//! need them.
+//! Offers (submitted work) that are waiting for room in the pool. They are held as Python objects, and are
+//! encoded shortly before workers need them.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -14,12 +14,12 @@ use super::{PoolCore, PoolFunction};
 
 /// Waiting offers, in the order in which they will enter the pool. Single calls are ordered by index.
 ///
-/// The offers are hidden from the garbage collector, so that submitted work still runs even if only its own arguments
-/// refer to the pool.
+/// The offers are hidden from the garbage collector. This way, submitted work still runs even if the only
+/// references to the pool are in that work's own arguments.
 #[derive(Default)]
 pub(super) struct HeldOffers(Mutex<BTreeMap<(JobId, u64), HeldOffer>>);
 
-/// An offer that waits.
+/// An offer that is waiting for room in the pool.
 pub(super) enum HeldOffer {
     /// A single call.
     Call { function: Py<PoolFunction>, item: Py<PyAny> },
@@ -34,13 +34,13 @@ impl HeldOffers {
         guard::attached(py, &self.0, |offers| offers.insert((job, position), held)).map(drop)
     }
 
-    /// Removes and returns the next offer of `job`, which has already submitted `count` items. Returns `None` if
-    /// the submitting thread has not stored that offer yet.
+    /// Removes and returns the next offer of `job`. `count` is the number of items that the job has already
+    /// submitted. Returns `None` if the submitting thread has not stored the next offer yet.
     fn take_next(&self, py: Python<'_>, job: JobId, count: u64) -> PyResult<Option<(u64, HeldOffer)>> {
         guard::attached(py, &self.0, |offers| {
             let (&(_, position), held) = offers.range((job, 0)..=(job, u64::MAX)).next()?;
-            // A call must enter the pool with the index that its caller was given. The preceding call may not have been
-            // stored yet.
+            // A call must enter the pool at the index that was returned to its caller. So check the position: the
+            // preceding call may not have been stored yet.
             let is_next = matches!(held, HeldOffer::Rest { .. }) || position == count;
             is_next.then(|| offers.remove(&(job, position)).map(|held| (position, held)))?
         })
@@ -98,8 +98,8 @@ impl PoolCore {
                 HeldOffer::Rest { function, mut source, sealed } => {
                     let mut offering = Offering::new(self, job, function.bind(py), false)?;
                     let is_over = offering.with_room(&mut source, true)?;
-                    // Mark the offer as served before `finish`, which pumps. Otherwise that pump would still count
-                    // the offer as waiting.
+                    // Mark the offer as served first. `finish` runs the driver's `pump`, which would otherwise still
+                    // count the offer as waiting.
                     if is_over {
                         pool.served(job);
                     }

@@ -1,4 +1,4 @@
-//! A job of a pool, and the functions that its items call.
+//! Python bindings for a pool's jobs and for the functions that their items call.
 #![forbid(unsafe_code)]
 
 use std::sync::Weak;
@@ -28,7 +28,7 @@ pub(in super::super) struct PoolFunction {
 
 impl Drop for PoolFunction {
     fn drop(&mut self) {
-        // A forked child drops its copy too, and must not touch the pool's lock.
+        // This also runs in a forked child, which must not touch the pool's lock.
         if let Some(pool) = self.pool.upgrade().filter(|pool| pool.is_ours()) {
             pool.release(self.number);
         }
@@ -78,7 +78,7 @@ impl PoolJob {
         let (py, core, job) = (function.py(), self.core.get(), self.id);
         let mut source = ItemSource::of(items, !core.threads, chunks)?;
         let pool = core.ours()?;
-        // An iterator must be consumed now, because it runs user code, which belongs on the caller's thread.
+        // Consume an iterator right away. Iterating runs user code, and that must happen on the caller's thread.
         let may_wait = !core.threads && source.can_be_read_later();
         if !may_wait || pool.has_room(job) {
             let mut offering = Offering::new(core, job, function, false)?;
@@ -119,7 +119,7 @@ impl PoolJob {
     fn wanted_items(&self, py: Python<'_>, most: u64) -> PyResult<u64> {
         let core = self.core.get();
         let wanted = core.ours()?.wanted_items(self.id, most);
-        // Subtract the items that were already read from the input but still wait for room.
+        // Subtract the items that have been read from the input but are still waiting for room.
         Ok(if wanted == 0 { 0 } else { wanted.saturating_sub(core.held.items(py, Some(self.id))?) })
     }
 
@@ -203,7 +203,7 @@ impl PoolJob {
     /// Drops the job. No further item or chunk is started, and the results of those still running are discarded.
     fn cancel(&self, py: Python<'_>) -> PyResult<()> {
         let Some(pool) = self.pool() else { return Ok(()) };
-        // Items that wait for room are not in the driver yet, so they must be dropped separately.
+        // Items that are waiting for room are not in the driver yet, so they must be dropped separately.
         self.core.get().held.forget(py, self.id)?;
         pool.cancel(self.id);
         Ok(())

@@ -51,7 +51,7 @@ pub(super) fn bytes(value: &Arg<'_>) -> PyResult<Bytes> {
     Err(PyTypeError::new_err(format!("a value must be bytes or str, not {}", value.get_type().name()?)))
 }
 
-/// Returns the range of one key, or of all keys with that prefix.
+/// Returns a range that covers just `key` or, if `prefix` is true, all keys that start with `key`.
 pub(super) fn keys(key: &Arg<'_>, prefix: bool) -> PyResult<KeyRange> {
     let key = text(key)?;
     Ok(if prefix { KeyRange::prefix(key) } else { KeyRange::One(key) })
@@ -92,13 +92,13 @@ fn unexpected() -> PyErr {
     errors::internal("the answer to a request has the wrong type")
 }
 
-/// Converts the answer to a lease grant into the lease id.
+/// Extracts the lease id from the answer to a `Grant` command.
 pub(super) fn lease(py: Python<'_>, answer: StoreAnswer) -> PyReply {
     let CommandOutcome::Granted { lease, .. } = answer.reply else { return Err(unexpected()) };
     lease.into_py_any(py)
 }
 
-/// Converts an answer for which `PyO3` has a conversion.
+/// Converts an answer with the standard `PyO3` conversion for its type.
 pub(super) fn plain<T: for<'py> IntoPyObject<'py>>(py: Python<'_>, answer: T) -> PyReply {
     answer.into_py_any(py)
 }
@@ -172,7 +172,7 @@ pub(super) fn held(py: Python<'_>, held: Option<HeldLock>) -> PyReply {
     held.map(ClientHold::new).into_py_any(py)
 }
 
-/// Converts events to tuples `(is_put, entry, previous)`, and the end of a watch to None.
+/// Converts each event to a tuple `(is_put, entry, previous)`. Returns None if the watch has ended.
 pub(super) fn batch(py: Python<'_>, mut events: WatchedEvents) -> PyReply {
     let Some(batch) = events.batch.take() else { return Ok(py.None()) };
     let shown = batch
@@ -182,7 +182,7 @@ pub(super) fn batch(py: Python<'_>, mut events: WatchedEvents) -> PyReply {
     PyList::new(py, shown)?.into_py_any(py)
 }
 
-/// Converts answers about members, such as a status, to tuples.
+/// Converts a [`MemberAnswer`], such as a member's status, into a Python value (usually a tuple).
 pub(super) fn member(py: Python<'_>, answer: MemberAnswer) -> PyReply {
     match answer {
         MemberAnswer::Status(status) => {

@@ -29,7 +29,7 @@ pub(crate) struct ClientHold {
 
 impl ClientHold {
     pub(super) fn new(mut held: HeldLock) -> Self {
-        // `keep` stops garbage collection from releasing the lock. Only `release` or the end of the lease does.
+        // After `keep`, garbage collection does not release the lock. Only `release` or the end of the lease does.
         held.keep();
         Self {
             token: held.token(),
@@ -62,7 +62,7 @@ impl ClientHold {
         let (mut blocked, waiter) = BlockedCall::new();
         let listener = listen(waiter);
         let heard = blocked.wait(py, deadline(timeout));
-        // The listener is removed, because a holder may call this in a loop for months and listeners would pile up.
+        // Remove the listener. Otherwise listeners would pile up, as a holder may call this in a loop for months.
         lost.stop_listening(listener);
         // After a timeout, check the lease directly, because the thread that reports a loss may not have run yet.
         convert::plain(py, heard?.is_some() || lost.is_lost())
@@ -104,7 +104,7 @@ pub(crate) struct ClientWatch {
 /// Events on their way to a caller. If they are dropped before delivery, they are returned to their watch.
 pub(super) struct WatchedEvents {
     watcher: Arc<Watcher>,
-    /// `None` at the end of the watch, and once the caller has the events.
+    /// `None` if the watch has ended, or if the events have been delivered to the caller.
     pub(super) batch: Option<EventBatch>,
 }
 

@@ -1,4 +1,4 @@
-//! Passes results from the threads of a client to an event loop.
+//! Passes results from a client's threads to an event loop.
 
 use std::collections::BTreeMap;
 use std::io::{PipeReader, PipeWriter, Read, Write};
@@ -41,7 +41,7 @@ pub(super) struct AnswerTicket {
 }
 
 impl AnswerTicket {
-    /// Sends the result by dropping the ticket.
+    /// Stores the result in the ticket. The ticket's `Drop` then sends it to the queue.
     pub(super) fn send(mut self, result: QueuedResult) {
         self.result = Some(result);
     }
@@ -62,7 +62,7 @@ impl Drop for AnswerTicket {
 }
 
 impl ClientQueue {
-    /// Returns the ticket for the result that resolves `future`.
+    /// Registers `future`, and returns a ticket for sending its result.
     pub(super) fn expect(&self, future: Bound<'_, PyAny>) -> PyResult<AnswerTicket> {
         let shared = Arc::clone(self.shared.get()?);
         let (py, future) = (future.py(), future.unbind());
@@ -118,7 +118,7 @@ impl ClientQueue {
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
-        // A future refers to its loop, whose reader refers to this queue. The collector must see that cycle.
+        // Let the garbage collector see the cycle: future -> event loop -> reader callback -> this queue.
         guard::collecting(&self.futures, |futures| futures.values().try_for_each(|future| visit.call(future)))
     }
 }
