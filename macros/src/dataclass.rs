@@ -1,5 +1,5 @@
-//! `derive(Dataclass)`: the conversion to and from Python, and the declaration from which the Python module
-//! is generated.
+//! `derive(Dataclass)`: generates the code that converts a type to and from Python. It also generates the
+//! declaration from which the type's Python module is built.
 
 use proc_macro2::TokenStream;
 use quote::{ToTokens as _, quote};
@@ -103,7 +103,7 @@ fn class(variant: &Variant) -> Result<TokenStream> {
     })
 }
 
-/// Returns a field's default in Python: the declared one, or else the value that the one-line text leaves out.
+/// Returns a field's default in Python. If none is declared, it is the value that `derive(Line)` omits.
 fn default(field: &Field) -> Result<String> {
     let line_option = |wanted: &str| option(&field.attributes, "line", wanted);
     Ok(match option(&field.attributes, "python", "default")? {

@@ -78,8 +78,8 @@ impl Variant {
         self.value(self.fields.iter().map(|field| &field.binding))
     }
 
-    /// Returns an expression that builds a value from the values of its fields, which are evaluated in the
-    /// order of the fields.
+    /// Returns an expression that constructs this variant from `values`, one for each field. The values are
+    /// evaluated in field order.
     pub(crate) fn value(&self, values: impl Iterator<Item: ToTokens>) -> TokenStream {
         let (path, members) = (&self.path, self.fields.iter().map(|field| &field.member));
         // Braces fit every kind of variant: `Self::Tuple { 0: its_0 }` and `Self::Unit {}` are valid.
@@ -87,8 +87,8 @@ impl Variant {
     }
 }
 
-/// Returns the text of an option in `#[attribute(option, option = "…")]`. The result is empty if the option has no
-/// text, and `None` if the option is absent.
+/// Looks up `option` in `#[name(…)]`. Returns the quoted text for `option = "…"`, an empty string for a bare
+/// `option`, and `None` if the option is absent.
 pub(crate) fn option(attributes: &[Attribute], name: &str, option: &str) -> Result<Option<String>> {
     let mut setting = None;
     for attribute in attributes.iter().filter(|attribute| attribute.path().is_ident(name)) {

@@ -1,9 +1,9 @@
-//! Derive macros for the messages, records, events, requests and answers of protocols. From one declaration
-//! in Rust, a type gets its wire format ([`Wire`](macro@Wire)), its one-line text ([`Line`](macro@Line)) and
-//! its dataclass in Python ([`Dataclass`](macro@Dataclass)).
+//! Derive macros for protocol types: messages, records, events, requests and answers. From a single Rust
+//! declaration, a type gets its wire format ([`Wire`](macro@Wire)), its one-line text form
+//! ([`Line`](macro@Line)) and its Python dataclass ([`Dataclass`](macro@Dataclass)).
 //!
-//! Only the bindings depend on PyO3. So `Dataclass` and `Settings` put their code for Python into a macro
-//! with the type's name, which the bindings expand.
+//! Only the bindings depend on PyO3, so `Dataclass` and `Settings` wrap their PyO3 code in a macro that is
+//! named after the type. The bindings expand that macro.
 
 #![forbid(unsafe_code)]
 
@@ -28,23 +28,23 @@ pub fn wire(input: TokenStream) -> TokenStream {
 
 /// Derives the one-line text of a type (`Display`): the variant's name, then ` field=value` for each field.
 ///
-/// A field that is `None` or empty is left out. These options in `#[line(…)]` change how a field is written:
-/// `bare` leaves out its name; `usual` also leaves out the value 0; `hidden` always leaves out the field;
-/// `otherwise = "refused"` gives the text of a `bool` that is false.
+/// A field that is `None` or empty is omitted. A field can have these options in `#[line(…)]`: `bare` omits
+/// the field's name, `usual` omits the field if it is 0, and `hidden` always omits it.
+/// `otherwise = "refused"` sets the text to print for a `bool` that is false.
 #[proc_macro_derive(Line, attributes(line))]
 pub fn line(input: TokenStream) -> TokenStream {
     expand(input, line::expand)
 }
 
-/// Derives the Python dataclass of a struct, or a family of dataclasses for an enum, in the module that
-/// `#[python(module = "coterie.…")]` names. Values are converted in both directions. `DECLARATION` holds the
-/// declaration from which the Python module is generated.
+/// Derives a Python dataclass for a struct, or a family of dataclasses for an enum.
+/// `#[python(module = "coterie.…")]` specifies their module. Values are converted in both directions. The
+/// Python module is generated from the constant `DECLARATION`.
 ///
-/// On a field, `#[python(name = "…")]` gives a name to a field that has none in Rust, and
-/// `#[python(default = "…")]` gives the default in Python. On a type, `#[python(name = "…")]` is the name in
-/// Python, if it differs from the name in Rust. `#[python(formerly = "…")]` keeps an earlier name of a class
-/// as an alias. On a variant, `#[python(itself)]` says that its only field has a class of its own, which
-/// belongs to the family.
+/// On a field, `#[python(name = "…")]` names a field that is unnamed in Rust, and `#[python(default = "…")]`
+/// sets the Python default. On a type, `#[python(name = "…")]` sets the Python name, if it differs from the
+/// Rust name. `#[python(formerly = "…")]` keeps a class's old name as an alias. On a variant with one field,
+/// `#[python(itself)]` says that the field's type already has its own class, and that this class belongs to
+/// the enum's family.
 #[proc_macro_derive(Dataclass, attributes(python, error))]
 pub fn dataclass(input: TokenStream) -> TokenStream {
     expand(input, dataclass::expand)

@@ -1,4 +1,4 @@
-//! `derive(Line)`: `Display`.
+//! `derive(Line)`: implements `Display`.
 
 use proc_macro2::TokenStream;
 use quote::quote;

@@ -38,7 +38,7 @@ fn shield(signature: &mut Signature, body: &mut syn::Block) {
         *body = parse_quote!({ crate::guard::shielded(|| #body) });
         return;
     }
-    // A caught panic must be returned as an error, so an infallible function returns a `PyResult`, too.
+    // Change the return type to `PyResult`, so that even an infallible function can return a panic as an error.
     signature.output = parse_quote!(-> pyo3::PyResult<#output>);
     // Wrap the body in an inner closure, so that a `return` or `?` in it does not bypass the `Ok`.
     *body = parse_quote!({ crate::guard::shielded(|| ::core::result::Result::Ok((|| -> #output #body)())) });

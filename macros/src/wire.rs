@@ -1,4 +1,4 @@
-//! `derive(Wire)`: `Encode` and `Decode`.
+//! `derive(Wire)`: implements `Encode` and `Decode`.
 
 use proc_macro2::TokenStream;
 use quote::quote;

@@ -25,8 +25,8 @@
 - `CoterieError` and its subclasses: the exceptions.
 """
 
-# A module imports only from the rows below its own, and nothing imports this file. `tests/python/test_imports.py` reads
-# both tables, and checks every import that runs, also inside functions.
+# A module may import only from the rows below its own, and no module may import this file.
+# `tests/python/test_imports.py` checks every runtime import against both tables, even imports inside functions.
 #
 #   __main__
 #   _cli  ml                                                      the commands; estimators on arrays
@@ -183,7 +183,7 @@ _LAZY_NAMES = {
 }
 if sys.platform not in ("linux", "darwin"):
     _LAZY_NAMES |= dict.fromkeys(("AsyncResult", "Executor", "Future", "Pool"), "coterie._pool.unsupported")
-# Modules that need other packages. `dir` omits them, because some tools import every name that it lists.
+# Modules with optional dependencies. `dir()` omits them, because some tools import every name in `dir()`.
 _OPTIONAL_MODULES = ("array", "joblib")
 _MODULES = (
     "aio",

@@ -17,7 +17,7 @@ class Address(NamedTuple):
     """The parts of an address, such as ``etcd://name:password@a:2379,b:2379``."""
 
     scheme: str
-    #: The name and the password; None without a user.
+    #: The user name and password; None if the address has no user.
     user: tuple[str, str] | None
     #: ``host:port`` of each server.
     hosts: list[str]

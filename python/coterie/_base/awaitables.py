@@ -11,7 +11,7 @@ from coterie import _coterie
 
 _T = TypeVar("_T")
 
-#: Seconds between two polls of a member or a proxy that a task waits for.
+#: The polling interval, in seconds, while a task waits for a member or a proxy.
 POLL_INTERVAL = 0.01
 
 
@@ -21,7 +21,7 @@ async def in_thread(function: Callable[[], _T]) -> _T:
     A cancellation takes effect only after the call has ended, so that the caller can undo the call and nothing is left
     half started.
     """
-    # Register again on each call, so that the threads are joined before other `atexit` handlers close their resources.
+    # Re-register on each call, so that `atexit` joins the threads before older handlers close what the threads use.
     atexit.unregister(_coterie.awaitable_join)
     atexit.register(_coterie.awaitable_join)
     future: asyncio.Future[_T] = _coterie.awaitable_call(function)

@@ -32,7 +32,7 @@ def sync(descriptor: int) -> None:
 
 def sync_directory(path: Path) -> None:
     """Flush a directory's entries to disk, and wait until that is done."""
-    # A user without read permission cannot sync a directory, even if it is writable.
+    # Syncing a directory requires read permission, which a user may lack even with write permission.
     with contextlib.suppress(PermissionError):
         descriptor = os.open(path, os.O_RDONLY)
         try:

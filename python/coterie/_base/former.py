@@ -6,8 +6,8 @@ from importlib import import_module
 from importlib.machinery import ModuleSpec
 from types import ModuleType
 
-# Maps each former module or package to the modules that now define its names. They are searched in order, and
-# the first match wins. All paths are relative to `coterie`.
+# Maps each old module or package to the modules that its contents have moved to. Those modules are searched
+# in order, and the first match wins. All paths are relative to `coterie`.
 _HOMES = {
     "_client.asynchronous": ("aio",),
     "_client": ("client", ""),

@@ -16,7 +16,7 @@ class Uninterrupted:
         self._received: tuple[object, ...] | None = None
         self._handler: Callable[..., object] | None = None
         is_main = threading.current_thread() is threading.main_thread()
-        # A handler that is not callable (the default action, or none) raises nothing in Python code.
+        # Only a callable handler can raise an exception in Python code. Leave others, such as `SIG_DFL`, alone.
         if is_main and callable(signal.getsignal(signal.SIGINT)):
             self._handler = signal.signal(signal.SIGINT, self._record)
 

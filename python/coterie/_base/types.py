@@ -20,7 +20,7 @@ Weights: TypeAlias = Mapping[Item, SupportsFloat] | Sequence[SupportsFloat]
 
 def check_int(name: str, value: object, least: int, most: int) -> None:
     """Raise a `ConfigError` unless a setting is an int within these bounds."""
-    # A bool is an int in Python, but as a count it is a mistake.
+    # Reject bools too. Python treats them as ints, but passing one as a count is a mistake.
     if isinstance(value, bool) or not isinstance(value, int) or not least <= value <= most:
         raise ConfigError(f"{name} is {value!r}; it must be an int from {least:,} to {most:,}")
 

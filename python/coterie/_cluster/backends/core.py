@@ -13,7 +13,7 @@ from coterie._cluster.client.keys import encoded, prefix_end
 from coterie._cluster.client.values import Key, RawEvent
 from coterie.exceptions import RequestError, UnavailableError
 
-#: Seconds between checks of whether a caller that waits for a lock should stop.
+#: A caller that is waiting for a lock checks at this interval, in seconds, whether it should stop.
 STOP_EVERY = 0.5
 # Seconds between two polls for the leader of a watched election.
 _POLL_INTERVAL = 0.1
@@ -65,7 +65,7 @@ def value_bytes(value: object) -> bytes:
 class Backend(StoppableCore):
     """The base class of backends. The requests that a backend does not implement raise `RequestError`."""
 
-    #: The backend's name and its features, for messages.
+    #: The backend's name and the features that it supports, as shown in messages.
     product, serves = "", "locks and elections"
     _closed = False
     # Why no server answered the last request; None if one did.

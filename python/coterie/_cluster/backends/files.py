@@ -29,21 +29,21 @@ from coterie.exceptions import ConfigError, StoppedError, StorageError, Unavaila
 # Seconds between a waiter's attempts to lock the file. A release wakes the waiter at once, but the death of
 # the holder does not.
 _NAP = 0.02
-# Seconds before a candidate retries, if the file is locked only by a brief leader query.
+# Seconds before a candidate retries, if the file is only locked briefly by a client that is looking up the leader.
 _PROBE = 0.0005
-# How many elections without a leader a client remembers.
+# The maximum number of leaderless elections that a client remembers.
 _VACANT_MAX = 1024
 # The byte offset of the token in the file.
 _HEAD = 8
 # The directory for files in shared memory on Linux.
 _SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - this is the standard path of shared memory
-# Seconds between checks whether a lock's file still exists, while a caller waits for the lock's loss.
+# Seconds between checks that the lock file still exists, while a caller waits for the lock to be lost.
 _POLL_INTERVAL = 0.5
 # File systems allow names of 255 bytes. This limit leaves room for the file extension.
 _NAME_MAX = 200
-# Seconds for which an open file in shared memory is reused for further acquisitions. Reuse saves time,
-# because opening the file is most of the cost of an acquisition. The time is short, so that a process that
-# locks in a loop must often reopen the file, which gives waiters time to get the lock.
+# How long an open file in shared memory is reused for further acquisitions, in seconds. Opening the file is
+# most of the cost of an acquisition, so reuse saves time. But the period is short, so that a process that
+# locks in a loop has to reopen the file often. That gives waiters a chance to get the lock.
 _REUSE_FOR = 0.005
 # The maximum number of unlocked files that a process keeps open.
 _IDLE_MAX = 16
@@ -88,7 +88,7 @@ class _File:
         """Wait for at most `seconds` until the bell (the file's futex) has rung more than `rung` times."""
         monkey = sys.modules.get("gevent.monkey")
         if monkey is not None and monkey.is_module_patched("time"):
-            # Waiting for the bell would stop all greenlets, also the one that holds the lock.
+            # Waiting on the futex would block all greenlets, including the one that holds the lock.
             time.sleep(seconds)
         else:
             self.bell.wait(rung, seconds)
@@ -122,7 +122,7 @@ class _File:
         """
         token = _read(self.descriptor, size)[0] + 1
         written = b"%d %b" % (token, value)
-        # Write both in one call, and only then truncate the file, so that readers always see a token and a value.
+        # Write the token and the value in one call, and truncate afterwards, so that readers always see both.
         os.pwrite(self.descriptor, written, _HEAD)
         if size > _HEAD + len(written):
             os.ftruncate(self.descriptor, _HEAD + len(written))
@@ -152,8 +152,8 @@ class _FileHold:
 
     def __init__(self, file: _File, token: int, client: object) -> None:
         self.key, self.token, self._file = file.key, token, file
-        # This latch stays locked until the file lock is released. A `threading.Event` would take a fifth of an
-        # acquisition's time.
+        # This latch stays locked until the file lock is released. A `threading.Event` is slower: it would
+        # account for a fifth of the time that acquiring the lock takes.
         self._latch = threading.Lock()
         self._latch.acquire()
         _HELD[self] = client
@@ -183,9 +183,9 @@ class _FileHold:
         return was_held
 
 
-# All open files: locked, idle, and those for which a thread waits.
+# All open files, whether they are locked, idle, or being waited for.
 _OPEN: set[_File] = set()
-# The acquisitions of this process, each with its client.
+# Maps each lock that this process holds to the client that acquired it.
 _HELD: dict[_FileHold, object] = {}
 # Open files that are not locked. A thread takes a file out before it uses it.
 _IDLE: dict[Path, _File] = {}
@@ -226,8 +226,8 @@ class FilesCore(Backend):
             self._directory = Path(unquote(parts.path))
         else:
             raise ConfigError(f"{url!r} must name a directory on this machine, such as file:///run/lock/app")
-        # Files on a disk are not reused, because syncing takes much longer than opening, and an open file would keep
-        # its file system busy.
+        # Files on disk are not kept open for reuse. It would save little, because syncing takes much longer
+        # than opening. An open file would also keep its file system busy.
         self._reuse_for = _REUSE_FOR if parts.scheme == "shm" else 0.0
         # For each election that had no leader when it was last probed, the `_state` of its file at that time.
         self._vacant: dict[Path, tuple[int, ...]] = {}
@@ -258,7 +258,7 @@ class FilesCore(Backend):
 
     def _lock_again(self, path: Path, value: bytes) -> _FileHold | None:
         """Lock a file that is still open from the last acquisition; return None if that is not possible at once."""
-        # A fork from C skips `_close_in_child`. If parent and child shared an open file, both would get the lock.
+        # Check the pid: a fork in C code skips `_close_in_child`, so parent and child could both get the lock.
         if self._closed or (file := _IDLE.pop(path, None)) is None or file.process != os.getpid():
             return None
         try:
@@ -282,7 +282,7 @@ class FilesCore(Backend):
                 # Read the count before trying the lock, so that the wait below cannot miss a release.
                 rung = file.bell.count()
                 is_locked = file.lock()
-                # Check the file after the lock attempt, because it may be deleted at any moment before the attempt.
+                # Check for deletion after trying the lock, because an earlier check could be out of date by then.
                 if (size := file.size()) is None:  # the file was deleted, and other processes lock a new one
                     # Open the new file before closing the old one. Otherwise, if opening failed, the handler below
                     # would close the old file twice.
@@ -315,8 +315,8 @@ class FilesCore(Backend):
         """Return an election's leader as an entry with the file's path as its key; None without a leader."""
         path = _path(self._directory, encoded(name), True)
         with contextlib.suppress(FileNotFoundError), path.open("rb") as file:
-            # Probe only once until the file changes, which it does for each new leader. A probe briefly
-            # locks the file, which makes candidates that run an earlier release give up.
+            # If there was no leader, probe again only once the file changes. Every new leader changes it. A probe
+            # locks the file briefly, and candidates on an older Coterie release give up if they find it locked.
             if self._vacant.get(path) == _state(file.fileno()):
                 return None
             try:
@@ -324,7 +324,7 @@ class FilesCore(Backend):
                 fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
                 token, value = _read(file.fileno(), _size(file.fileno()))
-                # Without a token, the first candidate has not finished its campaign.
+                # If the file has no token yet, the first candidate has not finished its campaign.
                 return (os.fsencode(path), value, token, token, 1, 0) if token else None
             if len(self._vacant) >= _VACANT_MAX:
                 self._vacant.clear()

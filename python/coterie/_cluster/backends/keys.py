@@ -44,7 +44,7 @@ class Keys(Backend):
 
     def put_many(self, items: Sequence[tuple[Key, Value]], timeout: float) -> int:
         """Set many keys in transactions of limited size, and return the last revision. `timeout` is per transaction."""
-        # A transaction may not set a key twice, so only its last value is sent.
+        # A transaction must not set a key twice, so send only the last value of each key.
         latest = {encoded(key): value_bytes(value) for key, value in items}
         replies, some, size = list[TransactionReply](), list[Step](), 0
         for key, value in latest.items():

@@ -21,7 +21,7 @@ from coterie.exceptions import CompactedError, ConfigError, RequestError
 
 #: A key, its record after the change, and its record before the change. A missing record is empty bytes.
 Change = tuple[bytes, bytes, bytes]
-#: A checked condition: the property, the operator, the key, and the expected value.
+#: A validated condition: (property, operator, key, expected value).
 Condition = tuple[str, str, bytes, bytes | int]
 
 

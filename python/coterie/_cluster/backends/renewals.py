@@ -18,10 +18,10 @@ from coterie.exceptions import CoterieError
 
 #: The safety margin for clock drift, as a fraction of a lock's time to live.
 DRIFT = 0.01
-#: Seconds that releasing a lock may take when the client closes or gives up.
+#: The timeout, in seconds, for releasing a lock when the client closes or gives up.
 CLOSE_TIMEOUT = 2.0
-# If many locks are due, several threads renew them, so that no lock expires because a slow network delays each request.
-# There is one helper thread for every `_LOCKS_PER_HELPER` locks, and at most `_HELPERS_MAX`.
+# On a slow network, renewing many locks one by one could let some expire, so helper threads share the work.
+# There is one helper for every `_LOCKS_PER_HELPER` locks that are due, up to `_HELPERS_MAX` helpers.
 _LOCKS_PER_HELPER, _HELPERS_MAX = 2, 20
 # Seconds before a cleanup is retried after it has failed because of an outage.
 _RETRY_EVERY = 0.5
@@ -73,7 +73,7 @@ class RenewedHold(ABC):
         end = inf if timeout is None else now() + timeout
         with self._news:
             while not self.is_lost() and (left := min(end, self._until) - now()) > 0:
-                # A lock may never expire, and waiting for an infinite time raises `OverflowError`.
+                # Cap the wait, because the expiry time can be infinite and `wait` would then raise `OverflowError`.
                 self._news.wait(min(left, threading.TIMEOUT_MAX))
         return self.is_lost()
 
@@ -115,7 +115,7 @@ class RenewedHold(ABC):
         except BaseException:
             self.free_later()
             raise
-        # If a request got no answer meanwhile, `freed` may be false only because that request freed the lock.
+        # Also report success if a request went unanswered meanwhile, because that request may have freed the lock.
         return freed or troubles != self.core.troubles
 
 
@@ -177,7 +177,7 @@ class Renewals(Background):
         super()._begin()
         self._held: set[RenewedHold] = set()
         self._wakes_at = 0.0
-        #: Whether the client is closing, so that no waiter may join a queue again.
+        #: Whether the client is closing. If it is, waiters must not rejoin a queue.
         self.is_closing = False
 
     def add(self, hold: RenewedHold) -> None:
@@ -185,7 +185,7 @@ class Renewals(Background):
         self._check_process()
         with self._lock:
             self._held.add(hold)
-            # For speed, a new lock wakes the thread only if it is due before the thread wakes anyway.
+            # For speed, wake the thread only if this lock needs renewing before the thread's next wake-up.
             if not self._ensure_thread() and hold.renew_at < self._wakes_at:
                 self._news.set()
 
@@ -215,8 +215,8 @@ class Renewals(Background):
             helper.join()
         with self._lock:
             if not self._held and now() >= self._wakes_at:
-                # Clear `_thread` while holding `_lock`. A concurrent `add` then either comes before the check
-                # above, or starts a new thread.
+                # Clear `_thread` while holding `_lock`. That way, a concurrent `add` either finishes before
+                # the check above, or finds no thread and starts a new one.
                 self._thread = None
                 return None
             # Without any locks, the thread idles until its previous wake-up time, in case a new lock is added.

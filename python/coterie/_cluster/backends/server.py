@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 SILENT = "the connection is open, but silent"
 #: Seconds between two attempts to reach a server that does not answer.
 PAUSE = 0.05
-#: A request of more bytes than this may take long on a slow connection.
+#: Requests above this size, in bytes, may take a long time on a slow connection.
 LARGE = 100_000
 # The minimum timeout of a request, in seconds, even if the caller has less time left.
 _TIMEOUT_MIN = 0.05
@@ -47,7 +47,7 @@ class Server(Backend):
     def __init__(self, hosts: str, timeout: float, files: Sequence[str] = ()) -> None:
         # `_shown` has ``host:port`` of each server, separated by commas.
         self._shown, self.timeout = hosts, timeout
-        #: The paths of the client's certificate, its key, and the authority, if it has them.
+        #: The paths of the client's certificate, its private key and the CA certificate, if there are any.
         self.files = files
         # Whether this client has a certificate that no server has accepted yet.
         self._is_doubtful = bool(files)
@@ -87,7 +87,7 @@ class Server(Backend):
                 self._failed(error)
                 # A refused certificate can look like an outage, but retrying would never help.
                 self._check_certificate(min(1.0, until - now()))
-                # One attempt that may have arrived makes the outcome unknown, even if later ones are refused.
+                # Once an attempt may have reached the server, the outcome is unknown, even if retries are refused.
                 if error.sent:
                     sent, call = True, resend or call
                 if now() + PAUSE >= until or (sent and not repeatable):
@@ -98,7 +98,7 @@ class Server(Backend):
                 # The server may only be slow, so later attempts get all the time that is left.
                 limit = inf
             else:
-                # A server that has answered has accepted the certificate.
+                # The server answered, so it must have accepted the certificate.
                 self._is_doubtful = False
                 if self._trouble is not None:
                     self._answered()

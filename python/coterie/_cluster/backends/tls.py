@@ -54,7 +54,7 @@ def is_refusal(message: str) -> bool:
 
 def refused_certificate(error: BaseException | None) -> bool:
     """Return whether a connection failed because of a certificate, so that another attempt would fail, too."""
-    # Client libraries wrap the error of the module `ssl` in their own.
+    # Follow the exception chain, because client libraries wrap `ssl` errors in their own exceptions.
     while error is not None:
         if isinstance(error, OSError) and is_refusal(str(error)):
             return True
@@ -76,7 +76,7 @@ def hidden_refusal(host: str, files: Sequence[str], limit: float) -> str | None:
         ):
             encrypted.recv(1)
     except OSError as error:
-        # Only a TLS alert comes from the server. Without one, this client has refused the server's certificate.
+        # A refusal by the server arrives as a TLS alert. Without an alert, it was this client that refused.
         if "alert" in str(error) and is_refusal(str(error)):
             return str(error)
     return None

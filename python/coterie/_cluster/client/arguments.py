@@ -18,7 +18,7 @@ from coterie.exceptions import ConfigError, RequestError
 
 #: The content of a file, or its path.
 File = str | os.PathLike[str] | bytes
-#: The minimum length of a secret. The core checks it too, but its error cannot name the source of the secret.
+#: The minimum length of a secret. The core checks this too, but cannot say where the secret came from.
 SECRET_BYTES_MIN = 16
 
 

@@ -105,7 +105,7 @@ class Reentrance(Generic[_L]):
     def __init__(self, lock: _L, held: set[Reentrance[_L]]) -> None:
         self.lock = lock
         self.counts: dict[object, int] = {}
-        # The held locks, which the client must keep alive even if nothing refers to their `RLock` objects.
+        # The client's set of held locks. It keeps them alive even if nothing refers to their `RLock` objects.
         self._held = held
 
     def count(self, owner: object, change: int) -> int:
@@ -200,8 +200,8 @@ class BaseLease(Requester[_Core], Generic[_Core, _H]):
     def __init__(self, core: _Core, name: str, hold: _H, timeout: float) -> None:
         super().__init__(core, timeout)
         self._name, self._hold = name, hold
-        # The revision at which this lease set each of its keys. A key that somebody else has set since then
-        # no longer belongs to the lease. None marks an unconfirmed write to a key that nobody else sets.
+        # Maps each key to the revision at which this lease set it. If somebody else sets the key later, it no
+        # longer belongs to the lease. The revision is None while a write by `put_unique` is unconfirmed.
         self._revisions: dict[Key, int | None] = {}
         self._process = os.getpid()
 

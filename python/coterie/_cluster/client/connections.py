@@ -15,8 +15,8 @@ _T = TypeVar("_T")
 _KEPT_MAX = 16
 
 _connections: weakref.WeakSet[Connection[Any]] = weakref.WeakSet()
-# The unpickled clients of this process, by the token of their origin. The original client is never stored here, because
-# closing a copy must not close the original.
+# The unpickled clients in this process, keyed by `Origin.token`. The original client is never stored here,
+# because closing a copy must not close the original.
 _clients: weakref.WeakValueDictionary[bytes, PortableClient] = weakref.WeakValueDictionary()
 _unpickled: dict[bytes, PortableClient] = {}
 #: Guards the opening of clients, cores and shared objects. It is in a list, so that a forked child can replace it.

@@ -24,7 +24,7 @@ from coterie.exceptions import OverloadedError, RequestError, UnavailableError, 
 
 #: A condition of a transaction: the property, the operator, the key, whether the key is a prefix, and the expected value.
 Compare = tuple[str, str, Key, bool, Value | int]
-#: A step of a transaction: ``put``, ``get`` or ``delete``, the key, and the value or whether the key is a prefix.
+#: A transaction step: ``("put", key, value)``, ``("get", key, is_prefix)`` or ``("delete", key, is_prefix)``.
 Step = tuple[str, Key, Value | bool]
 #: Whether the conditions held, the result of each step, and the revision. The type of a result depends on its step: None
 #: for ``put``, a list of entries for ``get``, and the number of keys for ``delete``.
@@ -45,12 +45,12 @@ OUTAGES = (OverloadedError, UnavailableError, UnknownOutcomeError)
 class Capabilities(NamedTuple):
     """The optional features of a kind of core. They are known before the core is opened."""
 
-    #: The scheme of its addresses, for messages.
+    #: The URL scheme, as shown in messages.
     scheme: str
-    #: Whether keys can have leases, as queues, barriers and services need.
+    #: Whether keys can have leases. Queues, barriers and services need them.
     has_leases: bool = False
-    #: Whether the core talks to Coterie's own members. Only they support roles, and store each lock request
-    #: in a labeled key.
+    #: Whether the core talks to Coterie's own members. Only those members support roles, and only they store
+    #: each lock request in a labeled key.
     has_members: bool = False
     #: Whether its store is in this process's memory. Such a store has the latest format, and other processes cannot reach it.
     is_in_memory: bool = False

@@ -11,11 +11,11 @@ from collections.abc import Iterable
 
 from coterie._cluster.client.values import Entry, LockInfo, LockKind
 
-#: The prefix of the keys of all locks. `src/core/store/places.rs` has their layout and the rule that chooses the holder.
+#: The prefix of all lock keys. See `src/core/store/places.rs` for their layout and for how the holder is chosen.
 PLACES = b"\0queue/"
 #: Each `client.lease()` holds a lock whose name has this prefix.
 LEASES = b"coterie/lease/"
-#: Maps each purpose that appears in a lock's key to its kind of lock, and to the purposes that it waits for.
+#: A lock's key contains its purpose. This maps each purpose to (kind of lock, purposes that block it).
 PURPOSES: dict[str, tuple[LockKind, tuple[str, ...]]] = {
     "lock": ("lock", ("lock", "any")),
     "any": ("lock", ("lock", "election", "any")),
@@ -48,8 +48,8 @@ class Labels:
 
     def is_valid(self, key: bytes, label: bytes) -> bool:
         """Return whether the lock with this key, granted for a request with this label, may be used."""
-        # Only members that understand labels create keys with these prefixes. The result uses a local variable,
-        # because other threads also set `_are_understood`.
+        # Only members that understand labels create keys with these prefixes. Compute the result from a local
+        # variable, because another thread may overwrite `_are_understood`.
         self._are_understood = is_lock = key.startswith(_LABELED)
         return is_lock or not label
 

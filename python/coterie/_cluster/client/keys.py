@@ -10,7 +10,7 @@ from coterie._cluster.client.arguments import checked_name, text
 from coterie._cluster.client.values import Key, Value
 from coterie.exceptions import ConfigError
 
-#: The start of a range, its end, and whether the start is a prefix instead.
+#: A key range: (start, end, is_prefix). If `is_prefix` is true, `start` is a prefix.
 Bounds = tuple[Key, Key | None, bool]
 
 

@@ -138,15 +138,15 @@ class ClientCore(_Requests):
         queueing = self.compiled.acquire(name, value, ttl, wait, (timeout, *to), purpose=purpose)
         try:
             if wait is not None and wait > 0:
-                # Unlike `wait_for`, `asyncio.wait` does not cancel the future on timeout. If it is too late to leave
-                # the queue, the result is in flight and must not be dropped.
+                # Use `asyncio.wait`, because `wait_for` would cancel the future on timeout. By then it may be
+                # too late to leave the queue. In that case the result is on its way and must not be dropped.
                 done, _ = await asyncio.wait([future], timeout=wait)
                 if not done and queueing.cancel():
                     return None
             hold: _coterie.ClientHold | None = await future
         except asyncio.CancelledError:
             queueing.cancel()
-            # Cancel the future. Otherwise a late grant would stay in it, and the traceback would keep the lock held.
+            # Cancel the future, or it could still receive the lock. The traceback would then keep that lock held.
             future.cancel()
             # The lock may have been granted just before the cancellation.
             if not future.cancelled() and future.exception() is None and (hold := future.result()):

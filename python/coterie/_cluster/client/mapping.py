@@ -99,7 +99,7 @@ class KeyValue(keyvalue.KeyValue):
         return isinstance(key, (str, bytes)) and self.get(key) is not None
 
     def __iter__(self) -> Iterator[bytes]:
-        # Read all keys as of one revision, so that the body of the caller's loop may change the store.
+        # Read all keys up front, at one revision, so that the caller can change the store while iterating.
         return iter([entry.key for entry in self.range(keys_only=True)])
 
     def __len__(self) -> int:

@@ -9,12 +9,12 @@ from typing import Literal, TypeAlias
 from coterie._cluster.client.values import MemberInfo
 from coterie.exceptions import ConfigError, NotLeaderError, RequestError
 
-#: How a member is given: by its name, by its id (a number, or hexadecimal text), or as a `MemberInfo`.
+#: Identifies a member: a name, an id (as a number or a hexadecimal string), or a `MemberInfo`.
 MemberName: TypeAlias = str | int | MemberInfo
 #: The methods of a client's core that change the membership.
 Change: TypeAlias = Literal["add", "promote", "demote", "remove", "transfer"]
 
-# Seconds for a new leader to commit the first entry of its term. Until then it refuses membership changes.
+# Seconds allowed for a new leader to commit its term's first entry. Until then it refuses membership changes.
 _SETTLING = 1.0
 
 
@@ -47,8 +47,8 @@ class Retries:
     def __init__(self, change: Change, timeout: float) -> None:
         now = time.monotonic()
         self._until, self._settled = now + timeout, now + min(timeout, _SETTLING)
-        # With `_settles`, a leader's refusal is retried only for `_SETTLING` seconds. A promotion is retried for the
-        # whole timeout, because the leader refuses it until the observer has caught up.
+        # If `_settles` is true, a change that the leader refuses is retried for only `_SETTLING` seconds. A promotion
+        # is retried for the whole timeout, because the leader refuses it until the observer has caught up.
         self._settles, self._may_demote = change != "promote", change == "remove"
 
     def must_demote(self, known: Sequence[MemberInfo], member_id: MemberName) -> bool:
@@ -66,10 +66,10 @@ class Retries:
 
     def are_over(self, refusal: RequestError | ConfigError) -> bool:
         """Return whether to give up: the refusal is permanent, or the time for such retries has passed."""
-        # Compare exact types, because other subclasses, such as `AuthError`, are not resolved by waiting.
+        # Compare exact types, because waiting does not help with other subclasses such as `AuthError`.
         if type(refusal) not in (NotLeaderError, RequestError, ConfigError):
             return True
-        # A `ConfigError` may be temporary: the member that was asked may not know a newly added name yet.
+        # A `ConfigError` may be temporary, because the responding member may not know of a newly added member yet.
         is_short_lived = isinstance(refusal, ConfigError) or (
             self._settles and not isinstance(refusal, NotLeaderError)
         )

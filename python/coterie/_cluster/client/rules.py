@@ -14,7 +14,7 @@ from coterie.exceptions import ConfigError
 ROLES_KEY = b"\0queue/roles"
 #: Passing this as the number of the first log record asks a member for a report without records.
 NO_RECORDS = (1 << 64) - 1
-#: Part of the error message from a member whose release has no reports.
+#: A substring of the error that a member returns if it is too old to support reports.
 NO_REPORT = "does not understand the request"
 
 #: One prefix, or several.
@@ -23,7 +23,7 @@ Prefixes = Key | Iterable[Key]
 Rule = tuple[str, str, bytes]
 
 _RIGHTS = {"r": "read", "w": "write", "l": "lock", "a": "administer"}
-# The same length limit as for the common name of a certificate.
+# The maximum length of a user name. A certificate's common name has the same limit.
 _NAME_MAX = 64
 
 

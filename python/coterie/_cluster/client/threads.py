@@ -36,7 +36,7 @@ _COMPILED = (_coterie.ClientCore, _coterie.ClientHold, _coterie.ClientQueue, _co
 
 def adapt_core(core: Core, _timeout: float) -> Core:
     """Return `core`, or under gevent a wrapper that runs its calls in threads, so that other greenlets continue."""
-    # The module is looked up, not imported, because a program that has applied the patch has already loaded it.
+    # There is no need to import gevent: if the program is monkey-patched, the module is already loaded.
     monkey = sys.modules.get("gevent.monkey")
     if monkey is None or not monkey.is_module_patched("threading"):
         return core
@@ -62,7 +62,7 @@ class _Waiting:
             result, error = self._apply(_outcome, (functools.partial(attribute, *args, **named),))
             if error is not None:
                 raise error
-            # Locks and watches have methods that block, too.
+            # Wrap returned locks and watches too, because their methods also block.
             return _Waiting(result, self._apply) if isinstance(result, _COMPILED) else result
 
         return call
@@ -135,7 +135,7 @@ class Reply(Generic[_T]):
             raise TimeoutError from None
 
 
-# The background threads, which may be waiting in compiled code, and the functions that end their waiting.
+# Maps each background thread to the function that wakes it. The threads may be blocked in compiled code.
 _spawned: dict[Thread, Callable[[], None] | None] = {}
 _is_exiting = [False]
 _at_exit_once: Callable[..., object] = functools.cache(atexit.register)
@@ -218,8 +218,8 @@ def _end_delays() -> None:
 
 def _end_spawned() -> None:
     _is_exiting[0] = True
-    # End the threads here, because Python would end them inside compiled code, which aborts the process. The newest
-    # thread is ended first, because it may need the events that an older thread reads.
+    # Stop the threads here. Otherwise Python would kill them inside compiled code, which aborts the process.
+    # Stop the newest thread first, because it may depend on events that an older thread reads.
     for thread, end in reversed([*_spawned.items()]):
         if end is not None:
             end()

@@ -19,7 +19,7 @@ LockKind: TypeAlias = Literal["lock", "reader", "writer", "semaphore", "election
 RawEntry: TypeAlias = tuple[bytes, bytes, int, int, int, int]
 #: Whether a key was set, its entry, and its previous entry.
 RawEvent: TypeAlias = tuple[bool, RawEntry, RawEntry | None]
-#: The term, its leader, and the id, name, address and vote of each member.
+#: (term, leader id, members). Each member is (id, name, address, vote), as in `MemberInfo`.
 MemberList: TypeAlias = tuple[int, int | None, list[tuple[int, str, str, int | None]]]
 #: The statuses of a member and of its store. `status_of` names their fields.
 MemberStatus: TypeAlias = tuple[int, int, str, str, int, int | None, tuple[int, int, int, int]]

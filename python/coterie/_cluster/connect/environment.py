@@ -34,7 +34,7 @@ class SecretLines:
     The core reads such lines only from files.
     """
 
-    # The text is stored instead of the path, so that a pickle is valid in another process.
+    # Store the text instead of the path, so that this object still works when unpickled in another process.
     text: bytes = field(repr=False)
 
     def __fspath__(self) -> str:

@@ -19,7 +19,7 @@ JobStatus = Literal["waiting", "running", "done", "failed", "canceled", "unknown
 
 #: The client of `coterie worker`, used by every `Tasks` object that has no client of its own.
 worker_client: list[Client] = []
-#: The module that `coterie worker` has imported. Processes that are not forked import it, too.
+#: The module that `coterie worker` has imported. Child processes import it too, unless they were forked.
 worker_modules: list[str] = []
 
 

@@ -16,7 +16,7 @@ from coterie._cluster.client.values import Entries, Entry, Event
 from coterie._cluster.recipes.copies import View
 from coterie.exceptions import ConfigError
 
-# One transaction must delete the keys of all participants and set one more key.
+# Opening the barrier takes a single transaction, which deletes every participant's key and sets one more key.
 _PARTIES_MAX = STEPS_MAX - 1
 
 
@@ -28,7 +28,7 @@ class Arrivals(View):
         self.parties = whole_number("parties", parties, 1)
         if parties > _PARTIES_MAX:
             raise refused("parties", parties, f"{_PARTIES_MAX} at most")
-        #: All waiting participants, each with the revision of its arrival and its number of parties.
+        #: Maps each waiting participant to the revision at which it arrived and the number of parties it expects.
         self.waiting: dict[str, tuple[int, int]] = {}
         #: The participants in this process, each with its position in the group once the group is complete.
         self.positions: dict[str, int | None] = {}

@@ -61,7 +61,7 @@ class EtcdKeys(EtcdServer, Keys):
         except AuthError:
             if question[:-1] != PRESENT:
                 raise
-            # A user who may read only some keys can still learn the revision, perhaps a slightly earlier one.
+            # An empty transaction gives the revision (perhaps slightly stale) even to a user with limited access.
             response = self.request("kv/txn", {}, timeout)
         entries = [decode_entry(entry) for entry in response.get("kvs", [])]
         count, revision = int(response.get("count", 0)), int(response["header"]["revision"])

@@ -22,7 +22,7 @@ from coterie._cluster.client.keys import encoded
 from coterie._cluster.client.values import Entry, Key, RawEntry
 from coterie.exceptions import CompactedError, CoterieError, RequestError, StoppedError, UnavailableError
 
-# Seconds after which a waiter rereads the queue, in case the server has lost the events that it watches for.
+# Seconds after which a waiter rereads the queue, in case the server has lost the watch's events.
 _POLL_INTERVAL = 10.0
 
 
@@ -44,7 +44,7 @@ class _EtcdHold(RenewedHold):
     def __init__(self, core: EtcdCore, lease: _Lease, key: bytes, token: int, asked: float) -> None:
         super().__init__(core, key, token, lease.ttl, asked)
         self._lease, self.lease = lease, lease.id
-        # A lease that is used again has less time left than a new one, and needs its renewal earlier.
+        # A reused lease has less time left than a new one, so it must be renewed sooner.
         self.holds_until(lease.until)
         self.renew_at = min(self.renew_at, lease.until - lease.ttl * 2 / 3)
 
@@ -58,8 +58,8 @@ class _EtcdHold(RenewedHold):
 
     def free(self, timeout: float) -> bool:
         name = text_of(self.key)
-        # Comparing the revision keeps a delayed duplicate of this request from deleting a later waiter with the same
-        # lease and key.
+        # Compare the create revision. Otherwise a delayed duplicate of this request could delete a later
+        # waiter that has the same lease and key.
         same = {"key": name, "target": "CREATE", "result": "EQUAL", "create_revision": str(self.token)}
         question = {"compare": [same], "success": [{"request_delete_range": {"key": name}}]}
         freed = bool(self.core.request("kv/txn", question, timeout).get("succeeded", False))
@@ -158,14 +158,14 @@ class EtcdCore(EtcdKeys, Queues):
         key = queue + b"/%x" % lease.id
         listing = {"request_range": _queue_range(queue)}
         put = {"request_put": {"key": text_of(key), "value": text_of(value), "lease": str(lease.id)}}
-        # If the first answer was lost, the repeated transaction finds the key that it has created.
+        # Retrying after a lost response is safe: the retry finds the key that the first attempt created.
         absent = {"key": text_of(key), "target": "CREATE", "result": "EQUAL", "create_revision": "0"}
         question = {"compare": [absent], "success": [put, listing], "failure": [listing]}
         troubles = self.troubles
         try:
             response = self.request("kv/txn", question, timeout)
         finally:
-            # `troubles` also counts other threads' unanswered requests. At worst, a good lease is not reused.
+            # `troubles` also counts other threads' unanswered requests, but a false alarm only prevents lease reuse.
             lease.is_doubtful = lease.is_doubtful or troubles != self.troubles
         waiters = _waiters(queue, response["responses"][-1]["response_range"])
         token = next(entry.create_revision for entry in waiters if entry.key == key)
@@ -180,7 +180,7 @@ class EtcdCore(EtcdKeys, Queues):
         # After an error, reread the queue: the waiter's deletion may be in history that was compacted or lost.
         with contextlib.closing(watch), contextlib.suppress(CompactedError, StoppedError):
             while not (should_stop(until, stop) or self.is_closed()):
-                # Only a deletion ends the wait: the owner may also have set the key again.
+                # Only a deletion ends the wait. A put just means that the key's owner has set it again.
                 if not all(is_put for is_put, _, _ in watch.next(next_wait(until, stop)) or ()):
                     return
 

@@ -37,7 +37,7 @@ _OUT_OF_RANGE = 11
 _UNAVAILABLE = 14
 _UNAUTHENTICATED = 16
 
-#: A JSON object of the gateway.
+#: A JSON object that is sent to or received from etcd's gateway.
 Json = dict[str, Any]
 _T = TypeVar("_T")
 
@@ -72,7 +72,7 @@ class OldLoginError(CoterieError):
     """A login is no longer valid. The request had no effect."""
 
 
-# Parts of etcd's messages for each kind of error, because different kinds share a status code.
+# Substrings of etcd's error messages, by exception type. Status codes are too coarse to tell these apart.
 _ERRORS: dict[type[CoterieError], tuple[str, ...]] = {
     # The login's token has expired, or etcd's users have changed since the login.
     OldLoginError: ("invalid auth token", "revision of auth store is old"),
@@ -97,7 +97,7 @@ class EtcdServer(Server):
         self._user = dict(zip(("name", "password"), address.user, strict=True)) if address.user else None
         self._token: str | None = None
         self._logging_in = threading.Lock()
-        # The connections that no thread uses, each with its member.
+        # The idle connections, as (member URL, socket) pairs.
         self._idle: list[tuple[str, socket.socket]] = []
         weakref.finalize(self, _close_all, self._idle)
         self._heard_at = 0.0
@@ -174,13 +174,13 @@ class EtcdServer(Server):
             )
         try:
             connection = self._connection(member, limit)
-            # Send the head and the body in one write, unlike HTTP libraries, so that the member wakes only once.
+            # HTTP libraries send headers and body separately. Use one write, so that the member wakes only once.
             connection.sendall(request_head(member, path, {"Content-Length": len(body), **headers}) + body)
             with HTTPResponse(connection) as response:
                 response.begin()
                 data = response.read()
         except BaseException as error:
-            # The answer may still arrive, and the next request would mistake it for its own.
+            # Close the connection. Otherwise the next request could read this request's late response.
             if connection is not None:
                 connection.close()
             if not isinstance(error, (HTTPException, OSError)):
@@ -246,7 +246,7 @@ class EtcdServer(Server):
         if code == _OUT_OF_RANGE and "compacted" in message:
             return CompactedError(message, revision=self._history_start(question))
         if code in (_UNAVAILABLE, _CANCELLED):  # a member that shuts down cancels its pending requests
-            # A member without a leader refuses a request before it proposes it.
+            # "no leader" means that the member rejected the request without proposing it, so it had no effect.
             return NoAnswer(message, sent="no leader" not in message)
         for kind, signs in _ERRORS.items():
             if any(sign in message for sign in signs):

@@ -18,7 +18,7 @@ from coterie._cluster.backends.server import PAUSE, NoAnswer
 from coterie._cluster.client.values import RawEntry, RawEvent
 from coterie.exceptions import CompactedError
 
-# Seconds without data after which a watch asks for a progress report, and seconds that the report may take.
+# After `_QUIET` seconds without data, a watch requests a progress report, which is due within `_SILENT` seconds.
 _QUIET, _SILENT = 0.5, 3.0
 # The minimum timeout for opening a connection, in seconds, even if the caller has less time left.
 _CONNECT_TIMEOUT_MIN = 0.5
@@ -72,7 +72,7 @@ class Stream:
         until = now() + limit
         while True:
             left = until - now()
-            # Avoid a timeout of 0, with which `recv` would raise `BlockingIOError` instead of `TimeoutError`.
+            # Keep the timeout above 0. At 0, `recv` would raise `BlockingIOError` instead of `TimeoutError`.
             self._socket.settimeout(max(0.001, min(left, _QUIET)))
             try:
                 data = self._socket.recv(1 << 16)
@@ -139,8 +139,8 @@ class EtcdWatch(BackendWatch):
 
     def __init__(self, server: EtcdServer, question: Json, start: int | None) -> None:
         self._server, self._question, self.next_revision = server, question, start
-        # `_reached` is the latest revision up to which the member says that it has sent all events. `_earlier` is how
-        # many revisions before `next_revision` the next stream begins.
+        # The member has reported that it has sent all events up to revision `_reached`. The next stream will
+        # start at revision `next_revision - _earlier`.
         self._reached, self._earlier = 0, 1
         self._stream: Stream | None = None
         self._responses: deque[Json] = deque()
@@ -175,7 +175,7 @@ class EtcdWatch(BackendWatch):
             self._reached = 0
             limit = max(_CONNECT_TIMEOUT_MIN, min(self._server.timeout, until - now()))
             self._stream = self._server.logged_in(limit, functools.partial(Stream, self._server, limit))
-            # Begin one revision earlier: members report no progress to a watch that begins in the future.
+            # Start one revision early, because a watch that starts at a future revision gets no progress reports.
             start = 0 if self.next_revision is None else max(1, self.next_revision - self._earlier)
             self._earlier = 1
             self._stream.send({"create_request": {**self._question, "start_revision": str(start)}})

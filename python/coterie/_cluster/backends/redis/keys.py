@@ -23,18 +23,18 @@ from coterie.exceptions import RequestError, UnknownOutcomeError
 
 #: The number of past revisions that a watch can still read, and the maximum size of their changes in bytes.
 HISTORY, HISTORY_BYTES = 10_000, 100_000_000
-# How many keys, and how many bytes of their values, one script deletes at most.
+# The limits on what one script deletes: the number of keys, and the total size of their values in bytes.
 _DELETIONS, _DELETED_BYTES = 1_000, 1_000_000
 _NAMES = b"coterie:names"
 _RECORDS = b"coterie:keys"
 _REVISION = b"coterie:revision"
 _CHANGES = b"coterie:changes"
 _WRITTEN = b"coterie:written"
-#: The prefixes of the keys of locks and elections, and of the lists on which clients wait for them.
+#: The key prefixes for locks, for elections, and for the lists that waiting clients block on.
 LOCK, ELECTION, FREED = b"coterie:lock:", b"coterie:election:", b"coterie:freed:"
 
-# A no-op write that fails on a replica: the key never exists, but a replica refuses every deletion. This
-# keeps clients from reading stale values from a former primary.
+# Deletes a key that never exists. This does nothing on a primary, but fails on a replica, which refuses every
+# deletion. It keeps clients from reading stale values from a former primary.
 _ONLY_PRIMARY = "redis.call('DEL', 'coterie:none')"
 # `read` presents a lock's key as an ordinary record, so that transactions can require that the lock is held.
 _READ = """
@@ -265,7 +265,7 @@ class RedisKeys(RedisServer, RecordKeys):
         # After a lost answer, the script looks for this id among the changes since revision `seen`.
         id, seen = secrets.token_bytes(12), self._revision
 
-        # Searching the history takes time, so only a repeated request passes `since`.
+        # Searching the history is slow, so `since` is passed only on a retry.
         def send(limit: float, since: int | bytes = b"") -> Any:
             return self.run(_COMMIT, limit, _KEYS, [id, since, *arguments])
 
@@ -331,7 +331,7 @@ def _steps(steps: Sequence[Step]) -> list[object]:
     arguments: list[object] = []
     for kind, key, more in steps:
         if kind == "put":
-            # The script would treat any change of such a key as a deletion.
+            # Reject lock and election keys, because the script would treat a put on them as a deletion.
             if encoded(key).startswith((LOCK, ELECTION)):
                 raise RequestError(f"{key!r} is the key of a lock or an election, and cannot be set")
             arguments += [kind, encoded(key), value_bytes(more)]

@@ -89,8 +89,8 @@ class _RedisClaim(Claim):
         return hold
 
     def wait(self, until: float, stop: threading.Event | None) -> None:
-        # Wake up periodically, because a release wakes only one client, which may die before acquiring the lock.
-        # The wait has a minimum, because for `BLPOP`, 0 means no limit.
+        # Wake up periodically, because a release wakes only one client, which may die before acquiring the
+        # lock. Wait at least 0.01 seconds, because `BLPOP` treats 0 as no timeout.
         seconds = max(0.01, min(next_wait(until, stop), self._left + PAUSE, BLOCK_MAX))
         self._core.wait_for(seconds, "BLPOP", FREED + self._key, seconds)
 

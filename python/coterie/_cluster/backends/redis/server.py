@@ -28,7 +28,7 @@ _TRY_LATER = re.compile(r"\b(BUSY|LOADING|TRYAGAIN|NOREPLICAS|CLUSTERDOWN|max nu
 _NOT_PRIMARY = re.compile(r"\b(READONLY|UNBLOCKED|MASTERDOWN)\b")
 
 
-# Addresses are checked here, because redis-py ignores an invalid path and has options that do not suit this client.
+# This module validates addresses itself, because redis-py ignores an invalid path and accepts unsuitable options.
 _FORM = "redis://user:password@host:6379/0"
 _OPTIONS = re.compile("db|client_name|username|password|ssl_.*")
 
@@ -64,7 +64,7 @@ class RedisServer(Server):
             raise ConfigError(f"{url} needs redis-py: pip install redis") from None
         _check_address(url)
         self._errors, files = redis.exceptions, tls_files(tls)
-        # No retries by redis-py: only `ask` knows whether a request may be repeated.
+        # Disable redis-py's retries, because only `ask` knows whether a request is safe to repeat.
         settings: dict[str, Any] = {
             "protocol": 2,
             "retry": Retry(NoBackoff(), 0),
@@ -81,7 +81,7 @@ class RedisServer(Server):
         shown = f"{where.get('host', where.get('path', 'localhost'))}:{where.get('port', '')}".rstrip(":")
         super().__init__(shown, timeout, files)
         self._new: Callable[[], Any] = lambda: pool.connection_class(**where)
-        # The connections that no thread uses. They belong to `_process`.
+        # The idle connections. They belong to the process whose pid is `_process`.
         self._idle: list[Any] = []
         self._is_warned = False
 
@@ -101,7 +101,7 @@ class RedisServer(Server):
                 f"{self._shown} belongs to a Redis Cluster, where the keys of one transaction may be on several servers; use a server that is not in cluster mode"
             )
         if about.get(b"role") == b"slave":
-            # This counts as an outage: after a failover, the address may soon lead to the primary.
+            # Treat a replica as an outage, because after a failover this address may soon point to the primary.
             raise self._errors.ReadOnlyError("it is a replica at present")
         policy = about.get(b"maxmemory_policy", b"").decode()
         if not policy:

@@ -61,7 +61,7 @@ class Commits(Background):
 
     def __init__(self, commit: Callable[[list[Transaction]], None]) -> None:
         super().__init__()
-        # The function that tries to commit transactions, and answers those that were committed.
+        # This function tries to commit transactions, and sets the result of each one that it commits.
         self._commit = commit
 
     def _begin(self) -> None:
@@ -170,7 +170,7 @@ class _Draft:
 
     def holds(self, what: str, comparison: str, key: bytes, expected: bytes | int) -> bool:
         """Return whether a condition holds."""
-        # As in Coterie's members, a missing key has version and revisions 0, and no value to compare.
+        # As on Coterie's members, a missing key has no value to compare, and its version and revisions are 0.
         record = self._before.get(key, b"")
         if what == "value" and not record:
             return False

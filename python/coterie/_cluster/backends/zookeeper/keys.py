@@ -45,7 +45,7 @@ HISTORY = 1_000
 _READ_BATCH = 100
 # The longest random wait, in seconds, before retrying a read that overlapped with a change.
 _PAUSE = 0.01
-# For this many seconds after a conflict, a client takes turns with other clients to commit.
+# For this many seconds after a conflict, a client waits for its turn before each commit.
 _CONTENTION_TIME = 5.0
 # Seconds after which a watch polls for changes, even if no notification has arrived.
 _POLL_INTERVAL = 1.0
@@ -159,7 +159,7 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
         conditions = [condition(*compare) for compare in compares]
         transaction = Transaction(conditions, success, failure, now() + timeout)
         if self._commits.submit(transaction):
-            # If conflicts have used up the time, replace the `UnavailableError` with the one below, which says so.
+            # If conflicts caused the timeout, skip the stored `UnavailableError` and raise the more specific one below.
             if not (transaction.conflicted and isinstance(transaction.answer.exception(), UnavailableError)):
                 return transaction.answer.result()
         elif transaction.is_sent:
@@ -183,7 +183,7 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
     def _commit_waiting(self, waiting: Sequence[Transaction]) -> None:
         """Try to commit transactions, and answer those that were committed."""
         until = max(each.until for each in waiting)
-        # Wait for a turn for only part of the time left, because the client whose turn it is may have died.
+        # Spend at most 75% of the remaining time waiting for a turn, because the client ahead may have died.
         is_contended = now() < self._contended_until
         with self._turn((until - now()) * 0.75) if is_contended else contextlib.nullcontext() as turn:
             self._commit_batch(waiting, until, turn)
@@ -231,10 +231,10 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
         resend, timeout = functools.partial(commit, is_resent=True), max(0.0, until - now())
         is_resent, done = self.ask(commit, timeout, changes=True, size=batch.size, resend=resend)
         if turn is not None and isinstance(done[1], self.errors.NoNodeError):
-            # The turn's lock node expired with its session. That is not a conflict, so commit without a turn.
+            # The lock for taking turns was lost when its session expired. That is not a conflict: retry without it.
             return self._try_commit(present, batch, until, None)
         if any(isinstance(result, Exception) for result in done):
-            # The conflict may be with the first attempt of this same request, whose answer was lost.
+            # A resent request may conflict with its own first attempt, if that succeeded but the response was lost.
             return is_resent and self._has_committed(present.revision + 1, id)
         if turn is not None:
             turn.was_freed()
@@ -338,7 +338,7 @@ class ZookeeperKeys(ZookeeperServer, RecordKeys):
         for key, is_prefix in transaction.touched():
             if is_prefix:
                 names.update(self._names(*key_range(key, None, prefix=True), until - now()))
-                # Fail early if the change is too large, before its records are read.
+                # If the change is too large, fail now, before reading its records.
                 check_size(sum(2 * len(name) + BYTES_PER_KEY for name in names))
             elif key:
                 names.add(key)

@@ -29,7 +29,7 @@ if TYPE_CHECKING:
     from coterie._cluster.backends.zookeeper.session import Session
 
 
-# Separates the id of an acquisition from its sequence number, as in kazoo.
+# In a node's name, this separates the acquisition's id from the sequence number, as in kazoo.
 _MARK = "__lock__"
 # Seconds after which a waiting client checks the queue itself, in case a notification was lost.
 _POLL_INTERVAL = 1.0
@@ -103,7 +103,7 @@ class _Ticket(Ticket):
                     lambda client: client.create_async(path, self.value, **named), left, session
                 )
             except core.errors.NoNodeError:
-                # The queue does not exist yet, or a client has deleted it when it closed.
+                # The queue does not exist yet, or a closing client has deleted it.
                 self._is_unsure = False
                 core.make(self._parent, left)
             except NoAnswer as error:
@@ -125,7 +125,7 @@ class _Ticket(Ticket):
                 stat = core.request(lambda client: client.exists_async(path), until - now(), session)  # noqa: B023 - called at once
                 if stat is not None and stat.ephemeralOwner == (session.client.client_id or [None])[0]:
                     return path, stat
-                # The node belongs to an earlier session, and would disappear when that session ends.
+                # Delete the node. It belongs to an earlier session, so it would disappear when that session ends.
                 core.free(path, session, until - now())
         return None
 
@@ -177,8 +177,8 @@ class ZookeeperCore(ZookeeperKeys, Queues):
 
     @contextlib.contextmanager
     def _turn(self, timeout: float) -> Iterator[RenewedHold | None]:
-        # Turns exist only for fairness: a commit out of turn may fail, but does no harm. So after the wait,
-        # the client proceeds without rereading the queue, which would delay all the clients behind it.
+        # Clients take turns only for fairness: a commit out of turn may fail, but does no harm. So the client
+        # does not reread the queue after waiting. Rereading would delay all the clients behind it.
         ticket, until = self._claim(_TURNS, b"", SESSION_TTL, elects=False), now() + timeout
         try:
             with contextlib.suppress(CoterieError):

@@ -28,8 +28,8 @@ if TYPE_CHECKING:
 _FORM = "zookeeper://user:password@a:2181,b:2181/directory"
 #: The time to live of the session that is used for everything but locks, in seconds.
 SESSION_TTL = 10.0
-# The ratio between successive session TTLs. Each session costs a connection and some threads, so locks with almost the
-# same TTL share a session.
+# Session TTLs are rounded up to steps that grow by this factor, so that locks with similar TTLs share a
+# session. Sharing matters because each session costs a connection and some threads.
 _STEP = 1.1
 
 
@@ -69,7 +69,7 @@ class ZookeeperServer(Server):
             raise wrong_address(url, _FORM, why)
         hosts = ",".join(address.hosts)
         super().__init__(hosts, timeout, tls_files(tls))
-        #: The parent of all nodes that Coterie creates, in the directory of the address.
+        #: The parent of all nodes that Coterie creates. It is under the path given in the URL.
         self.root = f"{address.path}/coterie"
         settings: dict[str, object] = {
             "hosts": hosts,
@@ -98,7 +98,7 @@ class ZookeeperServer(Server):
 
     def session(self, ttl: float = SESSION_TTL) -> Session:
         """Return a session that expires `ttl` seconds after its process dies, or a little later."""
-        # Round up to the next step. Subtracting 0.001 keeps a TTL that is exactly on a step from moving up.
+        # Round the TTL up in steps of `_STEP`. The 0.001 keeps a TTL that is already on a step unchanged.
         ttl = SESSION_TTL * _STEP ** ceil(log(ttl / SESSION_TTL, _STEP) - 0.001)
         with self._opening:
             self._check_open()
@@ -133,8 +133,8 @@ class ZookeeperServer(Server):
             try:
                 return pending.get(timeout=max(0.01, until - now()))
             except self._late as error:
-                # Keep waiting while data still arrives, because a large answer or a backlog of answers may be
-                # slow. A retry would only add to the backlog.
+                # Keep waiting as long as data is arriving, because a large response or a backlog of responses
+                # can take a while. A retry would only add to the backlog.
                 until = session.heard_at + limit
                 if until <= now():
                     session.reconnect_if_silent()
@@ -154,8 +154,8 @@ class ZookeeperServer(Server):
     def make(self, path: str, timeout: float, value: bytes = b"") -> None:
         """Create a node and its parents, if they do not exist."""
         until = now() + timeout
-        # Create the ancestors with access for everybody, because other users may have directories next to the one in
-        # the address.
+        # Make the ancestors of the URL's directory accessible to everyone, because other users may have their
+        # own directories under them.
         if parent := self.root.rsplit("/", 2)[0]:
             self.request(lambda client: client.ensure_path_async(parent, self._everybody), timeout)
         with contextlib.suppress(self.errors.NodeExistsError):
@@ -170,7 +170,7 @@ class ZookeeperServer(Server):
 
 def _end(sessions: dict[float, Session], process: int) -> None:
     """End sessions, unless they belong to the parent of this process."""
-    # A forked child shares the parent's sockets, and would end the parent's sessions with their locks.
+    # A forked child shares the parent's sockets, so it would end the parent's sessions and release their locks.
     while sessions and os.getpid() == process:
         sessions.popitem()[1].end()
 

@@ -16,14 +16,15 @@ from kazoo.handlers.threading import SequentialThreadingHandler
 from coterie._cluster.backends.core import now
 from coterie._cluster.backends.tls import is_refusal
 
-# Seconds that ending a session may take.
+# The timeout for ending a session, in seconds.
 _END_TIMEOUT = 2.0
-# The fraction of a session's timeout that is relied on. Servers report active sessions to their leader twice per
-# `tickTime`, and a timeout is at least twice `tickTime`. So the leader may learn of a request a quarter timeout late.
+# The client relies on only this fraction of a session's timeout. Servers report active sessions to their
+# leader twice per `tickTime`, and a timeout is at least two `tickTime`s. So the leader may learn of a request
+# up to a quarter of the timeout late.
 _RELIABLE_SHARE = 0.74
-# The longest session that the protocol can ask for, in seconds. Servers limit it to much less.
+# The longest session timeout that the protocol can express, in seconds. Servers enforce a much lower limit.
 _TTL_MAX = 2_000_000.0
-# Seconds without any answer after which a connection may have gone silent.
+# If a request has waited this many seconds and no data has arrived, the connection may be dead.
 _SILENT = 0.3
 
 
@@ -35,7 +36,7 @@ class _Handler(SequentialThreadingHandler):  # type: ignore[misc] # kazoo has no
 
     connection: socket.socket | None = None
     began_at = 0.0
-    #: The newest of kazoo's threads, which is the one that keeps the connection.
+    #: The thread that kazoo started last. This is the thread that maintains the connection.
     latest: threading.Thread | None = None
 
     def __init__(self, limit: float, prepare: Callable[[], None], on_data: Callable[[], None]) -> None:
@@ -73,9 +74,9 @@ class Session(logging.LoggerAdapter[logging.Logger]):
         # Set once the session has connected, or has failed to connect.
         self._settled = threading.Event()
         self.ttl = ttl
-        #: Why one side refused the other's certificate at the last attempt to connect; None if none did.
+        #: The reason why the client's or server's certificate was refused on the last connection attempt, or None.
         self.refused: str | None = None
-        # When the oldest request since the last received data was sent; infinity if there is no such request.
+        # The time of the first request sent since data last arrived; infinity if none has been sent.
         self._unanswered_since = inf
         #: When the latest data came.
         self.heard_at = 0.0

@@ -55,7 +55,7 @@ class Election(BaseElection[Core, Hold]):
             Seconds to wait; None: no limit.
             A canceled task gives up its place in the queue.
         """
-        # A second campaign would wait forever behind this object's own leadership.
+        # If this object is already the leader, a second campaign would wait forever for it to resign.
         if self._holds.is_held():
             raise RuntimeError(f"this object is already the leader of {shown(self._name)}")
         wait = wait_timeout(timeout)

@@ -65,7 +65,7 @@ class Watch(BaseWatch[WatchCore]):
 
     async def __aenter__(self) -> Self:
         if self._core.next_revision is None:
-            # Wait for the first revision, so that the watch sees every later change, by any client.
+            # Wait until the watch has a start revision, so that it sees every later change from any client.
             await self._core.begun()
         return self
 
