@@ -216,7 +216,7 @@ impl TextbookGossip {
     fn write(&self, py: Python<'_>, number: u64) -> PyResult<()> {
         guard::attached(py, &self.alone, |alone| {
             request(alone, GossipRequest::Write(encode_number(number)));
-            // Nobody reads the effects of a write, but they must not pile up.
+            // Discard the effects of the write. Nothing uses them, and they would otherwise pile up.
             tasks(alone);
         })
     }
@@ -242,7 +242,7 @@ impl TextbookGossip {
 #[pyclass(frozen, module = "coterie._coterie")]
 pub(super) struct TextbookCommit(Mutex<SingleMachine<Commit>>);
 
-/// Messages with their receivers.
+/// Pairs of a recipient and a message.
 type AddressedMessages = Vec<(u64, &'static str)>;
 
 const COORDINATOR: NodeId = NodeId(u64::MAX);

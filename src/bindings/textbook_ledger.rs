@@ -176,8 +176,8 @@ impl TextbookLedger {
     fn lie(&self, py: Python<'_>, member: u64) -> PyResult<()> {
         locked(&self.liars).insert(NodeId(member));
         guard::attached(py, &self.world, |world| {
-            // The simulation rebuilds a member each time it starts, so the restart makes the new entry in `liars` take
-            // effect.
+            // Restart the member so that the change to `liars` takes effect. The simulation rebuilds a member
+            // each time the member starts.
             world.crash(NodeId(member));
             world.restart(NodeId(member));
         })
@@ -219,8 +219,8 @@ impl TextbookLedgerKeys {
         let before = before.unwrap_or_else(|| (0, hex(&self.0.chain)));
         let entries = entries.into_iter().map(|(number, text)| entry(number, text)).collect();
         let after = BlockId { height: parent.0, hash: unhex(&parent.1).unwrap_or_default() };
-        // The hash is recomputed from the content, because the hash in the row may have been changed along with the
-        // content.
+        // Recompute the hash instead of trusting the stored one. Anyone who changed the content could have
+        // changed the stored hash too.
         let id = LedgerBlock { height, parent: after, entries }.id(SCHEME.hash);
         if hash != hex(&id.hash) || !self.has_certified(id, BallotKind::Notarize, signatures) {
             return Some("was changed: its members have not signed it like this");

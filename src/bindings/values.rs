@@ -11,8 +11,8 @@ use pyo3::types::{PyBool, PyBytes, PyDict, PyFloat, PyInt, PyList, PyString, PyT
 
 use super::guard;
 
-/// The dataclasses of all encoded values, by name. A value is decoded to its original class, wherever that
-/// class was defined.
+/// The dataclasses seen during encoding, by name. This lets the decoder restore a value's original class, no
+/// matter where that class was defined.
 #[derive(Default)]
 pub(super) struct Classes(Mutex<BTreeMap<String, Py<PyType>>>);
 
@@ -84,7 +84,7 @@ impl Classes {
     fn register(&self, class: &Bound<'_, PyType>) -> PyResult<String> {
         let py = class.py();
         let qualified = class.qualname()?.extract::<String>()?;
-        // The name omits the function in which the class was defined, which is irrelevant to its values.
+        // For a local class, drop the enclosing function from the name, because it does not matter to the values.
         let name = qualified.rsplit_once("<locals>.").map_or(qualified.as_str(), |(_, name)| name).to_owned();
         let known = guard::attached(py, &self.0, |classes| {
             classes.entry(name.clone()).or_insert_with(|| class.clone().unbind()).clone_ref(py)
@@ -117,7 +117,7 @@ impl Classes {
             WireValue::Record { name, fields } => {
                 let unknown = || PyTypeError::new_err(format!("no class of this world is called {name}"));
                 let class = guard::attached(py, &self.0, |classes| Some(classes.get(name)?.clone_ref(py)))?;
-                // The dataclass's `__init__` is skipped, because it has already checked these fields in the original.
+                // Skip the dataclass's `__init__`. It already checked these fields when the original was created.
                 let object = py.get_type::<PyAny>();
                 let instance = object.call_method1("__new__", (class.ok_or_else(unknown)?,))?;
                 // Set the fields with `object.__setattr__`, because a frozen dataclass refuses plain assignment.

@@ -31,14 +31,14 @@ impl PoolListener {
     fn new(file: RawFd, callback: Py<PyAny>) -> PyResult<Self> {
         let (end, alive) = bounded(0);
         let listen = move || {
-            // This sender is dropped when the thread ends. A channel is used because `JoinHandle` cannot wait with a
-            // timeout.
+            // The thread signals its exit by dropping this sender. A channel is needed because
+            // `JoinHandle::join` has no timeout.
             let _end = end;
             system::block_signals();
             // After a spurious wake-up with nothing to read, the thread sleeps again.
             while !system::readable(&[file], Instant::NEVER)[0] || call_back(&callback) {}
-            // The callback is dropped while attached, so that its reference is released at once and not during some
-            // later call.
+            // Drop the callback while attached to the interpreter. Otherwise PyO3 would release the reference
+            // only during some later call.
             Python::attach(|_| drop(callback));
         };
         let thread = std::thread::Builder::new().name("coterie-listen".into()).spawn(listen)?;

@@ -23,7 +23,7 @@ type MapValues<'py> = (Bound<'py, PyList>, Option<Bound<'py, PyAny>>);
 
 /// The progress of a map.
 struct MapState {
-    /// The items that are still to be offered, and the function to call on them.
+    /// The items not yet submitted to the pool, and the function to call on them.
     source: Option<(ItemSource, Py<PoolFunction>)>,
     /// The list of results, which is created with empty slots. `filled` counts the results that have arrived.
     list: Py<PyList>,
@@ -100,9 +100,9 @@ impl PoolMap {
                 state.is_over = true;
                 return Ok(true);
             }
-            // Check for signals even if results arrive so fast that this thread never sleeps. Do not check in
-            // every round, because each check also runs the garbage collector. A hundred collections trigger a
-            // full collection, which visits all objects.
+            // Check for signals here, because results may arrive so fast that this thread never sleeps. Limit
+            // how often, because each check also runs the garbage collector, and a hundred collections
+            // trigger a full collection, which visits all objects.
             if system::now() - checked >= SIGNAL_CHECK_INTERVAL {
                 checked = system::now();
                 py.check_signals()?;

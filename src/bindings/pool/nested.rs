@@ -1,8 +1,8 @@
 //! Encodes small tuples, lists and dicts of plain values directly, because pickling them often takes longer
 //! than the task itself.
 //!
-//! An element is a tag and its content: the eight bytes of a number, a length and bytes, or a count and
-//! elements.
+//! Each element is encoded as a tag followed by its content. A number takes eight bytes. A `str` or `bytes`
+//! is a length followed by the bytes, and a container is a count followed by the elements.
 
 use std::ptr;
 
@@ -79,9 +79,9 @@ fn append(object: &Bound<'_, PyAny>, bytes: &mut Vec<u8>, depth: u32) -> Option<
     }
 }
 
-/// Appends an element of a container. The receiver gets a copy, which loses the element's identity. So if the
-/// element has other references, perhaps from the same item, it is encoded only if it is immutable: a plain
-/// value, a bool, or a tuple of plain values.
+/// Appends an element of a container. The receiver gets a copy, so object identity is lost. An element that
+/// is also referenced elsewhere, perhaps within the same item, is therefore accepted only if it is immutable:
+/// a plain value, a bool, or a tuple of plain values.
 #[inline(always)]
 #[expect(clippy::inline_always, reason = "a call for each element slows a map of small containers")]
 fn append_element(element: &Bound<'_, PyAny>, bytes: &mut Vec<u8>, depth: u32) -> Option<()> {
@@ -173,8 +173,8 @@ struct NestedReader<'a, 'py> {
     keys: &'a mut Vec<Option<RecentKey>>,
 }
 
-/// Element readers return `None` on failure because an `Option` fits into a register and a `PyResult` does not. On
-/// failure a Python exception is set, unless the cause is corrupt bytes.
+/// The methods that read elements return `Option`, which fits in a register, unlike `PyResult`. When they
+/// return `None`, either a Python exception is set or the bytes are corrupt.
 impl<'a, 'py> NestedReader<'a, 'py> {
     fn next(&mut self) -> PyResult<Bound<'py, PyAny>> {
         self.object(DEPTH_MAX + 1).ok_or_else(|| PyErr::take(self.py).unwrap_or_else(corrupt))

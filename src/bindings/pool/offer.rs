@@ -15,8 +15,8 @@ use super::codec::{self, Encoded, Sender};
 use super::stopwatch::Spent;
 use super::{PoolCore, PoolFunction};
 
-/// Items are encoded and submitted in slices of this many bytes, so that workers can start while later items are still
-/// being encoded. A slice is half a ring, because smaller slices would wake the workers more often.
+/// The size in bytes of the slices in which items are submitted. Slicing lets workers start before all items
+/// are encoded. A slice is half the ring buffer; smaller slices would wake the workers more often.
 const SLICE: usize = RING / 2;
 
 /// The input of a map, from which items are read one by one.
@@ -34,15 +34,15 @@ pub(super) struct ItemSource {
 /// How the items of a map are divided into chunks. Items of one chunk may share objects.
 #[derive(FromPyObject)]
 struct ItemChunks {
-    /// A Python callable that receives the items of a chunk. If they share objects, it wraps them in a
-    /// function that takes an index into the chunk, and returns that function. Otherwise it returns `None`.
+    /// A Python callable that receives the items of a chunk. If they share objects, it returns a function
+    /// that holds all the items and runs one of them, given its index. Otherwise it returns `None`.
     join: Py<PyAny>,
     /// Whether `join` is called for every chunk, and not only for chunks with items that need pickle.
     is_always: bool,
     size: u64,
 }
 
-/// Lists, tuples and ranges are read without a Python iterator.
+/// The input items. Lists, tuples and ranges are read directly, without a Python iterator.
 enum Items {
     Range { next: u64, step: u64, left: u64 },
     List(Py<PyList>, usize),
@@ -134,9 +134,9 @@ impl ItemSource {
         is_always && self.chunk_left == 0 && self.ahead.is_none()
     }
 
-    /// Reads `first` and the rest of its chunk, or the next chunk if `first` is `None`, and passes the items
-    /// to `ItemChunks::join`. Returns the number of items and the function that holds them. If `join` returns
-    /// no function, the items are buffered to be read again one by one.
+    /// Passes `first` and the rest of its chunk to `ItemChunks::join`. If `first` is `None`, passes the whole
+    /// next chunk. Returns the item count and the function that holds the items. If there is no such
+    /// function, the items are buffered so that they can be read again one by one.
     fn join<'py>(
         &mut self,
         py: Python<'py>,
@@ -268,8 +268,8 @@ impl<'a, 'py> Offering<'a, 'py> {
                 None => return Ok(true),
                 Some(Item::Number(bits)) => self.push_number(Number { kind: BodyKind::Int, bits }),
                 Some(Item::Object(object)) => {
-                    // Items that are sent by value share no objects. At the first item that needs pickle,
-                    // Python inspects the rest of the chunk for shared objects.
+                    // Items sent by value share no objects. So Python checks the rest of the chunk for shared
+                    // objects only once an item has to be pickled.
                     self.sender.refuses_pickle = source.chunks.is_some() && !source.is_joined;
                     if !self.push(&object)? {
                         most = most.saturating_sub(self.join(source, Some(&object))?.unwrap_or(0));
@@ -282,8 +282,8 @@ impl<'a, 'py> Offering<'a, 'py> {
         Ok(false)
     }
 
-    /// Reads `first` and the rest of its chunk. If these items share objects, submits them as one function that is
-    /// called with their indices, and returns their number. Returns `None` if they must be submitted one by one.
+    /// Reads `first` and the rest of its chunk. If these items share objects, wraps them in one function, submits
+    /// one call per index, and returns the item count. Returns `None` if they must be submitted one by one.
     fn join(&mut self, source: &mut ItemSource, first: Option<&Bound<'py, PyAny>>) -> PyResult<Option<u64>> {
         let (count, Some(function)) = source.join(self.py, first)? else { return Ok(None) };
         // Earlier items have lower indices, so they are submitted first. They may run on any worker.
@@ -333,8 +333,8 @@ impl<'a, 'py> Offering<'a, 'py> {
     }
 
     fn push_other(&mut self, item: &Bound<'py, PyAny>) -> PyResult<bool> {
-        // An item with more than two references may occur twice in the chunk, and a copy would lose that identity.
-        // Two references are harmless: one from the item's list, and one from this function's caller.
+        // Two references are expected: one from the input list and one from this function's caller. An item
+        // with more may appear twice in the chunk, and copying would turn it into two separate objects.
         if self.sender.refuses_pickle && codec::references(item) > 2 && codec::plain(item).is_none() {
             return Ok(false);
         }
@@ -375,7 +375,7 @@ impl<'a, 'py> Offering<'a, 'py> {
     }
 
     fn offer(&mut self, function: u32, items: ItemOffer, sealed: bool) {
-        // `offer` also pumps messages, and that time counts as transport, not as encoding.
+        // `offer` also sends and receives messages. That counts as transport time, not encoding time.
         self.watch.uncounted(|| self.core.pool.offer(self.job, function, items, sealed, self.waits));
         self.has_handed_out = true;
     }

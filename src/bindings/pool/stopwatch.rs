@@ -6,14 +6,14 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use coterie_core::base::time::Instant;
 use coterie_pool::system;
 
-/// At most this many items are measured together, so that reading the clock costs a nanosecond or two per
-/// item.
+/// The maximum number of items per measurement. At this stride, reading the clock costs only a nanosecond or
+/// two per item.
 const STRIDE_MAX: u32 = 64;
 /// Items that take longer than this, in nanoseconds, are measured one by one.
 const LONG: u64 = 20_000;
 
-/// A worker's stopwatch. It reports all time except pauses, and splits that time into reading, calling and
-/// writing in the same proportions as for the last measured item.
+/// A worker's stopwatch. It reports all elapsed time except pauses, split into three phases: reading, calling
+/// and writing. The last measured item determines the proportions.
 pub(super) struct Stopwatch {
     /// The time before this instant has already been reported.
     since: Instant,
@@ -21,7 +21,7 @@ pub(super) struct Stopwatch {
     stride: u32,
     /// How many items are skipped before the next one is measured.
     left: u32,
-    /// When the item that is being measured began, when it was read, and when its call returned.
+    /// Timestamps for the item being measured: its start, the end of reading, and the end of the call.
     marks: [Instant; 3],
     /// How many of the marks are set; zero if the current item is not measured.
     count: usize,
@@ -36,7 +36,7 @@ impl Stopwatch {
         Self { since, stride: 1, left: 0, marks: [since; 3], count: 0, parts: [0, 1, 0] }
     }
 
-    /// Begins an item.
+    /// Marks the start of an item.
     #[inline]
     pub(super) fn begin(&mut self) {
         if self.left > 0 {
@@ -73,7 +73,7 @@ impl Stopwatch {
         self.settle(now, report);
     }
 
-    /// Begins a pause, because there is no item.
+    /// Pauses the stopwatch while the worker has no item to run.
     pub(super) fn pause(&mut self, report: impl FnOnce([u64; 3])) {
         self.settle(system::now(), report);
     }

@@ -1,4 +1,4 @@
-//! The loop of a worker: claim an item, decode it, call, write the result, claim the next.
+//! The worker loop: claim an item, decode it, call the function, write the result, and repeat.
 #![forbid(unsafe_code)]
 
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -152,7 +152,7 @@ impl<'py> WorkerLoop<'_, 'py> {
                 }
                 NextTask::Nothing => {
                     self.watch.pause(|spent| channel.spend(spent));
-                    // Mark the last claim as finished. Otherwise a late SIGINT for its item would end the worker.
+                    // Mark the last item as finished, so that a late SIGINT for it does not kill the worker.
                     self.interrupted.store(channel.claims(), Ordering::Relaxed);
                     wait(self.py, channel, WorkerChannel::has_next)?;
                     self.watch.resume();
@@ -169,7 +169,7 @@ impl<'py> WorkerLoop<'_, 'py> {
             match channel.read() {
                 ReaderResult::Message(header, body) if header.kind == BodyKind::Function => {
                     let number = header.function as usize;
-                    // The number now belongs to a new function, so drop the cached failure of the old one.
+                    // The function number is being reused, so drop the previous function's cached failure.
                     self.failure.take_if(|(function, _)| *function == header.function);
                     if self.functions.len() <= number {
                         self.functions.resize_with(number + 1, || WorkerFunction::Unknown);
@@ -252,14 +252,14 @@ impl<'py> WorkerLoop<'_, 'py> {
         if let Some(objects) = self.receiver.objects {
             return send(self.py, channel, BodyKind::Object, &objects.put(result)?.to_le_bytes());
         }
-        // When the ring is full, the number takes the general path below, which waits for room.
+        // Fast path for numbers. If the ring is full, fall through to the code below, which waits for room.
         if codec::number(result).is_some_and(|number| channel.write_number(number)) {
             return Ok(());
         }
         let sent = self.sender.pack(result, |kind, body, kept| {
             send(self.py, channel, kind, body)?;
-            // The extents pass to the pool only once the message is written. After an error above, they are
-            // dropped and freed.
+            // Hand the arena extents over to the pool only after the message is written. If `send` fails,
+            // they are dropped, which frees them.
             kept.into_iter().for_each(ExtentKeeper::send);
             Ok(())
         });
@@ -273,8 +273,8 @@ impl<'py> WorkerLoop<'_, 'py> {
         if let Some((_, failure)) = self.failure.as_ref().filter(|(failed, _)| *failed == function) {
             return send(self.py, channel, BodyKind::Error, failure);
         }
-        // `into_value` stores the traceback in the exception, so that it survives when the exception is raised again
-        // elsewhere. Assigning `__traceback__` instead would fail for a frozen class.
+        // `into_value` stores the traceback in the exception, so the traceback survives a re-raise elsewhere.
+        // Assigning `__traceback__` instead would fail if the exception's class is frozen.
         let value = &error.clone_ref(self.py).into_value(self.py).into_bound(self.py).into_any();
         if let Some(objects) = self.receiver.objects {
             return send(self.py, channel, BodyKind::ObjectError, &objects.put(value)?.to_le_bytes());

@@ -51,23 +51,23 @@ pub(crate) struct PyBalancer {
 struct SharedBalancer {
     /// The number of times that `fast` was replaced.
     version: AtomicU64,
-    /// A snapshot for picks without a lock; `None` if the policy needs a lock.
+    /// A snapshot for lock-free picks; `None` if the policy needs a lock.
     fast: ArcSwapOption<FastBalancer>,
     inner: Mutex<BalancerTable>,
     /// The slot of each backend, found by equality; [`NOWHERE`] while the backend is being added.
     slots: Py<PyDict>,
     clock: OnceLock<Py<PyAny>>,
-    /// A `threading.RLock` that is held during each change of the table, with the id of the process that
-    /// created it. `inner` cannot serve this purpose, because a change calls the backends' `__hash__` and
-    /// `__eq__`, and Python code must not run while `inner` is locked.
+    /// A `threading.RLock` that guards changes to the table, paired with the id of the process that created
+    /// it. `inner` cannot do this job: a change calls the backends' `__hash__` and `__eq__`, and Python code
+    /// must not run while `inner` is locked.
     changes: ArcSwap<(u32, Py<PyAny>)>,
     /// `None` if the policy does not use keys. Otherwise, whether its ring reduces integer keys modulo 2^64.
     keyed: Option<bool>,
-    /// The fork count when the policy's seed was drawn. `None` if the user supplied a seed, or the policy is a ring.
+    /// The fork count at the time the policy was seeded. `None` if the user gave a seed or the policy is a ring.
     seeded_in: Option<AtomicU64>,
 }
 
-/// A snapshot of the table, with all that a pick without a lock needs.
+/// A snapshot of the table, with everything that a lock-free pick needs.
 struct FastBalancer {
     policy: Arc<dyn Stateless>,
     active: Vec<BackendIndex>,
@@ -78,7 +78,7 @@ struct FastBalancer {
 struct BalancerTable {
     balancer: balance::Balancer,
     backends: Vec<Option<Py<PyAny>>>,
-    /// The address of each backend that is a string. A proxy can read these without the interpreter.
+    /// The address of each backend, if the backend is a string. A proxy can read these without the interpreter.
     addresses: Vec<Option<Arc<str>>>,
     identities: Identities,
 }
@@ -98,9 +98,9 @@ fn seconds(span: f64) -> Duration {
     Duration::try_from_secs_f64(span).unwrap_or(Duration::MAX)
 }
 
-/// The state of a backend for Python: the backend, its weight, picks, failures, open requests, expected
-/// latency in seconds, whether it is draining, why it would get no request, and its share of requests while
-/// it warms up.
+/// A backend's state as passed to Python: the backend, its weight, its pick, failure and open request counts,
+/// its expected latency in seconds, whether it is draining, the reason it cannot take requests (if any), and
+/// the fraction of its usual traffic that it gets while warming up.
 type BackendState = (Py<PyAny>, f64, u64, u64, u64, Option<f64>, bool, Option<String>, Option<f64>);
 
 #[shielded]
@@ -268,7 +268,7 @@ impl PyBalancer {
             let resume = |inner: &mut BalancerTable| {
                 let is_resumed = inner.balancer.resume(now, slot, weight);
                 if is_resumed && let Some(address) = cell(&mut inner.addresses, slot) {
-                    // A proxy identifies a backend by its `Arc`. A new `Arc` makes it treat this backend as new.
+                    // Proxies identify a backend by its address's `Arc`, so a new `Arc` makes it look new to them.
                     *address = Arc::from(&**address);
                 }
                 is_resumed
@@ -463,8 +463,8 @@ impl PyBalancer {
         if shared.reporting(py, by_identity)?.is_some() {
             return Ok(());
         }
-        // `backend` is not one of the objects that were added, so look it up by equality. Holding `changing` keeps its
-        // slot from being reused between the lookup and the update of the counters.
+        // The lookup by identity failed, so look `backend` up by equality. The `changing` lock prevents the
+        // slot from being reused before the counters are updated.
         let changing = shared.changing(py)?;
         let slot = shared.slot(py, backend)?;
         shared.locked(py, |inner| done(inner, slot))?;
@@ -479,8 +479,8 @@ impl PyBalancer {
         let version = shared.version.load(Ordering::SeqCst);
         let fast = shared.fast.load();
         let Some(fast) = &*fast else { return Ok(false) };
-        // A draining backend is not in the snapshot, so its requests end on the locked path, which can remove the
-        // backend.
+        // A draining backend is not in the snapshot. The caller then falls back to `done_locked`, which can
+        // remove the backend.
         let Some(slot) = fast.identities.find(backend.as_ptr()) else { return Ok(false) };
         let Some((_, counters)) = &fast.members[slot as usize] else { return Ok(false) };
         counters.end(outcome);

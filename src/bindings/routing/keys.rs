@@ -10,8 +10,8 @@ use pyo3::ffi;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyInt, PyList, PyString};
 
-/// The keys of a batch. They do not depend on the Python objects that they came from, because other threads
-/// may change those objects while the lookups run detached.
+/// The keys of a batch. Lookups run detached from the interpreter, so other threads may change the original
+/// Python objects meanwhile. Such changes do not affect the keys.
 #[derive(Default)]
 pub(super) struct KeyBatch<'py> {
     /// The keys. They borrow from `full`, `open` and `kept`, so they must not outlive this batch.
@@ -27,8 +27,8 @@ pub(super) struct KeyBatch<'py> {
     spare: Vec<Vec<u8>>,
 }
 
-/// The allocations of the last batch, reused by the next one: page faults in new memory take longer than the
-/// lookups.
+/// The last batch's allocations, kept for reuse. With fresh memory, the page faults would take longer than
+/// the lookups themselves.
 static MEMORY: Mutex<Option<Allocations>> = Mutex::new(None);
 
 /// Empty vectors for keys and for texts.
@@ -84,7 +84,7 @@ impl<'py> KeyBatch<'py> {
         let Self { mut keys, full, open, mut spare, .. } = self;
         keys.clear();
         keys.shrink_to(MEMORY_KEYS_MAX);
-        // Only buffers of the usual size are kept, so that their number bounds the memory.
+        // Keep only standard-size buffers, so that limiting their count also limits their memory.
         let used = full.into_iter().chain([open]).filter(|texts| texts.capacity() == TEXTS);
         spare.extend(used);
         spare.truncate(MEMORY_TEXTS_MAX / TEXTS);
@@ -96,8 +96,8 @@ impl<'py> KeyBatch<'py> {
 
     #[inline]
     fn add(&mut self, item: Bound<'py, PyAny>, wraps: bool) -> PyResult<()> {
-        // A fast path for short strings, which nearly all keys are. It keeps the text's address and length in
-        // registers. `add_any` takes twice as long, because it stores them in memory and reloads them as a `RingKey`.
+        // Nearly all keys are short strings, so this fast path keeps the text's address and length in registers.
+        // `add_any` takes twice as long, because it stores them in memory and reloads them as a `RingKey`.
         if item.is_exact_instance_of::<PyString>() {
             let text = item.cast_exact::<PyString>()?.to_str()?.as_bytes();
             if text.len() <= COPIED_MAX {
@@ -172,8 +172,8 @@ impl<'py> KeyBatch<'py> {
         Ok(integers.map(|keys| self.keys = keys).is_some())
     }
 
-    /// Reads the texts of NumPy's `U` and `S` arrays. Returns `None` for other arrays, and if a text has no
-    /// UTF-8 form.
+    /// Reads the strings of a NumPy `U` or `S` array. Returns `None` if the array has another type, or if a
+    /// string cannot be encoded as UTF-8.
     fn read_texts(&mut self, buffer: &PyUntypedBuffer) -> Option<()> {
         let format = buffer.format().to_bytes();
         let (&unit, digits) = format.split_last()?;
@@ -233,7 +233,7 @@ pub(super) fn read_key<'a, 'py: 'a>(
     wraps: bool,
     kept: &'a mut Option<Bound<'py, PyAny>>,
 ) -> PyResult<RingKey<'a>> {
-    // Check for an exact `str` first: that only compares two addresses, whereas a subclass check is a call.
+    // Test for an exact `str` first. That is a pointer comparison, while a subclass test needs a function call.
     if item.is_exact_instance_of::<PyString>() {
         return Ok(RingKey::Text(item.cast_exact::<PyString>()?.to_str()?.as_bytes()));
     }

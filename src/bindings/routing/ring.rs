@@ -1,10 +1,10 @@
 //! The rings for Python: a single class for all kinds.
 //!
-//! A lookup reads one snapshot, which has the placement and the node objects together. So it sees the ring
-//! either before or after a change, never a mixture, and takes no lock. A change computes the next snapshot
-//! while detached from the interpreter, and swaps it in under the lock. If another thread has changed the
-//! ring meanwhile, the change starts again. Only `BoundedLoad`'s placement is kept under the lock itself,
-//! because each `acquire` changes it.
+//! A lookup takes no lock. It reads one snapshot, which holds both the key placement and the node objects, so
+//! it never sees a half-applied change. To change the ring, a thread computes the next snapshot while
+//! detached from the interpreter, then swaps it in under the lock. If another thread has changed the ring
+//! meanwhile, it retries. `BoundedLoad` is the exception: its placement lives inside the lock, because every
+//! `acquire` modifies it.
 #![forbid(unsafe_code)]
 
 use std::any::Any;
@@ -26,7 +26,7 @@ use super::keys::{KeyBatch, read_key};
 use crate::errors::{self, EmptyRingError, RequestError};
 use crate::guard;
 
-/// Minimum number of keys in a batch for which starting threads pays off (about 50 µs for each thread).
+/// The smallest batch, in keys, that is worth splitting across threads. Starting a thread takes about 50 µs.
 const PARALLEL_MIN: usize = 16_384;
 /// Maximum number of threads for a batch. More threads would only wait for memory.
 const THREADS_MAX: usize = 8;
@@ -46,12 +46,12 @@ pub(crate) struct PyRing {
     bounded: Mutex<Option<BoundedLoad>>,
 }
 
-/// The nodes and the placement of a ring at one moment. It has Python objects, so its last reference must be
-/// dropped while attached to the interpreter.
+/// A ring's nodes and key placement at one moment. It holds Python objects, so the thread that drops the last
+/// reference to it must be attached to the interpreter.
 struct RingSnapshot {
     nodes: Vec<Py<PyAny>>,
-    /// The placement, which maps keys to positions in `nodes`. `None` for a `BoundedLoad`: its placement is in
-    /// `PyRing::bounded`, and matches the current snapshot while that lock is held.
+    /// The placement, which maps keys to positions in `nodes`. `None` for a `BoundedLoad`, whose placement is
+    /// in `PyRing::bounded`. While `bounded` is locked, that placement matches the current snapshot.
     ring: Option<Arc<dyn Ring>>,
 }
 
@@ -332,7 +332,7 @@ impl PyRing {
     }
 
     fn __clear__(&self) {
-        // A finalizer may still use a cleared ring, so clearing leaves a valid ring without nodes.
+        // A finalizer may still use the ring after it is cleared, so leave a valid, empty ring behind.
         let empty = Jump::new(Vec::new()).expect("no node to refuse");
         self.snapshot.store(Arc::new(RingSnapshot { nodes: Vec::new(), ring: Some(Arc::new(empty)) }));
     }
@@ -346,7 +346,7 @@ impl PyRing {
         Self { snapshot, wraps, bounded: Mutex::new(bounded) }
     }
 
-    /// Returns the placement, and new references to the nodes by position.
+    /// Returns the placement, and new references to the nodes, indexed by position.
     pub(crate) fn parts(&self, py: Python<'_>) -> PyResult<RingParts> {
         let (ring, snapshot) = self.current(py)?;
         Ok((ring, snapshot.objects(py)))
@@ -369,7 +369,7 @@ impl PyRing {
     ) -> PyResult<R> {
         guard::attached(py, &self.bounded, |bounded| {
             let bounded = bounded.as_mut().expect("only BoundedLoad asks for the lock to read");
-            // The snapshot is loaded under the lock, because a change swaps both together.
+            // Load the snapshot under the lock, because `change` swaps the snapshot and the placement together.
             body(bounded, self.snapshot.load_full())
         })
     }
@@ -387,9 +387,9 @@ impl PyRing {
 
     /// Replaces the snapshot. `edit` must either remove the node `name` from the placement or append it.
     ///
-    /// The next placement is computed while detached and without the lock, because a fork during that long
-    /// computation would copy the lock in its locked state. If another thread has changed the ring meanwhile,
-    /// the loop repeats.
+    /// Computing the next placement is slow, so it runs detached and without the lock. Otherwise a fork
+    /// during the computation would leave the child with a lock that is held. If another thread has changed
+    /// the ring meanwhile, this method retries.
     fn change(
         &self,
         py: Python<'_>,
@@ -401,8 +401,8 @@ impl PyRing {
             let (mut ring, current) = self.current(py)?;
             let at = position(ring.nodes(), name).ok();
             let next = py.detach(|| {
-                // The placement is shared with the snapshot, so it is copied before the edit. For `BoundedLoad`,
-                // `current` has already returned a copy.
+                // The snapshot shares this placement, so copy it before editing. A `BoundedLoad` needs no
+                // copy here, because `Self::current` has already made one.
                 if Arc::get_mut(&mut ring).is_none() {
                     ring = ring.copy();
                 }
@@ -423,8 +423,8 @@ impl PyRing {
                     return false;
                 }
                 if let (Some(held), Some(next)) = (held, &mut bounded) {
-                    // Take over the current loads, because other threads may have placed and released keys
-                    // since the placement was copied.
+                    // Carry over the latest load counts, because other threads may have acquired or released
+                    // keys since the placement was copied.
                     next.succeed(held, at.map(|at| at as u32));
                     std::mem::swap(held, next);
                 }
@@ -509,7 +509,7 @@ fn build(
 
 fn owners_in_parallel(ring: &dyn Ring, keys: &[RingKey<'_>], owners: &mut [u32]) {
     let threads = if keys.len() < PARALLEL_MIN { 1 } else { *THREADS };
-    // `chunks` panics for a length of 0, which an empty batch would give.
+    // `chunks` panics on a size of 0, so use at least 1 even for an empty batch.
     let share = keys.len().div_ceil(threads).max(1);
     let mut shares = keys.chunks(share).zip(owners.chunks_mut(share));
     // The calling thread takes a share itself, so a small batch starts no thread.
@@ -543,7 +543,7 @@ fn without_numpy(py: Python<'_>, cause: PyErr) -> PyErr {
     error
 }
 
-/// Returns the Python exception for an error of a ring about `node`.
+/// Converts a `RingError` about `node` to a Python exception.
 fn refused(error: &RingError, node: &Bound<'_, PyAny>) -> PyErr {
     match error {
         RingError::UnknownName(_) => errors::unknown_node(node, &error.to_string()),

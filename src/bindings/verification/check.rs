@@ -17,8 +17,8 @@ use self::history::HistoryTable;
 use self::models::{Prepared, Rows, with_model};
 use crate::errors;
 
-/// How many configurations are searched between two checks for the timeout and Ctrl-C. A slice takes a few
-/// milliseconds.
+/// The number of configurations to search before checking again for a timeout or Ctrl-C. One such slice takes
+/// a few milliseconds.
 const SLICE: u64 = 50_000;
 
 /// The compiled part of `coterie.check.History`.
@@ -43,7 +43,7 @@ impl CheckPart {
     }
 }
 
-/// The verdict for Python: the outcome, why it is unknown, and the part that is not linearizable.
+/// A verdict for Python: the outcome, the reason if it is "unknown", and the non-linearizable part, if any.
 type PyJudgment = (&'static str, Option<String>, Option<CheckPart>);
 
 /// The records of a conflict, their roles, and whether the conflict is minimal.
@@ -122,7 +122,7 @@ pub(crate) trait Raises: Model<Action: Send> + Send {
     }
 }
 
-/// The limits of a search in time and memory.
+/// The time and memory limits of a search.
 #[derive(Clone, Copy)]
 struct JudgeBudget {
     /// `None`: no limit.
@@ -170,7 +170,7 @@ impl Rows<'_> {
                 Some(Verdict::Linearizable) => return Ok(("linearizable", None, None)),
                 Some(Verdict::Unknown(reason)) => return Ok(("unknown", Some(explanation(reason)), None)),
                 Some(Verdict::Violation { position }) => {
-                    // The checker has sorted the operations, but the position of a call still identifies its record.
+                    // The checker has reordered the operations, so find each one's record by its call position.
                     let records = judge.part().iter().map(|it| self.table.record_at(it.call)).collect();
                     return Ok(("violation", None, Some(CheckPart { records, position })));
                 }
@@ -186,8 +186,8 @@ impl Rows<'_> {
         budget: JudgeBudget,
     ) -> PyResult<PyConflict> {
         let mut conflict = Conflict::new(model, operations, position, budget.memory);
-        // A timeout is not an error here, because at every stage the remaining operations form a conflict, though
-        // perhaps not the smallest one.
+        // A timeout is not an error here. Wherever the search stops, the remaining operations still form a
+        // conflict, though perhaps not the smallest one.
         while !self.py.detach(|| conflict.advance(SLICE)) && !budget.is_over() {
             conflict.model().check(self.py)?;
             self.py.check_signals()?;

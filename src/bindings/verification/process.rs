@@ -1,4 +1,4 @@
-//! The members of a simulation that has processes written in Python, and possibly native Raft members too.
+//! Simulation members: processes written in Python, optionally mixed with native Raft members.
 
 use std::fmt::{self, Debug, Display};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -122,7 +122,7 @@ fn read_alarm(timer: &Bound<'_, PyAny>) -> PyResult<AlarmName> {
 #[derive(Default)]
 pub(crate) struct WorldShared {
     pub(crate) classes: Arc<Classes>,
-    /// Each process's clock reading at its first start, indexed by its id minus 1.
+    /// The time on each process's clock when it first started. The index is the process id minus 1.
     first_starts: Vec<OnceLock<Instant>>,
     /// Whether an exception that should end the program, such as `KeyboardInterrupt`, was already re-raised.
     passed_on: AtomicBool,
@@ -167,7 +167,7 @@ impl WorldShared {
     }
 }
 
-/// A member of a simulation that has Python processes.
+/// A member of a simulation in which Python processes and native Raft members can be mixed.
 pub(crate) enum WorldMember {
     Native(Box<Raft>),
     Python(PyProcess),
@@ -184,7 +184,7 @@ pub(crate) struct PyProcess {
     flushes: bool,
     /// Whether the process overrides `link`.
     links: bool,
-    /// The time of the last input, and the number of inputs at that same time.
+    /// The time of the last input, and how many inputs arrived at that instant.
     last: (Instant, u32),
 }
 
@@ -202,8 +202,8 @@ impl PyProcess {
         Ok(Self { id, object: object.clone().unbind(), shared, flushes, links, last: (Instant::ZERO, 0) })
     }
 
-    /// Calls a method of the process, passing the time on the process's clock and the other arguments. Adds the effects
-    /// that the method pushed to `out`.
+    /// Calls the process's method `verb` with the time on the process's clock, followed by `arguments`. Then
+    /// forwards the method's effects to `out`.
     fn call(
         &mut self,
         verb: &'static str,
@@ -243,7 +243,7 @@ impl PyProcess {
             )));
         }
         let WorldShared { classes, first_starts, .. } = &*self.shared;
-        // The first input of a process is always `start`, so `now` is the time of its first start if none is stored.
+        // A process's first input is always `start`. So if no start time is stored yet, `now` is that time.
         let first_start = *first_starts[self.id.0 as usize - 1].get_or_init(|| now);
         let members = first_starts.len() as u64;
         let outbox =
@@ -251,14 +251,14 @@ impl PyProcess {
         arguments.insert(0, now.show(py)?);
         arguments.push(outbox.clone().into_any());
         let returned = self.object.bind(py).call_method1(verb, PyTuple::new(py, arguments)?)?;
-        // This also catches a method that is `async` or a generator, whose body has not run at all.
+        // This also catches `async` methods and generators, which return without running their body.
         if !returned.is_none() {
             let kind = returned.get_type().name()?;
             return Err(PyTypeError::new_err(format!(
                 "{verb}() returned a {kind}; it must return None, because every effect goes through `out`"
             )));
         }
-        // From here on, a push to this outbox raises an error, in case the process has kept a reference to it.
+        // The process may have kept a reference to the outbox. Taking the effects makes any later push fail.
         Ok(guard::attached(py, &outbox.get().effects, Option::take)?.unwrap_or_default())
     }
 }

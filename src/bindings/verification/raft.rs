@@ -89,8 +89,8 @@ impl PythonValue for Entries {
 named!(RaftRole, "role": Follower PreCandidate Candidate Leader);
 named!(RaftTimer, "timer": Election Heartbeat Quorum Transfer Deadline);
 
-/// The reason why a machine has stopped. A `&'static str` cannot hold a string from Python, so `read` returns a fixed
-/// text instead. The original string appears only in the process's trace.
+/// Converts the reason why a machine stopped. A `&'static str` cannot hold a string from Python, so `read`
+/// returns a fixed text instead. The original string appears only in the process's trace.
 impl PythonValue for &'static str {
     fn show<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
         Ok(PyString::new(py, self).into_any())
@@ -166,8 +166,8 @@ impl RaftNode {
         py: Python<'py>,
         input: impl FnOnce(&mut Raft, &mut Outbox<Raft>),
     ) -> PyResult<Effects<'py>> {
-        // Collect the effects as `WorldMember` effects, so that nodes and simulations can share
-        // `show_effect`. It runs Python code, so call it after the lock is released.
+        // Convert the effects to `Effect<WorldMember>`, so that `show_effect` works for nodes as well as
+        // simulations. `show_effect` runs Python code, so call it after the lock is released.
         let mut out = Outbox::new();
         guard::attached(py, &self.machine, |machine| native(&mut out, |out| input(machine, out)))?;
         out.as_slice().iter().map(|effect| show_effect(py, &Classes::default(), effect)).collect()
@@ -334,7 +334,7 @@ impl RaftNode {
     /// The log, a tuple of `coterie.raft.Run`.
     #[getter]
     fn log<'py>(&self, py: Python<'py>) -> PyResult<Bound<'py, PyAny>> {
-        // The runs are shared, so the copy made under the lock costs only one pointer per run.
+        // The runs are shared, so cloning them under the lock copies only one pointer each.
         guard::attached(py, &self.machine, |machine| machine.runs().cloned().collect::<Vec<_>>())?.show(py)
     }
 

@@ -10,8 +10,8 @@ use pyo3::prelude::*;
 
 use crate::words::{PythonValue, span};
 
-/// The smaller plan, the time of its failure in seconds, the number of trials, and whether there was time for
-/// all trials.
+/// The shrunk plan, the time at which it fails (in seconds), the number of trials, and whether the search ran
+/// to completion.
 type ShrinkResult<'py> = (Bound<'py, PyAny>, f64, u64, bool);
 
 /// Make a failing plan smaller. Return None if the plan does not fail again.

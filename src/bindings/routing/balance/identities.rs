@@ -6,8 +6,8 @@ use coterie_core::balance::{BackendIndex, cell};
 use coterie_core::base::random::GOLDEN;
 use pyo3::prelude::*;
 
-/// The slot of each backend, found by object identity. `done` usually gets the same object that `pick`
-/// returned, so the lookup needs no call of `__hash__` or `__eq__`.
+/// Maps backends to slots by object identity. `done` usually gets the same object that `pick` returned, so
+/// the lookup does not have to call `__hash__` or `__eq__`.
 #[derive(Clone, Default)]
 pub(super) struct Identities {
     /// The address of each slot's object; 0 for a free slot.
@@ -58,8 +58,8 @@ impl Hasher for AddressHasher {
         }
     }
     fn write_usize(&mut self, address: usize) {
-        // The hash table uses the low bits, which are zero in an address and therefore in the product. The
-        // rotation replaces them with well-mixed bits.
+        // The hash table uses the low bits of the hash. Those bits are zero in an address, and so also in the
+        // product. The rotation replaces them with well-mixed bits.
         self.0 = (self.0 ^ address as u64).wrapping_mul(GOLDEN).rotate_right(20);
     }
 }

@@ -32,8 +32,8 @@ impl PyLease {
         let this = balancer.get();
         this.shared.reseed_after_fork(py)?;
         let now = this.shared.now(py)?;
-        // No background thread watches the timeouts. Instead, expired leases are ended here, before their load can
-        // affect the pick.
+        // No background thread enforces timeouts. Instead, end expired leases here, so that they do not count
+        // as load in this pick.
         this.shared.locked(py, |inner| inner.balancer.expire(now, &this.view))?;
         let exclude = this.shared.slots_of(exclude)?;
         let until = timeout.map_or(Instant::NEVER, |timeout| now + seconds(timeout));

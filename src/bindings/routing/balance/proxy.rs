@@ -96,7 +96,7 @@ fn routing_of(routes: Vec<RouteArguments<'_>>, resolved: Vec<(String, Vec<IpAddr
     Ok(Routing { routes: routes.into_iter().map(route).collect::<PyResult<_>>()?, resolved })
 }
 
-/// A balancer, as a proxy uses it.
+/// A proxy's handle to a balancer.
 struct ProxyBalancer {
     balancer: Arc<SharedBalancer>,
     view: LayerView,
@@ -113,7 +113,7 @@ impl ProxyBalancer {
             ));
         }
         let (wake_logger, received) = bounded(1);
-        // The thread ends when the proxy drops the sender, and does not keep the balancer alive.
+        // The thread exits when the proxy drops the sender. It holds only a weak reference to the balancer.
         let shared = Arc::downgrade(&balancer.shared);
         std::thread::Builder::new().name("coterie-proxy-log".to_owned()).spawn(move || {
             while received.recv().is_ok() {
@@ -127,8 +127,8 @@ impl ProxyBalancer {
         Ok(Arc::new(Self { balancer, view, wake_logger }))
     }
 
-    /// Runs a short `body` under the table's lock, on a non-Python thread. The gate delays any fork meanwhile, so
-    /// that no child inherits a locked table.
+    /// Runs a short `body` under the table's lock, on a non-Python thread. `gate::enter` delays any fork
+    /// until `body` is done, so that no child inherits a locked table.
     fn without_interpreter<R>(&self, body: impl FnOnce(&mut BalancerTable) -> R) -> R {
         let _inside = gate::enter();
         body(&mut locked(&self.balancer.inner))

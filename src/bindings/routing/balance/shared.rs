@@ -1,4 +1,4 @@
-//! Reads and changes the table that a balancer shares with its layers and proxies, with and without a lock.
+//! Locked and lock-free access to the table that a balancer shares with its layers and proxies.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, OnceLock};
@@ -69,8 +69,8 @@ impl SharedBalancer {
         Ok(self.changes.load().1.clone_ref(py))
     }
 
-    /// Draws a new seed in a forked child, unless the user chose one. Otherwise all children would make the
-    /// same picks.
+    /// Reseeds the policy in a forked child, so that the children do not all make the same picks. Does
+    /// nothing if the user chose the seed.
     #[inline]
     pub(super) fn reseed_after_fork(&self, py: Python<'_>) -> PyResult<()> {
         if let Some(seeded_in) = &self.seeded_in
@@ -121,7 +121,7 @@ impl SharedBalancer {
 
     /// Releases the Python objects of removed backends, and frees their slots for reuse.
     pub(super) fn purge(&self, py: Python<'_>) -> PyResult<()> {
-        // Usually there is nothing to release, so the slower Python lock is skipped.
+        // Usually there is nothing to release. Check that first, to avoid taking the slower Python lock.
         if !self.locked(py, |inner| inner.balancer.has_gone())? {
             return Ok(());
         }
@@ -174,7 +174,7 @@ impl SharedBalancer {
             // Read the version before the snapshot, so that the check below detects any change made after the snapshot.
             let version = self.version.load(Ordering::SeqCst);
             let fast = self.fast.load();
-            // Without backends, fall back to the locked path, which collects the reasons for the error.
+            // If no backend is active, fall back to the locked path, which builds an error that explains why.
             let Some(fast) = fast.as_ref().filter(|fast| !fast.active.is_empty()) else { return Ok(None) };
             let request = BackendRequest { now: Instant::ZERO, key, exclude: &[] };
             let Some(slot) = fast.policy.pick(request, &fast.active) else { return Ok(None) };
@@ -238,7 +238,7 @@ impl SharedBalancer {
     pub(super) fn now(&self, py: Python<'_>) -> PyResult<Instant> {
         let Some(clock) = self.clock.get() else { return Ok(monotonic()) };
         let seconds: f64 = clock.bind(py).call0()?.extract()?;
-        // Refuse a reading far in the future. The balancer's time never goes backward, so it would be stuck.
+        // Reject a time far in the future. The balancer's time never goes backward, so it would stay stuck there.
         if seconds.is_finite() && seconds < CLOCK_MAX {
             return Ok(Instant::from_seconds(seconds));
         }

@@ -29,13 +29,13 @@ pub(super) struct HistoryRecord {
     pub(super) result: ValueNumber,
     pub(super) key: u32,
     pub(super) outcome: RecordOutcome,
-    /// The position of the call among all calls and ends.
+    /// The call's position in the time-ordered sequence of all call and end events.
     pub(super) call: u32,
     /// The position of the end, or [`NEVER`].
     pub(super) end: u32,
     /// The expected and the new value of a compare-and-swap.
     pub(super) pair: Option<(ValueNumber, ValueNumber)>,
-    /// For an append, the list with `value` as its only item.
+    /// For an append, the interned one-item list `[value]`.
     pub(super) single: ValueNumber,
 }
 
@@ -44,7 +44,7 @@ impl HistoryRecord {
         self.outcome == RecordOutcome::Ok
     }
 
-    /// Returns the result of an operation that has succeeded, unless it is None.
+    /// Returns the result if the operation succeeded and its result is not Python's `None`.
     pub(super) fn reported(&self) -> Option<ValueNumber> {
         (self.is_answered() && self.result != NOTHING).then_some(self.result)
     }
@@ -96,11 +96,11 @@ impl InternedValues {
 /// contains itself would overflow the stack.
 const DEPTH_MAX: usize = 1_000;
 
-/// Converts lists, sets and dicts of at most `depth` levels to hashable objects. A list becomes the tuple
-/// with the same items.
+/// Converts lists, sets and dicts to hashable objects, allowing at most `depth` levels of nesting. A list
+/// becomes a tuple with the same items.
 fn freeze<'py>(value: &Bound<'py, PyAny>, depth: usize) -> PyResult<Bound<'py, PyAny>> {
     let py = value.py();
-    // The most frequent values skip the tests for containers below.
+    // Fast path: ints and strings are the most common values, and need none of the container checks below.
     if value.is_exact_instance_of::<PyInt>() || value.is_exact_instance_of::<PyString>() {
         return Ok(value.clone());
     }
@@ -132,9 +132,9 @@ pub(super) struct HistoryTable {
     pub(super) records: Vec<HistoryRecord>,
     pub(super) names: Vec<String>,
     pub(super) values: InternedValues,
-    /// The record whose call is at each position, or `u32::MAX` if an operation ends at that position.
+    /// Maps a call's position to the index of its record. Positions of end events hold `u32::MAX`.
     at: Vec<u32>,
-    /// The kind and the items of each value, by its number. Appends and sets need them.
+    /// The kind and the items of each value, indexed by value number. Used for appends and sets.
     pub(super) contents: Vec<ValueContent>,
     /// The numbers of `True` and `False`, if they occur in the history.
     pub(super) truth: Option<ValueNumber>,
@@ -189,8 +189,8 @@ impl HistoryTable {
                 pair: None,
                 single: NOTHING,
             };
-            // Some models need the two halves of a `cas`, or an appended item as a list. Intern these values now,
-            // because the table can no longer change when the model is known.
+            // Some models need a `cas` split into its expected and new values, or an appended item wrapped in
+            // a list. Intern these now, because the table is read-only by the time the model is known.
             match &*table.names[name_number as usize] {
                 "cas" => record.pair = table.pair(&given)?,
                 "append" => {
@@ -234,7 +234,7 @@ impl HistoryTable {
 
     fn pair(&mut self, value: &Bound<'_, PyAny>) -> PyResult<Option<(ValueNumber, ValueNumber)>> {
         let is_sequence = value.is_instance_of::<PyTuple>() || value.is_instance_of::<PyList>();
-        // A value that is not a pair is no error yet, because a Python model may accept it in a `cas`.
+        // Do not reject a value that is not a pair here, because a Python model may accept it in a `cas`.
         if !is_sequence || value.len()? != 2 {
             return Ok(None);
         }
@@ -275,7 +275,7 @@ impl HistoryTable {
         Ok(())
     }
 
-    /// Finds the items of all values, for the models that need them.
+    /// Fills `contents` with the items that each value contains. Some models need them.
     fn look_inside(&mut self, py: Python<'_>) -> PyResult<()> {
         let appends = self.has_appends();
         // The list model starts with the empty list, so intern it even if it is not in the history.
@@ -291,7 +291,7 @@ impl HistoryTable {
             } else if value.is_exact_instance_of::<PyTuple>() {
                 (SequenceKind::List, self.items(&value)?)
             } else if appends {
-                // Only appends need the characters of texts, and splitting copies each text.
+                // Splitting a string into characters copies it, so do that only if the history has appends.
                 symbols(&value)?
             } else {
                 (SequenceKind::Opaque, Box::from([]))
@@ -309,7 +309,7 @@ impl HistoryTable {
     pub(super) fn content_of(&self, value: &Bound<'_, PyAny>) -> PyResult<ValueContent> {
         let frozen = freeze(value, DEPTH_MAX)?;
         let Ok(items) = frozen.cast_exact::<PyTuple>() else { return symbols(value) };
-        // Items that were never interned can share one number, because no read has returned any of them.
+        // All items that were never interned can share one number, because no read operation returned them.
         let numbers = items.iter().map(|item| Ok(self.number(&item)?.unwrap_or(ValueNumber::MAX)));
         Ok((SequenceKind::List, numbers.collect::<PyResult<_>>()?))
     }
@@ -396,7 +396,7 @@ fn times(
             real.push(number);
         }
     }
-    // If no time was a float, the integers are compared as they are, so nanoseconds since 1970 keep their order.
+    // If all times are integers, use them as they are. Floats could lose the order of nanoseconds since 1970.
     if whole.len() == real.len() {
         return Ok(whole);
     }

@@ -13,11 +13,11 @@ use super::history::{HistoryRecord, HistoryTable, RecordOutcome, show};
 use super::python_model::PythonModel;
 use super::{Raises, malformed};
 
-/// A model, and the rows of a history as its operations.
+/// A model, and the history's rows converted to that model's operations.
 pub(super) type Prepared<M> = (M, Vec<Operation<<M as Model>::Action>>);
 
 /// Builds a model of kind `$kind` from its Python settings, and converts `$rows` to that model's operations. Then
-/// evaluates `$body` with both as a [`Prepared`], whatever the model's type is.
+/// evaluates `$body` with `$prepared` bound to the resulting [`Prepared`]. This works for any model type.
 macro_rules! with_model {
     ($rows:ident, $kind:ident, $settings:ident, |$prepared:ident| $body:expr) => {{
         let first = || $settings.get_item(0);
@@ -71,7 +71,7 @@ impl Rows<'_> {
         let Some(number) = names.iter().position(|name| !known.contains(&name.as_str())) else {
             return Ok(());
         };
-        // Names are validated once, not per record, so find a record with this name for the error message.
+        // The check above looks at names, not records. Find a record with the bad name for the error message.
         let record = records.iter().position(|record| record.operation as usize == number);
         let what = format!("a {model} has no operation '{}'; it has {}", names[number], known.join(", "));
         Err(malformed(record.unwrap_or_default(), what))
@@ -90,7 +90,7 @@ impl Rows<'_> {
         self.table.contents[value as usize].0
     }
 
-    /// Returns the result of an operation that has succeeded, if it is True or False.
+    /// Returns the result if the operation succeeded and returned `True` or `False`.
     fn truth(&self, record: &HistoryRecord) -> Option<bool> {
         match Some(record.reported()?) {
             result if result == self.table.truth => Some(true),
@@ -104,7 +104,7 @@ impl Rows<'_> {
         value.extract().map_err(|_| format!("{what} is a whole number below 2^63, not {}", show(value)))
     }
 
-    /// Returns the result of an operation that has succeeded, if it is an integer.
+    /// Returns the result if the operation succeeded and returned an integer.
     fn reported_integer(&self, record: &HistoryRecord) -> Option<i64> {
         self.value(record.reported()?).extract().ok()
     }
@@ -185,8 +185,8 @@ impl Rows<'_> {
     pub(super) fn lock(&self, expires: bool) -> PyResult<Prepared<Lock>> {
         self.check_names("lock", &["acquire", "release"])?;
         let mut tokens = BTreeMap::new();
-        // `unknown` counts the acquires with an unknown outcome, plus one. If two tokens differ by this much, all
-        // those acquires fit between them.
+        // `unknown` is one more than the number of `acquire` calls whose outcome is unknown. A gap of this
+        // size between two tokens leaves room for a token for each of those calls.
         let mut unknown = 1;
         let records = self.table.records.iter().enumerate();
         for (index, record) in records.filter(|(_, record)| self.name(record) == "acquire") {
@@ -204,11 +204,11 @@ impl Rows<'_> {
         // If the history has no tokens, the lock is a plain mutex.
         let fenced = !tokens.is_empty();
         if fenced {
-            // `True == 1` in Python, so a token of 1 may have been skipped above as `True`.
+            // `True` and 1 are interned as one value, so the loop above may have skipped token 1 as a bool.
             tokens.insert(1, 0);
         }
-        // Map the tokens to small numbers. Only their order matters, and whether the acquires with unknown
-        // outcomes fit between them.
+        // Map the tokens to small numbers. Only two things matter: the tokens' order, and whether each gap
+        // has room for the `acquire` calls whose outcome is unknown.
         let (mut before, mut number) = (0, 0_u32);
         for (token, small) in &mut tokens {
             number = number.saturating_add((token - before).clamp(0, unknown).try_into().unwrap_or(u32::MAX));

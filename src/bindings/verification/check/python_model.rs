@@ -19,7 +19,7 @@ struct ModelAction {
     value: Py<PyAny>,
     result: Py<PyAny>,
     is_read: bool,
-    /// The number of the same action with an unknown result.
+    /// The number of this action's variant whose result is unknown.
     without_result: u32,
 }
 
@@ -62,8 +62,8 @@ impl PythonModel {
         })
     }
 
-    /// Returns the number of an action. Also assigns a number to the action's variant with an unknown result,
-    /// which the conflict search needs when it discards results.
+    /// Returns the number of an action. Also registers a variant of the action whose result is unknown. The
+    /// conflict search uses that variant when it discards results.
     pub(super) fn action(&mut self, py: Python<'_>, table: &HistoryTable, input: ModelInput) -> u32 {
         // Equal records become one action. So `step` runs once for all of them, and the search sees that they are
         // interchangeable.
