@@ -26,7 +26,7 @@ pub(crate) trait PythonValue: Sized {
     }
 }
 
-/// Returns the Python class `$name` from `$module`. Each use of the macro imports the class only once.
+/// Returns the Python class `$name` from `$module`. Each call site imports the class once and caches it.
 macro_rules! class {
     ($py:expr, $module:expr, $name:expr) => {{
         static CLASS: pyo3::sync::PyOnceLock<pyo3::Py<pyo3::types::PyType>> = pyo3::sync::PyOnceLock::new();
@@ -35,13 +35,13 @@ macro_rules! class {
 }
 pub(crate) use class;
 
-/// Implements [`PythonValue`] for types that derive `Dataclass`, which must be in scope.
+/// Implements [`PythonValue`] for types that derive `Dataclass`. The types must be in scope.
 macro_rules! dataclasses {
     ($($type:ident)*) => { $(coterie_core::$type!();)* };
 }
 pub(crate) use dataclasses;
 
-/// Reads the field `name` of `value`. An error names the class and the field.
+/// Reads the field `name` of `value`. Error messages include the class name and the field name.
 pub(crate) fn field<T: PythonValue>(value: &Bound<'_, PyAny>, name: &str) -> PyResult<T> {
     T::read(&value.getattr(name)?).map_err(|error| wrong_field(value, name, error))
 }
@@ -59,7 +59,7 @@ fn wrong_field(value: &Bound<'_, PyAny>, name: &str, error: PyErr) -> PyErr {
     wrong
 }
 
-/// Builds the settings `$of`, reading these fields from the dict `$given`. Other fields keep their defaults.
+/// Builds a settings struct of type `$of`. The listed fields come from the dict `$given`; the rest keep their defaults.
 macro_rules! read_settings {
     ($given:expr, $of:ident: $($name:ident)*) => {{
         let mut settings = $of::default();
@@ -124,7 +124,7 @@ pub(super) fn instant(seconds: f64) -> PyResult<Instant> {
         let message = format!("{seconds} is not a time: times are seconds, from 0 to infinity");
         return Err(PyValueError::new_err(message));
     }
-    // The cast saturates, and the highest number is `Instant::NEVER`.
+    // The cast saturates at `u64::MAX`, which is `Instant::NEVER`.
     Ok(Instant::from_nanos((seconds * 1e9).round() as u64))
 }
 

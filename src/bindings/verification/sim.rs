@@ -37,8 +37,8 @@ pub(crate) struct SimWorld {
     /// `None` while a thread runs the simulation.
     world: Mutex<Option<Simulation>>,
     shared: Arc<WorldShared>,
-    /// The `Arc` lets the simulation use the factory without a second Python reference, which the garbage collector
-    /// could not visit.
+    /// The simulation shares the factory through this `Arc`. Otherwise it would need its own Python
+    /// reference, which the garbage collector could not visit.
     factory: Arc<Py<PyAny>>,
     /// The number of members.
     #[pyo3(get)]
@@ -48,8 +48,8 @@ pub(crate) struct SimWorld {
     seed: u64,
 }
 
-/// The workload of the clients: their number, operations per second, kinds of operations, number of keys,
-/// timeout in seconds, and whether leadership is transferred and the membership changed meanwhile.
+/// The client workload: number of clients, operations per second, kinds of operations, number of keys, and
+/// timeout in seconds. The two flags enable leadership transfers and membership changes during the run.
 type ClientArguments = (u64, f64, Vec<String>, u64, f64, (bool, bool));
 
 /// Like [`SimWorld::with`], but evaluates `$body` with the `World` inside the simulation.
@@ -114,8 +114,8 @@ impl SimWorld {
     fn _run(&self, py: Python<'_>, end: f64) -> PyResult<()> {
         let end = instant(end)?;
         self.alone(py, |simulation| {
-            // The thread detaches so that other threads can run meanwhile. A Python process attaches again for each of
-            // its inputs.
+            // Detach from the interpreter so that other threads can run. The thread reattaches each time a
+            // simulated Python process handles an input.
             while py.detach(|| simulation.slice(end, &self.shared)) {
                 py.check_signals()?;
             }
@@ -125,7 +125,7 @@ impl SimWorld {
 
     /// Raise the violation of an invariant, or the exception of a process, if there is one.
     fn _check(&self, py: Python<'_>) -> PyResult<()> {
-        // A run detects a lack of progress only when progress resumes, so check here for an ongoing stall.
+        // A running simulation notices a stall only when the stall ends, so check here for an ongoing one.
         let is_violated = self.with(py, |simulation| {
             let now = with_world!(&*simulation, |world| world.now());
             let stalled = simulation.progress().map_or(Ok(()), |progress| progress.check(now));
@@ -298,8 +298,8 @@ impl SimWorld {
     fn verdict(&self, py: Python<'_>, simulation: &Simulation) -> PyResult<()> {
         let (step, at, failure, trace) =
             with_world!(simulation, |world| (world.steps(), world.now(), world.check().err(), world.trace()));
-        // Report a process's exception before any violation. The exception made the simulation drop the process's
-        // effects, which may have caused the violation.
+        // An exception in a process takes precedence over a violation. The simulation dropped that process's
+        // effects after the exception, and their loss may have caused the violation.
         let (failure, cause) = match (self.shared.failure.get(), failure) {
             // An exception that does not derive from `Exception`, such as `KeyboardInterrupt`, should end the program.
             (Some(raised), _) if !raised.error.is_instance_of::<PyException>(py) => {
@@ -326,7 +326,7 @@ fn running() -> PyErr {
     )
 }
 
-/// Returns an `InvariantViolated` with its fields.
+/// Builds the `InvariantViolated` exception for `failure`.
 fn violated(py: Python<'_>, failure: &WorldFailure, trace: &Trace) -> PyResult<PyErr> {
     let WorldFailure { seed, step, at, violation, .. } = failure;
     let fields = [("seed", seed), ("step", step)].into_py_dict(py)?;
@@ -408,8 +408,8 @@ fn mixed(
         Python::attach(|py| {
             make(py, &factory, id, &shared).unwrap_or_else(|error| {
                 shared.fail(id, "factory", error);
-                // A simulation's factory cannot return an error, so this placeholder is used until the run ends with
-                // the exception.
+                // A simulation's factory cannot return an error, so return a placeholder. The run will then
+                // stop and raise the exception.
                 WorldMember::Absent
             })
         })
@@ -474,7 +474,7 @@ pub(crate) fn sim_swarm<'py>(
     plan.faults.show(py)
 }
 
-/// A copy of a trace: its rows, and the earlier rows that describe the state before them.
+/// A copy of a trace's rows. `before` holds earlier rows that describe the state at the start of the trace.
 pub(crate) struct TraceRows {
     rows: Vec<Row>,
     before: Vec<Row>,

@@ -26,8 +26,8 @@ pub(crate) type RequestResult = Result<WorldMessage<RaftAnswer>, WorldMessage<Ra
 /// A simulation without clients, in which Raft's invariants are checked.
 type Watched<P, M = ValueMedium> = Box<World<P, KeyWrites, RaftWatcher, (), M>>;
 
-/// A simulation with any kind of members. Each medium has its own variant, so that a simulation that passes values
-/// pays nothing for byte encoding.
+/// A simulation with any kind of members. Messages travel either as values or as encoded bytes. The two cases
+/// have separate variants, so passing values has no encoding overhead.
 pub(crate) enum Simulation {
     Raft(Watched<Raft>),
     RaftBytes(Watched<Raft, ByteMedium>),
@@ -62,8 +62,8 @@ impl Simulation {
             // The simulator does not know about Python exceptions, so each step checks for one.
             let more = (0..steps).all(|_| !shared.has_failed() && world.step_within(length));
             if !more && !shared.has_failed() {
-                // No step is left before `end`, but the clock still has to advance to `end`. The result is ignored,
-                // because the caller asks for any violation afterwards.
+                // No step is left before `end`, but the clock still has to advance to `end`. The result is
+                // ignored, because the caller checks for violations afterwards.
                 let _ = world.run(end - world.now());
             }
             more
@@ -97,7 +97,7 @@ impl Simulation {
         }
     }
 
-    /// Sends a request from Python, or returns why the member does not accept it.
+    /// Passes a request from Python to a member, or returns the reason why the member rejects it.
     pub(crate) fn request(
         &mut self,
         node: NodeId,
@@ -125,7 +125,7 @@ impl Simulation {
     }
 }
 
-/// Converts a request from Python for a replica, which accepts only the requests of an operator.
+/// Converts a request from Python to a `ReplicaRequest`. Only administrative requests are accepted.
 fn replica_request(message: WorldMessage<RaftRequest>) -> Result<ReplicaRequest, &'static str> {
     match message.into_native().ok_or(NOT_OF_RAFT)? {
         request @ (RaftRequest::Transfer { .. } | RaftRequest::Change { .. } | RaftRequest::Campaign) => {
@@ -135,7 +135,7 @@ fn replica_request(message: WorldMessage<RaftRequest>) -> Result<ReplicaRequest,
     }
 }
 
-/// Converts a replica's answer to an operator's request, because Python has classes only for Raft's answers.
+/// Converts the result of an administrative request to Raft's types. Python has no classes for a replica's answers.
 fn raft_answer(answer: Result<MemberAnswer, ReplicaError>) -> Result<RaftAnswer, RaftError> {
     match answer {
         Ok(MemberAnswer::Changed(index)) => Ok(RaftAnswer::Changed(index)),

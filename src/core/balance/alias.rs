@@ -5,8 +5,8 @@ use crate::base::random::{scale, unit};
 /// An alias table. Each column is split between two outcomes: the column's own index, and another index,
 /// called its alias.
 ///
-/// A. J. Walker (1977), "An efficient method for generating discrete random variables with general
-/// distributions", built in linear time as in M. D. Vose (1991).
+/// See A. J. Walker (1977), "An efficient method for generating discrete random variables with general
+/// distributions". The table is built in linear time, following M. D. Vose (1991).
 #[derive(Clone, Debug, Default)]
 pub(super) struct Alias {
     columns: Vec<(f64, u32)>,
@@ -35,8 +35,8 @@ impl Alias {
         Self { columns }
     }
 
-    /// Returns the outcome for two random words: `column` selects a column, and `height` selects a height within it.
-    /// Returns `None` if the table is empty.
+    /// Draws an outcome from two random numbers: `column` selects a column, and `height` selects a height
+    /// within it. Returns `None` if the table is empty.
     #[inline]
     pub(super) fn draw(&self, column: u64, height: u64) -> Option<usize> {
         let column = scale(column, self.columns.len() as u64) as usize;

@@ -1,7 +1,7 @@
 //! The balancer: a table of backends, a policy, and any number of layers.
 //!
-//! Layers only filter candidates. If a layer instead wrapped a balancer and retried its picks, the layer
-//! would need its own, conflicting table of open requests, and the number of retries would have no bound.
+//! Layers only filter candidates. A layer that wrapped a balancer and retried picks would need a second table
+//! of open requests, which would conflict with the balancer's. The number of retries would also be unbounded.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -27,7 +27,7 @@ impl LayerView {
     }
 }
 
-/// The id of a lease, which is an open request with a deadline: the deadline and a serial number.
+/// The id of a lease: `(deadline, serial number)`. A lease is an open request that has a deadline.
 pub type OpenRequestId = (Instant, u64);
 
 /// Why one backend did not get the request.
@@ -44,7 +44,7 @@ pub enum BackendRefusal {
     Layer(String),
 }
 
-/// Why there is no backend for a request. The counters are unchanged.
+/// Why there is no backend for a request. A failed pick does not change the request counters.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum NoBackend {
     /// Every backend is refused, for these reasons. The list is empty if the balancer has no backends.
@@ -55,7 +55,7 @@ pub enum NoBackend {
     KeyMissing,
 }
 
-/// A decision of a layer, for the log.
+/// A decision that a layer made, reported for logging.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum BalancerEvent {
     /// A backend was ejected.
@@ -75,7 +75,7 @@ pub enum BalancerEvent {
         cause: String,
         /// The number of backends that are ejected now.
         ejected: usize,
-        /// The number that may be ejected at a time.
+        /// The maximum number of backends that may be ejected at once.
         limit: usize,
     },
     /// A backend has returned to service after an ejection.
@@ -83,14 +83,14 @@ pub enum BalancerEvent {
         /// The backend's slot.
         slot: BackendIndex,
     },
-    /// Too few backends are healthy, so health is ignored from now on.
+    /// Too few backends are healthy, so the layer enters panic mode, in which it ignores health.
     Panicking {
         /// The number of healthy backends.
         healthy: usize,
         /// The total number of backends.
         backends: usize,
     },
-    /// Enough backends are healthy again, so the panic is over.
+    /// Enough backends are healthy again, so the layer leaves panic mode.
     Calmed {
         /// The number of healthy backends.
         healthy: usize,
@@ -173,7 +173,7 @@ struct Backend {
 /// A layer that admits only backends whose labels satisfy a policy.
 #[derive(Debug, Default)]
 struct Trusted {
-    /// The verdict on each slot; an `Err` has the reason for a refusal.
+    /// Whether each slot's backend is trusted. An `Err` holds the reason for refusing it.
     verdicts: Vec<Option<Result<(), String>>>,
 }
 
@@ -198,7 +198,7 @@ pub struct Balancer {
     /// The slot and the start time of each lease, in the order in which the leases expire.
     leases: BTreeMap<OpenRequestId, (BackendIndex, Instant)>,
     leases_begun: u64,
-    /// The latest time that a caller has passed.
+    /// The latest time that any caller has passed in.
     now: Instant,
     events: Vec<BalancerEvent>,
     /// Scratch space for the slots that the layers admit; kept between picks to save the allocation.
@@ -328,10 +328,10 @@ impl Balancer {
         std::mem::take(&mut self.gone)
     }
 
-    /// Chooses a backend for `request`. The caller must call [`Balancer::done`] once when the request has ended.
+    /// Chooses a backend for `request`. When the request ends, the caller must call [`Balancer::done`] exactly once.
     #[inline]
     pub fn pick(&mut self, request: BackendRequest<'_>, view: &LayerView) -> Result<BackendIndex, NoBackend> {
-        // Without layers and exclusions the list is not copied, so a pick can take constant time.
+        // With no layers and no exclusions, `active` is not copied, so a pick can run in constant time.
         let candidates = if view.trusted.is_empty() && view.healthy.is_empty() && request.exclude.is_empty() {
             &self.active
         } else {
@@ -382,7 +382,7 @@ impl Balancer {
         id
     }
 
-    /// Ends a lease. `outcome` maps the lease's duration to the outcome. Returns false if the lease had ended before.
+    /// Ends a lease, or returns false if it has already ended. `outcome` is called with the lease's duration.
     pub fn close(
         &mut self,
         now: Instant,
@@ -471,8 +471,8 @@ impl Balancer {
 
     fn narrow(&mut self, now: Instant, view: &LayerView) {
         let now = self.advance(now);
-        // `Trusted` layers apply first, wherever they are in the stack: a panicking `Healthy` layer must not
-        // readmit backends that are not trusted.
+        // `Trusted` layers apply first, wherever they are in the stack: a `Healthy` layer in panic mode must
+        // not readmit backends that are not trusted.
         self.admit_trusted(view);
         for &layer in &view.healthy {
             self.healthy[layer].narrow(now, &mut self.candidates, &mut self.events);

@@ -29,7 +29,7 @@ impl RingBackends {
     }
 }
 
-/// Tries the key's nodes in order of preference, starting with its owner, and returns the first candidate.
+/// Goes through the key's nodes in preference order, owner first. Returns the first one that is in `candidates`.
 fn first_candidate(
     ring: &dyn Ring,
     key: RingKey<'_>,
@@ -50,11 +50,11 @@ fn first_candidate(
             return Some(slot);
         }
         if positions.len() < count {
-            // All nodes of the ring have been tried and none is a candidate, so any candidate will do.
+            // No node on the ring is a candidate, so fall back to any backend in `candidates`.
             return candidates.first().copied();
         }
-        // Each round repeats the work of the round before. With geometric growth, all rounds together cost
-        // little more than the last one.
+        // Each iteration repeats the work of the previous one. `count` grows geometrically, so the total cost
+        // is only a little more than the cost of the last iteration.
         count *= 4;
     }
 }
@@ -87,7 +87,7 @@ impl BoundedHashed {
 impl Policy for BoundedHashed {
     fn pick(&mut self, request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         let slot = first_candidate(&self.ring, request.key?, &self.slots, candidates)?;
-        // `acquire` is not used, because the node that takes the request may differ from the ring's choice.
+        // `BoundedLoad::acquire` would add the load to the key's owner, but another node may get the request.
         if let Some(position) = self.position(slot) {
             self.ring.charge(position);
         }

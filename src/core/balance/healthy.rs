@@ -17,14 +17,14 @@ pub struct HealthSettings {
     pub success_rate_min: f64,
     /// Length of the sliding window over which the success rate is measured.
     pub window: Duration,
-    /// Minimum number of requests in the window for the success rate to apply.
+    /// The success rate is checked only if the window contains at least this many requests.
     pub window_requests_min: u32,
     /// Length of a backend's first ejection. If the backend is ejected again soon after it returns, that ejection lasts
     /// a multiple of this time.
     pub ejection_time: Duration,
     /// Maximum length of an ejection.
     pub ejection_time_max: Duration,
-    /// Maximum share of backends that may be ejected at once; one backend may always be ejected.
+    /// Maximum share of backends that may be ejected at once. Ejecting a single backend is always allowed.
     pub ejected_max: f64,
     /// Health is ignored if the fraction of healthy backends is below this threshold.
     pub panic_threshold: f64,
@@ -52,9 +52,9 @@ impl Default for HealthSettings {
 /// A layer that ejects failing backends. It reports an event when its ejection limit or its panic threshold
 /// takes effect.
 ///
-/// The rules are those of Envoy's outlier detection, with two differences: one backend may always be ejected,
-/// however low the limit (envoyproxy/envoy#12076), and the success rate is measured over a sliding window,
-/// because a moving average misjudges light traffic (linkerd/linkerd2-proxy#4561).
+/// The rules are those of Envoy's outlier detection, with two differences: ejecting one backend is always
+/// allowed, however low the limit (envoyproxy/envoy#12076), and the success rate is measured over a sliding
+/// window, because a moving average misjudges light traffic (linkerd/linkerd2-proxy#4561).
 #[derive(Clone, Debug)]
 pub struct Healthy {
     settings: HealthSettings,
@@ -77,9 +77,9 @@ struct Health {
     failures_in_a_row: u32,
     window: Window,
     ejected: Option<Ejection>,
-    /// The number of ejections that followed each other closely.
+    /// The number of ejections in quick succession.
     streak: u32,
-    /// When the backend was added or last returned from an ejection; `None` for an initial backend that never returned.
+    /// When the backend was added, or when its last ejection ended. Starts as `None` for the initial backends.
     returned: Option<Instant>,
     /// Whether a `NotEjected` event was emitted since the backend's last success or ejection.
     limit_reported: bool,
@@ -94,8 +94,8 @@ struct Ejection {
 /// The numbers of successes and failures in a sliding window.
 #[derive(Clone, Debug, Default)]
 struct Window {
-    /// A ring buffer of pieces. Each entry holds the number of its time interval, its successes and its failures.
-    /// An entry is cleared when it is reused for a later interval.
+    /// A ring buffer of pieces. Each entry is `(interval index, successes, failures)`. An entry is cleared
+    /// when it is reused for a later interval.
     pieces: [(u64, u32, u32); PIECES],
 }
 
@@ -117,8 +117,8 @@ impl Window {
 impl Healthy {
     /// Returns a layer without ejected backends. `seed` determines which requests a warming backend gets.
     pub fn new(settings: HealthSettings, seed: u64) -> Self {
-        // `split` makes these draws independent of a policy with the same seed. Otherwise the low random number
-        // that admits a warming backend would also make the policy choose its first candidate.
+        // The policy may have the same seed. Without `split`, both would draw the same numbers: a low number
+        // would admit a warming backend here, and also make the policy choose its first candidate.
         let random = Random::new(seed).split();
         Self { settings, health: Vec::new(), random, panicking: false, not_ejected: 0 }
     }
@@ -157,7 +157,7 @@ impl Healthy {
         }
     }
 
-    /// Records the outcome of a request. Returns the reason to eject its backend, if a rule says so.
+    /// Records the outcome of a request. If the backend should now be ejected, returns the reason.
     pub(super) fn done(
         &mut self,
         now: Instant,
@@ -234,11 +234,11 @@ impl Healthy {
         self.random = random;
     }
 
-    /// Returns the number of the window's piece that contains `now`.
+    /// Returns the index of the time interval (piece) that contains `now`.
     fn piece(&self, now: Instant) -> u64 {
         let window = u64::try_from(self.settings.window.as_nanos()).unwrap_or(u64::MAX);
         let length = (window / PIECES as u64).max(1);
-        // Unused pieces have the number 0. The offset ensures that no window includes piece 0, even at time zero.
+        // Unused pieces have index 0. The offset ensures that no window includes piece 0, even at time zero.
         now.as_nanos() / length + 2 * PIECES as u64
     }
 

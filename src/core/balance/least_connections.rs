@@ -10,21 +10,21 @@ use crate::base::time::Instant;
 /// Chooses the backend with the fewest open requests relative to its weight. Ties are broken round-robin; idle backends
 /// take turns in proportion to their weights.
 ///
-/// A failed request still counts as open during the next `8 * n` picks, where `n` is the number of candidates.
-/// Otherwise a backend that fails immediately would always look idle, and attract all requests. The period is
-/// measured in picks, so it needs no clock, and it ends even if no other request does.
+/// A failed request still counts as open during the next `8 * n` picks, where `n` is the number of
+/// candidates. Otherwise a backend that fails immediately would always look idle, and attract all requests.
+/// This penalty is measured in picks, so it needs no clock, and it expires even if no other request finishes.
 #[derive(Clone, Debug, Default)]
 pub struct LeastConnections {
     open: Vec<SlotLoad>,
-    /// The load that each slot would have with one more request, divided by its weight. Each pick compares these
-    /// values, so they are computed in advance.
+    /// For each slot, `(open requests + 1) / weight`: its load if it got one more request. Each pick compares
+    /// these values, so they are computed in advance.
     next_load: Vec<f64>,
     /// The failed requests that still count as open, in order of expiry. Each entry is `(until, slot)`, and
     /// expires when `picks` reaches `until`.
     failed: VecDeque<(u64, BackendIndex)>,
     /// The number of picks so far.
     picks: u64,
-    /// The number of picks for which a failed request still counts as open.
+    /// A failed request still counts as open for this many picks.
     failure_picks: u64,
     /// The latest turn (see `SlotLoad::turn`) at which an idle backend was chosen.
     turn: f64,
@@ -36,12 +36,12 @@ pub struct LeastConnections {
 struct SlotLoad {
     count: u32,
     inverse_weight: f64,
-    /// The backend's place in the rotation of idle backends: the lowest turn gets the next request. Each such
-    /// request adds `inverse_weight` to the turn, so heavier backends are chosen more often.
+    /// The backend's place in the rotation of idle backends: the one with the lowest `turn` gets the next
+    /// request. That request adds `inverse_weight` to `turn`, so heavier backends are chosen more often.
     turn: f64,
 }
 
-/// Number of picks per candidate for which a failed request still counts as open.
+/// A failed request still counts as open for `FAILURE_PICKS * n` picks, where `n` is the number of candidates.
 const FAILURE_PICKS: u64 = 8;
 
 impl LeastConnections {
@@ -119,7 +119,7 @@ impl Policy for LeastConnections {
 
     fn pick(&mut self, _request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         self.begin(candidates.len());
-        // The search begins after the last choice, and only a strictly lower load wins, so ties are broken round-robin.
+        // Start just past the previously chosen backend. Only a strictly lower load wins, so ties go round-robin.
         let first = if self.search_start < candidates.len() { self.search_start } else { 0 };
         let (mut least, mut chosen) = (f64::INFINITY, 0);
         // Two plain loops are faster than a modulo operation for each candidate.
@@ -164,7 +164,7 @@ impl Policy for LeastConnections {
 /// M. Mitzenmacher (2001), "The power of two choices in randomized load balancing".
 #[derive(Clone, Debug)]
 pub struct TwoChoices {
-    /// Only counts the load. Its own `pick` is not used.
+    /// Used only to track each backend's load. Its `pick` method is never called.
     load: LeastConnections,
     random: Random,
 }
@@ -183,7 +183,7 @@ pub(super) fn pair(random: &mut Random, candidates: &[BackendIndex]) -> (Backend
     // Both draws use the same random word, because its two halves are independent.
     let word = random.word();
     let first = ((word >> 32) * count) >> 32;
-    // An offset of 1 to count - 1 gives each other candidate the same chance, without a second try.
+    // Add a random offset in `1..count`. All remaining candidates are equally likely, and no retry is needed.
     let second =
         if count > 1 { (first + 1 + (((word & 0xffff_ffff) * (count - 1)) >> 32)) % count } else { first };
     (candidates[first as usize], candidates[second as usize])

@@ -14,7 +14,7 @@
 //! Backends are identified by *slot*, a small number that is reused only after its backend was removed. The
 //! caller keeps the mapping from slots to the actual backends.
 //!
-//! Callers pass the time, and random numbers are seeded, so simulated requests always give the same result.
+//! The caller supplies the current time, and random numbers are seeded, so simulations are reproducible.
 //!
 //! ```
 //! use std::time::Duration;

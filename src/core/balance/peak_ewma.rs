@@ -8,8 +8,8 @@ use super::policy::{BackendRequest, Policy, RequestOutcome, cell};
 use crate::base::random::Random;
 use crate::base::time::Instant;
 
-/// Draws two random backends, and chooses the one with the smaller product of expected latency and open
-/// requests.
+/// Draws two random backends, and chooses the one with the lower cost. The cost is
+/// `expected latency * (open requests + 1) / weight`.
 ///
 /// The expected latency is a moving average that rises to each peak at once and decays exponentially, as in
 /// Twitter's Finagle (`PeakEwma`, 2015). The latency of a failure counts as at least `penalty`, so that a
@@ -91,7 +91,7 @@ impl Policy for PeakEwma {
         let seconds = match outcome {
             RequestOutcome::Answered(latency) => latency.as_secs_f64(),
             RequestOutcome::Failed(latency) => latency.as_secs_f64().max(self.penalty),
-            // The time that the caller waited is a lower bound on the latency of an abandoned request. If it were
+            // An abandoned request's latency is at least as long as the caller waited. If such requests were
             // ignored, a backend that never answers would look fast, and get all requests.
             RequestOutcome::Abandoned(waited) if waited <= self.latency(now, slot).unwrap_or_default() => {
                 return;

@@ -14,7 +14,7 @@ use crate::ring::RingKey;
 /// A request that needs a backend.
 #[derive(Clone, Copy, Debug)]
 pub struct BackendRequest<'a> {
-    /// The current time; only [timed](Policy::timed) policies and layers use it.
+    /// The current time. It is used only by layers and by policies for which [`Policy::timed`] is true.
     pub now: Instant,
     /// The request's key, for policies that place requests by key.
     pub key: Option<RingKey<'a>>,
@@ -29,8 +29,8 @@ pub enum RequestOutcome {
     Answered(Duration),
     /// The request failed after this time.
     Failed(Duration),
-    /// The outcome is unknown, because the request was cancelled or its lease was never closed. It would have
-    /// taken longer than this time.
+    /// The outcome is unknown, because the request was cancelled or its lease was never closed. The request
+    /// would have taken longer than this duration.
     Abandoned(Duration),
 }
 
@@ -66,13 +66,13 @@ pub trait Policy: Debug + Send {
     }
 
     /// Returns a lock-free form of the policy, which makes the same choices. Returns `None` if the policy
-    /// keeps more state between picks than a counter.
+    /// needs more than a counter as its state between picks.
     fn stateless(&self) -> Option<Arc<dyn Stateless>> {
         None
     }
 }
 
-/// Returns the element for `slot` in `column`, which is indexed by slot and grows if necessary.
+/// Returns `column[slot]`, first extending `column` with default values if it is too short.
 pub fn cell<T: Default>(column: &mut Vec<T>, slot: BackendIndex) -> &mut T {
     let slot = slot as usize;
     if column.len() <= slot {

@@ -9,16 +9,16 @@ use super::policy::{BackendRequest, Policy, cell};
 use super::{BackendIndex, RingBackends};
 use crate::base::random::{GOLDEN, mix, scale, unit};
 
-/// A policy that any number of threads can use at once. Each such policy is also a [`Policy`]. Lock-free picks use a
-/// clone, so any counter has to be shared between clones.
+/// A policy that any number of threads can use at once. Each such policy is also a [`Policy`]. Lock-free
+/// picks run on a clone of the policy, so all clones must share any counter.
 pub trait Stateless: Debug + Send + Sync {
-    /// As [`Policy::weigh`]; a removed backend gets the weight 0.
+    /// Like [`Policy::weigh`]. When a backend is removed, its weight is set to 0.
     fn weigh(&mut self, _slot: BackendIndex, _weight: f64) {}
 
-    /// As [`Policy::set_ring`].
+    /// Like [`Policy::set_ring`].
     fn set_ring(&mut self, _backends: RingBackends) {}
 
-    /// As [`Policy::reseed`], for all clones.
+    /// Like [`Policy::reseed`], but affects all clones of the policy.
     fn reseed(&self, _seed: u64) {}
 
     /// Chooses one of `candidates`. Returns `None` if the request lacks the key that the policy needs.
@@ -93,7 +93,7 @@ impl Stateless for RandomChoice {
     }
 }
 
-/// Chooses a random backend, with a probability in proportion to its weight, by the alias method.
+/// Chooses a random backend with a probability proportional to its weight. Uses the alias method.
 #[derive(Clone, Debug, Default)]
 pub struct WeightedRandom {
     draws: RandomChoice,
@@ -109,7 +109,7 @@ impl WeightedRandom {
         Self { draws: RandomChoice::new(seed), ..Self::default() }
     }
 
-    /// Draws one of `candidates` in proportion to their weights, by adding up the weights.
+    /// Makes a weighted random choice among `candidates`, using a linear scan of their weights.
     fn scan(&self, candidates: &[BackendIndex]) -> Option<BackendIndex> {
         let weight = |slot: BackendIndex| self.weights[slot as usize];
         let total: f64 = candidates.iter().map(|&slot| weight(slot)).sum();
@@ -139,8 +139,8 @@ impl Stateless for WeightedRandom {
 
     #[inline]
     fn pick(&self, _request: BackendRequest<'_>, candidates: &[BackendIndex]) -> Option<BackendIndex> {
-        // The table covers all backends, so draw again if the result is not a candidate. After four misses,
-        // `scan` is faster. Draws are independent, so both ways give each candidate its exact probability.
+        // The table covers all backends, so draw again if the result is not a candidate. After four misses, fall
+        // back to `scan`, which is then faster. Draws are independent, so both methods give exact probabilities.
         for _ in 0..4 {
             let column = self.table.draw(self.draws.word(), self.draws.word())?;
             let slot = self.members[column];

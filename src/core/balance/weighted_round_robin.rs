@@ -3,8 +3,8 @@
 use super::BackendIndex;
 use super::policy::{BackendRequest, Policy, cell};
 
-/// Chooses each backend in turn, in proportion to its weight, and spreads its turns: backends a, b and c with
-/// weights 5, 1 and 1 are chosen in the order `a a b a c a a`.
+/// Chooses each backend in turn, in proportion to its weight, and interleaves the turns: backends a, b and c
+/// with weights 5, 1 and 1 are chosen in the order `a a b a c a a`.
 ///
 /// At each pick the current value of every candidate grows by its weight. The candidate with the highest
 /// value is chosen, and its value is reduced by the sum of all weights. The sequence is the same as nginx's

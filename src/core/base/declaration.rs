@@ -1,7 +1,7 @@
 //! The declarations that `derive(Dataclass)` produces for Rust types. `tests/rust/declarations.rs` generates
 //! Python modules from them.
 
-/// A type for which Python has a class, or a family of classes.
+/// A Rust type that maps to one Python class, or to a family of classes (one for each enum variant).
 #[derive(Clone, Copy, Debug)]
 pub struct PythonModule {
     /// The Python module.
@@ -21,7 +21,7 @@ pub struct PythonModule {
 pub struct PythonClass {
     /// The name of the class.
     pub name: &'static str,
-    /// The name of the class in an earlier release, which remains as an alias; empty if there is none.
+    /// The class's name in an earlier release, or empty if there is none. The old name remains as an alias.
     pub formerly: &'static str,
     /// The Rust documentation of the class.
     pub docs: &'static str,

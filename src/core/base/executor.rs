@@ -9,8 +9,8 @@
 //! ```
 //!
 //! An executor reads no clock and never blocks. An event loop passes in the time and the inputs, performs the
-//! resulting tasks, and syncs the write-ahead log in the background. Members on TCP and disks run such a
-//! loop, and so does the thread that serves a `memory:` URL.
+//! resulting tasks, and syncs the write-ahead log in the background. Members that use real TCP and disks run
+//! such a loop, and so does the thread that serves a `memory:` URL.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -90,7 +90,7 @@ pub enum ExecutorTask<P: Protocol> {
     Send(NodeId, P::Message),
     /// Answer the caller of this request.
     Answer(RequestId, Result<P::Answer, P::Error>),
-    /// Notify the application. Pass any requests that it returns to [`Executor::request_later`].
+    /// Notify the application. If it returns requests, pass them to [`Executor::request_later`].
     Notify(P::Event),
 }
 
@@ -107,7 +107,7 @@ pub struct Executor<P: Protocol, J> {
     /// Messages from the machine to itself.
     self_messages: VecDeque<P::Message>,
     later: VecDeque<(RequestId, P::Request)>,
-    /// Messages that wait until the write-ahead log is durable up to a position.
+    /// Held messages, as `(position, to, message)`. Each is sent once the write-ahead log is durable up to `position`.
     promises: VecDeque<(u64, NodeId, P::Message)>,
     /// Whether [`Protocol::flush`] was called for the current batch of inputs.
     is_flushed: bool,
@@ -155,7 +155,7 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
         self.protocol.link(now, peer, link, &mut self.out);
     }
 
-    /// Passes in a sign that a peer is alive ([`Protocol::heard`]).
+    /// Tells the machine that a peer is alive ([`Protocol::heard`]).
     pub fn heard(&mut self, now: Instant, peer: NodeId) {
         self.protocol.heard(now, peer, &mut self.out);
     }
@@ -181,8 +181,8 @@ impl<P: Protocol, J: Journal<P::Record>> Executor<P, J> {
         self.effects.extend(self.promises.drain(..count).map(|(_, to, message)| Effect::Send(to, message)));
     }
 
-    /// Ends the batch of inputs, and returns the next task; `None` once there is nothing left to do. After an
-    /// error of the write-ahead log, the machine must stop.
+    /// Ends the batch of inputs and returns the next task, or `None` if there is nothing left to do. If the
+    /// write-ahead log returns an error, the machine must stop.
     pub fn next(&mut self, now: Instant) -> Result<Option<ExecutorTask<P>>, J::Error> {
         loop {
             while let Some(effect) = self.effects.pop_front() {

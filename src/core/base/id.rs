@@ -4,8 +4,8 @@ use std::fmt;
 
 use coterie_macros::Wire;
 
-/// The id of a member of a cluster. A real member draws its id at random when it is created, so that a
-/// machine whose disk was wiped becomes a new member. Simulated members count from 1.
+/// The id of a member of a cluster. A real member draws its id at random when it is created, so that a host
+/// whose disk was wiped becomes a new member. Simulated members are numbered from 1.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Wire)]
 pub struct NodeId(pub u64);
 

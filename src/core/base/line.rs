@@ -1,8 +1,8 @@
-//! The one-line text of protocol messages: compact, stable, and the same in Rust and Python.
+//! A one-line text format for protocol messages. It is compact, stable, and the same in Rust and Python.
 //!
-//! `derive(Line)` writes the text of most types. Types with a notation of their own, such as `2/9` for a
-//! position in a log, implement [`LineValue`] themselves. The conversations in `tests/raft-scenarios` use the
-//! same notation.
+//! Most types get their format from `derive(Line)`. Types with a notation of their own, such as `2/9` for a
+//! position in a log, implement [`LineValue`] themselves. The message exchanges in `tests/raft-scenarios` use
+//! the same notation.
 
 use std::fmt::{Display, Formatter, Result};
 use std::sync::Arc;
@@ -17,7 +17,7 @@ pub trait LineValue {
     /// Writes the value.
     fn line(&self, f: &mut Formatter<'_>) -> Result;
 
-    /// Whether the value is empty, so that the line omits its field.
+    /// Whether the value is empty. Fields with empty values are left out of the line.
     fn is_nothing(&self) -> bool {
         false
     }

@@ -9,17 +9,17 @@
 //! input. It returns effects in the order in which they must happen. The machine does no I/O, so it runs unchanged in a
 //! simulation, in a thread and over TCP.
 //!
-//! **The durability law.** An [`Effect::Send`] is sent at once, so it must not promise anything that a crash could
-//! undo. An [`Effect::SendAfterSync`], also called a *promise*, is held back until all records that this machine
-//! persisted before it are durable, including records from earlier calls. The driver never waits for its disk: one sync
-//! covers all records that were queued in the meantime.
+//! **The durability law.** An [`Effect::Send`] is sent at once, so it must not promise anything that a crash
+//! could undo. An [`Effect::SendAfterSync`], also called a *promise*, is held back until all of this
+//! machine's earlier records are durable, including those persisted in previous calls. The driver never waits
+//! for its disk: one sync covers all records that were queued in the meantime.
 //!
 //! **The laws** that `tests/rust/laws.rs` checks for every protocol:
 //! 1. the same inputs give the same outbox;
 //! 2. a refused request changes nothing;
 //! 3. the records on which a promise relies are persisted before the promise is sent;
 //! 4. duplicated, late, reordered and lost messages never break safety;
-//! 5. after [`Protocol::start`] from the records, every promise still holds ([`Promises`]);
+//! 5. every promise still holds after [`Protocol::start`] restores the machine from its records ([`Promises`]);
 //! 6. the expiry of a timer that is no longer set has no effect;
 //! 7. a malformed message from a peer never causes a panic;
 //! 8. `now` never goes back.
@@ -31,8 +31,8 @@ use crate::base::id::{NodeId, RequestId};
 use crate::base::random::Random;
 use crate::base::time::Instant;
 
-/// Whether the deliberate bug `$bug`, a variant of the protocol's mutant enum, is enabled in `$machine`. Always false
-/// without the feature `mutants`.
+/// Whether the deliberate bug `$bug` is enabled in `$machine`. `$bug` is a variant of the protocol's mutant
+/// enum. Always false without the `mutants` feature.
 macro_rules! planted {
     ($machine:expr, $bug:path) => {{
         #[cfg(feature = "mutants")]
@@ -62,27 +62,27 @@ pub trait Protocol: Sized {
     /// The errors of requests that failed.
     type Error: Clone + Debug + PartialEq + Hash;
 
-    /// Starts the machine from the records in the write-ahead log, which is empty at the very first start. This is
-    /// called once, before all other methods.
+    /// Starts the machine from the records in the write-ahead log. On the very first start, there are no
+    /// records. This method is called once, before all others.
     fn start(&mut self, now: Instant, random: Random, records: Vec<Self::Record>, out: &mut Outbox<Self>);
 
-    /// Handles a message from `from`. The sender is a peer, or this machine if it addressed an
+    /// Handles a message from `from`. The sender is usually a peer, but a machine can also send an
     /// [`Effect::SendAfterSync`] to itself.
     fn receive(&mut self, now: Instant, from: NodeId, message: Self::Message, out: &mut Outbox<Self>);
 
     /// Handles a timer that has expired.
     fn expire(&mut self, now: Instant, timer: Self::Timer, out: &mut Outbox<Self>);
 
-    /// Handles a request. Each request is answered exactly once, unless the machine crashes first. An error
-    /// other than "unknown" means that the request had no effect and never will.
+    /// Handles a request. Each request is answered exactly once, unless the machine crashes first. An error means
+    /// that the request had no effect and never will, unless the error says that the outcome is unknown.
     fn request(&mut self, now: Instant, id: RequestId, request: Self::Request, out: &mut Outbox<Self>);
 
     /// Handles a hint about the connection to `peer`. Hints may be wrong: use them for liveness, never
     /// safety.
     fn link(&mut self, _now: Instant, _peer: NodeId, _link: PeerLink, _out: &mut Outbox<Self>) {}
 
-    /// Notes that a peer is alive because a large message to or from it is making progress. The peer's other
-    /// messages may be stuck behind that transfer.
+    /// Called while a large message to or from a peer is making progress, which shows that the peer is alive.
+    /// The peer's other messages may be stuck behind that transfer.
     fn heard(&mut self, _now: Instant, _peer: NodeId, _out: &mut Outbox<Self>) {}
 
     /// Whether this message may overtake larger messages that were sent earlier. All other messages keep their order.
@@ -114,9 +114,9 @@ pub enum Effect<P: Protocol> {
     Persist(P::Record),
     /// Appends a record that replaces all records before it, so that write-ahead logs do not grow forever.
     Checkpoint(P::Record),
-    /// Sends a message once every record persisted before it is durable. A message to the machine itself
-    /// bypasses the network. It is passed to [`Protocol::receive`], once and in order, unless the machine
-    /// crashes.
+    /// Sends a message after all previously persisted records have become durable. A message to the machine
+    /// itself bypasses the network. It is passed to [`Protocol::receive`], once and in order, unless the
+    /// machine crashes.
     SendAfterSync(NodeId, P::Message),
     /// Sets a timer. Replaces an earlier setting of the same timer.
     Set(P::Timer, Instant),
@@ -130,8 +130,8 @@ pub enum Effect<P: Protocol> {
 
 /// The application on top of a protocol. It applies the protocol's decisions and stores the snapshots.
 pub trait Application<P: Protocol> {
-    /// Handles an event, and returns requests to the machine. The driver assigns the ids of these requests,
-    /// and drops their answers.
+    /// Handles an event, and returns any requests that the machine should handle. The driver assigns the ids
+    /// of these requests, and drops their answers.
     fn hear(&mut self, event: P::Event) -> Vec<P::Request>;
 }
 

@@ -1,4 +1,4 @@
-//! Majorities of one set of voters, or of two sets at once (joint consensus, thesis §4.3).
+//! Majorities of one set of voters, or of two sets at once (joint consensus, Raft thesis §4.3).
 //!
 //! Every decision needs a majority of the voters. While a membership changes, there is a second set, the
 //! *outgoing* voters, and a decision needs a majority of each set.
@@ -10,7 +10,7 @@ use crate::base::id::NodeId;
 pub enum VoteStatus {
     /// Enough voters said yes.
     Won,
-    /// Too many voters said no for the vote to be won.
+    /// So many voters said no that the vote can no longer be won.
     Lost,
     /// The result depends on the voters that have not answered yet.
     Pending,
@@ -22,8 +22,8 @@ pub const fn majority(voters: usize) -> usize {
     voters / 2 + 1
 }
 
-/// Returns the greatest value that a majority of `voters` has reached, where `reached` gives the value of
-/// each voter. Returns `None` if there are no voters.
+/// Returns the greatest value that a majority of `voters` has reached. The `reached` closure gives each
+/// voter's value. Returns `None` if there are no voters.
 #[inline]
 pub fn reached_by_majority<V: Ord + Copy>(
     mut voters: impl ExactSizeIterator<Item = NodeId>,
@@ -31,8 +31,8 @@ pub fn reached_by_majority<V: Ord + Copy>(
 ) -> Option<V> {
     const STACK: usize = 9;
     let count = voters.len();
-    // Once the values are sorted in ascending order, those from index `rank` on belong to a majority of the
-    // voters. The `?` returns `None` if there are no voters.
+    // With the values in ascending order, a majority of the voters has reached at least the value at index
+    // `rank`. The `?` returns `None` if there are no voters.
     let rank = count.checked_sub(majority(count))?;
     if count <= STACK {
         // For so few values, an insertion sort is faster than any library's sort, and allocates nothing.

@@ -4,10 +4,10 @@
 //! figure 16): a Weyl sequence whose terms are mixed. It passes `BigCrush`, and needs one addition and one mix per
 //! draw. `split` gives an independent stream, so that the draws of one component never affect those of another.
 
-/// The odd integer nearest to 2^64 divided by the golden ratio: the default step of the sequence.
+/// The default step of the Weyl sequence: 2^64 divided by the golden ratio, rounded to the nearest odd integer.
 pub const GOLDEN: u64 = 0x9e37_79b9_7f4a_7c15;
 
-/// Mixes the bits of a term of the sequence: a bijection of 64-bit words (Stafford's variant 13).
+/// Mixes the bits of a 64-bit word from the Weyl sequence. The function is a bijection (Stafford's variant 13).
 #[inline]
 pub const fn mix(word: u64) -> u64 {
     let word = (word ^ (word >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -34,7 +34,7 @@ pub struct Random {
     step: u64,
 }
 
-/// The generator of seed 0. A protocol holds it as a placeholder until `start` passes the real generator.
+/// A generator with seed 0. A protocol uses it as a placeholder until it gets the real generator in `start`.
 impl Default for Random {
     fn default() -> Self {
         Self::new(0)
@@ -47,7 +47,7 @@ impl Random {
         Self { state: seed, step: GOLDEN }
     }
 
-    /// Restores the generator that had this [`Random::state`].
+    /// Restores a generator from a value that [`Random::state`] returned.
     pub const fn with_state((state, step): (u64, u64)) -> Self {
         Self { state, step: step | 1 }
     }
@@ -64,7 +64,7 @@ impl Random {
         mix(self.state)
     }
 
-    /// Returns the word that comes after `position` further draws, without advancing the generator.
+    /// Looks ahead without advancing the generator: skips `position` words, and returns the next one.
     #[inline]
     pub const fn nth(&self, position: u64) -> u64 {
         mix(self.state.wrapping_add(self.step.wrapping_mul(position.wrapping_add(1))))

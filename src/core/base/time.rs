@@ -12,7 +12,7 @@ use std::time::Duration;
 pub struct Instant(u64);
 
 impl fmt::Debug for Instant {
-    /// Formats the instant like the duration since zero, because messages and traces show it to users.
+    /// Formats the instant as a duration since zero, because users see this output in messages and traces.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if *self == Self::NEVER { f.write_str("never") } else { self.since(Self::ZERO).fmt(f) }
     }
@@ -40,7 +40,7 @@ impl Instant {
         self.0
     }
 
-    /// Time from `earlier` to this instant; zero when `earlier` is not earlier.
+    /// Time from `earlier` to this instant; zero if `earlier` is not before this instant.
     pub const fn since(self, earlier: Self) -> Duration {
         Duration::from_nanos(self.0.saturating_sub(earlier.0))
     }

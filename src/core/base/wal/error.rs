@@ -5,21 +5,21 @@ use crate::base::wire::{Malformed, VERSION, VERSION_MIN};
 
 /// Why a write-ahead log cannot be opened, or cannot be used any more.
 ///
-/// After any error but [`WalError::TooLarge`], the member must stop. Records that were durable are not
-/// changed.
+/// The member must stop after any error except [`WalError::TooLarge`]. Records that were already durable
+/// remain unchanged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum WalError {
-    /// An operation on the disk has failed. Records that were not durable yet may or may not exist after a
-    /// restart; none of them was promised. To recover, free disk space or repair the disk, then start the
-    /// member again.
+    /// An operation on the disk has failed. Records that were not yet durable may be missing after a restart,
+    /// but no message has promised that they are stored. To recover, free disk space or repair the disk, then
+    /// start the member again.
     #[error(transparent)]
     Disk(#[from] FileError),
-    /// Records that had been durable are damaged. Nothing was repaired, because the member would break
-    /// promises.
+    /// Records that were already durable are damaged. No repair was attempted, because dropping them would
+    /// break the member's promises.
     ///
-    /// To recover, if a majority of the other members is intact, remove this member from the cluster and add
-    /// it again with an empty directory; it receives all data from them. Otherwise restore the file from a
-    /// copy of the disk.
+    /// If a majority of the other members is intact, recover by removing this member from the cluster and
+    /// adding it again with an empty directory. The others then send it all the data. Without such a
+    /// majority, restore the file from a copy of the disk.
     #[error(
         "{segment} is damaged at byte {offset}, where there should be {what}; remove this member from the \
          cluster and add it again with an empty directory, or restore the file"
@@ -71,8 +71,8 @@ pub enum WalError {
         /// The decoding error.
         malformed: Malformed,
     },
-    /// The record does not fit into the queue. Nothing changed; sync the queued records, or write a smaller
-    /// one.
+    /// The record does not fit into the queue. The log is unchanged. Sync the queued records, or write a
+    /// smaller record.
     #[error(
         "a record of {bytes} bytes does not fit into the queue, which has {queued} of at most {limit} bytes"
     )]

@@ -13,7 +13,7 @@ pub trait DirectoryAccess {
     /// Returns the names of all files.
     fn list(&mut self) -> Result<Vec<String>, FileError>;
 
-    /// Returns the written contents of a file. May leave out zeros at the end.
+    /// Returns the data that was written to a file. Trailing zeros may be omitted.
     fn read(&mut self, file: &str) -> Result<Bytes, FileError>;
 
     /// Returns the length of a file, including any trailing zeros.
@@ -35,15 +35,15 @@ pub trait DirectoryAccess {
     /// Removes a file.
     fn remove(&mut self, file: &str) -> Result<(), FileError>;
 
-    /// Returns the high-water mark, which is stored separately from the files. Returns the default if there is no valid
-    /// mark.
+    /// Returns the high-water mark, which is stored separately from the files. Returns `HighWater::default()`
+    /// if there is no valid mark.
     fn high_water(&mut self) -> Result<HighWater, FileError>;
 
     /// Replaces the high-water mark. Unless `syncs` is true, a power failure may restore an earlier mark.
     fn set_high_water(&mut self, mark: HighWater, syncs: bool) -> Result<(), FileError>;
 }
 
-/// A position up to which the write-ahead log was durable. The default means that no such position is known.
+/// A position up to which the write-ahead log is known to have been durable. The default value means "unknown".
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HighWater {
     /// The number of a segment.

@@ -10,8 +10,8 @@ use super::{DirectoryAccess, FileAction, FileError, FileErrorReason, HighWater};
 /// An in-memory directory that simulates disk faults. It tracks which data is durable and which is not synced
 /// yet.
 ///
-/// Random choices come from a closure that returns a number below its argument, so that any seeded generator
-/// can be used: `memory.crash(|bound| random.below(bound))`.
+/// Methods that make random choices take a closure, which must return a number in `0..bound`. This works with
+/// any seeded generator: `memory.crash(|bound| random.below(bound))`.
 #[derive(Clone, Debug, Default)]
 pub struct MemoryFiles {
     files: BTreeMap<FileId, MemoryFile>,
@@ -44,8 +44,8 @@ struct MemoryFile {
     bytes: Vec<u8>,
     /// The writes since the last sync.
     pending: Vec<FileWrite>,
-    /// The writes that were pending when a sync failed. Reads return them, but no later sync makes them durable,
-    /// because their pages are marked clean.
+    /// The writes that were pending when a sync failed. They are still visible to readers, but no later sync
+    /// makes them durable, because their pages are marked clean.
     abandoned: Vec<FileWrite>,
     /// The length with which the file was created, in bytes.
     room: usize,
@@ -223,7 +223,7 @@ impl MemoryFiles {
         self.capacity.map_or(u64::MAX, |capacity| capacity.saturating_sub(self.used()))
     }
 
-    /// Frees the files that have no directory entry and cannot get one back in a power failure.
+    /// Frees each file that has no directory entry, unless a power failure could restore its entry.
     fn drop_unlinked(&mut self) {
         let renamed = self.name_changes.iter().filter_map(|(_, file)| *file);
         let named: BTreeSet<FileId> =
@@ -285,8 +285,8 @@ impl DirectoryAccess for MemoryFiles {
         let (halted, is_ignored) = (self.is_halted(), self.ignored.contains(&FileAction::Sync));
         let begun = self.begin(FileAction::Sync, file);
         let stored = self.find(FileAction::Sync, file)?;
-        // As on Linux, a failed sync marks the dirty pages clean, whether or not they reached the disk. A killed
-        // process never called sync, so its writes stay pending.
+        // As on Linux, a failed sync marks the dirty pages clean, whether or not they reached the disk. If
+        // `halted` is true, the process was killed before it could call sync, so its writes stay pending.
         if begun.is_err() && !halted {
             stored.abandoned.append(&mut stored.pending);
         } else if begun.is_ok() && !is_ignored {
@@ -358,7 +358,7 @@ impl MemoryFile {
             } else if position < kept {
                 change.apply(&mut self.durable);
             } else if position == kept {
-                // The write is torn between two sectors.
+                // The write is torn at a sector boundary.
                 let end = change.offset + below(change.bytes.len() as u64 + 1) as usize;
                 change.bytes.truncate((end - end % SECTOR).saturating_sub(change.offset));
                 change.apply(&mut self.durable);
@@ -381,7 +381,7 @@ impl FileWrite {
         }
     }
 
-    /// Writes a random selection of the sectors that the write covers, each with a chance of one half.
+    /// Applies a random part of this write: each of its sectors is written with probability 1/2.
     fn scatter(&self, to: &mut Vec<u8>, below: &mut impl FnMut(u64) -> u64) {
         for part in sectors(self.offset..self.offset + self.bytes.len()) {
             if below(2) == 0 {

@@ -38,23 +38,23 @@
 //! A batch is written only when all batches before it are durable. Therefore:
 //! - if a damaged batch is followed by the header of a later batch, the damaged batch had been durable. This is
 //!   **corruption**, and an error ([`WalError::Rotten`]), because cutting the batch off would break promises. A mark
-//!   counts as such a header. The mark is written after the sync is done, and no sync waits for it, so a power failure
+//!   counts as such a header. The mark is written after the sync and is not itself synced, so a power failure
 //!   may lose it;
-//! - if no later header follows, a damaged last batch is a **torn tail** if one of its sectors still has its previous
-//!   contents. Nothing in that batch was promised, so it is overwritten with zeros. If all its sectors were written,
-//!   the damage is corruption;
-//! - a file that ends directly after its last batch, or earlier, was truncated. (Files of version 1 may be
-//!   that short.)
+//! - a damaged batch with no later header is a **torn tail** if one of its sectors still has its previous
+//!   contents. No promise relied on that batch, so recovery overwrites it with zeros. If all its sectors were
+//!   written, the damage is corruption;
+//! - a file that ends directly after its last batch, or earlier, was truncated. (In version 1, an
+//!   undamaged file can be that short.)
 //! - a log that ends before its [high-water mark](HighWater) has **lost its end** ([`WalError::LostEnd`]). Without the
 //!   high-water mark, this would look like a crash before the missing batches were written. The high-water mark is
 //!   stored separately from the segments, and is written after each sync, so it is never ahead of the durable data. It
 //!   is itself synced only when a new segment is opened.
 //!
 //! A checkpoint opens a new segment. Older segments are removed once the checkpoint is durable and the
-//! directory is synced, so one complete write-ahead log exists at every moment, the old or the new. Recovery
-//! begins at the newest valid checkpoint. Before it returns the records, it writes the last batch again and
-//! syncs it, because the batch may exist only in the page cache: a killed process may not have synced it, or
-//! its sync may have failed.
+//! directory is synced, so either the old log or the new one is complete at every moment. Recovery begins at
+//! the newest valid checkpoint. Before it returns the records, it writes the last batch again and syncs it,
+//! because the batch may exist only in the page cache: a killed process may not have synced it, or its sync
+//! may have failed.
 
 mod error;
 mod files;
@@ -73,17 +73,17 @@ pub use sync::{FileOperation, SyncPlan};
 
 use crate::base::wire::{Encode, VERSION};
 
-/// The maximum size of the queue, in bytes. The length of a batch must fit into its header.
+/// The maximum size of the queue, in bytes. It ensures that a batch's length fits in the header's `u32` field.
 const QUEUE_BYTES_MAX: usize = 1 << 30;
 
 /// The settings of the write-ahead log's files.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct WalSettings {
-    /// The size of a segment, in bytes, which is preallocated. A full segment is followed by a new one. A
-    /// segment may be larger, because a batch is never split. Default 64 MiB.
+    /// The number of bytes to preallocate for a segment. When a segment is full, a new one is started. A
+    /// segment may exceed this size, because a batch is never split. Default 64 MiB.
     pub segment_bytes: u64,
-    /// The version in which new records are encoded, which is stored in new segments. Existing segments may
-    /// have any version that this build knows. Default: the version of this build.
+    /// The format version for new records. It is stored in each new segment. Existing segments may have any
+    /// version that this build knows. Default: the version of this build.
     pub version: u16,
 }
 
@@ -113,7 +113,7 @@ pub struct Wal {
 struct DiskContents {
     /// The oldest segment.
     oldest: u64,
-    /// The newest segment, which is written to. 0 before the first sync, when there is no segment.
+    /// The newest segment, where new batches go. It is 0 until the first sync creates a segment.
     newest: u64,
     /// The offset of the next batch in the newest segment.
     end: u64,
@@ -145,7 +145,7 @@ impl Wal {
         self.push(|out| out.extend_from_slice(record))
     }
 
-    /// As [`Wal::append`], but encodes the record directly into the queue.
+    /// Like [`Wal::append`], but encodes the record directly into the queue.
     pub fn append_encoded(&mut self, record: &impl Encode) -> Result<u64, WalError> {
         self.push(|out| record.encode(out))
     }
@@ -156,7 +156,7 @@ impl Wal {
         self.replace(|wal| wal.append(record))
     }
 
-    /// As [`Wal::checkpoint`], but encodes the record directly into the queue.
+    /// Like [`Wal::checkpoint`], but encodes the record directly into the queue.
     pub fn checkpoint_encoded(&mut self, record: &impl Encode) -> Result<u64, WalError> {
         self.replace(|wal| wal.append_encoded(record))
     }
@@ -186,7 +186,7 @@ impl Wal {
         sync.push(FileOperation::Write { file: name.clone(), offset: self.disk.end, bytes: batch });
         sync.push(FileOperation::Sync { file: name });
         if opens {
-            // Without a directory sync, a power failure may lose the new file although it was synced.
+            // Without a directory sync, a power failure may lose the new file even if its contents were synced.
             sync.push(FileOperation::SyncDirectory);
         }
         // The checkpoint and its directory entry must be durable before the old segments are removed.
@@ -256,7 +256,7 @@ impl Wal {
         append(self).inspect_err(|_| self.queue = before)
     }
 
-    /// Moves on to the next segment, for a batch of `length` bytes. Returns the operations that create its file.
+    /// Starts a new segment with room for a batch of `length` bytes. Returns the operations that create the file.
     fn open_segment(&mut self, length: u64) -> Vec<FileOperation> {
         let segment = self.disk.newest + 1;
         let file = segment::name(segment);
@@ -268,8 +268,8 @@ impl Wal {
         self.disk = DiskContents { newest: segment, end: SegmentHeader::SIZE, roll: false, ..self.disk };
         vec![
             FileOperation::Create { file: file.clone(), room },
-            // Sync the file's length before writing its header. Recovery then knows that a short file with a header
-            // was truncated, and not left incomplete by a crash.
+            // Sync the file's length before writing its header. Then a crash cannot leave a file that has a
+            // header but is too short, so recovery knows that such a file was truncated.
             FileOperation::Sync { file: file.clone() },
             FileOperation::Write { file, offset: 0, bytes: header.to_bytes() },
         ]
@@ -278,7 +278,7 @@ impl Wal {
 
 impl NextBatch {
     fn new(capacity: usize) -> Self {
-        // The maximum initial capacity, so that the batch after a very large one does not allocate as much.
+        // Caps the initial capacity, so that one very large batch does not inflate the next batch's buffer.
         const KEPT_MAX: usize = 1 << 20;
         let mut queue = Vec::with_capacity(capacity.min(KEPT_MAX));
         queue.resize(BatchHeader::SIZE, 0);
@@ -290,8 +290,8 @@ impl NextBatch {
         self.bytes.len().next_multiple_of(segment::ALIGNMENT) as u64
     }
 
-    /// Returns the encoded batch, followed by zeros for the mark. Recovery treats a file that ends directly after a
-    /// batch as truncated, and the zeros prevent that even if this write extends the file.
+    /// Returns the encoded batch, followed by zeros for the mark. The zeros ensure that the file never ends
+    /// directly after the batch, even if this write extends it. Recovery would treat such a file as truncated.
     fn seal(mut self, segment: u64, number: u64) -> Bytes {
         let end = self.length() as usize;
         self.bytes.resize(end + segment::MARK_BYTES as usize, 0);
