@@ -31,8 +31,8 @@
 //! # Raft
 //!
 //! A member takes its inputs through six methods of [`Protocol`](base::protocol::Protocol), and returns
-//! [effects](base::protocol::Effect) for you to carry out. Here three members in memory elect a leader and
-//! commit a command. With a disk, [`Executor`](base::executor::Executor) manages the timers and the log.
+//! [effects](base::protocol::Effect) for you to carry out. Below, three in-memory members elect a leader and commit
+//! a command. If you use a disk, [`Executor`](base::executor::Executor) can manage the timers and the log.
 //!
 //! ```
 //! use std::{collections::BTreeMap, time::Duration};

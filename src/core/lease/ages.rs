@@ -9,12 +9,12 @@ use std::time::Duration;
 use crate::base::time::Instant;
 use crate::state::{HistoryExcess, Revision};
 
-/// Samples of when this member reached each revision, at most `PARTS` per retention period. Every member
-/// records them, because a leader's term may be shorter than the retention period. A follower reaches a
-/// revision later than the leader, so its samples can only make history last longer, never shorter.
+/// The times at which this member reached revisions, sampled at most `PARTS` times per retention period. Followers
+/// take samples too, because a leader's term may be shorter than the retention period. A follower reaches each
+/// revision after the leader does, so its samples can delay a compaction but never cause an early one.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct RevisionAges {
-    /// The minimum age of the history that is compacted. If this is `None`, only clients compact the history.
+    /// How old history must be before it is compacted. If this is `None`, only clients compact the history.
     pub(crate) retention: Option<Duration>,
     /// Whether this member leads. Only a leader compacts.
     pub(crate) leads: bool,
@@ -26,8 +26,8 @@ pub(crate) struct RevisionAges {
     delivered: Revision,
 }
 
-/// How long watches have to deliver the latest revisions before those revisions are dropped to meet the size
-/// limit.
+/// The time that watches are given to deliver the latest revisions. After that, those revisions may be dropped to
+/// meet the size limit.
 const DELIVERY_TIME: Duration = Duration::from_secs(3);
 
 /// The number of sampling intervals in the retention period.
@@ -65,15 +65,15 @@ impl RevisionAges {
             self.excess = None;
             return Some(excess.revision);
         }
-        // If a compaction is already scheduled, keep its deadline, or steady writes would postpone it forever. Let it
-        // drop more history, but only up to its `awaited` revision: watches get too little time to deliver later ones.
+        // If a compaction is already scheduled, keep its deadline. Otherwise steady writes would postpone it forever.
+        // Extend it no further than its `awaited` revision, because watches need more time to deliver later revisions.
         let (_, waiting) = self.excess.get_or_insert((now + DELIVERY_TIME, excess));
         waiting.revision = excess.revision.min(waiting.awaited.unwrap_or(excess.revision));
         None
     }
 
-    /// Returns when the oldest recorded revision leaves the retention period, or excess history is to be
-    /// dropped.
+    /// Returns the time of the next compaction: when the oldest sample leaves the retention period or when excess
+    /// history is due to be dropped, whichever comes first.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         let kept = self.retention.filter(|_| self.leads)?;
         let old = self.reached.front().map(|(at, _)| *at + kept);

@@ -1,11 +1,11 @@
 //! The connections by which a client holds its leases.
 //!
-//! When a connection closes, neither end can tell whether the other has died or the network or a proxy has failed. So a
-//! client holds each attachment of a lease through connections to two members: the connection that carries its
-//! requests, and an idle connection to a *witness*. If the client cannot reach a second member, it uses a single
-//! connection.
+//! When a connection closes, neither end knows why: the other end may have died, or the network or a proxy may
+//! have failed. So a client *attaches* to a lease through connections to two members. One connection carries its
+//! requests. The other is idle, and goes to a member called the *witness*. If the client cannot reach a second
+//! member, it uses a single connection.
 //!
-//! - The members end the lease `grace` after they have seen the client's side of all these connections close.
+//! - Once the members see that the client has closed all these connections, they wait `grace` and end the lease.
 //! - The client stops relying on the lease a little earlier ([`cut_off_at`]), unless it has a new attachment by then.
 //!
 //! So the client gives up first, provided that the two ends of a connection close at about the same time. And as long
@@ -21,9 +21,9 @@ use std::time::Duration;
 use crate::base::time::Instant;
 use crate::state::LeaseId;
 
-/// Returns when a client must stop relying on an attachment, or `None` while any of its connections is open.
-/// `closed` has one item per connection: `None` if it is open, or else the time at which it closed and the
-/// grace period of its member.
+/// Returns the time at which a client must stop relying on an attachment, or `None` while any of the attachment's
+/// connections is open. `closed` has one item per connection. The item is `None` for an open connection. For a
+/// closed one, it holds the closing time and the grace period of the member at the other end.
 pub fn cut_off_at(closed: impl IntoIterator<Item = Option<(Instant, Duration)>>) -> Option<Instant> {
     // The last quarter of the grace period is a margin: the member may see the connection close before the
     // client does, and the client's timestamp is coarse.
@@ -35,7 +35,7 @@ pub fn cut_off_at(closed: impl IntoIterator<Item = Option<(Instant, Duration)>>)
 #[derive(Debug, Default)]
 pub struct ConnectionLeases {
     attachments: BTreeMap<LeaseId, u64>,
-    /// The number of leases that were left when outdated ones were last dropped.
+    /// The number of leases that remained after the last call to `drop_outdated`.
     kept: usize,
 }
 
@@ -43,7 +43,7 @@ impl ConnectionLeases {
     /// Adds a lease. Clients do not report the end of a lease, so outdated ones are dropped from time to time.
     pub fn insert(&mut self, lease: LeaseId, attachment: u64, is_outdated: impl Fn(LeaseId, u64) -> bool) {
         self.attachments.insert(lease, attachment);
-        // Scans only when the number of leases has doubled, so that each lease costs two checks on average.
+        // Scan only when the number of leases has doubled. That way, each lease is checked twice on average.
         if self.attachments.len() > 2 * self.kept {
             self.drop_outdated(is_outdated);
         }

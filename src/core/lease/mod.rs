@@ -8,9 +8,9 @@
 //! ```
 //!
 //! There are two kinds of evidence that a holder is dead. The first is that the holder has closed every
-//! connection by which it held the lease ([`connection`]). The second applies to a holder inside a member's
-//! process: that member's address now refuses connections, and was previously reached without a proxy. For
-//! clients in other processes, the death, restart or isolation of a member is no evidence.
+//! connection by which it held the lease ([`connection`]). The second applies only to a holder inside a member's
+//! process: the member used to be reachable without a proxy, and its address now refuses connections. A member's
+//! death, restart or isolation says nothing about clients in other processes.
 //!
 //! The leader measures time by its own clock alone. A new leader grants each lease its full TTL again, because it
 //! cannot know which renewals the previous leader has confirmed. A leader that was suspended does the same, because no
@@ -37,7 +37,7 @@ pub(crate) struct LeaseTimes {
     /// How long a lease survives once its holder seems to be dead; `None` if only its TTL ends a lease.
     pub(crate) grace: Option<Duration>,
     terms: BTreeMap<LeaseId, LeaseTerms>,
-    /// The greatest attachment that the application has reported, of any lease.
+    /// The highest attachment (a log index) that the application has reported for any lease.
     attachment_max: u64,
     /// For each lease whose holder has disconnected without releasing it: the attachment that has ended. On
     /// the leader, this includes the disconnections that other members have reported.
@@ -49,11 +49,11 @@ pub(crate) struct LeaseTimes {
     /// For each lease whose holder has closed one of its two connections: the attachment, and whether the closed
     /// connection was the one to this member.
     half_closed: BTreeMap<LeaseId, (u64, bool)>,
-    /// The members whose process has ended, each with the commit index at that time. The member's death ends no
-    /// lease that was attached after that index, because such a lease may belong to its restarted process.
+    /// The members whose process has died, each with the commit index at that time. A lease that was attached after
+    /// that index survives, because its holder may be in the member's restarted process.
     dead: BTreeMap<NodeId, u64>,
-    /// For each member, the longest time that its clients need to reconnect. Only release 0.4.0 reports a non-zero
-    /// time. Its members put their own id in [`LeaseTerms::home`], so their death endangers their clients' leases.
+    /// The longest time that each member's clients need to reconnect. It is non-zero only for members of release 0.4.0.
+    /// Such a member puts its own id in [`LeaseTerms::home`], so its clients can lose their leases when it dies.
     pub(crate) graces: BTreeMap<NodeId, Duration>,
     /// The time at which the latest outage ended, and the last log index at that time. Attachments are log
     /// indexes, so an attachment up to that index was made before the outage ended.
@@ -69,7 +69,7 @@ struct LeaderCounts {
     queue: BTreeSet<(Instant, LeaseId)>,
     /// The leases whose expiry has been proposed.
     ending: BTreeSet<LeaseId>,
-    /// The members whose process has ended, with the time at which the leases in that process end.
+    /// The members whose process has died, each with the time at which the leases held in that process expire.
     lost: BTreeMap<NodeId, Instant>,
 }
 
@@ -88,7 +88,7 @@ pub(crate) enum LeaseStatus {
 /// known here yet.
 const DETACHED_MAX: usize = 1 << 14;
 
-/// The grace period after an outage, during which clients may have backed off or tried other members.
+/// The grace period after an outage. During the outage, clients may have backed off or tried other members.
 const OUTAGE_GRACE: Duration = Duration::from_secs(2);
 
 impl LeaseTimes {
@@ -140,8 +140,8 @@ impl LeaseTimes {
         }
     }
 
-    /// Records the term that this member leads; `None` if it does not lead. A new leader grants each lease
-    /// its full TTL, unless the planted bug `no_time` is set.
+    /// Records the term in which this member is the leader, or `None` if it is not the leader. A new leader grants
+    /// each lease its full TTL, unless `no_time` enables a deliberate bug for testing.
     pub(crate) fn lead(&mut self, now: Instant, term: Option<Term>, no_time: bool) {
         if self.lead.as_ref().map(|lead| lead.term) == term {
             return;
@@ -234,7 +234,7 @@ impl LeaseTimes {
         self.terms.get(&lease).map(|terms| terms.attachment)
     }
 
-    /// Returns the ended attachments whose connections went to this member, to report them to a new leader.
+    /// Returns the attachments that ended on connections to this member. They must be reported to a new leader.
     pub(crate) fn ended_here(&self) -> Vec<(LeaseId, u64)> {
         self.ended_here.iter().map(|(lease, attachment)| (*lease, *attachment)).collect()
     }
@@ -301,7 +301,7 @@ impl LeaseTimes {
         }
     }
 
-    /// Returns when the next lease may expire, or the grace period of a dead member ends.
+    /// Returns the next time at which a lease may expire or a dead member's grace period ends.
     pub(crate) fn next_due(&self) -> Option<Instant> {
         let lead = self.lead.as_ref()?;
         let lost = lead.lost.values().min().copied();

@@ -10,8 +10,8 @@ use crate::base::id::{NodeId, RequestId};
 use crate::base::protocol::Outbox;
 use crate::base::time::Instant;
 
-/// The maximum number of entries that a learner may lack when it becomes a voter: a commit may have to wait
-/// until the new voter has them (§4.2.1).
+/// The maximum number of entries by which a learner may lag when it becomes a voter. The lag is limited because
+/// commits may have to wait for the new voter to catch up (§4.2.1).
 const BEHIND_MAX: u64 = 4096;
 
 impl Raft {
@@ -28,7 +28,7 @@ impl Raft {
         if !self.deferred_changes.is_empty() && !added_voters(&self.deferred_changes).any(is_removed) {
             return out.answer(id, Err(RaftError::ChangeInProgress));
         }
-        // Build the abandoned change's error first: `timeout_error` finds the lagging member in `deferred_changes`.
+        // Build the error for the change being replaced now, because `timeout_error` reads `deferred_changes`.
         let why = self.timeout_error();
         let given_up = std::mem::take(&mut self.deferred_changes);
         if let Err(error) = self.begin_change(changes, out) {
@@ -62,8 +62,8 @@ impl Raft {
         let newcomers = added_voters(changes).filter(|id| !membership.contains(*id));
         let new_learners: Vec<_> = newcomers.map(MembershipChange::AddLearner).collect();
         // New members may be unreachable. If a quorum depended on them, nothing could be committed any more,
-        // not even their removal. In that case, the new members first catch up as learners, and only then
-        // become voters.
+        // not even their removal. So if a quorum would need them, they first catch up as learners, and only
+        // then become voters.
         if new_learners.len() > (joint.voters().len() - 1) / 2 {
             self.deferred_changes = changes.to_vec();
             joint = membership.begin(&new_learners).map_err(RaftError::InvalidChange)?;
@@ -115,8 +115,8 @@ impl Raft {
         Ok(())
     }
 
-    /// Handles a new commit index: leaves a committed joint membership, or completes the change once its
-    /// final membership is committed.
+    /// Handles a new commit index. If a joint membership is now committed, appends the final membership. If the
+    /// final membership is committed, completes the change.
     pub(super) fn membership_may_be_committed(&mut self, out: &mut Outbox<Self>) {
         let (index, membership) = self.log.membership().clone();
         if index > self.commit {
@@ -167,7 +167,7 @@ impl Raft {
     /// whole log.
     pub(super) fn begin_transfer(&mut self, to: NodeId, request: Option<RequestId>, out: &mut Outbox<Self>) {
         self.transfer = Some(Transfer { to, request, sent_timeout_now: false });
-        // Proposals are refused during a transfer, so it may take at most one election timeout (§3.10).
+        // A transfer blocks proposals, so it is limited to one election timeout (§3.10).
         self.timers.set(RaftTimer::Transfer, self.now + self.settings.election_timeout, out);
         self.target_may_be_ready(to, out);
     }
@@ -214,7 +214,7 @@ impl Raft {
     }
 }
 
-/// Returns the members that these changes make voters, or whose weight they set.
+/// Returns the ids in the `AddVoter` changes. Such a change adds a voter or sets a voter's weight.
 fn added_voters(changes: &[MembershipChange]) -> impl Iterator<Item = NodeId> {
     changes.iter().filter_map(|change| match *change {
         MembershipChange::AddVoter(id, _) => Some(id),

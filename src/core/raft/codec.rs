@@ -1,4 +1,4 @@
-//! The wire format of log entries and memberships, which are checked while they are decoded.
+//! The wire format of log entries and memberships. Both are validated during decoding.
 //!
 //! A decoded value is one that a correct member could have sent: entries are [well
 //! formed](Entries::well_formed), batches hold exactly the announced number of commands, and memberships are
@@ -16,7 +16,7 @@ use crate::base::wire::{Decode, Encode, Malformed, WireReader, write_count};
 impl Encode for Entries {
     #[inline]
     fn encode(&self, out: &mut Vec<u8>) {
-        // The size is known in advance, so that a long append costs one allocation.
+        // Reserve the space up front, so that even a long append needs only one allocation.
         out.reserve(size_of::<u32>() + self.bytes());
         self.runs().encode(out);
     }
@@ -36,7 +36,7 @@ impl Decode for Entries {
         if !entries.well_formed() {
             return Err(input.malformed("a log without gaps before this"));
         }
-        // Nothing could ever be committed again under a membership without voters.
+        // Reject a membership without voters, because the cluster could never commit anything again.
         let voterless =
             |run: &Arc<Run>| matches!(&run.payload, RunPayload::Membership(next) if next.voters().is_empty());
         if entries.runs().iter().any(voterless) {

@@ -8,7 +8,7 @@ use super::{
 };
 use crate::base::line::{LineDisplay, LineValue, displayed};
 
-/// Implements `Display` for types whose `Debug` form is also their text.
+/// Implements `Display` by delegating to `Debug`.
 macro_rules! display_as_debug {
     ($($type:ty),*) => {$(
         impl Display for $type {
@@ -70,7 +70,7 @@ fn write_run(run: &Run, f: &mut Formatter, commands: fn(&CommandBatch, &mut Form
     }
 }
 
-/// The one-line text omits this field if there are no entries.
+/// The one-line format omits an `Entries` field if it is empty.
 impl LineValue for Entries {
     fn line(&self, f: &mut Formatter<'_>) -> Result {
         Display::fmt(self, f)

@@ -21,7 +21,7 @@ use crate::base::time::Instant;
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub(super) struct LeasePromise {
     until: Instant,
-    /// The leader's term and round for which the promise was given.
+    /// The term and heartbeat round in which the promise was made.
     given: (Term, Round),
     /// The latest possible expiry of a lease granted before the last restart. That lease's round is unknown,
     /// so a leadership transfer cannot end it early.
@@ -29,8 +29,8 @@ pub(super) struct LeasePromise {
 }
 
 impl Raft {
-    /// Returns a random time for this member to wait for a leader before it campaigns: one to two election
-    /// timeouts, plus up to one more timeout for a voter of low weight.
+    /// Returns how long this member waits for a leader before it campaigns. The wait is random, between one and two
+    /// election timeouts. A voter of low weight waits up to one timeout longer.
     fn election_wait(&mut self) -> Duration {
         let timeout = self.settings.election_timeout.max(self.vote_round()).as_nanos() as u64;
         // Random waits make it unlikely that two members campaign at once and split the vote (§3.4).
@@ -55,8 +55,8 @@ impl Raft {
         Duration::from_nanos((drawn << self.attempts.min(5)).min(timeout * 2)) + self.vote_round()
     }
 
-    /// Estimates how long an election waits for disks: one write by the candidate, then one by its voters. Each write
-    /// is assumed to take as long as this member needed to store its latest vote for itself.
+    /// Estimates the time that an election spends on disk writes: first the candidate's, then the voters'. The
+    /// estimate for each write is the time that this member took to store its own vote in its latest campaign.
     fn vote_round(&self) -> Duration {
         self.vote_stored_in * 2
     }
@@ -83,9 +83,9 @@ impl Raft {
     }
 
     /// Lets a deposed leader campaign again soon, because it may be the only member that can win at once. Its
-    /// followers have heard from it recently, so they ignore all other candidates for one election timeout (§4.2.3).
-    /// That includes the candidate that started the new term. If a new leader already exists, the campaign is
-    /// harmless: the followers hear from the new leader and refuse the pre-vote.
+    /// followers have heard from it recently, so for one election timeout they ignore all other candidates, even the
+    /// one that started the new term (§4.2.3). If a new leader already exists, the campaign is harmless, because
+    /// followers that hear from the new leader refuse the pre-vote.
     pub(super) fn campaign_again_soon(&mut self, out: &mut Outbox<Self>) {
         self.attempts = 0;
         self.campaign_after_backoff(out);
@@ -154,7 +154,7 @@ impl Raft {
         self.campaign_after_backoff(out);
         // Answers to earlier requests for pre-votes are out of date (raft-rs#83).
         self.votes.clear();
-        // Count this member's own pre-vote last: a sole voter wins at once, and its campaign resets the timer.
+        // Count this member's own pre-vote last, because a sole voter then campaigns at once, which resets the timer.
         self.count_pre_vote(self.id, true, out);
     }
 
@@ -202,8 +202,8 @@ impl Raft {
     /// Gives the voters more time to answer if this candidate's disk was slow, because their disks may be just as slow.
     /// The candidate waits at least twice as long as it needed to store its own vote.
     ///
-    /// The wait is capped for two reasons. A very long write, such as to a full disk, says nothing about the other
-    /// disks. And if only this candidate can win, the whole cluster has no leader while it waits.
+    /// The wait is capped for two reasons. First, a very slow write (to a full disk, say) tells us nothing about
+    /// the other disks. Second, if only this candidate can win, the cluster has no leader while it waits.
     pub(super) fn wait_for_slow_disks(&mut self, out: &mut Outbox<Self>) {
         // If this member's own vote has completed the quorum, it already leads and needs no more answers.
         if self.role == RaftRole::Leader {
@@ -227,7 +227,7 @@ impl Raft {
         match result {
             VoteStatus::Won => self.become_leader(out),
             VoteStatus::Pending => {}
-            // A lost election is handled only once, whatever answers arrive later.
+            // Handle a lost election only once, even if more answers arrive later.
             VoteStatus::Lost if self.lost_term == self.hard.term => {}
             VoteStatus::Lost => {
                 // The vote is split: campaign again soon, not after a whole timeout.
@@ -272,8 +272,8 @@ impl Raft {
     /// granted up to that term and round are ignored.
     fn is_leased(&self, transfer: Option<(Term, Round)>) -> bool {
         let LeasePromise { until, given, forgotten_until } = self.lease_promise;
-        // A lease from a later heartbeat round than the transfer's still applies. The leader begins a new round only
-        // after it has aborted the transfer, and it then relies on its leases again.
+        // A lease still applies if it was granted in a heartbeat round after the transfer. Such a round means
+        // that the leader has aborted the transfer and relies on its leases again.
         self.now < forgotten_until || self.now < until && transfer.is_none_or(|ended| given > ended)
     }
 
@@ -294,8 +294,8 @@ impl Raft {
         if granted {
             self.yield_to_candidate(term, out);
             // If two members ask each other for pre-votes at the same time, both would campaign and split the vote.
-            // So the one with the older log, or else the lower id, gives up. It gives up only once per term, because
-            // the other member may be unable to receive answers, and would then keep asking forever.
+            // So the one with the older log gives up, or the one with the lower id if the logs are equal. It gives
+            // up only once per term, because a rival that cannot receive answers would keep asking forever.
             if self.role == RaftRole::PreCandidate
                 && term > self.pre_voted
                 && (last, from) > (self.log.last(), self.id)
@@ -313,8 +313,8 @@ impl Raft {
 
     /// Postpones this member's own campaign, so that another candidate for `term` can go first.
     ///
-    /// Only the first pre-vote request for `term` adds the time that slow disks need. A candidate that receives no
-    /// answers keeps asking, and with that long a pause after each request, no other member could ever campaign.
+    /// The pause includes extra time for slow disks only on the first pre-vote request for `term`. A candidate that
+    /// gets no answers keeps asking. If every request caused the longer pause, no other member could ever campaign.
     fn yield_to_candidate(&mut self, term: Term, out: &mut Outbox<Self>) {
         let mut pause = self.backoff();
         if term <= self.pre_voted && !mutant!(self, EveryPreVoteCountsAsAnElection) {
@@ -333,7 +333,7 @@ impl Raft {
         transfer: Option<(Term, Round)>,
         out: &mut Outbox<Self>,
     ) {
-        // The refusal tells the candidate of the later term, so that it gives up.
+        // The refusal carries this member's newer term, which makes the candidate give up.
         if term < self.hard.term {
             return out.send(from, RaftMessage::Vote { term: self.hard.term, granted: false });
         }
@@ -358,7 +358,7 @@ impl Raft {
         if !granted {
             return out.send(from, vote);
         }
-        // Answers to this member's own requests no longer count, because it votes for another candidate.
+        // This member is voting for another candidate, so it abandons any campaign of its own.
         self.role = RaftRole::Follower;
         self.votes.clear();
         self.vote_for(from);
@@ -427,8 +427,8 @@ impl Raft {
         out.send(to, RaftMessage::HeartbeatResponse { term, beat, lease: self.settings.lease.is_some() });
     }
 
-    /// Forbids votes for one lease length after a start, because this member may have granted a lease before it
-    /// restarted.
+    /// Keeps this member from voting for one lease duration after startup, because it may have granted a lease
+    /// before it restarted.
     pub(super) fn assume_granted_lease(&mut self) {
         if let Some(lease) = self.settings.lease
             && !mutant!(self, RestartForgetsTheLease)

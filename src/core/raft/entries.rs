@@ -13,9 +13,9 @@ use smallvec::SmallVec;
 
 use super::Membership;
 
-/// The number of a leader's term, counted from 1 (thesis §3.3). 0 comes before the first election.
+/// The number of a leader's term, counted from 1 (thesis §3.3). The term is 0 before the first election.
 pub type Term = u64;
-/// The index of a log entry, counted from 1. 0 comes before the first entry.
+/// The index of a log entry, counted from 1. Index 0 is the position before the first entry.
 pub type Index = u64;
 
 /// The term and index of a log entry. Positions compare by term, then by index, so a log with a greater last
@@ -43,8 +43,8 @@ pub struct CommandBatch {
     count: u32,
 }
 
-/// Collects commands into a [`CommandBatch`]. The batches of one builder share larger buffers, so that a
-/// small batch costs no allocation.
+/// Collects commands into a [`CommandBatch`]. The builder stores successive batches in one large buffer, so a
+/// small batch needs no allocation of its own.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct CommandBatchBuilder {
     bytes: BytesMut,
@@ -196,7 +196,7 @@ impl CommandBatchBuilder {
 
     /// Returns the collected commands as a batch and empties the builder.
     pub fn seal(&mut self) -> CommandBatch {
-        // `split` leaves the unused rest of the buffer to the next batch.
+        // `split` keeps the buffer's spare capacity for the next batch.
         CommandBatch { bytes: self.bytes.split().freeze(), count: std::mem::take(&mut self.count) }
     }
 }
@@ -252,7 +252,7 @@ impl Run {
         match &self.payload {
             RunPayload::Blank => 1,
             RunPayload::Membership(membership) => 16 * membership.len().max(1),
-            // Add no overhead per run. Splitting a run then keeps the total size, so running totals stay exact.
+            // Count no per-run overhead, so that splitting a run does not change the log's total size.
             RunPayload::Commands(batch) => batch.bytes().len(),
         }
     }

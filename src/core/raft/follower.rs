@@ -16,7 +16,7 @@ impl Raft {
         if !self.accepts_leader(from, term, beat, out) {
             return;
         }
-        // The consistency check of §3.5: if this entry matches, so do all entries before it.
+        // The consistency check of §3.5: if the entry at `previous` matches, so do all entries before it.
         let agrees = self.has(previous);
         // This member has acknowledged all entries up to `matched`. If one is missing now, the disk has lost it.
         let has_lost = matched > self.log.last().index || !agrees && matched >= previous.index;
@@ -54,7 +54,7 @@ impl Raft {
         let known = if mutant!(self, CommitBeyondALostTail) { self.log.last().index } else { end };
         self.commit = self.commit.max(commit.min(known));
         if asks {
-            // A late append must not lower the index that is acknowledged at the end of this batch.
+            // One acknowledgement covers this whole batch of inputs. A delayed append must not lower its index.
             let so_far = self.acknowledge.map_or(0, |(so_far, _)| so_far);
             self.acknowledge = Some((so_far.max(end), joined));
             if mutant!(self, DuplicateAppendAcknowledgedEarly) {
@@ -88,7 +88,7 @@ impl Raft {
                 || committed_runs().any(|run| differs(run.last().min(self.commit), run.term)))
     }
 
-    /// Returns whether the log has this entry. A committed index always matches, because all members agree on it.
+    /// Returns whether the log has this entry. At a committed index it always does, because all logs agree there.
     pub(super) fn has(&self, entry: Position) -> bool {
         entry.index <= self.commit || self.log.term_at(entry.index) == Some(entry.term)
     }
@@ -137,8 +137,8 @@ impl Raft {
         (start..=run.last()).find(|&index| self.log.term_at(index) != Some(run.term))
     }
 
-    /// Ends a batch of a follower's inputs: sends one acknowledgement for all appends, once the disk holds
-    /// their entries.
+    /// Finishes a batch of inputs on a follower. Sends one acknowledgement for all appends in the batch, once their
+    /// entries are on disk.
     pub(super) fn follow(&mut self, out: &mut Outbox<Self>) {
         let Some(leader) = self.leader else { return };
         if let Some((matched, joined)) = self.acknowledge.take() {

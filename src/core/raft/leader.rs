@@ -1,5 +1,5 @@
-//! The leader: takes proposals, replicates the log, commits (thesis §3.5, §3.6, §10.2), and checks that a
-//! quorum still follows (§6.2).
+//! The leader accepts proposals, replicates the log and commits entries (thesis §3.5, §3.6, §10.2). It also
+//! checks that a quorum still follows it (§6.2).
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ use crate::base::protocol::Outbox;
 use crate::base::quorum::VoteStatus;
 use crate::base::time::Instant;
 
-/// With this many unacknowledged bytes in flight, a slow connection may delay the next message.
+/// The number of unacknowledged bytes in flight at which a slow connection may delay the next message.
 const LARGE: usize = 64 << 10;
 
 /// A proposal that is in the log and awaits its outcome. `at` is the position of its last entry.
@@ -64,7 +64,7 @@ impl Raft {
         if !mutant!(self, TransferOutlivesItsTerm) {
             self.transfer = None;
         }
-        // Leases and confirmations from an earlier term do not count in this term.
+        // Heartbeat rounds from an earlier term must not grant leases or confirm reads in this term.
         self.lease_floor = self.round;
         self.confirmed_round = self.round;
         // Forget what the local disk confirmed in earlier terms. With these fields reset, `lead` requests a
@@ -72,16 +72,16 @@ impl Raft {
         (self.stored, self.storing, self.storing_since) = (0, 0, None);
         self.uncommitted_bytes = 0;
         self.peers.clear();
-        // Must come before `sync_peers`, which starts to probe each peer at this index.
+        // Set `term_start` before calling `sync_peers`, which starts probing each peer at that index.
         self.term_start = self.log.last().index + 1;
         self.sync_peers();
-        // Entries of earlier terms are committed only by an entry of the leader's own term (§3.6.2), so the
-        // leader appends one at once.
+        // A leader can commit entries of earlier terms only by committing an entry of its own term (§3.6.2). So
+        // it appends one at once.
         self.append_entry(RunPayload::Blank, out);
-        // The first check comes after a whole timeout, so that the peers have time to answer.
+        // Wait a whole timeout before the first quorum check, so that the peers have time to answer.
         self.timers.set(RaftTimer::Quorum, self.now + self.settings.election_timeout, out);
         self.send_heartbeats(out);
-        // Queue the reads that were waiting for a leader. This must follow the update of `term_start`, which they use.
+        // Queue the reads that were waiting for a leader. `gather_read` uses `term_start`, so that must be set first.
         for read in std::mem::take(&mut self.local_reads) {
             self.gather_read(ReadOrigin::Local(read));
         }
@@ -125,7 +125,7 @@ impl Raft {
         // followers, which ask the next leader themselves.
         self.local_reads.extend(self.reads.drain(..).filter_map(|read| read.local()));
         self.peers.clear();
-        // Clear `peers` first: an older snapshot is not discarded while a peer is receiving it.
+        // `peers` must be cleared before this call, which keeps any older snapshot that a peer is receiving.
         self.discard_unused(out);
         self.timers.unset(RaftTimer::Heartbeat);
         self.timers.unset(RaftTimer::Quorum);
@@ -153,7 +153,7 @@ impl Raft {
         if let Err(error) = self.may_propose(&commands, deadline) {
             return out.answer(id, Err(error));
         }
-        // The proposal reaches the log at the end of this batch of inputs, together with the others.
+        // All proposals in this batch of inputs are appended to the log together, when the batch ends.
         self.gathered_bytes += commands.bytes().len();
         self.proposal_batch.push((id, commands, deadline));
         self.await_deadline(deadline, out);
@@ -232,7 +232,7 @@ impl Raft {
         }
     }
 
-    /// Ends a batch of a leader's inputs: appends the proposals, commits, and replicates.
+    /// Finishes a batch of inputs on the leader: appends the proposals, then commits and replicates entries.
     pub(super) fn lead(&mut self, out: &mut Outbox<Self>) {
         self.seal(out);
         // Commit first, for two reasons. The appends below then carry the newest commit index. And committing may
@@ -246,7 +246,7 @@ impl Raft {
             // only after they are stored (§10.2.1).
             out.send_after_sync(self.id, RaftMessage::Stored { term: self.hard.term, last });
         }
-        // Reads do not wait for the next heartbeat: one extra round serves all reads of this batch (§6.4).
+        // Send one extra heartbeat round for all reads in this batch, instead of waiting for the next one (§6.4).
         if self.begin_read_round() {
             self.broadcast_beat(out);
         }
@@ -285,8 +285,8 @@ impl Raft {
         }
     }
 
-    /// Sends a peer the entries that it lacks, or only the new commit index, within the limits for
-    /// unacknowledged appends.
+    /// Sends a peer the entries that it lacks. If it lacks none, sends just the new commit index. Stays within the
+    /// limits on unacknowledged appends.
     fn replicate(&mut self, at: usize, out: &mut Outbox<Self>) {
         loop {
             let peer = &self.peers[at];
@@ -294,8 +294,8 @@ impl Raft {
             if !peer.has_room(settings.in_flight_messages_max, settings.in_flight_bytes_max) {
                 return;
             }
-            // A new commit index is sent even without entries. Otherwise a follower would apply the last
-            // write, and serve the reads that wait for it, only after the next heartbeat.
+            // Send a new commit index even if there are no entries. Otherwise the follower could not apply the last
+            // write until the next heartbeat, and any read that depends on that write would be delayed too.
             let has_news = peer.next <= self.log.last().index
                 || peer.commit_sent < self.commit
                 || peer.stage == ProgressState::Probe { sent: false };
@@ -309,7 +309,7 @@ impl Raft {
     /// to send the snapshot instead and returns false.
     fn send_append(&mut self, at: usize, beat: Option<Heartbeat>, out: &mut Outbox<Self>) -> bool {
         let peer = &self.peers[at];
-        // Without the term of the preceding entry, the peer could not check that the logs agree (§3.5).
+        // The peer's consistency check needs the previous entry's term (§3.5). If it is compacted, send a snapshot.
         let Some(previous) = self.log.position(peer.next - 1) else {
             self.begin_snapshot(at, out);
             return false;
@@ -328,7 +328,7 @@ impl Raft {
         true
     }
 
-    /// Sends a heartbeat to all members, which shows that the leader is alive and checks that they still
+    /// Sends a heartbeat to all members, to show that the leader is alive and to check that they still
     /// follow it.
     pub(super) fn send_heartbeats(&mut self, out: &mut Outbox<Self>) {
         self.timers.set(RaftTimer::Heartbeat, self.now + self.settings.heartbeat_interval, out);
@@ -362,8 +362,8 @@ impl Raft {
     fn send_beat(&mut self, at: usize, beat: Heartbeat, out: &mut Outbox<Self>) {
         let peer = &self.peers[at];
         if peer.receiving().is_none() && peer.next > self.log.base().index {
-            // A bare heartbeat carries `acknowledged`, from which a peer learns that its disk has lost entries. The
-            // peer forgets that when it restarts, so keep sending bare heartbeats until it has the entries again.
+            // A bare heartbeat carries `acknowledged`, which lets a peer detect that its disk has lost entries. The
+            // peer forgets the loss if it restarts, so keep sending bare heartbeats until it has the entries again.
             if peer.in_flight_bytes >= LARGE || peer.matched < peer.acknowledged {
                 self.send_bare_beat(at, beat, out);
             }
@@ -383,7 +383,7 @@ impl Raft {
     fn send_bare_beat(&self, at: usize, beat: Heartbeat, out: &mut Outbox<Self>) {
         let peer = &self.peers[at];
         let (term, matched, joined) = (self.hard.term, peer.acknowledged, peer.joined);
-        // Every log agrees at position 0, so this append is never rejected, and may overtake larger messages.
+        // All logs agree at index 0, so this append is never rejected, even if it overtakes larger messages.
         let (previous, beat, entries) = (Position::default(), Some(beat), Entries::new());
         out.send(peer.id, RaftMessage::Append { term, previous, commit: 0, matched, joined, beat, entries });
     }
@@ -443,8 +443,8 @@ impl Raft {
         if peer.stage == (ProgressState::Probe { sent: true }) {
             peer.stage = ProgressState::Probe { sent: false };
         }
-        // A lease counts from when the heartbeat was sent. The peer's promise not to vote began later, so it outlasts
-        // the lease no matter how long the answer took (§6.4.1).
+        // The lease starts at the time the heartbeat was sent. The peer made its promise not to vote after that, so
+        // the promise outlasts the lease no matter how long the answer took (§6.4.1).
         if lease && beat.round > self.lease_floor {
             let start = if mutant!(self, LeaseCountsFromTheAnswer) { self.now } else { beat.sent };
             peer.leased = peer.leased.max(start);
@@ -499,7 +499,7 @@ impl Raft {
         Some(since + lease.length)
     }
 
-    /// Answers the proposals whose index is now applied, so that their outcome is known.
+    /// Answers each proposal whose index has been applied, because its outcome is now known.
     pub(super) fn answer_decided(&mut self, out: &mut Outbox<Self>) {
         let applied = self.last_applied;
         // `pending` is in the order of the log, so the search ends at the first undecided proposal.
@@ -512,8 +512,8 @@ impl Raft {
         }
     }
 
-    /// Transfers leadership if the local disk has not confirmed a write for an election timeout. A majority must have
-    /// stored the same entries by then. Otherwise all disks may be slow, and another leader would do no better.
+    /// Transfers leadership if a write to the local disk has been pending for an election timeout, but a majority has
+    /// already stored the same entries. Without that majority, all disks may be slow, and a transfer would not help.
     fn transfer_if_disk_stalls(&mut self, out: &mut Outbox<Self>) {
         if let Some((since, index)) = self.storing_since
             && self.now >= since + self.settings.election_timeout
@@ -525,7 +525,7 @@ impl Raft {
         }
     }
 
-    /// Returns the voter that should take over. Prefers an active voter, then the longest matching log.
+    /// Returns the voter that should take over. Prefers active voters, and among them the highest `matched` index.
     pub(super) fn best_successor(&self) -> Option<NodeId> {
         // A voter of weight 0 never campaigns, and an outgoing voter would soon have to step down.
         let candidates = self.peers.iter().filter(|peer| self.membership().weight(peer.id) > Some(0));

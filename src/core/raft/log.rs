@@ -5,13 +5,13 @@ use std::sync::Arc;
 
 use super::{Entries, Index, Membership, Position, Run, RunPayload, Term};
 
-/// [`Log::run_at`] searches backwards in growing steps. Beyond a step of this many runs, it uses a binary search.
+/// [`Log::run_at`] searches backwards in growing steps, and switches to binary search once a step exceeds this size.
 const STRIDE_MAX: usize = 8;
 
 /// A membership, with the index of the entry that set it.
 pub(super) type MembershipEntry = (Index, Arc<Membership>);
 
-/// The entries after `base`. The entries through `base` are applied.
+/// The log entries after `base`. All entries up to and including `base` have been applied.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Log {
     base: Position,
@@ -61,7 +61,7 @@ impl Log {
         self.memberships().find(|(at, _)| *at <= index).unwrap_or(&self.base_membership).clone()
     }
 
-    /// Replaces all memberships by that of a snapshot or a checkpoint.
+    /// Replaces all memberships with the one from a snapshot or a checkpoint.
     pub(super) fn reset_membership(&mut self, membership: MembershipEntry) {
         self.base_membership = membership;
         self.memberships.clear();
@@ -89,7 +89,7 @@ impl Log {
         }
     }
 
-    /// Returns the term of the entry at `index`, if that is the base or in the log.
+    /// Returns the term of the entry at `index`, or `None` if that entry is neither the base nor in the log.
     #[inline]
     pub(super) fn term_at(&self, index: Index) -> Option<Term> {
         if index == self.last.index {
@@ -144,7 +144,7 @@ impl Log {
         self.memberships.len() < before
     }
 
-    /// Removes the entries through `through`, which becomes the base.
+    /// Removes the entries up to and including index `through`. That entry becomes the new base.
     pub(super) fn compact(&mut self, through: Index) {
         let Some(base) = self.position(through) else { return };
         while let Some(run) = self.runs.pop_front() {
@@ -161,7 +161,7 @@ impl Log {
         self.forget_memberships();
     }
 
-    /// Removes runs from the front, none beyond `through`, until the rest takes at most `bytes` bytes.
+    /// Removes the oldest runs until the log takes at most `bytes` bytes. Never removes entries after `through`.
     pub(super) fn shrink(&mut self, through: Index, bytes: usize) {
         // Remove whole runs only. Removing part of a run would free nothing, because the rest shares its buffer.
         while let Some(run) = self.runs.front()
@@ -200,7 +200,7 @@ impl Log {
         let Some(start) = self.run_at(from) else { return entries };
         let mut left = bytes;
         for run in self.runs.range(start..).take_while(|run| run.first <= through) {
-            // A whole run is shared, so the usual append allocates nothing here.
+            // Usually the whole run is needed, so it can be shared without an allocation.
             let piece = if from <= run.first && run.last() <= through {
                 Arc::clone(run)
             } else {
@@ -230,7 +230,7 @@ impl Log {
             return None;
         }
         let index = index.min(self.last.index);
-        // Terms never decrease, so the other log has no term later than `term` up to `index`.
+        // Terms never decrease, so the other log's entries up to `index` all have a term of at most `term`.
         let run = self.run_at(index).and_then(|at| self.runs.range(..=at).rfind(|run| run.term <= term));
         match run {
             Some(run) => Some(Position { term: run.term, index: run.last().min(index) }),

@@ -53,8 +53,8 @@ impl Recovery {
 }
 
 impl Wal {
-    /// Opens a write-ahead log: reads its records, repairs a torn tail, and makes sure that all returned records are
-    /// durable. To ensure that, it rewrites the last batch, whose sync may never have finished.
+    /// Opens a write-ahead log: reads its records and repairs a torn end. All returned records are durable. The
+    /// last batch's sync may never have finished, so this function rewrites that batch.
     pub fn open(
         files: &mut impl DirectoryAccess,
         settings: WalSettings,
@@ -67,8 +67,8 @@ impl Wal {
         if let Some(TornEnd { segment, offset }) = lost_end(files, &disk)? {
             return Err(WalError::LostEnd { segment, offset });
         }
-        // Nothing is modified until the whole chain has been validated. The zeros that overwrite a torn end
-        // become durable with the sync in `write_again`.
+        // No file is modified until the whole chain of segments has been validated. The sync in `write_again`
+        // also makes the zeros from `zero_torn_end` durable.
         walk.torn.iter().try_for_each(|torn| zero_torn_end(files, torn))?;
         walk.tail.iter().try_for_each(|tail| write_again(files, tail, walk.batch))?;
         // A killed process may have created the newest segment without syncing the directory.
@@ -83,8 +83,8 @@ impl Wal {
         Ok((wal, Recovery { records: walk.records, repaired: walk.torn }))
     }
 
-    /// Discards everything after the first damage, so that [`Wal::open`] can succeed with the records before
-    /// it. This may break promises. Returns where the write-ahead log was cut off, or `None` if nothing is
+    /// Truncates the write-ahead log at the first damage, so that [`Wal::open`] can recover the earlier records.
+    /// This may discard acknowledged records. Returns where the log was cut off, or `None` if nothing is
     /// damaged. Fails if nothing usable would be left.
     pub fn accept_loss(files: &mut impl DirectoryAccess) -> Result<Option<TornEnd>, WalError> {
         let present: BTreeSet<u64> = files.list()?.iter().filter_map(|file| number(file)).collect();
@@ -130,7 +130,7 @@ impl Wal {
     }
 }
 
-/// Returns the position from which records are missing, if the valid batches end before the high-water mark.
+/// If the valid batches end before the high-water mark, returns the position of the first missing record.
 /// Fails if there is a high-water mark but no valid batch at all.
 fn lost_end(files: &mut impl DirectoryAccess, disk: &DiskContents) -> Result<Option<TornEnd>, WalError> {
     let mark = files.high_water()?;
@@ -142,8 +142,8 @@ fn lost_end(files: &mut impl DirectoryAccess, disk: &DiskContents) -> Result<Opt
     }
 }
 
-/// Overwrites a torn end with zeros, or removes the file if the offset is 0. Recovery treats a short file as damage,
-/// so this never truncates the file, and writes at least enough zeros to hold a mark.
+/// Overwrites a torn end with zeros, or removes the file if the offset is 0. Recovery treats a short file as
+/// damaged, so the file is never truncated. The zeros cover at least the size of an end-of-log mark.
 fn zero_torn_end(files: &mut impl DirectoryAccess, torn: &TornEnd) -> Result<(), FileError> {
     if torn.offset == 0 {
         return files.remove(&torn.segment);
@@ -163,7 +163,7 @@ fn write_again(files: &mut impl DirectoryAccess, tail: &ValidTail<'_>, next: u64
     let file = name(tail.segment.number);
     files.write(&file, tail.start as u64, &tail.segment.bytes[tail.start..tail.end])?;
     files.sync(&file)?;
-    // The mark tells the next recovery that the batch is durable, so it follows the sync. It is not synced itself.
+    // The mark tells the next recovery that the batch is durable, so write it after the sync. It stays unsynced.
     Ok(files.write(&file, tail.end as u64, &mark(tail.segment.number, next))?)
 }
 
@@ -215,7 +215,7 @@ struct ValidTail<'a> {
 impl<'a> ChainWalk<'a> {
     fn new(chain: &'a [StoredSegment]) -> Result<Self, WalError> {
         let first = chain.first().and_then(|segment| segment.header);
-        // Segment 1 begins with batch 1. For any later segment, only its header gives the first batch number.
+        // Segment 1 begins with batch 1. A later segment's first batch number is known only from its header.
         let batch = first.filter(|header| header.segment > 1).map_or(1, |header| header.first);
         let mut walk = Self { records: Vec::new(), batch, tail: None, torn: None };
         for (position, segment) in chain.iter().enumerate() {
@@ -229,8 +229,8 @@ impl<'a> ChainWalk<'a> {
                         return Err(segment.rotten(end, "a batch, because a later segment is there"));
                     }
                     if is_last && end == SegmentHeader::SIZE as usize {
-                        // The segment has no valid batch. It is removed, because its length was chosen for its first
-                        // batch and may be too short for the next batch.
+                        // The segment has no valid batch, so remove it. The file was sized for its original first
+                        // batch, and may be too short for the batch that is written next.
                         walk.torn = Some(TornEnd { segment: name(segment.number), offset: 0 });
                     } else {
                         walk.tail = Some(ValidTail { segment, start, end });
@@ -252,8 +252,8 @@ impl<'a> ChainWalk<'a> {
         let (mut start, mut at) = (0, SegmentHeader::SIZE as usize);
         while let Some(batch) = segment.batch(at, self.batch) {
             if batch.records.is_empty() && segment.batch(batch.end, self.batch + 1).is_none() {
-                // An empty batch is the mark at the end of the log, unless a valid batch follows it. The first
-                // release read a mark as an empty batch, and appended further batches after it.
+                // An empty batch marks the end of the log, unless a valid batch follows it. That happens in logs
+                // from the first release, which treated the mark as a batch and appended more batches after it.
                 break;
             }
             start = if at == SegmentHeader::SIZE as usize { 0 } else { at };
@@ -265,7 +265,7 @@ impl<'a> ChainWalk<'a> {
         start..at
     }
 
-    /// Examines the rest of the last segment after its valid batches: unused space, a torn batch, or damage.
+    /// Checks what follows the valid batches in the last segment: unused space, a torn batch, or damage.
     fn check_end(&mut self, segment: &StoredSegment, end: usize) -> Result<(), WalError> {
         if segment.has_later(end, self.batch) {
             // A later batch or mark proves that the batch at `end` was durable, so that batch cannot be torn.
@@ -283,14 +283,14 @@ impl<'a> ChainWalk<'a> {
         Ok(())
     }
 
-    /// Returns whether a segment other than the last has all its batches. It should, because it was durable before
-    /// the first of the `later` segments was created.
+    /// Returns whether `segment`, which is not the last one, has all its batches. None should be missing, because
+    /// the segment was synced before any of the `later` segments was created.
     fn is_complete(&self, segment: &StoredSegment, end: usize, later: &[StoredSegment]) -> bool {
         match later[0].header {
             // The next segment's header tells how many batches came before that segment.
             Some(header) => header.first <= self.batch,
-            // Without that header, only check that no damaged batch follows the valid ones. If the next segment
-            // is not the last, its missing header is reported instead.
+            // The next segment has no valid header. If it is the last segment, just check that no damaged batch
+            // follows this segment's valid batches. Otherwise, the caller reports the missing header.
             None => later.len() > 1 || segment.is_unwritten(end),
         }
     }

@@ -30,7 +30,7 @@ pub(super) fn name(segment: u64) -> String {
 /// Parses the segment number from a file name. Returns `None` if the file is not part of the write-ahead log.
 pub(super) fn number(file: &str) -> Option<u64> {
     let segment = u64::from_str_radix(file.strip_suffix(EXTENSION)?, 16).ok()?;
-    // `from_str_radix` also accepts a sign, capitals and fewer digits, which would give a segment two names.
+    // `from_str_radix` also accepts a sign, upper case and short numbers, so check that the name is canonical.
     (name(segment) == file && (1..=NUMBER_MAX).contains(&segment)).then_some(segment)
 }
 
@@ -103,8 +103,8 @@ impl BatchHeader {
         let (summed, mut checksum) = bytes.get(..Self::SIZE)?.split_at(Self::SUMMED);
         let mut rest = summed;
         let number = rest.get_u64_le();
-        // Check the number before the checksum, which costs more. After a damaged batch, recovery calls this
-        // function for every aligned offset.
+        // Check the batch number first, because that is cheaper than the checksum. After a damaged batch,
+        // recovery calls this function for every aligned offset.
         if !numbers.contains(&number) || checksum.get_u32_le() != seeded_checksum(segment, summed) {
             return None;
         }
@@ -186,16 +186,16 @@ impl StoredSegment {
         self.bytes.get(..SegmentHeader::SIZE as usize).is_none_or(|head| head.iter().all(|byte| *byte == 0))
     }
 
-    /// Returns whether the file was truncated: it has no room for batch `number` at offset `at` (if that batch has
-    /// a header) and for the mark after it. Files of version 1 may be that short without damage.
+    /// Returns whether the file was truncated. From offset `at`, an intact file has room for batch `number` (if
+    /// its header is present) and for an end-of-log mark. Version 1 files may be shorter and still be intact.
     pub(super) fn is_cut_short(&self, at: usize, number: u64) -> bool {
         let header = self.batch_header(at, number).filter(|header| header.length > 0);
         let batch = header.map_or(0, |header| BatchHeader::SIZE as u64 + u64::from(header.length));
         self.length < at as u64 + batch + MARK_BYTES && self.header.is_some_and(|header| header.version > 1)
     }
 
-    /// Returns whether no batch was written at `at`. The first [`MARK_BYTES`] bytes are ignored, because they may
-    /// hold a mark. A batch is longer than a mark, so it would show in the bytes after them.
+    /// Returns whether the space from offset `at` on is unused. Skips the first [`MARK_BYTES`] bytes, which may hold
+    /// an end-of-log mark. A batch is longer than a mark, so it would leave non-zero bytes beyond that point.
     pub(super) fn is_unwritten(&self, at: usize) -> bool {
         self.bytes.iter().skip(at + MARK_BYTES as usize).all(|byte| *byte == 0)
     }
@@ -211,12 +211,12 @@ impl StoredSegment {
         offsets.any(|at| BatchHeader::read(&self.bytes[at..], self.number, later.clone()).is_some())
     }
 
-    /// Returns whether the invalid batch `number` was never written completely. Disks write whole sectors, so in that
-    /// case one of the batch's sectors still has its previous contents: zeros or the mark.
+    /// Returns whether batch `number` is invalid because it was only partly written. Disks write whole sectors, so
+    /// such a batch has a sector that still holds its old contents: zeros or the end-of-log mark.
     pub(super) fn is_torn(&self, at: usize, number: u64) -> bool {
         let mark = mark(self.number, number);
         let byte = |offset: usize| self.bytes.get(offset).copied().unwrap_or(0);
-        // Without a valid header the length is unknown, and only the sectors of the header are examined.
+        // If the header is invalid, the batch's length is unknown, so examine only the header's sectors.
         let end =
             at + BatchHeader::SIZE + self.batch_header(at, number).map_or(0, |header| header.length as usize);
         sectors(at..end).any(|mut part| {

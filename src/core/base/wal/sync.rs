@@ -28,9 +28,9 @@ pub enum FileOperation {
         /// The file's name.
         file: String,
     },
-    /// Writes a mark with [`DirectoryAccess::write`], then calls [`DirectoryAccess::set_high_water`]. Both steps only
-    /// help recovery to tell a damaged or lost batch from a torn one, so failures are ignored. The exception is a
-    /// failure of the second step when `syncs` is set.
+    /// Writes the end-of-log mark with [`DirectoryAccess::write`], then calls [`DirectoryAccess::set_high_water`].
+    /// These steps only help recovery distinguish a damaged or lost batch from a torn one. Errors are therefore
+    /// ignored, except for an error from `set_high_water` when `syncs` is true.
     Mark {
         /// Where the last batch ends.
         at: HighWater,
@@ -48,8 +48,8 @@ pub enum FileOperation {
     },
 }
 
-/// The operations that make a batch of records durable when they are run in order. If an operation fails, run no
-/// further one, and report the error to [`Wal::end_sync`](super::Wal::end_sync).
+/// The file operations that make a batch of records durable. Run them in order. If one fails, stop and report
+/// the error to [`Wal::end_sync`](super::Wal::end_sync).
 #[derive(Debug)]
 #[must_use = "nothing becomes durable until its operations are done"]
 pub struct SyncPlan {

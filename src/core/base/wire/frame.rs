@@ -33,7 +33,7 @@ pub struct Frame {
     pub payload: Bytes,
 }
 
-/// Why bytes are not a valid frame. The rest of the stream cannot be read either, so close the connection.
+/// The reason why a frame is invalid. The rest of the stream cannot be read either, so close the connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum BadFrame {
     /// The payload is larger than this end accepts.
@@ -73,11 +73,11 @@ pub fn write(kind: u8, flags: u8, out: &mut Vec<u8>, payload: impl FnOnce(&mut V
     write_in(VERSION, kind, flags, out, payload);
 }
 
-/// As [`write()`], but in an older version, for a peer that cannot read the newest one. `payload` must write
-/// in this version as well.
+/// Like [`write()`], but uses an older version of the encoding, for a peer that cannot read the newest one.
+/// `payload` must use the same `version`.
 pub fn write_in(version: u16, kind: u8, flags: u8, out: &mut Vec<u8>, payload: impl FnOnce(&mut Vec<u8>)) {
     let start = out.len();
-    // The length and the checksum are filled in afterwards, so the payload is encoded in place.
+    // Leave room for the length and the checksum and fill them in later, so the payload can be encoded in place.
     out.extend_from_slice(&[0; SUMMED_AT]);
     version.encode(out);
     out.extend_from_slice(&[kind, flags]);
@@ -100,13 +100,13 @@ pub fn take(buffer: &mut BytesMut, payload_max: usize) -> Result<Option<Frame>, 
     Ok(inspect(buffer, payload_max)?.map(|length| Frame::unwrap(buffer.split_to(length).freeze())))
 }
 
-/// As [`take`], from an immutable buffer.
+/// Like [`take`], but for an immutable buffer.
 pub fn take_shared(bytes: &mut Bytes, payload_max: usize) -> Result<Option<Frame>, BadFrame> {
     Ok(inspect(bytes, payload_max)?.map(|length| Frame::unwrap(bytes.split_to(length))))
 }
 
-/// Returns the length of the first frame if it is complete, after checking it. An oversized frame is refused
-/// as soon as its length is known.
+/// Validates the first frame and returns its length, or `None` if the frame is incomplete. An oversized frame
+/// is refused as soon as its length is known.
 fn inspect(bytes: &[u8], payload_max: usize) -> Result<Option<usize>, BadFrame> {
     let Some((length, rest)) = bytes.split_first_chunk() else { return Ok(None) };
     let length = u32::from_le_bytes(*length) as usize;

@@ -7,8 +7,8 @@
 //!
 //! **Versions.** Frames use the newest version that both ends of a connection support, and frames of any
 //! other version are rejected. Snapshots use the newest version that all members support, because any member
-//! may need them. The write-ahead log uses the newest version of its own member, because no other member
-//! reads it. A member's setting `format_version` limits only the versions that it writes.
+//! may need them. A member writes its write-ahead log in its own newest version, because no other member reads
+//! that log. The `format_version` setting limits the versions that a member writes, but not those it reads.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -19,8 +19,8 @@ use bytes::Bytes;
 pub mod frame;
 pub mod value;
 
-/// The version of the encoding that this build writes. The feature `raised-version` increases it, to test
-/// upgrades to a next release.
+/// The version of the encoding that this build writes. The `raised-version` feature increases it, so that
+/// tests can simulate an upgrade to a future release.
 pub const VERSION: u16 = if cfg!(feature = "raised-version") { 8 } else { 7 };
 /// The oldest version that this build still reads.
 pub const VERSION_MIN: u16 = 1;
@@ -48,8 +48,8 @@ pub trait Decode: Sized {
     /// Decodes a value from the next bytes of `input`.
     fn decode(input: &mut WireReader) -> Result<Self, Malformed>;
 
-    /// Decodes a value from `bytes`, which were written in this version of the encoding. Fails if bytes are
-    /// left over.
+    /// Decodes a value from `bytes`, which were written in the given `version` of the encoding. Fails if any
+    /// bytes are left over.
     fn from_bytes(bytes: Bytes, version: u16) -> Result<Self, Malformed> {
         let mut input = WireReader::new(bytes, version);
         let value = Self::decode(&mut input)?;
@@ -58,7 +58,7 @@ pub trait Decode: Sized {
     }
 }
 
-/// The error of decoding bytes that do not encode a valid value.
+/// The error returned when the input is not a valid encoding of a value.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("malformed at byte {at}: expected {what}")]
 pub struct Malformed {
@@ -83,7 +83,7 @@ pub struct WireReader {
 }
 
 impl WireReader {
-    /// Returns a reader of `bytes`, which were written in this version of the encoding.
+    /// Returns a reader for `bytes`, which were written in the given `version` of the encoding.
     pub const fn new(bytes: Bytes, version: u16) -> Self {
         Self { bytes, at: 0, version }
     }
@@ -156,8 +156,8 @@ impl WireReader {
         std::str::from_utf8(&range).map(str::to_owned).map_err(|_| self.malformed("UTF-8 before this"))
     }
 
-    /// Reads the number of values that follow, each of which takes at least `each` bytes. Refuses a number
-    /// that the remaining bytes cannot contain, so that a corrupt count allocates nothing.
+    /// Reads the number of values that follow. Each value takes at least `each` bytes. Fails if that many values
+    /// cannot fit into the remaining input, so a corrupt count never causes an allocation.
     #[inline]
     pub fn count(&mut self, each: usize) -> Result<usize, Malformed> {
         let count = self.u32()? as usize;
@@ -176,8 +176,8 @@ impl WireReader {
         mut read: impl FnMut(&mut Self) -> Result<T, Malformed>,
     ) -> Result<Vec<T>, Malformed> {
         let count = self.count(each)?;
-        // A value may be larger in memory than when encoded, so preallocate no more memory than the size of
-        // the remaining input.
+        // A value may take more space in memory than on the wire, so cap the preallocation at the size of the
+        // remaining input.
         let mut values = Vec::with_capacity(count.min(self.remaining() / size_of::<T>().max(1)));
         for _ in 0..count {
             values.push(read(self)?);
@@ -207,7 +207,7 @@ pub fn write_count(count: usize, out: &mut Vec<u8>) {
 }
 
 /// Implements [`Encode`] and [`Decode`] for a type, given its minimum size and the bodies of the two methods.
-/// A generic type is preceded by its parameter in braces.
+/// For a generic type, put its type parameter in braces before the type.
 macro_rules! codec {
     (
         $({$parameter:ident})? $type:ty, $size_min:expr,

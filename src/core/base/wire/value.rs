@@ -1,9 +1,9 @@
-//! The values of protocols that are written in Python: messages, records and answers, encoded as bytes that
-//! are independent of the interpreter.
+//! The values that protocols written in Python use as messages, records and answers. Their encoding does not
+//! depend on the Python interpreter.
 //!
-//! The supported types are `None`, `bool`, `int` of any size, `float` by its bits, `str`, `bytes`, `list`,
-//! `tuple`, `dict` in the order of insertion, and frozen dataclasses. A value is displayed as Python displays
-//! it.
+//! The supported types are `None`, `bool`, `int` (of any size), `float` (stored bit for bit), `str`, `bytes`,
+//! `list`, `tuple`, `dict` (in insertion order), and frozen dataclasses. Values are displayed the same way as
+//! in Python.
 
 use std::fmt::{self, Debug, Display};
 
@@ -14,7 +14,7 @@ use super::{Decode, Encode, Malformed, WireReader};
 /// The maximum nesting depth. Decoding is recursive, so without a bound a peer could exhaust the stack.
 pub const DEPTH_MAX: usize = 64;
 
-/// A value of a Python protocol.
+/// A value used by a protocol that is written in Python.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub enum WireValue {
     /// `None`.
@@ -93,12 +93,12 @@ impl From<i64> for Integer {
 }
 
 impl WireValue {
-    /// Returns the value for a float.
+    /// Creates a value from a float.
     pub const fn float(number: f64) -> Self {
         Self::Float(number.to_bits())
     }
 
-    /// Returns the value for an integer.
+    /// Creates a value from an integer.
     pub fn int(number: i64) -> Self {
         Self::Int(number.into())
     }
@@ -188,8 +188,8 @@ fn integer(input: &mut WireReader, negative: bool) -> Result<Integer, Malformed>
 }
 
 impl Display for Integer {
-    /// Writes decimal digits for up to 16 bytes. Larger numbers are written in hexadecimal, which Python also
-    /// reads, because the conversion to decimal takes quadratic time.
+    /// Writes the number in decimal if it fits into 16 bytes. Converting to decimal takes quadratic time, so
+    /// larger numbers are written in hexadecimal, which Python can also parse.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let sign = if self.negative { "-" } else { "" };
         if let Some(magnitude) = self.small_magnitude() {
@@ -236,7 +236,7 @@ fn write_float(number: f64, f: &mut fmt::Formatter<'_>) -> fmt::Result {
     if number.is_nan() {
         return f.write_str("nan");
     }
-    // Rust's `Debug` uses an exponent for the same numbers as Python, but writes 1e-7 where Python writes 1e-07.
+    // Rust's `Debug` and Python agree on when to use an exponent, but Rust writes 1e-7 and Python writes 1e-07.
     let text = format!("{number:?}");
     let Some((digits, exponent)) = text.split_once('e') else { return f.write_str(&text) };
     let (sign, exponent) = exponent.strip_prefix('-').map_or(('+', exponent), |exponent| ('-', exponent));
