@@ -1,4 +1,4 @@
-//! The Raft state machine: its state, its protocol methods, its terms and its timers. The sibling modules
+//! The Raft state machine: its state, protocol methods, term changes and timers. The sibling modules
 //! implement each role.
 
 use std::collections::{BTreeMap, VecDeque};
@@ -58,8 +58,8 @@ pub struct Raft {
     pub(super) last_applied: Index,
     /// The size of the delivered entries that no snapshot covers, in bytes.
     delivered_bytes: usize,
-    /// The unanswered request to the application for a snapshot, if any: the time when the request was last
-    /// repeated, and the applied index when it was first made.
+    /// Set while the application owes a snapshot. Holds the time of the most recent request for it, and the
+    /// applied index at the time of the first request.
     pub(super) snapshot_asked: Option<(Instant, Index)>,
     /// Whether a follower needs a snapshot that is newer than the latest one.
     pub(super) snapshot_needed: bool,
@@ -84,15 +84,15 @@ pub struct Raft {
     /// How long the local disk took to store this member's latest vote for itself. The value decays while the
     /// cluster has a leader.
     pub(super) vote_stored_in: Duration,
-    /// The shortest election wait of a voter with this member's weight.
+    /// The minimum time that this member waits before it campaigns, given its weight.
     pub(super) election_wait_min: Duration,
 
     // Follower state.
     /// The `matched` and `joined` fields of the [`RaftMessage::Appended`] to send at the end of this batch of inputs.
     pub(super) acknowledge: Option<(Index, Index)>,
     pub(super) installing: Option<ArrivingSnapshot>,
-    /// Set if the disk has lost acknowledged entries: the leader's term, and the last acknowledged index. This member
-    /// then votes for no candidate whose log ends before this position, not even for itself.
+    /// Set if the disk has lost acknowledged entries. Holds the leader's term and the last acknowledged index.
+    /// This member does not vote for any candidate whose log ends before this position, including itself.
     pub(super) lost: Position,
 
     // Leader state.
@@ -101,20 +101,20 @@ pub struct Raft {
     pub(super) term_start: Index,
     /// The index up to which the leader's own disk holds the log.
     pub(super) stored: Index,
-    /// The last index for which the leader has requested a confirmation from its disk.
+    /// The highest index that the leader has asked its disk to confirm as stored.
     pub(super) storing: Index,
     /// When the leader began to wait for its disk, and the index that it waits for. `None` if it is not waiting.
     pub(super) storing_since: Option<(Instant, Index)>,
     pub(super) uncommitted_bytes: usize,
-    /// Proposals of this batch of inputs, which are not in the log yet.
+    /// Proposals received in this batch of inputs. They are not in the log yet.
     pub(super) proposal_batch: Vec<(RequestId, CommandBatch, Instant)>,
     pub(super) gathered_bytes: usize,
     pub(super) pending: VecDeque<PendingProposal>,
-    /// Proposals from earlier terms in which this member led. The log will decide their outcome.
+    /// Proposals that this member accepted as leader in earlier terms. The log will show whether they commit.
     pub(super) earlier_proposals: Vec<PendingProposal>,
     pub(super) change: Option<(RequestId, Instant)>,
-    /// Membership changes that wait until their new voters have caught up as learners. A change waits here if the
-    /// new membership could not form a quorum without the new voters.
+    /// Membership changes that are deferred until their new voters have caught up as learners. A change is
+    /// deferred if the new membership could not form a quorum without the new voters.
     pub(super) deferred_changes: Vec<MembershipChange>,
     pub(super) transfer: Option<Transfer>,
     /// The request for a leadership transfer, which is answered once the next leader is known.
@@ -127,7 +127,7 @@ pub struct Raft {
     /// The latest round that a quorum has answered.
     pub(super) confirmed_round: Round,
 
-    // Reads of this member's own clients, while it does not lead.
+    // Read requests from this member's own clients, while it is not the leader.
     pub(super) local_reads: Vec<LocalRead>,
     pub(super) forwarded_reads: FollowerReads,
 }
@@ -204,7 +204,7 @@ impl Raft {
         self.log.last()
     }
 
-    /// The runs of the log.
+    /// Iterates over the log in runs. A run holds consecutive entries of one term.
     pub fn runs(&self) -> impl Iterator<Item = &Arc<Run>> {
         self.log.runs()
     }
@@ -224,12 +224,12 @@ impl Raft {
         self.snapshot.as_deref()
     }
 
-    /// Whether this member leads and may serve reads locally under a lease, at the time of its latest input.
+    /// Whether this member is the leader and holds a lease to serve reads locally, as of its latest input.
     pub fn holds_lease(&self) -> bool {
         self.lease_left().is_some()
     }
 
-    /// How much longer a lease lets this member serve reads locally, at the time of its latest input.
+    /// The time left on this member's lease to serve reads locally, as of its latest input.
     pub fn lease_left(&self) -> Option<Duration> {
         self.lease_end().filter(|end| self.now < *end).map(|end| end - self.now)
     }
@@ -272,8 +272,8 @@ impl Protocol for Raft {
 
     fn start(&mut self, now: Instant, mut random: Random, records: Vec<RaftRecord>, out: &mut Outbox<Self>) {
         self.now = now;
-        // The leader's answer to a read from before the restart may still arrive, with an outdated read index. Read
-        // tokens start at a random number, so that this answer matches no new read.
+        // The leader may still answer a read that was forwarded before the restart, and that answer has an outdated
+        // read index. Start the read tokens at a random number, so that such an answer matches no new read.
         let token = random.word();
         self.forwarded_reads.next = if mutant!(self, ReusedReadRound) { 0 } else { token };
         self.timers.random = random;
@@ -393,7 +393,7 @@ impl Protocol for Raft {
         } else {
             self.follow(out);
         }
-        // Must follow `lead`, which advances a leader's commit index. One event covers the whole batch.
+        // Call this after `lead`, which advances a leader's commit index. One event covers the whole batch.
         self.deliver_committed(out);
         self.end_input(out);
     }
@@ -413,8 +413,8 @@ impl PartialOrd for Promised {
     fn partial_cmp(&self, other: &Self) -> Option<std::cmp::Ordering> {
         let strength = |hard: HardState| (hard.term, hard.vote.is_some());
         let (hard, last) = (strength(self.hard).cmp(&strength(other.hard)), self.last.cmp(&other.last));
-        // There is no order if each state holds a promise that the other lacks. That happens with different votes in
-        // one term, or if one state is ahead in its term or vote and the other is ahead in its log.
+        // Two states are incomparable if each holds a promise that the other lacks. That happens if they have
+        // different votes in the same term, or if one is ahead in its term or vote and the other is ahead in its log.
         let conflicts = if hard.is_eq() { self.hard.vote != other.hard.vote } else { last == hard.reverse() };
         (!conflicts).then_some(hard.then(last))
     }
@@ -435,7 +435,7 @@ fn is_valid(message: &RaftMessage) -> bool {
     message.term() < INDEX_LIMIT
         && match message {
             RaftMessage::RequestPreVote { term, last } | RaftMessage::RequestVote { term, last, .. } => {
-                // A candidate has no entry of the term that it wants to lead.
+                // A candidate's log cannot yet have an entry from the term that it is campaigning for.
                 position(last) && last.term < *term
             }
             RaftMessage::Append { term, previous, commit, entries, .. } => {
@@ -481,8 +481,8 @@ impl Raft {
         self.halted.is_none()
     }
 
-    /// Ends each input: persists a changed term or vote, and tells the application of a changed role, term or
-    /// leader.
+    /// Runs after each input. Persists the term and vote if they changed, and notifies the application if the
+    /// role, term or leader changed.
     #[inline]
     fn end_input(&mut self, out: &mut Outbox<Self>) {
         self.persist_hard_state(out);
@@ -495,7 +495,7 @@ impl Raft {
         }
     }
 
-    /// Persists a changed term and vote as one record. Must come before any message that relies on them.
+    /// Persists the term and vote as one record, if they changed. Call it before sending anything that relies on them.
     #[inline]
     pub(super) fn persist_hard_state(&mut self, out: &mut Outbox<Self>) {
         if std::mem::take(&mut self.hard_changed) {
@@ -518,10 +518,10 @@ impl Raft {
         self.acknowledge = None;
     }
 
-    /// Follows `leader` (`None`: not known yet) in `term`, which is at least the current term (thesis §3.3).
+    /// Becomes a follower of `leader` (`None` if unknown). `term` must be at least the current term (thesis §3.3).
     pub(super) fn become_follower(&mut self, term: Term, leader: Option<NodeId>, out: &mut Outbox<Self>) {
         let deposed = self.role == RaftRole::Leader && term > self.hard.term && leader.is_none();
-        // The target of a transfer needs time to win: its disk and those of its voters may be slow.
+        // Give the target of a leadership transfer time to win, because its disk and its voters' disks may be slow.
         let hands_over = self.transfer.is_some_and(|transfer| transfer.sent_timeout_now);
         if self.role == RaftRole::Leader {
             self.step_down(out);
@@ -572,8 +572,8 @@ impl Raft {
             }
             RaftMessage::Append { .. } => self.append(from, message, out),
             RaftMessage::Install { .. } => self.install(from, message, out),
-            // These answers tell a candidate or a leader that its term is over. Without the refused pre-vote, a
-            // restarted member with an old term might never learn of the later term (openraft#1796).
+            // These responses tell a candidate or a leader that its term is over. Refused pre-votes count too.
+            // Otherwise a restarted member with an old term might never learn of the later term (openraft#1796).
             RaftMessage::PreVote { term, granted: false }
             | RaftMessage::Vote { term, .. }
             | RaftMessage::HeartbeatResponse { term, .. }
@@ -581,14 +581,14 @@ impl Raft {
             {
                 self.become_follower(term, None, out);
             }
-            // A granted pre-vote carries the requested term, so a grant for any other term answers an earlier request.
+            // A granted pre-vote carries the requested term. A grant for any other term is stale, so ignore it.
             RaftMessage::PreVote { term, granted } if !granted || term == self.hard.term + 1 => {
                 self.count_pre_vote(from, granted, out);
             }
             RaftMessage::TimeoutNow { term, round } if term == self.hard.term => {
                 self.handle_timeout_now(from, round, out);
             }
-            // Accept a read index of any term: a quorum confirmed the sender as leader after the reads had begun.
+            // Accept a read index from any term, because a quorum confirmed the sender as leader after the reads began.
             RaftMessage::Read { token, index, .. } => self.forwarded_read_answered(token, index, out),
             // An answer from an earlier term says nothing about this term's log, even if this member led both terms.
             _ if self.role != RaftRole::Leader || message.term() != self.hard.term => {}
@@ -597,19 +597,19 @@ impl Raft {
         }
     }
 
-    /// Handles a peer's answer to a message of this leader.
+    /// Handles a peer's response to a message that this member sent as leader.
     fn answered(&mut self, from: NodeId, answer: &RaftMessage, out: &mut Outbox<Self>) {
         let Some(at) = self.peer_at(from) else { return };
-        // An answer with another `joined` index was sent before the peer was removed and added again. It says nothing
-        // about the peer's log, because the peer may have restarted with an empty disk.
+        // If an answer's `joined` index differs, it was sent before the peer was removed and added again. It
+        // says nothing about the peer's log, because the peer may have restarted with an empty disk.
         let current = self.peers[at].joined;
         match *answer {
             RaftMessage::Appended { matched, joined, .. } if joined == current => {
                 self.peer_stored(at, matched, out);
             }
             RaftMessage::Rejected { previous, hint, joined, beat, .. } => {
-                // A member that rejects entries still follows, so its answer counts for check-quorum and for
-                // reads. It has granted no lease.
+                // A member that rejects entries still accepts this leader, so the rejection counts for
+                // check-quorum and helps to confirm reads. It does not grant a lease.
                 self.peer_heard(at, beat, false);
                 if joined == current {
                     self.peer_rejected(at, previous, hint);
@@ -669,12 +669,12 @@ impl Raft {
     }
 
     fn bootstrap(&mut self, id: RequestId, membership: Membership, out: &mut Outbox<Self>) {
-        // The log must be empty. Its base is 0, or a restored snapshot that all initial members have.
+        // The log must be empty. It starts at index 0, or after a restored snapshot that all initial members have.
         let base = self.log.base();
         let fresh = self.hard.term == base.term && self.log.last() == base && self.membership().is_empty();
         let is_valid =
             !membership.is_joint() && membership.weight_max() > 0 && membership.len() <= MEMBERS_MAX;
-        // A member that has seen a term or an entry belongs to a cluster, and would create a second one.
+        // If this member has seen a term or an entry, it is in a cluster already. Do not create a second one.
         if !fresh || !is_valid {
             return out.answer(id, Err(RaftError::Bootstrapped));
         }
@@ -707,15 +707,15 @@ impl Raft {
             self.answer_decided(out);
         }
         let commit = self.commit;
-        // A snapshot is no longer needed once appends have delivered all entries that it covers.
+        // Abandon an incoming snapshot once appends have delivered all the entries that it covers.
         self.give_up_installing(|arriving| arriving.last.index <= commit, out);
         self.ask_for_snapshot(out);
-        // Call `ask_for_snapshot` first: it records which entries the next checkpoint needs, so that they are not
-        // released here.
+        // This must come after `ask_for_snapshot`, which records the entries that the next checkpoint needs.
+        // Those entries must not be released.
         self.release_applied();
     }
 
-    /// Scales a limit of the log by the size of the last snapshot; see [`RaftSettings::snapshot_log_bytes`].
+    /// Scales a log size limit in proportion to the latest snapshot's size; see [`RaftSettings::snapshot_log_bytes`].
     pub(super) fn scaled(&self, limit: usize) -> usize {
         let length = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.length);
         let usual = self.settings.snapshot_log_bytes as u64;
@@ -725,9 +725,9 @@ impl Raft {
         usize::try_from(limit as u128 * u128::from(length) / u128::from(usual)).unwrap_or(usize::MAX)
     }
 
-    /// Returns the maximum size of the log in memory, in bytes. The limit grows with the snapshot size, but
-    /// only to half the maximum size of a write-ahead log record. This is because a single checkpoint record
-    /// must hold all entries that were appended while a snapshot was made.
+    /// Returns the maximum size of the log in memory, in bytes. The limit grows with the snapshot size, up to
+    /// half the maximum size of a write-ahead log record. The cap is needed because one checkpoint record
+    /// must hold all entries that were appended while a snapshot was being made.
     pub(super) fn log_bytes_max(&self) -> usize {
         let limit = self.settings.log_bytes_max;
         limit.max(self.scaled(limit).min(GIBIBYTE / 2))
@@ -755,7 +755,7 @@ impl Raft {
         let last = snapshot.id.last.index;
         self.older_snapshots.extend(self.snapshot.replace(snapshot));
         (self.snapshot_asked, self.snapshot_needed) = (None, false);
-        // The count may be above 0: the application kept applying entries while it wrote the snapshot.
+        // The count may be nonzero, because the application kept applying entries while it wrote the snapshot.
         self.delivered_bytes = self.log.entries(last + 1, self.last_applied, usize::MAX).bytes();
     }
 
@@ -771,7 +771,7 @@ impl Raft {
         let now = self.now;
         let mut next = Instant::NEVER;
         let why_late = self.timeout_error();
-        // Answers a request whose deadline has passed; returns whether to keep the request.
+        // Fails the request if its deadline has passed. Returns true if the request is still pending.
         let mut keep = |id: RequestId, deadline: Instant, error: &RaftError| {
             if deadline <= now {
                 out.push(Effect::Answer(id, Err(error.clone())));
@@ -812,7 +812,7 @@ impl Raft {
         RaftError::NotLeader { term: self.hard.term, leader: self.leader }
     }
 
-    /// Refuses proposals, changes and transfers unless this member leads and is not transferring leadership.
+    /// Allows a proposal, membership change or transfer only if this member is the leader and no transfer is under way.
     #[inline]
     pub(super) fn check_leadership(&self) -> Result<(), RaftError> {
         if self.role != RaftRole::Leader {

@@ -1,7 +1,7 @@
 //! The members of a cluster, and how the membership changes (thesis chapter 4).
 //!
-//! Every change goes through joint consensus (§4.3): an entry with both sets of voters takes effect as soon
-//! as it is in the log. Once that entry is committed, a second entry sets the new voters alone.
+//! Every change goes through joint consensus (§4.3). The first entry lists both the old and the new voters, and
+//! takes effect as soon as it is in the log. Once it is committed, a second entry lists only the new voters.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -11,8 +11,8 @@ use coterie_macros::Dataclass;
 use crate::base::id::NodeId;
 use crate::base::quorum::{VoteStatus, both, majority_vote, reached_by_majority};
 
-/// The priority of a voter as leader: a voter of greater weight waits less before it campaigns. A voter of
-/// weight 0 votes, but never campaigns.
+/// A voter's election priority. The higher the weight, the less time the voter waits before it campaigns. A
+/// voter with weight 0 can vote, but never campaigns.
 pub type Weight = u8;
 
 /// The default weight of a voter.
@@ -36,11 +36,11 @@ pub struct Membership {
 pub enum MembershipChange {
     /// Adds a member that gets the log and does not vote.
     AddLearner(#[python(name = "id")] NodeId),
-    /// Adds a voter, makes a learner a voter, or changes a voter's weight. If no quorum is possible without the new
-    /// members, they first receive the log as learners. If they do not catch up in time, the answer is
-    /// [`RaftError::Behind`](super::RaftError::Behind), and they stay learners.
+    /// Adds a voter, promotes a learner to voter, or changes a voter's weight. If no quorum is possible
+    /// without the new members, they first receive the log as learners. If they do not catch up in time, the
+    /// answer is [`RaftError::Behind`](super::RaftError::Behind), and they stay learners.
     AddVoter(#[python(name = "id")] NodeId, #[python(name = "weight")] Weight),
-    /// Makes a voter a learner.
+    /// Demotes a voter to a learner.
     Demote(#[python(name = "id")] NodeId),
     /// Removes a member.
     Remove(#[python(name = "id")] NodeId),
@@ -72,7 +72,7 @@ pub enum InvalidChange {
     TooMany(usize),
 }
 
-/// The maximum number of members, which also bounds the memberships in messages.
+/// The maximum number of members. The limit also applies to any membership that a message carries.
 pub const MEMBERS_MAX: usize = 1024;
 
 impl Membership {
@@ -81,7 +81,7 @@ impl Membership {
         Self::new(voters.into_iter().map(|id| (id, WEIGHT)), [])
     }
 
-    /// Creates a membership of these voters and learners. A learner that is also a voter is only a voter.
+    /// Creates a membership from these voters and learners. An id that is in both lists becomes a voter.
     pub fn new(
         voters: impl IntoIterator<Item = (NodeId, Weight)>,
         learners: impl IntoIterator<Item = NodeId>,
@@ -112,7 +112,7 @@ impl Membership {
         &self.voters
     }
 
-    /// The voters from before the change in progress; empty if there is none.
+    /// The previous voters, while a change is in progress. Empty otherwise.
     pub fn outgoing(&self) -> &[NodeId] {
         &self.outgoing
     }
@@ -142,13 +142,13 @@ impl Membership {
         self.each().collect()
     }
 
-    /// All voters, each once: the new voters, then the outgoing voters that are not among them.
+    /// All voters, without duplicates: first the new voters, then the remaining outgoing voters.
     pub fn each_voter(&self) -> impl Iterator<Item = NodeId> + '_ {
         let outgoing = self.outgoing.iter().copied().filter(|id| self.weight(*id).is_none());
         self.voters.iter().map(|(id, _)| *id).chain(outgoing)
     }
 
-    /// All members, each once: the voters, then the learners.
+    /// All members, without duplicates: first the voters, then the learners.
     pub fn each(&self) -> impl Iterator<Item = NodeId> + '_ {
         self.each_voter().chain(self.learners.iter().copied().filter(|id| !self.is_voter(*id)))
     }
@@ -240,7 +240,7 @@ impl Membership {
         if next == *self {
             return Err(InvalidChange::Nothing);
         }
-        // Even changes of learners or weights use a joint membership, so that all changes take the same path.
+        // Use a joint membership even if only learners or weights change, so that all changes take the same path.
         Ok(Self { outgoing: self.voters.iter().map(|(id, _)| *id).collect(), ..next })
     }
 

@@ -10,8 +10,8 @@ use super::{CommandBatch, Entries, Index, InvalidChange, Membership, MembershipC
 use crate::base::id::NodeId;
 use crate::base::time::Instant;
 
-/// The number of a leader's round of heartbeats. A read is confirmed once a quorum has answered a round that
-/// began after the read arrived (thesis §6.4). Rounds of one term never repeat.
+/// The sequence number of a leader's heartbeat round. A read is confirmed once a quorum has answered a round
+/// that began after the read arrived (thesis §6.4). Round numbers never repeat within a term.
 pub type Round = u64;
 
 /// The id of a group of reads that a follower forwards to the leader in one message. Tokens start at a random
@@ -27,16 +27,16 @@ pub type ReadToken = u64;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire, Dataclass)]
 #[python(module = "coterie.raft.messages", formerly = "Beat")]
 pub struct Heartbeat {
-    /// The leader's round of heartbeats to which this heartbeat belongs.
+    /// The round that this heartbeat belongs to.
     pub round: Round,
-    /// The time on the leader's clock when the heartbeat was sent. The response echoes it, and a lease counts
-    /// from it.
+    /// The time on the leader's clock when the heartbeat was sent. The response echoes this time, and a lease
+    /// is measured from it.
     pub sent: Instant,
 }
 
 /// A message from one member of a Raft group to another, or to itself.
 ///
-/// As text, each message has the one-line form that traces and the conversations in `tests/raft-scenarios` show.
+/// Each message prints as one line, in the format used in traces and in `tests/raft-scenarios`.
 ///
 /// ```pycon
 /// >>> from coterie.raft import Position, messages
@@ -72,9 +72,9 @@ pub enum RaftMessage {
         term: Term,
         /// The last entry of the candidate's log.
         last: Position,
-        /// Set only if the leader has told the candidate to take over (§3.10): the `term` and `round` of the leader's
-        /// [`RaftMessage::TimeoutNow`]. The receiver may then vote although it still hears from the leader. It may also
-        /// ignore the leases that it granted up to that heartbeat round.
+        /// Set only if the leader has told the candidate to take over (§3.10). Holds the `term` and `round`
+        /// of the leader's [`RaftMessage::TimeoutNow`]. The receiver may then vote even if it still hears
+        /// from the leader, and may ignore the leases that it granted up to that heartbeat round.
         transfer: Option<(Term, Round)>,
     },
     /// The answer to [`RaftMessage::RequestVote`]. A granted vote is sent once its record is durable.
@@ -86,19 +86,20 @@ pub enum RaftMessage {
         #[line(otherwise = "refused")]
         granted: bool,
     },
-    /// Replicates the entries that follow `previous`. Without entries, it shows that the leader is alive
-    /// (§3.5).
+    /// Replicates the entries that follow `previous`. An append with no entries shows that the leader is
+    /// alive (§3.5).
     #[tag(5)]
     Append {
         /// The leader's term.
         term: Term,
         /// The entry that precedes `entries` in the log.
         previous: Position,
-        /// The leader's commit index; 0 if the follower needs a snapshot first.
+        /// The leader's commit index. It is 0 in a bare heartbeat: an empty append with `previous` at index 0.
+        /// The leader sends a bare heartbeat if, for example, the follower needs a snapshot first.
         commit: Index,
-        /// The index up to which the leader knows that the follower has stored its log. Some heartbeats, which have
-        /// `previous` at index 0, send the greatest index that the follower has ever acknowledged to this leader
-        /// instead. A follower whose log ends before `matched` learns that its disk has lost entries.
+        /// The highest index that the leader knows the follower has stored. In a bare heartbeat, this is
+        /// instead the highest index that the follower has ever acknowledged to this leader. If the
+        /// follower's log ends before `matched`, the follower knows that its disk has lost entries.
         #[line(usual)]
         matched: Index,
         /// The index of the membership entry at which the leader began to track the follower. The follower echoes it.
@@ -129,8 +130,8 @@ pub enum RaftMessage {
         term: Term,
         /// The index of the append's `previous` entry.
         previous: Index,
-        /// The follower's last entry that may match the leader's log. Its later entries, up to `previous`, cannot
-        /// match, so the leader skips them when it retries.
+        /// The last entry in the follower's log that may match the leader's log. The entries after it, up to
+        /// `previous`, cannot match, so the leader skips them when it retries.
         hint: Position,
         /// A copy of the `joined` field of the leader's message. See [`RaftMessage::Append`].
         #[line(usual)]
@@ -138,18 +139,18 @@ pub enum RaftMessage {
         /// The heartbeat that the rejected append carried, if any.
         beat: Option<Heartbeat>,
     },
-    /// The answer to a heartbeat: the sender still follows the leader, or knows a later term.
+    /// The answer to a heartbeat. Either the sender still follows the leader, or it has seen a later term.
     #[tag(8)]
     #[python(formerly = "Heard")]
     HeartbeatResponse {
-        /// The leader's term; if the sender knows a later term, that term.
+        /// The leader's term, or a later term if the sender has seen one.
         term: Term,
         /// The heartbeat that this message answers.
         beat: Heartbeat,
-        /// Whether the sender also promises to vote for nobody until the lease has expired.
+        /// Whether the sender also promises not to vote until the lease has expired.
         lease: bool,
     },
-    /// Sends a chunk of a snapshot to a follower that needs entries which the log no longer holds (§5).
+    /// Sends a snapshot chunk to a follower that needs entries that are no longer in the leader's log (§5).
     #[tag(9)]
     Install {
         /// The leader's term.
@@ -191,7 +192,7 @@ pub enum RaftMessage {
     /// Asks the leader for a read index (§6.4). The follower serves its reads once it has applied that index.
     #[tag(12)]
     RequestRead {
-        /// The term in which the sender follows the leader.
+        /// The follower's current term.
         term: Term,
         /// The follower's token for these reads.
         #[line(hidden)]
@@ -284,7 +285,7 @@ pub enum RaftRecord {
     #[tag(2)]
     #[python(itself)]
     HardState(HardState),
-    /// Appends entries, which replace the log from the first entry's index on.
+    /// Appends entries. Any existing entries at or after the first new index are replaced.
     #[tag(3)]
     Append(
         /// The entries.
@@ -339,8 +340,8 @@ pub struct Checkpoint {
     pub entries: Entries,
 }
 
-/// The id of a snapshot: the last entry that it covers, and the member that made it (two members' snapshots
-/// of the same state may have different bytes).
+/// The id of a snapshot: the last entry that it covers, and the member that made it. The member is included
+/// because two members may encode the same state as different bytes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Wire, Dataclass)]
 #[python(module = "coterie.raft.log")]
 pub struct SnapshotId {
@@ -356,7 +357,7 @@ impl fmt::Debug for SnapshotId {
     }
 }
 
-/// The description of a snapshot, whose bytes the application keeps.
+/// A snapshot's metadata. The application stores the snapshot's bytes.
 #[derive(Clone, Debug, PartialEq, Hash, Wire, Dataclass)]
 #[python(module = "coterie.raft.log")]
 pub struct Snapshot {
@@ -376,7 +377,7 @@ pub enum RaftTimer {
     Election,
     /// Fires when a leader's next heartbeat is due.
     Heartbeat,
-    /// Fires when a leader checks whether a quorum has answered recently (check-quorum, §6.2).
+    /// Fires when it is time for a leader to check that a quorum has answered recently (check-quorum, §6.2).
     Quorum,
     /// Fires when a leadership transfer has taken too long.
     Transfer,
@@ -397,7 +398,7 @@ pub enum RaftRole {
     /// Has started a term and asks for votes.
     #[tag(3)]
     Candidate,
-    /// Leads the term.
+    /// Is the leader of the current term.
     #[tag(4)]
     Leader,
 }
@@ -412,7 +413,7 @@ pub enum RaftRole {
 #[derive(Clone, Debug, PartialEq, Hash, Dataclass, Line)]
 #[python(module = "coterie.raft.events", name = "Event")]
 pub enum RaftEvent {
-    /// The member has restarted: load this snapshot as the state. Later events deliver the entries after it.
+    /// The member has restarted: restore the state from this snapshot. Later events deliver the entries after it.
     Restore(
         /// The snapshot.
         #[python(name = "snapshot")]
@@ -467,7 +468,7 @@ pub enum RaftEvent {
         /// The bytes.
         data: Bytes,
     },
-    /// The incoming snapshot is complete: load it as the state, in place of everything applied so far.
+    /// The incoming snapshot is complete: restore the state from it, replacing everything applied so far.
     Install(
         /// The snapshot.
         #[python(name = "snapshot")]
@@ -507,9 +508,9 @@ pub enum RaftRequest {
         #[python(name = "membership")]
         Membership,
     ),
-    /// Replicate these commands. Only the leader accepts them, and answers once all are committed.
+    /// Replicate these commands. Only the leader accepts this request. It answers once all of them are committed.
     Propose {
-        /// The commands, one entry each.
+        /// The commands. Each one becomes a log entry.
         commands: CommandBatch,
         /// The time at which the caller gives up. The answer is then [`RaftError::Unknown`], or
         /// [`RaftError::TimedOut`] if the commands are not in the log yet.
@@ -518,8 +519,8 @@ pub enum RaftRequest {
     },
     /// Ask for the read index. Once the entry at that index is applied, a read sees every acknowledged write.
     Read {
-        /// Whether a leader that holds a valid lease may answer at once. Leases must be enabled in the whole
-        /// cluster. Otherwise the leader first checks, with a round of heartbeats, that it still leads.
+        /// If true, a leader with a valid lease may answer at once. This requires leases to be enabled on every member.
+        /// In all other cases, the leader first sends a round of heartbeats to confirm that it is still the leader.
         lease: bool,
         /// The time at which the caller gives up.
         #[python(default = "inf")]
@@ -543,7 +544,7 @@ pub enum RaftRequest {
     },
     /// Campaign now, as if the election timeout had expired.
     ///
-    /// The usual rules apply: the member asks for pre-votes first, and voters that hear from a leader refuse.
+    /// The usual rules apply. The member asks for pre-votes first, and a voter refuses if it still hears from a leader.
     Campaign,
     /// Report that the application has a durable snapshot of all entries through `last`.
     Snapshotted {
@@ -590,32 +591,32 @@ pub enum RaftAnswer {
         #[python(name = "last")]
         Position,
     ),
-    /// A read may be served once this entry is applied.
+    /// The read may be served once the entry at this index is applied.
     Read(
         /// The index of the entry.
         #[python(name = "index")]
         Index,
     ),
-    /// The change is committed; this entry holds the new membership.
+    /// The change is committed. The entry at this index holds the new membership.
     Changed(
         /// The index of the entry.
         #[python(name = "index")]
         Index,
     ),
-    /// Another member leads now.
+    /// Leadership has passed to another member.
     Transferred {
-        /// The member that leads now.
+        /// The new leader.
         leader: NodeId,
-        /// The term in which it leads.
+        /// The new leader's term.
         term: Term,
     },
 }
 
 /// The reason why a request to a Raft member failed.
 ///
-/// Except for [`RaftError::Unknown`], the request had no effect and never will.
+/// Every error except [`RaftError::Unknown`] means that the request had no effect and never will.
 ///
-/// Errors are values in an answer, not exceptions: a member raises nothing for a failed request.
+/// A member never raises an exception for a failed request. It returns the error as the answer.
 ///
 /// ```pycon
 /// >>> from coterie.raft import errors
@@ -633,7 +634,7 @@ pub enum RaftError {
         /// The leader of `term`, if known.
         leader: Option<NodeId>,
     },
-    /// A limit is reached. Try again later.
+    /// A limit has been reached. Try again later.
     #[error("overloaded: {limit}")]
     Overloaded {
         /// The setting whose limit was reached.

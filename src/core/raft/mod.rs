@@ -9,7 +9,7 @@
 //!
 //! The examples that start with `>>>` show the Python classes in `coterie.raft`, which are generated from these types.
 
-/// Whether this machine has the given bug planted. Always false without the feature `mutants`.
+/// Whether the given bug is injected into this state machine. Always false without the `mutants` feature.
 macro_rules! mutant {
     ($raft:expr, $name:ident) => {
         crate::base::protocol::planted!($raft.settings, super::RaftMutant::$name)

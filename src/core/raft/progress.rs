@@ -9,7 +9,7 @@ use crate::base::time::Instant;
 /// How the leader sends entries to a member.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ProgressState {
-    /// The leader does not know where the logs agree, and sends one append at a time until one is accepted.
+    /// The leader does not know how far the logs match, so it sends one append at a time until one is accepted.
     Probe {
         /// Whether an append is in flight.
         sent: bool,
@@ -49,16 +49,16 @@ pub(super) struct FollowerProgress {
     /// The index of the next entry to send.
     pub(super) next: Index,
     pub(super) stage: ProgressState,
-    /// The latest commit index that the member was sent.
+    /// The latest commit index sent to the member.
     pub(super) commit_sent: Index,
-    /// The unacknowledged appends: the last index and the size in bytes of each.
+    /// The last index and the byte size of each unacknowledged append.
     in_flight: VecDeque<(Index, usize)>,
     pub(super) in_flight_bytes: usize,
     /// Whether the member has answered since the leader's last quorum check.
     pub(super) active: bool,
     /// The latest round of heartbeats that the member has answered.
     pub(super) round: Round,
-    /// When the leader sent the latest heartbeat that the member answered with a lease.
+    /// The send time of the latest heartbeat for which the member granted a lease.
     pub(super) leased: Instant,
 }
 
@@ -118,7 +118,7 @@ impl FollowerProgress {
         self.matched = self.matched.max(matched);
         self.acknowledged = self.acknowledged.max(matched);
         match self.stage {
-            // Probing ends if the acknowledgement is new or reaches the probed entry. Otherwise it is a late duplicate.
+            // Stop probing if the acknowledgement is new or covers the probed entry. Any other is a late duplicate.
             ProgressState::Probe { .. } if has_advanced || matched + 1 >= self.next => self.replicate(),
             // Replication from the log resumes once the member has all entries that the snapshot covers,
             // whether they came by the snapshot or by appends.
@@ -133,8 +133,8 @@ impl FollowerProgress {
         self.next = self.matched + 1;
     }
 
-    /// Starts probing for the last entry at which the logs agree. The next append begins at `next`. If `paused` is
-    /// true, the probe counts as sent, so no entries are sent until the member answers or reconnects.
+    /// Starts probing to find the last entry at which the logs match. The next append begins at `next`. If `paused`
+    /// is true, the probe is treated as already sent, so no entries go out until the member answers or reconnects.
     pub(super) fn probe(&mut self, next: Index, paused: bool) {
         self.enter(ProgressState::Probe { sent: paused });
         // The logs are known to agree through `matched`, so there is no need to go back further.

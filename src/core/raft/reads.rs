@@ -1,8 +1,8 @@
 //! Linearizable reads that need no log entry (thesis §6.4).
 //!
-//! A leader records its commit index, and asks all members whether they still follow it. Answers from a quorum prove
-//! that it was still the leader after the read arrived. One *round* of heartbeats serves all reads that arrived before
-//! the round began. A follower asks its leader for the index, and serves the read itself.
+//! For each read, the leader records its commit index and asks all members whether they still follow it. If a
+//! quorum says yes, it was still the leader after the read arrived. One *round* of heartbeats confirms all reads
+//! that arrived before the round began. A follower asks the leader for the read index, then serves the read itself.
 
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -46,7 +46,7 @@ impl LeaderRead {
     }
 }
 
-/// Reads that a follower has forwarded to its leader, in groups.
+/// The groups of read requests that a follower has forwarded to its leader.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct FollowerReads {
     /// The token of the next group. The first token is random, so that an answer to a request from before a
@@ -73,8 +73,8 @@ impl FollowerReads {
         local.extend(self.groups.drain(..).flat_map(|group| group.reads));
     }
 
-    /// Marks each group that is still unanswered after `timeout`, so that it is forwarded again. The request
-    /// or its answer may have been lost.
+    /// Schedules a retry for each group that is still unanswered after `timeout`, because the request or its
+    /// answer may have been lost.
     #[inline]
     pub(super) fn forward_late(&mut self, now: Instant, timeout: Duration) {
         for group in &mut self.groups {
@@ -98,8 +98,8 @@ impl Raft {
         if self.waiting() >= self.settings.pending_max {
             return out.answer(id, Err(RaftError::Overloaded { limit: "pending_max" }));
         }
-        // Under a lease no other leader can exist (§6.4.1). The commit index covers all acknowledged writes
-        // only once an entry of this term is committed.
+        // While the lease lasts, no other leader can exist (§6.4.1). `readable_until` also checks that an
+        // entry of this term is committed. Until then, the commit index may not cover all acknowledged writes.
         if lease && self.readable_until().is_some() {
             return out.answer(id, Ok(RaftAnswer::Read(self.commit)));
         }
@@ -138,8 +138,8 @@ impl Raft {
 
     /// Begins a round for the reads that arrived since the last round began. Returns whether a round was begun.
     pub(super) fn begin_read_round(&mut self) -> bool {
-        // Begin no round during a leadership transfer. The voters would grant new leases in that round, and could then
-        // not vote for the transfer's target.
+        // Do not start a round during a leadership transfer. The voters would grant new leases in that round,
+        // which would stop them from voting for the transfer's target.
         let handing_over = self.transfer.is_some_and(|transfer| transfer.sent_timeout_now);
         if handing_over || self.reads.back().is_none_or(|read| read.round.is_some()) {
             return false;
@@ -150,13 +150,13 @@ impl Raft {
         for read in self.reads.iter_mut().rev().take_while(|read| read.round.is_none()) {
             read.round = Some(self.round);
         }
-        // Check for a quorum now. A sole voter is its own quorum, and no answer will arrive to trigger the check.
+        // Check for a quorum now. If this member is the only voter, no answer will arrive to trigger the check.
         self.confirm_reads();
         true
     }
 
-    /// Updates the latest round that a quorum has answered. Its reads are answered at the end of the batch of
-    /// inputs.
+    /// Updates `confirmed_round`, the latest round that a quorum has answered. The confirmed reads are
+    /// answered at the end of the batch of inputs.
     pub(super) fn confirm_reads(&mut self) {
         if self.reads.is_empty() {
             return;

@@ -9,9 +9,9 @@ use coterie_macros::Dataclass;
 pub struct RaftSettings {
     /// The cluster's id. A write-ahead log of another cluster is refused.
     pub cluster: u64,
-    /// The minimum time that a follower waits for its leader before it campaigns. The actual wait is random:
-    /// one to two timeouts, and up to one more for a voter of low weight. This is also the interval at which
-    /// a leader checks that a quorum has answered. Default 300 ms; at least twice `heartbeat_interval`.
+    /// The minimum time that a follower waits for its leader before it campaigns. The actual wait is random, between
+    /// one and two timeouts. A voter with a low weight waits up to one extra timeout. This is also the interval at
+    /// which a leader checks that a quorum has answered. Default 300 ms; must be at least twice `heartbeat_interval`.
     pub election_timeout: Duration,
     /// The time between two heartbeats of a leader. Default 50 ms.
     pub heartbeat_interval: Duration,
@@ -19,53 +19,53 @@ pub struct RaftSettings {
     pub pre_vote: bool,
     /// Whether a leader steps down if no quorum has answered for an election timeout (§6.2). Default true.
     pub check_quorum: bool,
-    /// The leases under which a leader serves reads locally. Default `None`: no leases are granted.
+    /// Settings for leases, which let a leader serve reads locally. Default `None`: no leases are granted.
     pub lease: Option<LeaderLease>,
     /// The maximum size of a command, in bytes. Default 1.5 MiB.
     pub entry_bytes_max: usize,
-    /// The maximum size of the entries in one message, in bytes; one entry always fits. Default 1 MiB.
+    /// The maximum size of the entries in one message, in bytes. A single entry may exceed it. Default 1 MiB.
     pub message_bytes_max: usize,
     /// The maximum number of unacknowledged appends to one follower. Default 256.
     pub in_flight_messages_max: usize,
-    /// The maximum size of the unacknowledged entries to one follower, in bytes. Default 16 MiB.
+    /// The maximum size of the unacknowledged entries sent to one follower, in bytes. Default 16 MiB.
     pub in_flight_bytes_max: usize,
     /// The maximum size of the uncommitted entries of a leader, in bytes; beyond it, proposals are refused.
     /// Default 64 MiB.
     pub uncommitted_bytes_max: usize,
     /// The maximum size of the log in memory, in bytes; beyond it, proposals are refused. Default 128 MiB, at
-    /// most 1 GiB. Applied entries are normally released earlier, but not while a snapshot is being made,
-    /// because the checkpoint that follows it contains the entries appended meanwhile.
+    /// most 1 GiB. Applied entries are normally released before the limit is reached. They are kept while a
+    /// snapshot is being made, because the next checkpoint must contain the entries appended in the meantime.
     pub log_bytes_max: usize,
     /// The application is asked for a snapshot after this many bytes of committed entries. Default 32 MiB. If
-    /// the last snapshot was larger than this limit, the limit grows to that size, so that writing the
-    /// snapshots of a large state costs about as much as writing its log. `snapshot_log_entries` and
-    /// `log_bytes_max` then grow by the same factor (`log_bytes_max` to at most 512 MiB).
+    /// the last snapshot was larger than this limit, the limit grows to the snapshot's size. This way,
+    /// writing snapshots of a large state costs about as much as writing the log. `snapshot_log_entries` and
+    /// `log_bytes_max` then grow by the same factor, but `log_bytes_max` stops growing at 512 MiB.
     pub snapshot_log_bytes: usize,
     /// The number of committed entries after which the application is asked for a snapshot, unless
     /// `snapshot_log_bytes` is reached first. Default 100,000.
     pub snapshot_log_entries: u64,
-    /// The number of entries before a snapshot's end that stay in the log, for followers that are slightly
-    /// behind. Default 1,024.
+    /// How many of the entries that a snapshot covers are kept in the log, so that slightly lagging followers
+    /// can catch up. Default 1,024.
     pub retained_entries: u64,
     /// The maximum size of a snapshot's chunk in one message, in bytes. Default 256 KiB.
     pub chunk_bytes: usize,
     /// The maximum number of pending proposals and reads. Default 65,536.
     pub pending_max: usize,
-    /// A planted bug, with which a test verifies that the checkers detect it.
+    /// A bug to inject, so that a test can verify that the checkers detect it.
     #[cfg(feature = "mutants")]
     pub mutant: Option<RaftMutant>,
 }
 
-/// The settings of leases for reads. With its answer to a heartbeat, a follower promises to vote for nobody
-/// for `length`; a leader with the promises of a quorum serves reads locally.
+/// Settings for read leases. When a follower answers a heartbeat, it promises not to vote for the duration
+/// `length`. While a quorum has made this promise, the leader serves reads locally.
 #[derive(Clone, Copy, Debug, PartialEq, Dataclass)]
 #[python(module = "coterie.raft", name = "Lease")]
 pub struct LeaderLease {
     /// How long a leader may rely on a lease, counted from when it sent the heartbeat. Default 30 ms. Heartbeats should
     /// be sent three times per lease length.
     pub length: Duration,
-    /// The time by which a follower extends its promise, because its clock may run faster than the leader's.
-    /// Default 3 ms.
+    /// The extra time that a follower adds to its promise, because its clock may run faster than the
+    /// leader's. Default 3 ms.
     pub drift: Duration,
 }
 
@@ -151,7 +151,7 @@ impl RaftSettings {
     }
 }
 
-/// Returns the complaint about a setting as an error, unless the setting is valid.
+/// Returns an error that names `setting` and holds `complaint`, unless `is_valid` is true.
 pub(crate) fn require(
     is_valid: bool,
     setting: &'static str,
@@ -160,7 +160,7 @@ pub(crate) fn require(
     if is_valid { Ok(()) } else { Err(InvalidSetting { setting, complaint }) }
 }
 
-/// Planted bugs, each of a kind that a real Raft implementation has had. They are not built into the Python wheels.
+/// Bugs that tests can inject, modelled on bugs in real Raft implementations. Not built into the Python wheels.
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum RaftMutant {
@@ -170,11 +170,11 @@ pub enum RaftMutant {
     VoteBeforeItsRecord,
     /// A request for votes is sent before the candidate's vote for itself is durable.
     VoteRequestBeforeItsRecord,
-    /// An append without new entries is acknowledged before the disk holds them (yugabyte#32875).
+    /// A duplicate append is acknowledged before its entries have reached the disk (yugabyte#32875).
     DuplicateAppendAcknowledgedEarly,
-    /// Evidence that the leader is gone ends a follower's lease promise, although it should only end leader stickiness.
+    /// A follower that suspects its leader is gone drops its lease promise. It should only stop ignoring candidates.
     EvidenceEndsTheLease,
-    /// A lease counts from when the leader receives the answer, not from when it sent the heartbeat.
+    /// A lease is measured from when the leader receives the answer, not from when it sent the heartbeat.
     LeaseCountsFromTheAnswer,
     /// A restarted member votes at once, although it may have granted a lease before the restart.
     RestartForgetsTheLease,
@@ -196,13 +196,13 @@ pub enum RaftMutant {
     /// A member grants a pre-vote, hears from the leader again, and then ignores the candidate's vote request. The
     /// candidate's new term has already deposed that leader, so the cluster has no leader for an election timeout.
     PreVoteIsForgotten,
-    /// A member postpones its campaign by the length of a whole election at every pre-vote request. A candidate that
-    /// receives no answers keeps asking, and so blocks all members whose disks seem slow.
+    /// Every pre-vote request makes a member postpone its campaign for as long as a whole election takes. A
+    /// candidate that receives no answers keeps asking, so members whose disks seem slow never get to campaign.
     EveryPreVoteCountsAsAnElection,
     /// When two members ask each other for pre-votes, neither yields.
     BothCandidatesGoOn,
-    /// A member that has lost entries votes as if it had never had them, although the leader has told it that
-    /// it acknowledged them.
+    /// A member that has lost entries votes as if it never had them. It ignores the leader's report that it
+    /// once acknowledged those entries.
     LostEntriesAreForgotten,
 }
 

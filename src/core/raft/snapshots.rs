@@ -1,8 +1,8 @@
 //! Snapshots (thesis chapter 5), which limit the size of the log. A follower that is too far behind is sent a
 //! snapshot, in chunks, instead of log entries.
 //!
-//! The application keeps the bytes of a snapshot; the Raft machine only refers to ranges of them. One chunk
-//! at a time is in flight to a follower, so that heartbeats never wait behind a snapshot. The follower
+//! The application stores a snapshot's bytes, and the Raft machine only refers to byte ranges. Only one chunk
+//! is in flight to a follower at a time, so that heartbeats never wait behind a snapshot. The follower
 //! reports how much it has stored, so that a transfer continues where it stopped, even after a restart.
 
 use std::sync::Arc;
@@ -27,7 +27,7 @@ pub(super) struct ArrivingSnapshot {
     joined: Index,
 }
 
-/// The number of heartbeats without an answer after which a chunk is sent again.
+/// A chunk is sent again if it is still unacknowledged after this many heartbeats.
 const CHUNK_BEATS: u32 = 2;
 
 impl Raft {
@@ -35,7 +35,7 @@ impl Raft {
     /// entries for slow followers.
     pub(super) fn snapshotted(&mut self, id: RequestId, last: Index, length: u64, out: &mut Outbox<Self>) {
         let newest = self.snapshot.as_ref().map_or(0, |snapshot| snapshot.id.last.index);
-        // Refuse an outdated snapshot: a newer one from the leader may have been installed while it was being made.
+        // Refuse an outdated snapshot. While the application was making it, a newer one may have come from the leader.
         let position = self.log.position(last).filter(|_| newest < last && last <= self.last_applied);
         let Some(position) = position else { return out.answer(id, Err(RaftError::Stale)) };
         // Store the membership as of `last`, not the effective membership, which may be uncommitted.
@@ -44,22 +44,22 @@ impl Raft {
         self.adopt_snapshot(Arc::new(snapshot));
         self.log.compact(self.retained(last));
         self.checkpoint(out);
-        // Must follow the checkpoint, so that the old snapshot is deleted only once that record is durable.
+        // Call this after `checkpoint`, so that the old snapshot is deleted only once the checkpoint is durable.
         self.discard_unused(out);
         out.answer(id, Ok(RaftAnswer::Done));
     }
 
-    /// Returns the index through which to compact the log after a snapshot through `last`.
+    /// Returns the last index to remove from the log, given a new snapshot that ends at `last`.
     ///
-    /// The newest entries stay, up to a number and a size, for followers that are slightly behind. If the log has room,
-    /// it also keeps the entries that follow an older snapshot which a follower is still receiving. Without those
-    /// entries, the follower would need a second snapshot right after the first.
+    /// The log keeps its newest entries for slightly lagging followers, within a count limit and a size
+    /// limit. A follower may also still be receiving an older snapshot. If there is room, the log keeps the
+    /// entries after that snapshot, or the follower would need a second snapshot right after the first.
     fn retained(&self, last: Index) -> Index {
         let settings = &self.settings;
         let entries = last.saturating_sub(settings.retained_entries);
         let bytes = settings.snapshot_log_bytes.min(settings.log_bytes_max / 4);
         let late = entries.max(self.log.within(last, bytes));
-        // No entries are retained for a follower that does not answer.
+        // Do not keep entries for an unresponsive follower.
         let in_transit = self.peers.iter().filter(|peer| peer.active).filter_map(FollowerProgress::receiving);
         let has_room = self.log.bytes() < self.log_bytes_max() / 2;
         let older = in_transit.map(|(snapshot, _)| snapshot.last.index).min().filter(|_| has_room);
@@ -68,9 +68,9 @@ impl Raft {
 
     /// Releases applied entries from memory. The write-ahead log keeps them for a restart until the next checkpoint.
     ///
-    /// A follower that needs released entries must be sent a whole new snapshot, so two kinds of entries are retained:
-    /// the newest entries, up to a sixteenth of a snapshot's size, and the entries that a follower lacks, up to half of
-    /// the log's size limit.
+    /// A follower that needs released entries must be sent a whole new snapshot, so some entries are kept.
+    /// The newest entries are kept up to a sixteenth of a snapshot's size. Entries that a follower still
+    /// lacks are kept up to half of the log's size limit.
     pub(super) fn release_applied(&mut self) {
         let least = self.settings.snapshot_log_bytes / 4;
         if self.log.bytes() <= least.min(self.settings.log_bytes_max / 2) {
@@ -83,11 +83,11 @@ impl Raft {
         // The highest applied index that every peer has. Only a leader has `peers`; otherwise this is `applied`.
         let everywhere = self.peers.iter().map(has).fold(applied, Index::min);
         self.log.shrink(everywhere, newest);
-        // Release even entries that a follower lacks, or a dead follower would fill the log and block proposals.
+        // Release entries even if a follower lacks them. Otherwise a dead follower fills the log and blocks proposals.
         self.log.shrink(applied, self.log_bytes_max() / 2);
     }
 
-    /// Replaces all records of the write-ahead log by one checkpoint of the persistent state.
+    /// Replaces all records of the write-ahead log with one checkpoint of the persistent state.
     fn checkpoint(&self, out: &mut Outbox<Self>) {
         let base = self.log.base();
         let checkpoint = Checkpoint {
@@ -102,9 +102,9 @@ impl Raft {
         out.checkpoint(RaftRecord::Checkpoint(Box::new(checkpoint)));
     }
 
-    /// Lets the application delete older snapshots that no follower is receiving. The deletion waits until the
-    /// checkpoint that names a newer snapshot is durable, because a restart before then may need the old snapshot
-    /// (baidu/braft#461).
+    /// Tells the application to delete older snapshots that no follower is receiving. This happens only once
+    /// the checkpoint for a newer snapshot is durable, because a restart before then may need the old
+    /// snapshot (baidu/braft#461).
     pub(super) fn discard_unused(&mut self, out: &mut Outbox<Self>) {
         let is_in_use = |id| self.peers.iter().filter_map(FollowerProgress::receiving).any(|it| it.0 == id);
         let term = self.hard.term;
@@ -121,8 +121,8 @@ impl Raft {
     /// past the end of the latest snapshot, the peer waits for a new snapshot.
     pub(super) fn begin_snapshot(&mut self, at: usize, out: &mut Outbox<Self>) {
         let snapshot = self.snapshot.as_ref().map(|snapshot| snapshot.id);
-        // A snapshot that ends before the log's base would leave a gap, so it is not sent. The peer's state then stays
-        // unchanged, so the leader tries again later.
+        // Do not send a snapshot that ends before the log's base, because it would leave a gap. In that case
+        // the peer's state stays unchanged, and the leader tries again later.
         if let Some(snapshot) = snapshot.filter(|id| id.last.index >= self.log.base().index) {
             self.peers[at].enter(ProgressState::Snapshot { snapshot, offset: 0, waited: 0 });
             self.read_chunk(at, out);
@@ -139,20 +139,20 @@ impl Raft {
         }
     }
 
-    /// Counts a heartbeat during which a chunk went unanswered. After `CHUNK_BEATS` such heartbeats, sends the chunk
-    /// again, because it may be lost.
+    /// Called on each heartbeat while a chunk is unacknowledged. After `CHUNK_BEATS` heartbeats, sends the
+    /// chunk again, because it may have been lost.
     pub(super) fn snapshot_waits(&mut self, at: usize, out: &mut Outbox<Self>) {
         let peer = &mut self.peers[at];
         let ProgressState::Snapshot { waited, .. } = &mut peer.stage else { return };
         *waited += 1;
-        // No chunk is read for a peer that does not answer at all.
+        // Do not read a chunk for an unresponsive peer.
         if *waited >= CHUNK_BEATS && peer.active {
             *waited = 0;
             self.read_chunk(at, out);
         }
     }
 
-    /// Sends a follower the chunk of a snapshot that the application has read.
+    /// Sends a snapshot chunk to a follower, now that the application has read the chunk.
     pub(super) fn chunk_read(
         &mut self,
         id: RequestId,
@@ -187,8 +187,8 @@ impl Raft {
         self.peers[at].active = true;
         let length = self.known_snapshot(id).map_or(0, |snapshot| snapshot.length);
         let ProgressState::Snapshot { snapshot, offset, waited } = &mut self.peers[at].stage else { return };
-        // A duplicate answer must not trigger a second chunk, or two would be in flight from then on. A
-        // smaller offset is accepted, because only the follower knows what it has stored.
+        // Ignore a duplicate answer. If it triggered another chunk, two chunks would be in flight from then
+        // on. Accept a smaller offset, because only the follower knows what it has stored.
         if *snapshot != id || *offset == stored || stored > length {
             return;
         }
@@ -233,7 +233,7 @@ impl Raft {
         out: &mut Outbox<Self>,
     ) {
         if let Some(arriving) = self.installing.take_if(|arriving| is_obsolete(arriving.snapshot.id))
-            // The same id may belong to a snapshot that is installed or being sent, which must stay.
+            // Do not delete it if a snapshot with the same id is installed or is being sent.
             && self.known_snapshot(arriving.snapshot.id).is_none()
         {
             out.notify(RaftEvent::Discard(arriving.snapshot.id));
@@ -260,7 +260,7 @@ impl Raft {
         }
     }
 
-    /// Replaces the log by the complete snapshot.
+    /// Installs a fully received snapshot, which replaces the log.
     fn installed(&mut self, ArrivingSnapshot { snapshot, joined }: ArrivingSnapshot, out: &mut Outbox<Self>) {
         let last = snapshot.id.last;
         // While the last chunk was being stored, a leader with a lagging commit index may have appended entries up to

@@ -1,4 +1,4 @@
-//! Answers to clients, and replies to members that have forwarded requests.
+//! Sends answers to clients, and replies to the members that forwarded requests.
 
 use std::collections::BTreeMap;
 
@@ -23,17 +23,17 @@ pub(super) enum CommandSource {
     Gone,
 }
 
-/// A caller that waits for a command's answer.
+/// A caller that is waiting for the answer to a command.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct CommandWaiter {
     pub(super) asker: CommandSource,
     pub(super) deadline: Instant,
     /// Whether applying the command twice has the same effect as applying it once.
     pub(super) repeatable: bool,
-    /// Whether an earlier attempt may have been applied. Then no error may claim that the command had no
-    /// effect.
+    /// Whether an earlier attempt may have been applied. If so, the caller must not get an error that says
+    /// the command had no effect.
     pub(super) uncertain: bool,
-    /// How often the command was retried.
+    /// How many times the command has been retried.
     pub(super) tries: u8,
 }
 
@@ -114,8 +114,8 @@ impl AnswerTracker {
     pub(super) fn send_replies(&mut self, bytes_max: usize, out: &mut Outbox<Replica>) {
         while let Some((to, mut replies)) = self.replies.pop_first() {
             while !replies.is_empty() {
-                // Results can be as large as commands, so a batch of them may exceed what one message may
-                // hold.
+                // Results can be as large as commands, so a batch of results may be too large for a single
+                // message.
                 let later = replies.split_off(fitting(&replies, bytes_max));
                 out.send(to, ReplicaMessage::Forwarded(std::mem::replace(&mut replies, later)));
             }

@@ -1,13 +1,13 @@
-//! The requests of clients to a member and the answers, with their wire format.
+//! Client requests, a member's answers to them, and the wire format of both.
 //!
 //! ```text
 //!   client ── [RequestEnvelope, …] ──► member     one frame holds as many as are ready
 //!          ◄─ [AnswerEnvelope, …] ────            in whatever order they become ready
 //! ```
 //!
-//! Each request has an id that is unique on its connection. A client's time limit is a duration, not an
-//! instant, because clocks are not compared. Any member accepts any request, except for membership changes
-//! and leadership transfers: only the leader accepts those, and other members name the leader.
+//! Each request has an id that is unique on its connection. A client's time limit is a duration, not an instant,
+//! because client and member clocks are never compared. Any member accepts any request, except for membership
+//! changes and leadership transfers. Only the leader accepts those; other members reply with the leader's id.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -23,16 +23,16 @@ use crate::base::wire::{Decode, Encode, Malformed, WireReader};
 use crate::raft::{self, Index, RaftRole, Term, Weight};
 use crate::state::LeaseId;
 
-/// The frame kind for a count followed by that many [`RequestEnvelope`]s.
+/// The kind of frame that carries requests: a count, followed by that many [`RequestEnvelope`]s.
 pub const ASKS: u8 = 32;
 
-/// The frame kind for a count followed by that many [`AnswerEnvelope`]s.
+/// The kind of frame that carries replies: a count, followed by that many [`AnswerEnvelope`]s.
 pub const REPLIES: u8 = 33;
 
 /// A request on the wire.
 #[derive(Clone, Debug, PartialEq, Hash, Wire)]
 pub struct RequestEnvelope {
-    /// The client's id for the request, which the reply repeats. Never used again on the same connection.
+    /// The request id, chosen by the client and echoed in the reply. Never reused on the same connection.
     pub id: u64,
     /// How long the client waits, counted from when the member receives the request. [`Duration::MAX`] means
     /// no limit.
@@ -50,7 +50,7 @@ pub struct AnswerEnvelope {
     pub reply: MemberResult,
 }
 
-/// The answer or the error to a client's request.
+/// The outcome of a client's request: an answer or an error.
 pub type MemberResult = Result<MemberAnswer, ReplicaError>;
 
 /// A client's request to a member.
@@ -62,7 +62,7 @@ pub enum MemberRequest {
     /// Close a session ([`ReplicaRequest::CloseSession`]).
     #[tag(2)]
     CloseSession(SessionId),
-    /// Apply a command of the store ([`ReplicaRequest::Command`]).
+    /// Apply a command to the store ([`ReplicaRequest::Command`]).
     #[tag(3)]
     Command {
         /// The command's session stamp, which is needed to apply it exactly once.
@@ -118,8 +118,8 @@ pub enum MemberRequest {
     /// the request if the leader's software version supports that, and then answers with [`ReplicaError::Unknown`].
     #[tag(11)]
     Transfer(NodeId),
-    /// Watch keys from a revision on. Answered with [`MemberAnswer::Queried`] for each batch of events, until
-    /// a different answer or [`MemberRequest::Unwatch`] ends the watch. Needs frame version 2.
+    /// Watch keys, starting at a given revision. The member sends [`MemberAnswer::Queried`] for each batch of
+    /// events. Any other answer ends the watch, as does [`MemberRequest::Unwatch`]. Needs frame version 2.
     #[tag(12)]
     Watch {
         /// A `store::WatchQuery`.
@@ -129,25 +129,25 @@ pub enum MemberRequest {
     /// [`MemberAnswer::Done`], at once.
     #[tag(13)]
     Unwatch(u64),
-    /// Ask for the member's health report, and for its diagnostic log from this record number on. Answered at
+    /// Ask for the member's health report and its diagnostic log, starting at this record number. Answered at
     /// once with [`MemberAnswer::Report`]. Needs frame version 4.
     #[tag(14)]
     Report(u64),
-    /// As [`MemberRequest::Hold`], for a holder that has a second connection
-    /// ([`ReplicaRequest::HalfClosed`]). Only members that support witness connections understand this
-    /// request.
+    /// Like [`MemberRequest::Hold`], but for a holder that also has a second connection, called a witness
+    /// connection (see [`ReplicaRequest::HalfClosed`]). Members that do not support witness connections do
+    /// not understand this request.
     #[tag(15)]
     HoldHalf {
         /// The lease that is held.
         lease: LeaseId,
         /// The attachment number, which identifies the holder's two connections.
         attachment: u64,
-        /// The member to which the second connection goes.
+        /// The member at the other end of the second connection.
         other: NodeId,
     },
 }
 
-/// A change of one member.
+/// A membership change that affects one member.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum MemberChange {
     /// Adds a learner, which receives the log and does not vote yet. Its id is obtained by connecting to its
@@ -159,15 +159,15 @@ pub enum MemberChange {
         /// The address at which the new member listens.
         address: String,
     },
-    /// Makes a learner a voter, or changes a voter's weight.
+    /// Promotes a learner to voter, or changes a voter's weight.
     #[tag(2)]
     Promote {
         /// The member to promote.
         id: NodeId,
-        /// The voter's priority as leader.
+        /// The voter's election priority.
         weight: Weight,
     },
-    /// Makes a voter a learner.
+    /// Demotes a voter to a learner.
     #[tag(3)]
     Demote(NodeId),
     /// Removes a member.
@@ -192,7 +192,7 @@ pub enum MemberAnswer {
         /// A `store::StoreAnswer`.
         result: Bytes,
     },
-    /// A `store::StoreAnswer` to a query or a watch.
+    /// The result of a query or a watch, as a `store::StoreAnswer`.
     #[tag(4)]
     Queried(Bytes),
     /// The lease is alive.
@@ -203,15 +203,15 @@ pub enum MemberAnswer {
         /// How much of that time is left, counted from when the request arrived.
         left: Duration,
     },
-    /// The change is committed; this entry holds the new membership.
+    /// The change is committed. The entry at this index holds the new membership.
     #[tag(6)]
     Changed(Index),
-    /// Another member leads now.
+    /// Leadership has passed to another member.
     #[tag(7)]
     Transferred {
-        /// The member that leads now.
+        /// The new leader.
         leader: NodeId,
-        /// The term in which it leads.
+        /// The new leader's term.
         term: Term,
     },
     /// The member's status.
@@ -232,7 +232,7 @@ pub enum MemberAnswer {
     Report(String),
 }
 
-/// The status of a member, as far as it knows.
+/// A member's own view of its status.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash, Wire)]
 pub struct MemberStatus {
     /// The cluster's id.
@@ -270,8 +270,8 @@ pub struct MemberInfo {
     pub vote: Option<Weight>,
 }
 
-/// The reason why a member did not carry out a request. Except for [`ReplicaError::Unknown`], the request had
-/// no effect and never will.
+/// The reason why a member did not carry out a request. Every error except [`ReplicaError::Unknown`] means
+/// that the request had no effect and never will.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, thiserror::Error, Wire)]
 pub enum ReplicaError {
     /// Only the leader accepts this request. Ask `leader`, if known.
@@ -283,7 +283,7 @@ pub enum ReplicaError {
         /// The leader of `term`, if known.
         leader: Option<NodeId>,
     },
-    /// A limit is reached. Try again later.
+    /// A limit has been reached. Try again later.
     #[error("overloaded: {limit}")]
     #[tag(2)]
     Overloaded {
@@ -304,7 +304,7 @@ pub enum ReplicaError {
     #[tag(4)]
     TimedOut,
     /// The session was closed, has expired, or never existed. This request had no effect, but an earlier
-    /// attempt of the same command may have had one.
+    /// attempt at the same command may have been applied.
     #[error("the session is closed or has expired")]
     #[tag(5)]
     SessionExpired,
@@ -328,7 +328,7 @@ pub enum ReplicaError {
     #[error("{0}")]
     #[tag(11)]
     Unauthorized(String),
-    /// The request may have taken effect, or may still do so. A command with a stamp may be sent again.
+    /// The request may have taken effect, or may still do so. A command with a session stamp is safe to resend.
     #[error("the outcome is unknown")]
     #[tag(10)]
     Unknown,
@@ -341,7 +341,7 @@ pub const LEASES_LIMIT: &str = "leases_max";
 /// The `limit` of [`ReplicaError::Overloaded`] when no member can accept another client.
 pub const CLIENTS_LIMIT: &str = "clients_max, or the members' limit of open files,";
 
-/// Returns whether an overload of this limit may end soon, so that the request is worth retrying.
+/// Returns whether a request that hit this limit is worth retrying, because the overload may end soon.
 pub fn is_transient(limit: &str) -> bool {
     ![WATCHES_LIMIT, LEASES_LIMIT, CLIENTS_LIMIT].contains(&limit)
 }
@@ -351,8 +351,8 @@ pub fn is_transient(limit: &str) -> bool {
 pub const MEMBERS_REQUEST_ID: u64 = 0;
 
 impl MemberRequest {
-    /// Converts a client's request to the replica's. Returns `Err(self)` for requests that the replica's
-    /// driver handles itself.
+    /// Converts a client's request to a [`ReplicaRequest`]. Returns `Err(self)` for requests that the
+    /// replica's driver handles itself.
     pub fn into_request(self, deadline: Instant) -> Result<ReplicaRequest, Self> {
         Ok(match self {
             Self::OpenSession => ReplicaRequest::OpenSession { deadline },
@@ -373,7 +373,7 @@ impl MemberRequest {
         })
     }
 
-    /// Whether the request changes nothing, whatever its outcome.
+    /// Whether the request is read-only, whatever its outcome.
     pub const fn only_reads(&self) -> bool {
         matches!(
             self,
@@ -389,25 +389,25 @@ impl MemberRequest {
 
     /// Whether sending the request twice has the same effect as sending it once.
     pub const fn is_repeatable(&self) -> bool {
-        // Only a stamp lets the members recognise a repeated command. A repeated change or transfer could
-        // undo what another client has done in between.
+        // The members can detect a duplicate command only by its session stamp. A repeated membership change
+        // or leadership transfer could undo what another client has done in between.
         !matches!(self, Self::Command { stamp: None, .. } | Self::Change(_) | Self::Transfer(_))
     }
 }
 
-/// The Raft error for which a request was refused. It is sent over the wire as text. Simulations skip that
-/// encoding, so in a simulation Python code sees the original error class.
+/// The Raft error that caused a request to be refused. It is sent over the wire as text. Simulations skip
+/// that encoding, so Python code that runs in a simulation sees the original error class.
 #[derive(Clone, PartialEq, Eq, Hash, thiserror::Error)]
 pub enum RefusalReason {
-    /// Raft's error, on the member itself.
+    /// The original Raft error, before it is sent over the wire.
     #[error(transparent)]
     Raft(raft::RaftError),
-    /// The text of Raft's error, as received.
+    /// The text of the Raft error, as received over the wire.
     #[error("{0}")]
     Words(String),
 }
 
-/// Shows the text, which is the same on both ends.
+/// Shows only the error's text, so that the output is the same on the member and on the client.
 impl fmt::Debug for RefusalReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         fmt::Debug::fmt(&self.to_string(), f)
@@ -423,7 +423,7 @@ impl From<String> for RefusalReason {
 impl From<raft::RaftAnswer> for MemberAnswer {
     fn from(answer: raft::RaftAnswer) -> Self {
         match answer {
-            // Only the replica makes proposals and reads, so no client ever gets these two answers.
+            // Only the replica sends proposals and reads to Raft, so no client gets `Committed` or `Read`.
             raft::RaftAnswer::Done | raft::RaftAnswer::Committed(_) | raft::RaftAnswer::Read(_) => Self::Done,
             raft::RaftAnswer::Changed(index) => Self::Changed(index),
             raft::RaftAnswer::Transferred { leader, term } => Self::Transferred { leader, term },
