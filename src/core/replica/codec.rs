@@ -8,7 +8,7 @@ use crate::state::{LeaseId, Revision};
 pub enum LogCommand<'a> {
     /// A command without a session, applied at most once.
     Plain(&'a [u8]),
-    /// A command of a session, applied exactly once.
+    /// A command sent in a session, applied exactly once.
     Stamped(SessionStamp, &'a [u8]),
     /// Opens a session.
     Open,
@@ -18,8 +18,8 @@ pub enum LogCommand<'a> {
     Expire {
         /// The lease to end.
         lease: LeaseId,
-        /// The attachment (the holder's connection) that has ended. If the lease has a later attachment, the entry has
-        /// no effect.
+        /// The attachment (the holder's connection) that has ended. If the lease has been attached again
+        /// since then, this entry has no effect.
         attachment: u64,
     },
     /// Drops the history before this revision. Proposed by the leader, when that history is old.
@@ -29,7 +29,7 @@ pub enum LogCommand<'a> {
         /// The version of the semantics.
         semantics: u16,
     },
-    /// Sets the quota, in bytes. Proposed by the leader, when all members support
+    /// Sets the quota, in bytes. The leader proposes this only if all members support semantics version
     /// [`LOGGED_QUOTA_FROM`](crate::state::LOGGED_QUOTA_FROM).
     Quota(u64),
 }
@@ -45,7 +45,7 @@ const COMPACT: u8 = 5;
 const UPGRADE: u8 = 6;
 const QUOTA: u8 = 7;
 
-/// The maximum size of an entry without the state machine's command, in bytes: version, kind, and stamp.
+/// The maximum size of an entry's header (version, kind and stamp), in bytes. Excludes the command itself.
 pub const HEADER_BYTES: usize = 2 + 3 * 8;
 
 impl<'a> LogCommand<'a> {

@@ -44,7 +44,7 @@ pub struct Replica {
     proposals: Proposals,
     /// Committed commands that were handed to the application, in the order of the log.
     committed: VecDeque<(Index, CommandWaiter)>,
-    /// Applied commands whose result will come from a later entry, keyed by the log index of the command.
+    /// Callers of applied commands whose result will come from a later entry. The key is the command's log index.
     parked: BTreeMap<Index, Vec<CommandWaiter>>,
     /// Whether a snapshot was just installed. It may cover the entries that produced the results of parked commands.
     results_missed: bool,
@@ -56,7 +56,7 @@ pub struct Replica {
 
     forwards: Forwards,
     forwarded: ForwardDedup,
-    /// The leader of a term, as reported by another member that refused a request.
+    /// The leader that another member named when it refused a request.
     hint: Option<Leader>,
     /// Whether queued commands were refused. If so, they wait until the leadership changes or the retry timer fires.
     blocked: bool,
@@ -71,13 +71,13 @@ pub struct Replica {
     history_at: Option<Instant>,
     halted: Option<&'static str>,
     malformed_count: u64,
-    /// A reused buffer for encoding entries; empty between two calls.
+    /// A reusable buffer for encoding entries. Always empty between calls to the replica.
     scratch: Vec<u8>,
 }
 
 type RaftResult = Result<RaftAnswer, RaftError>;
 
-/// The effects of the inner Raft machine; empty between two calls.
+/// The effects of the inner Raft machine. Always empty between calls to the replica.
 #[derive(Debug, Default)]
 struct RaftOutbox(Outbox<Raft>);
 
@@ -94,7 +94,7 @@ impl PartialEq for RaftOutbox {
     }
 }
 
-/// Where gathered commands go next.
+/// Where queued commands go next.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum CommandRoute {
     Propose,
@@ -111,7 +111,7 @@ const DEADLINE_GRID: u64 = 1_000_000;
 const BACKOFF_MAX: u8 = 6;
 
 impl Replica {
-    /// Creates member `id`, which is yet to be started.
+    /// Creates member `id` without starting it.
     pub fn new(id: NodeId, settings: ReplicaSettings) -> Result<Self, InvalidSetting> {
         settings.check()?;
         Ok(Self { raft: Raft::new(id, settings.raft.clone())?, settings, ..Self::default() })
@@ -137,7 +137,7 @@ impl Replica {
         self.answers.pending
     }
 
-    /// Returns the request id of a query that was handed to the application, if its caller still waits.
+    /// Returns the request id of a query that was handed to the application, if the caller is still waiting.
     pub fn request_of(&self, token: RequestToken) -> Option<RequestId> {
         self.queries.request_of(token)
     }
@@ -164,7 +164,7 @@ impl Replica {
         self.leases.attachment(lease) == Some(attachment)
     }
 
-    /// Whether the lease has ended or has a later attachment, according to the entries that this member has applied.
+    /// Whether the lease has ended or was attached again after `attachment`, judging by this member's applied entries.
     pub fn is_outdated(&self, lease: LeaseId, attachment: u64) -> bool {
         self.leases.is_outdated(lease, attachment)
     }
@@ -193,7 +193,7 @@ impl Protocol for Replica {
         self.ages.retention = self.settings.history;
         self.leases.grace = self.settings.grace;
         self.raft.start(now, random.split(), records, &mut self.inner.0);
-        // This must follow `Raft::start`, which loads the stored term.
+        // This must run after `Raft::start`, which loads the stored term.
         self.forwarded = ForwardDedup::after(self.raft.term());
         self.relay(out);
     }
@@ -244,7 +244,7 @@ impl Protocol for Replica {
             ReplicaTimer::Retry if fires(&mut self.retry_at) => self.retry(now),
             ReplicaTimer::Lease if fires(&mut self.lease_at) => self.end_leases(now),
             ReplicaTimer::History if fires(&mut self.history_at) => self.forget_history(now),
-            // The alarm is early or out of date, and changes nothing.
+            // The timer fired early or is out of date, so ignore it.
             ReplicaTimer::Deadline | ReplicaTimer::Retry | ReplicaTimer::Lease | ReplicaTimer::History => {}
         }
     }
@@ -254,7 +254,7 @@ impl Protocol for Replica {
             return out.answer(id, Err(ReplicaError::Stopped(why.into())));
         }
         match request {
-            // These requests are answered individually, most of them later.
+            // Each of these requests gets its own answer, usually later.
             ReplicaRequest::Command { session, command, deadline } => {
                 let command =
                     session.map_or(LogCommand::Plain(&command), |stamp| LogCommand::Stamped(stamp, &command));
@@ -295,7 +295,7 @@ impl Protocol for Replica {
                 out.answer(asker, Ok(MemberAnswer::Queried(result)));
             }
             ReplicaRequest::Held { token } => {
-                // The caller has given up, so the application need not keep the query.
+                // If the caller has given up, tell the application to drop the query.
                 if !self.queries.hold(token) {
                     out.notify(ReplicaEvent::Forget(token));
                 }
@@ -311,7 +311,7 @@ impl Protocol for Replica {
                 self.update_leadership(now);
                 self.leases.note(now, anew, leases);
                 self.ages.note(now, revision);
-                // Decide the lease requests that were waiting for the outcome of a proposed expiry.
+                // Recheck the lease requests that were waiting to see whether a proposed expiry takes effect.
                 let undecided = std::mem::take(&mut self.renewals.undecided);
                 self.decide_leases(undecided, out);
             }
@@ -392,7 +392,7 @@ impl Promises for Replica {
     }
 }
 
-/// Clients' requests.
+/// Handling of client requests.
 impl Replica {
     #[inline]
     fn take_command(
@@ -452,7 +452,7 @@ impl Replica {
 
     /// Passes a request on to the inner Raft machine.
     fn pass(&mut self, now: Instant, id: RequestId, request: RaftRequest, out: &mut Outbox<Self>) {
-        // Only the replica may propose. Other proposals would shift the log indexes at which it expects its commands.
+        // Only the replica may propose. It predicts its commands' log indexes, which other proposals would shift.
         if matches!(request, RaftRequest::Propose { .. } | RaftRequest::Read { .. }) {
             return out.answer(id, Err(ReplicaError::Malformed));
         }
@@ -504,7 +504,7 @@ impl Replica {
             return;
         }
         let route = self.route();
-        // In the usual case, a leader has only clients' commands and need not scan them.
+        // Skip the scan in the usual case, where this member is the leader and all queued commands come from clients.
         if self.answers.own > 0 || route != CommandRoute::Propose {
             self.refuse_unroutable(route, out);
         }
@@ -526,12 +526,12 @@ impl Replica {
         ReplicaError::NotLeader { term: self.raft.term(), leader: self.raft.leader() }
     }
 
-    /// Returns the current term if this member leads it.
+    /// Returns the current term if this member is the leader.
     fn led_term(&self) -> Option<Term> {
         (self.raft.role() == RaftRole::Leader).then(|| self.raft.term())
     }
 
-    /// Removes the queued commands that must not take this route.
+    /// Refuses the queued commands that must not be sent by `route`.
     fn refuse_unroutable(&mut self, route: CommandRoute, out: &mut Outbox<Self>) {
         let (led_term, not_leader) = (self.led_term(), self.not_leader());
         for waiter in &mut self.gathered.waiters {
@@ -539,7 +539,7 @@ impl Replica {
                 // This member created the command in an earlier term, when a lease or history timer expired. A new
                 // leader restarts those timers, so the command is out of date.
                 CommandSource::Own(term) if Some(term) != led_term => ReplicaError::Unknown,
-                // The peer looks for the leader itself, so that no command is forwarded more than once.
+                // Let the peer find the new leader, so that no command is forwarded more than once.
                 CommandSource::Peer(..) if route != CommandRoute::Propose => not_leader.clone(),
                 _ => continue,
             };
@@ -558,8 +558,8 @@ impl Replica {
         self.gathered.push(&entry, CommandWaiter::new(asker, Instant::NEVER, false));
     }
 
-    /// If this member leads, proposes its quota. Also proposes the switch to later semantics once all members support
-    /// them.
+    /// Proposes this member's quota if it is the leader. Also proposes an upgrade to newer semantics once all
+    /// members support them.
     fn propose_upgrade(&mut self, now: Instant) {
         if self.raft.role() != RaftRole::Leader || now < self.releases.again_at {
             return;
@@ -598,7 +598,7 @@ impl Replica {
     }
 
     fn proposal_refused(&mut self, id: RequestId, error: &RaftError, out: &mut Outbox<Self>) {
-        // After these errors the commands keep waiting, until the log decides their outcome or their deadline passes.
+        // After these errors, keep the commands pending until the log shows their outcome or their deadline passes.
         if matches!(error, RaftError::Overwritten | RaftError::Unknown) {
             return;
         }
@@ -639,8 +639,8 @@ impl Replica {
         // Only the leader's clock may end leases and compact history, so a peer cannot forward such entries.
         let of_clients = |entry| LogCommand::decode(entry).is_some_and(|command| command.is_of_clients());
         let sound = commands.iter().all(|entry| entry.len() <= limit && of_clients(entry));
-        // The sender believes that this member leads `term`, so `term` cannot be later than this member's own
-        // term.
+        // The sender believes that this member is the leader of `term`. A `term` that this member has not
+        // reached yet is therefore invalid.
         if !ordered || !sound || term > self.raft.term() {
             self.malformed_count += 1;
             return;
@@ -688,7 +688,7 @@ impl Replica {
             };
             let Some(mut waiter) = self.forwards.take(from, token) else { continue };
             if let Ok(EntryOutcome::Waiting { ticket }) = completion {
-                // The result comes with a later entry, and this member's own application will report it.
+                // A later entry will produce the result, and this member's application will report it.
                 self.parked.entry(ticket).or_default().push(waiter);
                 // The application may have produced the result before this reply arrived, so ask for the result.
                 if ticket <= self.applied {
@@ -715,8 +715,8 @@ impl Replica {
     }
 
     fn note_hint(&mut self, from: NodeId, term: Term, leader: Option<NodeId>) {
-        // A member that refuses a request may name itself as the leader. Accept that hint only if its term is
-        // later than this member's term.
+        // A member that refuses a request may name itself as the leader. Accept such a hint only if the
+        // hint's term is later than the local term.
         let leader = leader.filter(|leader| *leader != from || term > self.raft.term());
         self.hint = self.hint.max(leader.map(|id| Leader { term, id }));
     }
@@ -769,7 +769,7 @@ impl Replica {
             let Some(latest) = queries.iter().map(|query| query.deadline).max() else { continue };
             let id = self.next_request();
             self.queries.reads.asked.insert(id, queries);
-            // Raft finds the leader, and retries lost messages.
+            // Raft takes care of finding the leader and resending lost messages.
             self.ask_raft(now, id, RaftRequest::Read { lease, deadline: latest }, out);
         }
     }
@@ -804,15 +804,15 @@ impl Replica {
     }
 }
 
-/// The effects of the inner Raft machine.
+/// Handling of the inner Raft machine's effects.
 impl Replica {
-    /// Passes on the effects of the inner Raft machine, in order. The handlers must not make requests to
-    /// Raft, because the effects of those requests would break that order.
+    /// Relays the effects of the inner Raft machine, in order. The handlers called here must not make
+    /// requests to Raft, because the effects of those requests would break that order.
     fn relay(&mut self, out: &mut Outbox<Self>) {
         if self.inner.0.is_empty() {
             return;
         }
-        // The outbox is taken out because the handlers need all of `self`, and put back to keep its capacity.
+        // Move the outbox out of `self`, which the handlers borrow. It is put back afterwards to reuse its allocation.
         let mut inner = std::mem::take(&mut self.inner);
         for effect in inner.0.drain() {
             match effect {
@@ -923,8 +923,8 @@ impl Replica {
 
 /// Deadlines and halting.
 impl Replica {
-    /// Makes the deadline timer fire by `deadline`. The timer stays set even if the request is answered in time. When
-    /// it fires, `expire_deadlines` finds the next deadline.
+    /// Ensures that the deadline timer fires by `deadline`. The timer stays set even if the request is
+    /// answered in time. When the timer fires, `expire_deadlines` finds the next deadline.
     #[inline]
     fn arm_deadline(&mut self, deadline: Instant, out: &mut Outbox<Self>) {
         if deadline == Instant::NEVER {
@@ -952,8 +952,8 @@ impl Replica {
         self.arm_deadline(next, out);
     }
 
-    /// Answers the requests for which `is_over` returns true, given their origin and deadline. Queries, and commands
-    /// that have not left this member, fail with `error`. The outcome of other commands is unknown.
+    /// Ends each request for which `is_over(source, deadline)` returns true. Queries fail with `error`, and
+    /// so do commands that have not left this member. All other commands fail with `Unknown`.
     fn end_requests(
         &mut self,
         mut is_over: impl FnMut(CommandSource, Instant) -> bool,
@@ -966,8 +966,8 @@ impl Replica {
                 answers.answer_caller(waiter, Err(error.clone()), out);
             }
         };
-        // A queued command is not in any log yet, so it fails with `error`, unless an earlier attempt may have been
-        // applied. All other commands may still take effect.
+        // A queued command is not in any log yet, so it fails with `error`. It gets `Unknown` instead if an
+        // earlier attempt may have been applied. Commands outside the queue may still take effect.
         self.gathered.waiters.iter_mut().for_each(|waiter| end(waiter, error));
         self.gathered.drop_answered();
         let committed = self.committed.iter_mut().map(|(_, waiter)| waiter);
@@ -978,7 +978,7 @@ impl Replica {
             waiters.retain(|waiter| !waiter.is_gone());
             !waiters.is_empty()
         });
-        // Fails a query or a lease request if it is over. Returns whether to keep it.
+        // Fails a query or a lease request if `is_over` returns true for it. Returns whether to keep the request.
         let mut keep = |asker, deadline, error: &ReplicaError| {
             if !is_over(asker, deadline) {
                 return true;
@@ -991,7 +991,7 @@ impl Replica {
         };
         let forgotten = self.queries.retain(|id, deadline| keep(CommandSource::Client(id), deadline, error));
         self.renewals.retain(|renewal| {
-            // A renewal may have taken effect.
+            // A renewal may already have taken effect, so it fails with `Unknown`.
             keep(renewal.asker, renewal.deadline, if renewal.renew { &ReplicaError::Unknown } else { error })
         });
         for token in forgotten {
@@ -1002,7 +1002,7 @@ impl Replica {
     fn halt(&mut self, why: &'static str, out: &mut Outbox<Self>) {
         self.halted = Some(why);
         self.end_requests(|_, _| true, &ReplicaError::Stopped(why.into()), out);
-        // Raft is not called again, but a change or a transfer that it has begun may still succeed.
+        // Raft is not called again, but a membership change or leadership transfer in progress may still succeed.
         while let Some((_, asker)) = self.passed.pop_first() {
             out.answer(asker, Err(ReplicaError::Unknown));
         }
@@ -1010,7 +1010,7 @@ impl Replica {
     }
 }
 
-/// Sets a timer to fire at `at`, unless it fires by then already. `armed` holds the time for which the timer is set.
+/// Sets a timer to fire at `at`, unless it is already set to fire no later. `armed` holds its current firing time.
 #[inline]
 fn arm(armed: &mut Option<Instant>, timer: ReplicaTimer, at: Instant, out: &mut Outbox<Replica>) {
     if armed.is_none_or(|armed| at < armed) {

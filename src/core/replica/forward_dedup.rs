@@ -1,4 +1,4 @@
-//! Deduplicates forwarded commands, so that a leader accepts none twice.
+//! Deduplicates forwarded commands, so that a leader never accepts the same command twice.
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -7,9 +7,9 @@ use super::RequestToken;
 use crate::base::id::NodeId;
 use crate::raft::Term;
 
-/// The tokens of the forwarded commands seen in one term. They need not outlive the term or a restart: a
-/// forwarded command names the term whose leader may accept it, and a member never leads the same term twice,
-/// not even after a restart.
+/// The tokens of the forwarded commands seen in one term. They can be dropped when the term ends or the
+/// member restarts. That is safe because each forwarded command is addressed to the leader of one term, and a
+/// member never becomes leader twice in the same term, even after a restart.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct ForwardDedup {
     term: Term,
@@ -29,8 +29,8 @@ impl ForwardDedup {
         Self { term: term + 1, ranges: BTreeMap::new() }
     }
 
-    /// Records that the leader of `term` has received these `tokens` from a sender. Returns whether they are all new.
-    /// The `settled` tokens count as seen, because the sender no longer waits for them.
+    /// Records that the leader of `term` has received `tokens` from member `from`. Returns whether they are all new.
+    /// The `settled` tokens are marked as seen too, because the sender is no longer waiting for replies to them.
     pub(super) fn claim(&mut self, term: Term, from: NodeId, settled: Tokens, tokens: Tokens) -> bool {
         if term < self.term {
             return false;

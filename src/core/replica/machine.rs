@@ -1,4 +1,4 @@
-//! The application that a replica drives: wraps a user's state machine, and adds exactly-once commands and snapshots.
+//! The replica's application. It wraps a user's state machine, and adds snapshots and exactly-once commands.
 
 use bytes::Bytes;
 use xxhash_rust::xxh3::{Xxh3, xxh3_64};
@@ -41,26 +41,26 @@ pub trait StateMachine {
         0
     }
 
-    /// Ends a lease that has expired by the leader's clock, unless the lease has a different attachment by
-    /// now. Called for a log entry, like a command.
+    /// Ends a lease that has expired according to the leader's clock, unless its attachment is no longer
+    /// `attachment`. Like `apply`, this is called when a log entry is applied.
     fn expire(&mut self, _lease: LeaseId, _attachment: u64) {}
 
-    /// Drops the history before `revision`, which the leader has found old enough. Called for a log entry,
-    /// like a command.
+    /// Drops the history before `revision`. The leader has decided that this history is old enough. Like
+    /// `apply`, this is called when a log entry is applied.
     fn compact(&mut self, _revision: Revision) {}
 
-    /// Switches to this version of the command semantics. Called for a log entry, like a command, once all
-    /// members have reported support. Returns whether this build supports the version.
+    /// Switches to the given version of the command semantics, and returns whether this build supports it. Called
+    /// when an upgrade entry is applied. That entry is proposed only after all members have reported support.
     fn upgrade(&mut self, _semantics: u16) -> bool {
         true
     }
 
-    /// Returns the history that should be dropped for lack of space, if any.
+    /// Returns which part of the history should be dropped to free space, if any.
     fn crowded(&self) -> Option<HistoryExcess> {
         None
     }
 
-    /// Sets the maximum size of the state, in bytes. Called for a log entry, like a command.
+    /// Sets the maximum size of the state, in bytes. Like `apply`, this is called when a log entry is applied.
     fn set_quota(&mut self, _bytes: u64) {}
 
     /// Returns the version of the semantics in use; `None` if the machine has no versions.
@@ -86,7 +86,7 @@ pub trait StateMachine {
         Vec::new()
     }
 
-    /// Returns the changes of leases since the last call, in order.
+    /// Returns the lease changes since the last call, in order.
     fn take_lease_changes(&mut self) -> Vec<LeaseChange> {
         Vec::new()
     }
@@ -119,8 +119,8 @@ pub struct Machine<S> {
     damage: Option<&'static str>,
 }
 
-/// The machine reports its revision to the replica after this many new revisions. So the replica knows the age of
-/// the history only in steps of this size.
+/// The number of new revisions after which the machine reports its revision to the replica. The replica
+/// therefore tracks the age of the history only at this granularity.
 const NOTED_EVERY: Revision = 64;
 
 /// The offset at which the checksummed bytes begin: after the version.
@@ -286,7 +286,7 @@ impl<S: StateMachine> Machine<S> {
                 };
             }
             LogCommand::Stamped(stamp, command) => {
-                // Refuse another user's session: ids are easy to guess, and a session holds its owner's results.
+                // Reject the command if another user owns the session. Ids are guessable, and sessions hold results.
                 if !self.sessions.claim(stamp.session, self.state.sender(command)) {
                     return EntryOutcome::SessionExpired;
                 }
@@ -301,8 +301,8 @@ impl<S: StateMachine> Machine<S> {
             LogCommand::Expire { lease, attachment } => self.state.expire(lease, attachment),
             LogCommand::Compact(revision) => {
                 self.state.compact(revision);
-                // Forget the last report, so that any excess that remains after this compaction is reported
-                // again.
+                // Reset the last report. If the history is still too large after this compaction, the excess
+                // is then reported again.
                 self.excess = HistoryExcess::default();
             }
             LogCommand::Upgrade { semantics } => {
@@ -327,7 +327,7 @@ impl<S: StateMachine> Machine<S> {
         }
     }
 
-    /// Reports which of these commands no longer wait, with their results if a session has kept them.
+    /// Reports which of these commands are no longer waiting. Includes each result that a session still holds.
     fn recall(&self, tickets: Vec<Index>) -> Vec<ReplicaRequest> {
         let gone = tickets.into_iter().filter(|ticket| !self.state.is_waiting(*ticket));
         let woken: Vec<_> = gone.map(|ticket| (ticket, self.sessions.result_at(ticket))).collect();
@@ -354,8 +354,8 @@ impl<S: StateMachine> Machine<S> {
         Some(ReplicaRequest::Noted { anew, leases, revision })
     }
 
-    /// Reports the revision before which history should be dropped, if there is enough new history to drop or the
-    /// compaction has become urgent. Enough means at least half as many revisions as the compaction would keep.
+    /// Asks the replica to compact the history. The request is made only if the compaction has become urgent,
+    /// or if the number of revisions to drop has grown by at least half the number that would be kept.
     fn crowded(&mut self) -> Option<ReplicaRequest> {
         let (latest, excess, before) = (self.state.revision()?, self.state.crowded()?, self.excess);
         let has_become_urgent = before.awaited.is_some() && excess.awaited.is_none();
@@ -384,8 +384,8 @@ impl<S: StateMachine> Machine<S> {
         vec![ReplicaRequest::Raft(RaftRequest::Snapshotted { last: self.applied.index, length })]
     }
 
-    /// Returns a snapshot of everything applied: the version, the sessions, the state and a checksum. The checksum
-    /// keeps a damaged snapshot from being loaded.
+    /// Returns a snapshot as of the last applied entry. It holds the version, the sessions, the state and a
+    /// checksum. The checksum prevents a damaged snapshot from being loaded.
     pub fn to_snapshot(&self) -> Vec<u8> {
         let mut bytes = Vec::new();
         SNAPSHOT_LAYOUT.max(self.state.semantics().unwrap_or(0)).encode(&mut bytes);
@@ -445,13 +445,13 @@ impl<S: StateMachine> Machine<S> {
 
 /// A state machine whose snapshots are written in pieces, while it continues to apply entries.
 pub trait SnapshotPieces: StateMachine {
-    /// A version of the state that is kept unchanged until it is written.
+    /// A view of the state that stays unchanged until it has been written.
     type Pinned;
 
-    /// Returns the oldest version of the format that can express the state.
+    /// Returns the oldest format version that can represent the state.
     fn version_min(&self) -> u16;
 
-    /// Pins the current state, to be written in this format version.
+    /// Pins the current state so that it can be written in format `version`.
     fn pin(&mut self, version: u16) -> Self::Pinned;
 
     /// Appends the next piece, of about `bytes` bytes. Returns whether there is more.
@@ -464,9 +464,9 @@ pub trait SnapshotPieces: StateMachine {
     fn unpin(&mut self, pinned: Self::Pinned);
 }
 
-/// A snapshot that is written in pieces while further entries are applied, for drivers with a large store. It is
-/// restored in the same way as a snapshot that [`MakeSnapshot`](crate::raft::RaftEvent::MakeSnapshot) writes in one
-/// step.
+/// A snapshot that is written in pieces while the machine keeps applying entries. Meant for drivers with a
+/// large store. [`MakeSnapshot`](crate::raft::RaftEvent::MakeSnapshot) writes a snapshot in one step instead.
+/// Both kinds are restored in the same way.
 pub struct SnapshotWriting<S: SnapshotPieces> {
     id: SnapshotId,
     version: u16,

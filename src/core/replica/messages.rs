@@ -24,8 +24,8 @@ pub struct SessionStamp {
     pub session: SessionId,
     /// The command's sequence number in the session. A command keeps its number when it is sent again.
     pub sequence: u64,
-    /// The client has the answers to all commands with lower sequence numbers, so their results need not be
-    /// kept.
+    /// The client has received the answers to all commands whose sequence number is below this value. Their
+    /// results need not be kept.
     pub answered_below: u64,
 }
 
@@ -36,8 +36,8 @@ pub enum Consistency {
     /// it still leads (§6.4).
     #[tag(1)]
     Linearizable,
-    /// As [`Consistency::Linearizable`], but a lease may replace the answers of the quorum (§6.4.1). Correct
-    /// as long as clocks drift no more than the settings allow. Without a valid lease, the quorum is asked.
+    /// Like [`Consistency::Linearizable`], but a leader with a valid lease may skip asking the quorum (§6.4.1). This
+    /// is correct as long as clock drift stays within the configured limit. Without a valid lease, the leader asks.
     #[tag(2)]
     Lease,
     /// The query reads this member's applied state at once, however old that is.
@@ -45,14 +45,14 @@ pub enum Consistency {
     Stale,
 }
 
-/// A message between members of a replica.
+/// A message from one member to another.
 #[derive(Clone, Debug, PartialEq, Hash, Wire)]
 pub enum ReplicaMessage {
     /// A message of the inner Raft machine.
     #[tag(1)]
     Raft(raft::RaftMessage),
-    /// Forwards commands to the leader of `term`. That leader accepts each token once, however often the
-    /// message arrives; a member that does not lead `term` accepts none.
+    /// Forwards commands to the leader of `term`. That leader accepts each token only once, even if the
+    /// message is duplicated. No other member accepts the commands.
     #[tag(2)]
     Forward {
         /// The term in which the receiver is believed to lead.
@@ -61,7 +61,7 @@ pub enum ReplicaMessage {
         life: RequestToken,
         /// All tokens before this one are settled: the sender no longer waits for them.
         settled: RequestToken,
-        /// The token of the first command. The other commands have the following tokens.
+        /// The token of the first command. The remaining commands are numbered consecutively from it.
         first: RequestToken,
         /// How long the sender waits for an answer.
         timeout: Duration,
@@ -91,8 +91,8 @@ pub enum ReplicaMessage {
     /// the receiver. Only members that support such second (witness) connections understand this message.
     #[tag(7)]
     HalfClosed(Vec<(LeaseId, u64)>),
-    /// Asks the leader of `term` to transfer leadership. There is no answer: the sender sees who leads next.
-    /// Only members that support witness connections understand this message.
+    /// Asks the leader of `term` to transfer leadership. No reply is sent, because the sender will see who
+    /// becomes leader. Only members that support witness connections understand this message.
     #[tag(8)]
     Transfer {
         /// The term in which the receiver is believed to lead.
@@ -114,7 +114,7 @@ impl ReplicaMessage {
     }
 }
 
-/// The status of a lease, as answered by the leader.
+/// The status of a lease, as reported by the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum LeaseReply {
     /// The lease is alive.
@@ -128,10 +128,10 @@ pub enum LeaseReply {
     /// The lease has expired, or never existed.
     #[tag(2)]
     Over,
-    /// The member that was asked does not lead, or cannot confirm that it does.
+    /// The receiver is not the leader, or cannot confirm that it still is.
     #[tag(3)]
     Refused {
-        /// The term of that member.
+        /// The receiver's term.
         term: Term,
         /// The leader of the term, if known.
         leader: Option<NodeId>,
@@ -144,7 +144,7 @@ pub enum ForwardReply {
     /// The command was committed and applied.
     #[tag(1)]
     Applied(EntryOutcome),
-    /// The command had no effect and never will: the receiver does not lead the term, or lost the entry.
+    /// The command had no effect and never will. The receiver is not the leader of that term, or lost the entry.
     #[tag(2)]
     Refused {
         /// The receiver's term.
@@ -152,7 +152,7 @@ pub enum ForwardReply {
         /// The leader of the term, if known.
         leader: Option<NodeId>,
     },
-    /// The command had no effect, because a limit is reached.
+    /// The command had no effect, because a limit was reached.
     #[tag(3)]
     Overloaded,
     /// The command may have been applied.
@@ -166,7 +166,7 @@ pub enum EntryOutcome {
     /// The entry holds no command.
     #[tag(1)]
     Nothing,
-    /// The result of the state machine.
+    /// The state machine returned a result.
     #[tag(2)]
     Result {
         /// The index of the entry that applied the command; for a duplicate, that of the first attempt.
@@ -184,8 +184,8 @@ pub enum EntryOutcome {
     /// applied.
     #[tag(5)]
     SessionExpired,
-    /// The session, or all sessions together, hold as many unacknowledged results as allowed. The command was
-    /// not applied.
+    /// The command was not applied, because too many results are unacknowledged. Either this session's limit
+    /// or the shared limit of all sessions was reached.
     #[tag(6)]
     TooManyResults,
     /// The client has acknowledged the answer to this command already. The command was not applied again.
@@ -217,16 +217,16 @@ pub enum ReplicaTimer {
     History,
 }
 
-/// An event for the application, which must handle events in their order.
+/// An event for the application. Events must be handled in order.
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub enum ReplicaEvent {
-    /// An event of the inner Raft machine, other than committed entries, which come as
-    /// [`ReplicaEvent::Apply`]. After a snapshot was restored or installed, send [`ReplicaRequest::Applied`]
-    /// through its last entry.
+    /// An event of the inner Raft machine. Committed entries arrive as [`ReplicaEvent::Apply`] instead. After
+    /// restoring or installing a snapshot, send [`ReplicaRequest::Applied`] with `through` set to the index
+    /// of the snapshot's last entry.
     Raft(raft::RaftEvent),
     /// Apply these entries in order, then send [`ReplicaRequest::Applied`].
     Apply {
-        /// The entries, which follow the entries applied before without a gap.
+        /// The entries. They start right after the last applied entry.
         entries: Entries,
         /// Whether the outcomes are needed. If false, the application may leave them out.
         wanted: bool,
@@ -249,7 +249,7 @@ pub enum ReplicaEvent {
 /// A request to a member, from clients or from its application.
 #[derive(Clone, Debug, PartialEq, Hash)]
 pub enum ReplicaRequest {
-    /// A request to the inner Raft machine, other than proposals and reads, which only the replica makes.
+    /// A request to the inner Raft machine. Proposals and reads are not allowed, because only the replica makes them.
     Raft(raft::RaftRequest),
     /// Open a session. Any member accepts this request and finds the leader, as it does for `CloseSession` and
     /// `Command`.
@@ -293,9 +293,9 @@ pub enum ReplicaRequest {
         /// The time at which the caller gives up.
         deadline: Instant,
     },
-    /// The holder of a lease has closed its only connection, which went to this member, without releasing the
-    /// lease. Unless the lease is attached again within
-    /// [`ReplicaSettings::grace`](super::ReplicaSettings::grace), it ends.
+    /// The holder of a lease has disconnected from this member without releasing the lease, and has no other
+    /// connection. The lease ends unless the holder attaches to it again within
+    /// [`ReplicaSettings::grace`](super::ReplicaSettings::grace).
     Detached {
         /// The lease whose holder has disconnected.
         lease: LeaseId,
@@ -303,18 +303,18 @@ pub enum ReplicaRequest {
         /// report has no effect.
         attachment: u64,
     },
-    /// A holder has closed its connection to this member, but has a second one. Once that is closed, too, the
-    /// leases are [detached](ReplicaRequest::Detached).
+    /// A lease holder has closed its connection to this member, but still has a second connection. When that
+    /// one closes too, the leases are [detached](ReplicaRequest::Detached).
     HalfClosed {
-        /// The member to which the second connection goes.
+        /// The member at the other end of the second connection.
         other: NodeId,
         /// The leases with their attachments.
         leases: Vec<(LeaseId, u64)>,
     },
-    /// End the wait for the answers to these requests, as if their deadlines had passed. Membership changes
-    /// and leadership transfers continue.
+    /// Stop waiting for these requests, as if their deadlines had passed. This does not cancel membership
+    /// changes or leadership transfers.
     Abandon(Vec<RequestId>),
-    /// The application has applied all entries through `through`.
+    /// The application has applied all entries up to and including index `through`.
     Applied {
         /// The index of the last applied entry.
         through: Index,
@@ -369,11 +369,11 @@ pub enum ReplicaRequest {
     },
     /// The application's state or disk is damaged: this member must not vote or lead until it is repaired.
     Damaged(&'static str),
-    /// Reports the application's quota, at the start and after each change.
+    /// Reports the application's quota, at startup and after each change.
     Quota {
         /// The quota in effect, in bytes.
         present: u64,
-        /// The quota that this member sets while it leads, in bytes.
+        /// The quota that this member proposes when it is the leader, in bytes.
         wanted: u64,
     },
 }

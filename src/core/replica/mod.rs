@@ -27,7 +27,7 @@
 //! answered when it gets the lock. The client waits at the member to which it sent the command. That member
 //! learns the result from its own application, even if the leader changes in the meantime.
 
-/// Whether this replica has the given bug planted. Always false without the feature `mutants`.
+/// Whether the given bug is planted in this replica. Always false without the `mutants` feature.
 macro_rules! mutant {
     ($replica:expr, $name:ident) => {
         crate::base::protocol::planted!($replica.settings, crate::replica::ReplicaMutant::$name)

@@ -22,7 +22,7 @@ use crate::raft::{CommandBatch, CommandBatchBuilder, Index, Run, Term};
 const SLOW_BLOCK: Duration = Duration::from_millis(1_300);
 const BLOCK_BYTES: usize = 64 << 10;
 
-/// Commands that wait for the end of the batch of inputs, or for a leader.
+/// Commands that are queued until the current input batch ends, or until a leader is known.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct GatheredCommands {
     commands: CommandBatchBuilder,
@@ -110,9 +110,9 @@ pub(super) struct Proposal {
     pub(super) decided: usize,
 }
 
-/// The commands that this member proposed as leader and whose outcome is still unknown. A command's outcome is decided
-/// only when some entry is committed at its index. An entry that is overwritten in the local log may still be
-/// committed, and an entry that many members store may still be lost (redpanda#3003).
+/// The commands that this member proposed as leader and whose outcome is still unknown. The outcome is known
+/// only once an entry is committed at the command's index. Until then, an entry that was overwritten locally
+/// may still be committed, and an entry that is stored on many members may still be lost (redpanda#3003).
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Proposals {
     /// The proposals of the latest term in which this member led, in the order of the log.
@@ -123,7 +123,7 @@ pub(super) struct Proposals {
 
 impl Proposals {
     pub(super) fn push(&mut self, proposal: Proposal) {
-        // The log may have been truncated between two terms, so indexes rise only within one term.
+        // Indexes increase within a term, but not always across terms, because the log may have been truncated.
         if self.current.back().is_some_and(|last| last.term != proposal.term) {
             self.earlier.extend(self.current.drain(..));
         }
@@ -136,8 +136,8 @@ impl Proposals {
         self.current.remove(at).map(|proposal| proposal.parcel)
     }
 
-    /// Handles a committed run. Callers whose entries are in the run move to `committed`. A command goes back to
-    /// `gathered` if a different entry was committed at its index.
+    /// Handles a run of newly committed entries. If a command is in the run, its caller moves to `committed`.
+    /// If a different entry was committed at the command's index, the command goes back to `gathered`.
     #[inline]
     pub(super) fn decide(
         &mut self,
@@ -183,7 +183,7 @@ impl Proposals {
 }
 
 impl Proposal {
-    /// Returns the value of `decided` once the log is decided up to the index `through`.
+    /// Returns how many of the commands have a decided outcome once the log is committed up to index `through`.
     fn reach(&self, through: Index) -> usize {
         let reach = (through + 1).saturating_sub(self.first).min(self.parcel.waiters.len() as u64);
         (reach as usize).max(self.decided)
@@ -231,7 +231,7 @@ pub(super) struct ForwardedParcel {
     left: usize,
 }
 
-/// The forwarded commands without a reply, by the token of the first command of each parcel.
+/// The forwarded commands that have no reply yet. Each parcel is keyed by the token of its first command.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct Forwards {
     parcels: BTreeMap<RequestToken, ForwardedParcel>,
@@ -245,8 +245,8 @@ impl Forwards {
     pub(super) fn push(&mut self, now: Instant, to: Leader, parcel: CommandParcel) -> ReplicaMessage {
         let (life, first, left) = (self.tokens.start, self.tokens.end, parcel.waiters.len());
         self.tokens.end += left as u64;
-        // No caller waits for the tokens before `settled`. The leader uses this to close the gaps that lost messages
-        // leave in its `ForwardDedup`.
+        // No caller is waiting for a token below `settled`. The leader uses this bound to fill the gaps in
+        // its `ForwardDedup` table that were caused by lost messages.
         let settled = self.parcels.keys().next().copied().unwrap_or(first);
         // The clocks of members are not compared, so the latest deadline is sent as a duration.
         let timeout = parcel.waiters.iter().map(|waiter| waiter.deadline).max().unwrap_or(now).since(now);
@@ -284,8 +284,8 @@ impl Forwards {
         (token - first < forwarded.parcel.waiters.len() as u64).then_some(first)
     }
 
-    /// Takes back the commands that `from` has refused, with their callers. Returns the leaders and terms
-    /// to which those commands were addressed.
+    /// Requeues the commands that member `from` has refused, along with their callers. Returns the leaders
+    /// (id and term) that those commands were sent to.
     pub(super) fn take_refused(
         &mut self,
         from: NodeId,
@@ -311,15 +311,15 @@ impl Forwards {
         leaders
     }
 
-    /// Takes back the repeatable commands of the parcels for which `is_lost` is true: they may have been
-    /// applied, but are safe to send again.
+    /// Requeues the repeatable commands of each parcel for which `is_lost` returns true. These commands may
+    /// have been applied already, but are safe to send again.
     pub(super) fn take_repeatable(
         &mut self,
         gathered: &mut GatheredCommands,
         mut is_lost: impl FnMut(&ForwardedParcel) -> bool,
     ) {
         for forwarded in self.parcels.values_mut().filter(|forwarded| is_lost(forwarded)) {
-            // Other commands stay here until their reply or their deadline, because a retry could apply them twice.
+            // A retry could apply a non-repeatable command twice, so those stay here until their reply or deadline.
             for waiter in forwarded.parcel.waiters.iter_mut().filter(|waiter| waiter.repeatable) {
                 waiter.uncertain = true;
                 waiter.tries = waiter.tries.saturating_add(1);
@@ -329,7 +329,7 @@ impl Forwards {
         self.forget_settled();
     }
 
-    /// Drops the parcels for which no caller waits any longer. Call this after answering waiters inside the parcels.
+    /// Drops the parcels that no caller is waiting for. Call this after answering any of a parcel's callers in place.
     pub(super) fn forget_settled(&mut self) {
         self.parcels.retain(|_, forwarded| {
             forwarded.left = forwarded.parcel.waiters.iter().filter(|waiter| !waiter.is_gone()).count();
@@ -353,7 +353,7 @@ impl Forwards {
 }
 
 impl ForwardedParcel {
-    /// Moves the commands for which `wanted` is true back to `queue`. `wanted` gets a command's offset and its waiter.
+    /// Moves each command for which `wanted(offset, waiter)` returns true back to `queue`.
     fn take_where(&mut self, queue: &mut GatheredCommands, wanted: impl Fn(usize, &CommandWaiter) -> bool) {
         let commands = self.parcel.commands.iter().zip(&mut self.parcel.waiters);
         for (offset, (command, waiter)) in commands.enumerate() {

@@ -1,4 +1,4 @@
-//! Queries, from the client's request to the application's answer.
+//! Tracks each query from the client's request until the application answers it.
 
 use std::collections::BTreeMap;
 
@@ -27,8 +27,8 @@ struct HandedQuery {
     held: bool,
 }
 
-/// All unanswered queries. They wait for the end of the batch of inputs, for Raft, for the application to
-/// apply enough entries, or for its answer.
+/// All unanswered queries. A query may be waiting for the input batch to end, for Raft's read index, for the
+/// application to reach that index, or for the application's answer.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct PendingQueries {
     /// The queued queries, in two lists: those that need a quorum, and those for which a lease is enough.
@@ -70,8 +70,8 @@ impl PendingQueries {
         true
     }
 
-    /// Ends the wait for an answered query. Returns the client's request, or `None` if no caller waits or the
-    /// token is unknown.
+    /// Removes a query that the application has answered. Returns the client's request id, or `None` if the
+    /// caller has given up or the token is unknown.
     pub(super) fn answered(&mut self, token: RequestToken) -> Option<RequestId> {
         let handed = self.handed.remove(&token)?;
         self.held -= usize::from(handed.held);
@@ -83,15 +83,15 @@ impl PendingQueries {
         self.handed.get(&token).map(|handed| handed.id)
     }
 
-    /// Keeps only the queries for which `keep` returns true, given their id and deadline. Returns the tokens of the
-    /// removed queries that the application still holds.
+    /// Keeps only the queries for which `keep(id, deadline)` returns true. Returns the tokens of any removed
+    /// queries that the application still holds.
     pub(super) fn retain(&mut self, mut keep: impl FnMut(RequestId, Instant) -> bool) -> Vec<RequestToken> {
         for queries in &mut self.gathered {
             queries.retain(|query| keep(query.id, query.deadline));
         }
         self.reads.retain(|query| keep(query.id, query.deadline));
-        // Return only the deferred queries. If the application defers another removed query later, the replica sends
-        // `Forget` for that query then.
+        // Return only the queries that are already deferred. If the application defers one of the other
+        // removed queries later, the replica sends `Forget` for it at that point.
         let mut forgotten = Vec::new();
         self.handed.retain(|token, handed| {
             let waits = keep(handed.id, handed.deadline);
@@ -105,8 +105,8 @@ impl PendingQueries {
     }
 }
 
-/// Requests in the two steps of a linearizable read (thesis §6.4). They wait for Raft's read index, and then until the
-/// application has applied that index.
+/// Requests that are waiting on a linearizable read (thesis §6.4). Each request first waits for Raft's read
+/// index, and then for the application to apply the log up to that index.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct ReadBarrier<T> {
     /// The requests that wait for a read index, by the id of the request to Raft.

@@ -12,12 +12,12 @@ use crate::state::LOGGED_QUOTA_FROM;
 /// supports it.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(super) struct MemberReleases {
-    /// For each member, the newest semantics that it supports, as last reported since this member's start.
+    /// The newest semantics version that each member has reported since the local member started.
     pub(super) known: BTreeMap<NodeId, u16>,
     /// The semantics that this member's application uses; 0 if it has no versions, or has not reported them
     /// yet.
     pub(super) present: u16,
-    /// When the leader may next propose an upgrade or a quota. It repeats a proposal, because the entry may be lost.
+    /// The earliest time at which the leader may propose an upgrade or a quota again, in case the entry was lost.
     pub(super) again_at: Instant,
     /// The quota in effect, and the quota that this member proposes while it leads. `None` if there are no quotas.
     pub(super) quota: Option<(u64, u64)>,

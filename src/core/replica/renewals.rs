@@ -26,10 +26,10 @@ pub(super) struct Renewal {
     pub(super) lease: LeaseId,
     pub(super) renew: bool,
     pub(super) deadline: Instant,
-    /// When the leader began to handle the request. The remaining time in the answer counts from here.
+    /// When the leader began to handle the request. The reply measures the lease's remaining time from this instant.
     pub(super) came: Instant,
-    /// The lease's expiry time as of `came`. The answer ignores later extensions of the lease, because this member may
-    /// no longer have been the leader when it made them.
+    /// The lease's expiry time, as it stood at time `came`. The reply ignores later extensions of the lease,
+    /// because this member may no longer have been the leader when it made them.
     pub(super) due: Option<Instant>,
 }
 

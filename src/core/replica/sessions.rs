@@ -14,12 +14,12 @@ use crate::base::wire::{Decode, Encode, Malformed, VERSION, WireReader, write_co
 use crate::raft::Index;
 use crate::state::Deferrable;
 
-/// The limits of the session table. All members of a cluster must have the same limits, because they decide
-/// which commands are applied.
+/// The limits of the session table. They affect which commands are applied, so they must be the same on all
+/// members of a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SessionLimits {
-    /// The maximum number of sessions. Opening one more expires the session that was used least recently in
-    /// log order. Default 4,096; at least 1.
+    /// The maximum number of sessions. If one more is opened, the least recently used session (by log order)
+    /// expires. Default 4,096; at least 1.
     pub sessions_max: usize,
     /// The maximum number of unacknowledged results of one session; beyond it, its commands are refused.
     /// Default 8,192.
@@ -93,7 +93,7 @@ impl SessionTable {
 
     /// Opens the session that the entry at `index` asks for.
     pub fn open(&mut self, index: Index) -> EntryOutcome {
-        // Any session may expire here: `index` is the id of the new session, which is not in the table yet.
+        // No existing session is spared: `index` is the id of the new session, which is not in the table yet.
         while self.open.len() >= self.limits.sessions_max.max(1) && self.expire_oldest_but(index) {}
         let session = ClientSession { last_used: index, queued_at: index, ..ClientSession::default() };
         self.open.insert(index, session);
@@ -161,8 +161,8 @@ impl SessionTable {
         Ok(())
     }
 
-    /// Keeps the result of the command at `index`, which [`SessionTable::admit`] has just accepted, or records that the
-    /// result is still to come. Returns the command's outcome.
+    /// Stores the result of the command at `index`, or records that the result is still to come. Call this
+    /// right after [`SessionTable::admit`] accepts the command. Returns the command's outcome.
     #[inline]
     pub fn keep(&mut self, index: Index, stamp: SessionStamp, result: Deferrable) -> EntryOutcome {
         let (index, result, outcome) = match result {
@@ -232,7 +232,7 @@ impl ClientSession {
     }
 
     fn insert(&mut self, kept: KeptOutcome) {
-        // Commands usually arrive in the order of their numbers, which saves the search.
+        // Commands usually arrive in sequence order, so the search can usually be skipped.
         let at = if self.results.back().is_none_or(|last| last.sequence < kept.sequence) {
             self.results.len()
         } else {
@@ -275,7 +275,7 @@ impl Encode for SessionTable {
 }
 
 impl SessionTable {
-    /// Appends the table in this format version.
+    /// Appends the table to `out`, encoded in format `version`.
     pub(super) fn encode_in(&self, version: u16, out: &mut Vec<u8>) {
         // The limits are part of the snapshot, because they decide which commands are applied.
         for limit in [self.limits.sessions_max, self.limits.results_max, self.limits.result_bytes_max] {

@@ -9,23 +9,23 @@ use crate::state::SEMANTICS;
 /// The settings of a replica.
 #[derive(Clone, Debug, PartialEq)]
 pub struct ReplicaSettings {
-    /// The settings of the inner Raft machine. Refused requests are sent again after a heartbeat interval.
-    /// Unanswered requests that may be sent twice are sent again after an election timeout, then after two,
-    /// four, and so on.
+    /// The settings of the inner Raft machine. They also determine the replica's retry delays. A refused
+    /// request is retried after a heartbeat interval. An unanswered request is retried only if that is safe:
+    /// first after one election timeout, then after two, four, and so on.
     pub raft: raft::RaftSettings,
     /// The maximum number of pending requests, including those of other members; beyond it, requests are
     /// refused. Deferred queries, such as watches, do not count. Default 65,536.
     pub pending_max: usize,
-    /// The maximum size of the commands that wait for a leader or for its reply, in bytes; beyond it,
-    /// commands are refused. Default 64 MiB.
+    /// The maximum total size, in bytes, of the commands that are waiting for a leader or for the leader's
+    /// reply. Beyond this limit, commands are refused. Default 64 MiB.
     pub pending_bytes_max: usize,
-    /// How long a lease survives once its holder seems to be gone, so that the holder can attach to it again.
-    /// A holder seems to be gone if it has closed all its connections without releasing the lease, or if it
-    /// ran in the process of a member that has died. The lease's TTL is always an upper bound, and is used if
-    /// this is `None`. Default 30 ms.
+    /// How long a lease survives once its holder seems to be gone. This gives the holder time to attach
+    /// again. A holder seems to be gone if it has closed all its connections without releasing the lease, or
+    /// if it ran in the process of a member that has died. The lease never outlives its TTL. With `None`,
+    /// only the TTL applies. Default 30 ms.
     pub grace: Option<Duration>,
-    /// The minimum time for which a revision of the store's history stays readable, unless a limit of the
-    /// store forces an earlier compaction. `None`: until a client compacts the history. Default 1 h.
+    /// The minimum time that a revision stays readable in the store's history. The store's limits may force
+    /// an earlier compaction. With `None`, revisions stay until a client compacts the history. Default 1 h.
     pub history: Option<Duration>,
     /// The newest version of the command [semantics](crate::state::SEMANTICS) that this member may use. Set
     /// it below the build's newest version to keep a downgrade to an earlier release possible. Default: the
@@ -36,7 +36,7 @@ pub struct ReplicaSettings {
     pub mutant: Option<ReplicaMutant>,
 }
 
-/// Bugs of a replica that a test may plant.
+/// Bugs that a test can plant in a replica.
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ReplicaMutant {
@@ -48,7 +48,7 @@ pub enum ReplicaMutant {
     NewLeaderGrantsNoTime,
     /// Leases never expire.
     NothingExpires,
-    /// New semantics of commands begin although a member does not support them.
+    /// The cluster switches to new command semantics although one member does not support them.
     UpgradeOfAMajority,
     /// A lease ends when one of its holder's two connections is closed.
     OneConnectionEndsALease,

@@ -6,9 +6,9 @@ use bytes::Bytes;
 
 use crate::raft::{Position, Snapshot, SnapshotId};
 
-/// Complete snapshots, and the chunks of incoming ones. The store acts as a disk on which every write is
-/// durable at once, as [`Snapshotted`](crate::raft::RaftRequest::Snapshotted) and
-/// [`Written`](crate::raft::RaftRequest::Written) require.
+/// Holds complete snapshots and the chunks of incoming ones. The store acts as a disk whose writes are
+/// immediately durable. [`Snapshotted`](crate::raft::RaftRequest::Snapshotted) and
+/// [`Written`](crate::raft::RaftRequest::Written) require that durability.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct SnapshotStore {
     finished: BTreeMap<SnapshotId, Bytes>,
@@ -27,8 +27,8 @@ impl SnapshotStore {
         self.finished.insert(id, bytes);
     }
 
-    /// Stores a chunk of a snapshot. Returns how many contiguous bytes are stored, counted from the start. A
-    /// chunk that leaves a gap, extends beyond the end or only repeats stored bytes adds nothing.
+    /// Stores a chunk of a snapshot. Returns how many contiguous bytes are stored, counted from the start.
+    /// The chunk is ignored if it would leave a gap, extends past the snapshot's end, or holds no new bytes.
     pub fn write(&mut self, snapshot: &Snapshot, offset: u64, data: &[u8]) -> u64 {
         if let Some(whole) = self.finished.get(&snapshot.id) {
             return whole.len() as u64;

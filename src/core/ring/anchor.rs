@@ -15,7 +15,7 @@ pub struct Anchor {
     nodes: Vec<RingNode>,
     /// The bucket of each node.
     buckets: Vec<u32>,
-    /// The position of the node in each bucket; meaningless for removed buckets.
+    /// For each bucket, the index of its node in `nodes`; meaningless for removed buckets.
     positions: Vec<u32>,
     /// `A[b]`: how many buckets remained in use when `b` was removed; 0 while it is in use.
     removed_at: Vec<u32>,
@@ -69,8 +69,8 @@ impl Anchor {
         let removed_at = vec![0; capacity];
         let mut ring =
             Self { nodes, buckets, positions, removed_at, successor, working, location, removed: Vec::new() };
-        // All buckets are in use now. Adding a bucket exactly undoes the latest removal, so replaying only the
-        // removals in `removed` restores the arrays.
+        // The ring starts with all buckets in use. Replaying the removals in `removed` is enough to restore
+        // the arrays, because every other removal was exactly undone when its bucket was added back.
         for &bucket in removed {
             ring.remove_bucket(bucket);
         }
@@ -81,7 +81,7 @@ impl Anchor {
         self.working.len() - self.removed.len()
     }
 
-    /// Returns the node in the bucket of a hash (the paper's GETBUCKET). At least one bucket must be in use.
+    /// Returns the node whose bucket `hash` maps to (the paper's GETBUCKET). At least one bucket must be in use.
     #[inline]
     fn find(&self, hash: u64) -> u32 {
         let mut bucket = scale(hash, self.removed_at.len() as u64) as u32;
@@ -93,8 +93,8 @@ impl Anchor {
             // Each removed bucket has its own hash function, seeded with its number.
             let word = mix(hash.wrapping_add((u64::from(bucket) + 1).wrapping_mul(GOLDEN)));
             let mut next = scale(word, u64::from(left)) as u32;
-            // `next` is an index into `W` (`working`) at the time when `bucket` was removed. Bucket number `next`
-            // held that index, unless it had been removed earlier. In that case, one of its successors did.
+            // Find the bucket that was at `W[next]` when `bucket` was removed. That is bucket `next` itself,
+            // unless it had been removed earlier. In that case, follow its chain of successors.
             while self.removed_at[next as usize] >= left {
                 next = self.successor[next as usize];
             }
@@ -168,7 +168,7 @@ impl Ring for Anchor {
         Ok(at as u32)
     }
 
-    /// Returns the arguments of [`Anchor::restore`].
+    /// Returns the `removed` and `buckets` arguments for [`Anchor::restore`].
     fn memory(&self) -> RingMemory {
         (self.removed.clone(), self.buckets.clone(), Vec::new())
     }

@@ -7,7 +7,7 @@ use std::iter;
 
 use super::{ConsistentHash, Ring, RingError, RingKey, RingMemory, RingNode, first_distinct, position};
 
-/// A ring that counts the keys on each node, and limits their number.
+/// A ring that counts and limits the number of keys on each node.
 #[derive(Clone, Debug)]
 pub struct BoundedLoad {
     ring: ConsistentHash,
@@ -137,7 +137,7 @@ impl Ring for BoundedLoad {
         first_distinct(with_room.chain(all), self.nodes().len(), count)
     }
 
-    /// Returns the shares of the underlying circle, which hold while no node is full.
+    /// Returns the shares of the underlying ring. They are accurate as long as no node is full.
     fn shares(&self) -> Vec<f64> {
         self.ring.shares()
     }
@@ -149,7 +149,7 @@ impl Ring for BoundedLoad {
         Ok(())
     }
 
-    /// Removes a node and its load. The caller has to acquire the node's keys again.
+    /// Removes a node and its load. The caller must call `acquire` again for each key that was on the node.
     fn remove(&mut self, name: &str) -> Result<u32, RingError> {
         let at = self.ring.remove(name)?;
         self.total -= self.loads.remove(at as usize);

@@ -62,8 +62,8 @@ impl ConsistentHash {
     fn place(&self, node: &RingNode, owner: u32) -> Vec<Placed> {
         let count = self.points_of(node) as usize;
         let mut digits = itoa::Buffer::new();
-        // All texts share one buffer, so that they are hashed as a batch without an allocation for each
-        // point.
+        // Write the hash inputs of all points into one buffer. They can then be hashed as a batch, without an
+        // allocation for each point.
         let mut text = Vec::with_capacity(count * (node.name.len() + 4));
         let append = |i: usize| {
             let start = text.len();

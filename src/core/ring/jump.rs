@@ -7,7 +7,7 @@ use super::{Ring, RingError, RingKey, RingNode, admit, admit_all, position, refu
 /// Returns the bucket of `key`, in `0..buckets`. `buckets` must be at least 1.
 #[inline]
 pub fn jump(mut key: u64, buckets: u32) -> u32 {
-    // The key seeds a generator. Each draw gives the next bucket to which the key moves as buckets are added.
+    // The key seeds a random generator. Each draw picks the next bucket that the key jumps to as buckets are added.
     let (mut bucket, mut next) = (0u32, 0f64);
     while next < f64::from(buckets) {
         bucket = next as u32;

@@ -8,15 +8,15 @@ use super::{
     Ring, RingError, RingKey, RingNode, SIZE_MAX, admit_all, first_distinct, md5, position, refuse_duplicates,
 };
 
-/// The client whose rules place the points.
+/// The memcached client whose placement rules the ring follows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Variant {
-    /// 100 points for each server, one from each digest. If the weights differ, this variant behaves like
+    /// Each server gets 100 points, one per digest. If any weight is not 1, this variant behaves like
     /// `KetamaWeighted`.
     Ketama,
-    /// 40 digests with four points each for a server of average weight.
+    /// A server of average weight gets 40 digests, and each digest gives four points.
     KetamaWeighted,
-    /// Like `KetamaWeighted`, with server names in the form of the Java client `SpyMemcached`.
+    /// Like `KetamaWeighted`, but formats server names as the Java client `SpyMemcached` does.
     Spy,
     /// Like `Ketama`, but hashes keys with libmemcached's default hash. Points use that hash too, unless the servers
     /// have weights.

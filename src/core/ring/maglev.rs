@@ -79,8 +79,8 @@ fn populate(nodes: &[RingNode], size: usize) -> Vec<u32> {
     loop {
         gathered += 1.0;
         for turn in &mut turns {
-            // Extends the paper with weights: a node accumulates its weight in every round, and takes a slot
-            // whenever the sum has grown by one.
+            // Weights are an addition to the paper's algorithm. In every round, a node adds its weight to a
+            // running sum. It takes a slot each time that sum has grown by one.
             if gathered * turn.weight < turn.due {
                 continue;
             }

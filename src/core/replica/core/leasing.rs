@@ -1,5 +1,5 @@
-//! Lease handling in the replica: tracks lease deadlines, answers renewals and queries, and proposes the
-//! entries that end expired leases.
+//! The replica's lease handling. It tracks lease deadlines, responds to renewals and status queries, and
+//! proposes the log entries that end expired leases.
 
 use super::super::answers::{CommandSource, LeaseReplies};
 use super::super::renewals::Renewal;
@@ -16,7 +16,7 @@ use crate::state::LeaseId;
 const ASKS_MAX: usize = 1024;
 
 impl Replica {
-    /// Tells the lease tracker and the history tracker whether this member leads, because only the leader
+    /// Tells the lease tracker and the history tracker whether this member is the leader. Only the leader
     /// acts on their deadlines.
     #[inline]
     pub(super) fn update_leadership(&mut self, now: Instant) {
@@ -30,8 +30,8 @@ impl Replica {
         !self.leases.is_empty()
     }
 
-    /// Gives lease holders time to reconnect after an outage. The driver must detect the outage and call
-    /// this method. Deadlines only move later here, so the lease timer need not be set again.
+    /// Gives lease holders time to reconnect after an outage. The driver must detect the outage and call this
+    /// method. The call only extends deadlines, so the lease timer need not be reset.
     pub fn resume_leases(&mut self, now: Instant) {
         self.update_leadership(now);
         self.leases.resume(now, self.raft.last().index);
@@ -102,8 +102,8 @@ impl Replica {
         }
     }
 
-    /// Asks Raft to confirm that this member still leads. If it does, any future leader is elected after these requests
-    /// arrived. That leader restarts every TTL, so no lease ends earlier than this member promises.
+    /// Asks Raft to confirm that this member is still the leader. If it is, these requests arrived before any future
+    /// leader's election. A new leader restarts every TTL, so no lease ends earlier than this member promises.
     fn confirm_leases(&mut self, now: Instant, out: &mut Outbox<Self>) {
         let mut renewals = std::mem::take(&mut self.renewals.gathered);
         let latest = renewals.iter().map(|renewal| renewal.deadline).max().unwrap_or(now);
@@ -156,8 +156,8 @@ impl Replica {
             match self.leases.standing(renewal.lease) {
                 // This member no longer leads, so the request goes to the next leader.
                 None => self.renewals.gathered.push(renewal),
-                // The lease's expiry is proposed, but the proposal may be lost, or the holder may attach again first.
-                // Until that is decided, neither "alive" nor "over" is a safe answer.
+                // An `Expire` entry has been proposed, but it may be lost, or the holder may attach again
+                // first. Until the outcome is known, neither "alive" nor "over" is a safe answer.
                 Some(LeaseStatus::Ending) => self.renewals.undecided.push(renewal),
                 Some(LeaseStatus::Over) => self.answers.answer_lease(renewal.asker, LeaseReply::Over, out),
                 Some(LeaseStatus::Alive(terms, due)) => {
@@ -190,8 +190,8 @@ impl Replica {
         }
     }
 
-    /// Records that one of the two connections of each attachment is closed. Detaches a lease once both connections are
-    /// closed.
+    /// Records that the holder of each lease has closed one of its two connections. Detaches a lease once
+    /// both connections are closed.
     pub(super) fn close_halves(&mut self, now: Instant, leases: &[(LeaseId, u64)], here: bool) {
         self.update_leadership(now);
         for lease in leases.iter().copied() {
@@ -201,7 +201,7 @@ impl Replica {
         }
     }
 
-    /// Reports to the leader which holders of leases have disconnected from this member.
+    /// Tells the leader which lease holders have disconnected from this member.
     pub(super) fn report_detached(&mut self, out: &mut Outbox<Self>) {
         if !self.leases.unreported {
             return;
