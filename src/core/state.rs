@@ -11,8 +11,8 @@ pub const SEMANTICS: u16 = 7;
 /// The first version of the semantics in which log entries set the quota.
 pub const LOGGED_QUOTA_FROM: u16 = 5;
 
-/// The format version of backups, and of snapshots that are written in one piece, unless the store's semantics need a
-/// later version. The layout has not changed since this version, and a lower number lets more releases read the files.
+/// The format version of backups and single-piece snapshots, unless the store's semantics need a later one. The
+/// layout has not changed since this version, and keeping the number low lets more releases read the files.
 pub const SNAPSHOT_LAYOUT: u16 = 4;
 
 /// The revision of the store, which grows with each change. An empty store is at revision 1.
@@ -21,13 +21,13 @@ pub type Revision = u64;
 /// The id of a lease. 0 means no lease.
 pub type LeaseId = u64;
 
-/// The properties of a lease, except for its keys.
+/// The properties of a lease, not including the keys attached to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
 pub struct LeaseTerms {
     /// How long the lease lasts without being renewed.
     pub ttl: Duration,
-    /// If the lease's holder runs inside a member's process, the id of that member; otherwise 0. Release 0.4.0 and
-    /// earlier wrote the id of the member to which the holder was connected instead of 0. See also
+    /// The id of the member whose process runs the lease's holder, or 0 if the holder runs elsewhere. Instead
+    /// of 0, releases up to 0.4.0 wrote the id of the member that the holder was connected to. See also
     /// [`LeaseTerms::NO_HOLDER`].
     pub home: u64,
     /// The index of the log entry that granted the lease or last attached its holder. This index identifies one
@@ -36,9 +36,9 @@ pub struct LeaseTerms {
 }
 
 impl LeaseTerms {
-    /// The `home` of a lease that no client holds, because it only implements a key's TTL. The leader ends
-    /// the lease as soon as that key is deleted or overwritten. Earlier releases treat this value as the id
-    /// of a member that never dies.
+    /// The `home` of a lease that exists only to implement a key's TTL. No client holds such a lease. The
+    /// leader ends it as soon as that key is deleted or overwritten. Earlier releases treat this value as the
+    /// id of a member that never dies.
     pub const NO_HOLDER: u64 = u64::MAX;
 }
 
@@ -51,7 +51,7 @@ pub struct LeaseChange {
     pub terms: Option<LeaseTerms>,
 }
 
-/// A state machine's request to compact history that exceeds its limit.
+/// A compaction request from a state machine whose history has exceeded its limit.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
 pub struct HistoryExcess {
     /// The revision before which history should be dropped.

@@ -1,7 +1,7 @@
 //! MD5 (Rivest, RFC 1321), only for placing keys. It must not be used for security.
 //!
 //! A digest is a chain of 64 dependent steps, which leaves most of a modern core idle. So a batch of keys is
-//! hashed in parallel, each key in a lane of arrays that the compiler turns into vector registers.
+//! hashed in parallel. The compiler turns the arrays into vector registers, with one lane per key.
 
 use super::RingKey;
 
@@ -12,8 +12,8 @@ pub type Md5Digest = [u32; 4];
 /// work on one register while it waits for a result in the other.
 const LANES: usize = 16;
 
-/// Maximum length in bytes of a message that fits into a single block, together with the end marker and the length
-/// field.
+/// Maximum length in bytes of a single-block message. The rest of the block holds the end marker and the
+/// length field.
 const SINGLE_BLOCK_MAX: usize = 55;
 
 /// Minimum number of keys for which hashing in parallel is faster.
@@ -77,7 +77,7 @@ pub(super) fn each_digest(keys: &[RingKey<'_>], mut take: impl FnMut(usize, Md5D
     }
 }
 
-/// Returns the upper and the lower half of a digest, read as a big-endian number of 16 bytes.
+/// Reads a digest as a 128-bit big-endian number, and returns its upper and lower halves.
 #[inline]
 pub fn halves([a, b, c, d]: Md5Digest) -> (u64, u64) {
     let half = |high: u32, low: u32| (u64::from(high.swap_bytes()) << 32) | u64::from(low.swap_bytes());
@@ -162,7 +162,7 @@ fn steps<const N: usize>(start: [[u32; N]; 4], message: &[[u32; N]; 16]) -> [[u3
                 let mut next = [0u32; N];
                 for lane in 0..N {
                     let (b, c, d) = (b[lane], c[lane], d[lane]);
-                    // The RFC's functions F, G, H and I; the first two in a form with one operation fewer.
+                    // The RFC's functions F, G, H and I. F and G are rewritten to save one operation each.
                     let chosen = match round {
                         0 => d ^ (b & (c ^ d)),
                         1 => c ^ (d & (b ^ c)),

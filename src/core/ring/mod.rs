@@ -3,13 +3,13 @@
 //! ```text
 //!             0 ≡ 2^128                a node has many points on the circle (its virtual nodes);
 //!          c₂ ·──•──· a₁               a key belongs to the first point at or after its own hash:
-//!        ·    key ↷     ·              here to a₁, and to the next point, b₀, once `a` has left.
-//!     b₁ ·              · b₀           Only the keys of a node that leaves, or that a new node takes
-//!        ·              ·              over, ever move.
+//!        ·    key ↷     ·              here that is a₁, or the next point, b₀, if `a` leaves.
+//!     b₁ ·              · b₀           A key moves only if its node leaves, or if a new node takes
+//!        ·              ·              the key over.
 //!          a₀ ·──·──· c₁
 //! ```
 //!
-//! | ring | lookup | memory | leaves | weights | idea |
+//! | ring | lookup | memory | removal | weights | idea |
 //! |---|---|---|---|---|---|
 //! | [`ConsistentHash`] | O(1) expected | points | any | yes | points on a circle (Karger et al. 1997) |
 //! | [`Ketama`] | O(1) expected | points | any | yes | points on a circle, exactly as libmemcached places them |
@@ -19,7 +19,7 @@
 //! | [`Anchor`] | O(1) expected | capacity | any | no | a history of removals (Mendelson et al. 2020) |
 //! | [`BoundedLoad`] | O(1/ε²) | points | any | yes | keys of full nodes go to the next (Mirrokni et al. 2018) |
 //!
-//! The column "leaves" says which nodes can be removed.
+//! The "removal" column says which nodes can be removed.
 //!
 //! A ring identifies its nodes by position, in the order in which they were added. Removing a node decreases
 //! the positions of all later nodes by one. Placements depend only on names, weights, keys and the order of
@@ -71,7 +71,7 @@ pub trait Ring: Any + CopyRing + Debug + Send + Sync {
         }
     }
 
-    /// Returns `count` distinct nodes for `key`, its owner first; all nodes if there are fewer.
+    /// Returns `count` distinct nodes for `key`, starting with its owner. A ring with fewer nodes returns them all.
     fn several(&self, key: RingKey<'_>, count: usize) -> Vec<u32>;
 
     /// Returns the share of the key space that each node owns. The shares add up to 1. The default suits
@@ -93,14 +93,14 @@ pub trait Ring: Any + CopyRing + Debug + Send + Sync {
         None
     }
 
-    /// Returns the state that another process needs to rebuild the ring, besides its settings, nodes and
-    /// weights.
+    /// Returns the extra state that another process needs to rebuild the ring. This excludes the ring's
+    /// settings, nodes and weights.
     fn memory(&self) -> RingMemory {
         RingMemory::default()
     }
 
-    /// Returns whether callers should reduce an integer key beyond 64 bits modulo 2^64. Otherwise they pass the
-    /// key as decimal text.
+    /// Returns how callers should pass an integer key that does not fit in 64 bits: modulo 2^64 if true, or
+    /// as decimal text if false.
     fn wraps(&self) -> bool {
         false
     }
@@ -118,8 +118,8 @@ impl<R: Ring + Clone> CopyRing for R {
     }
 }
 
-/// The extra state in a pickled ring: [`Anchor`]'s removed buckets, its bucket for each node, and
-/// [`BoundedLoad`]'s loads.
+/// The extra state in a pickled ring: the removed buckets and each node's bucket (for [`Anchor`]), and each
+/// node's load (for [`BoundedLoad`]).
 pub type RingMemory = (Vec<u32>, Vec<u32>, Vec<u64>);
 
 /// Downcasts a ring to its concrete type; `None` if it has a different type.
@@ -151,7 +151,7 @@ impl RingNode {
 /// A key that a ring places on a node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum RingKey<'a> {
-    /// Bytes, or the UTF-8 of a text. Rings do not distinguish the two.
+    /// Raw bytes or a UTF-8 string. Rings do not distinguish the two.
     Text(&'a [u8]),
     /// An integer. It is hashed as its decimal text, so that `7` and `"7"` belong to the same node; only
     /// [`Jump`] uses the 64 bits themselves.
@@ -159,13 +159,13 @@ pub enum RingKey<'a> {
 }
 
 impl RingKey<'_> {
-    /// Returns the key's 64-bit XXH3 hash, which all rings use except those with MD5.
+    /// Returns the key's 64-bit XXH3 hash. All rings use it, except those that hash with MD5.
     #[inline]
     pub fn xxh3(self) -> u64 {
         self.with_text(xxh3_64)
     }
 
-    /// Calls `body` with the key's text, and returns its result.
+    /// Calls `body` with the key's text, and returns what `body` returns.
     #[inline]
     pub fn with_text<R>(self, body: impl FnOnce(&[u8]) -> R) -> R {
         match self {
@@ -187,7 +187,7 @@ pub enum RingError {
     /// This node's weight is not a finite, positive number.
     #[error("node '{}' has weight {}; a weight is finite and above 0", .0.name, .0.weight)]
     Weight(RingNode),
-    /// The algorithm of this name does not support weights, but this node has one.
+    /// The node has a weight, but the named algorithm does not support weights.
     #[error(
         "{} takes no weights, but node '{}' has weight {}; use ConsistentHash, Rendezvous or Maglev",
         .0, .1.name, .1.weight
@@ -206,7 +206,7 @@ pub enum RingError {
     /// The number of replicas is zero, but each node needs at least one point.
     #[error("replicas is 0; it must be at least 1")]
     NoReplicas,
-    /// Replicas and weights would give this many points, which is more than [`SIZE_MAX`].
+    /// The replica count and weights would produce more than [`SIZE_MAX`] points. The value is the point count.
     #[error("{0:.0} points on the ring; at most {SIZE_MAX} are allowed: lower replicas or weights")]
     TooManyPoints(f64),
     /// The size of [`Maglev`]'s table is too large or is not a prime. The slot permutations need a prime size.
@@ -223,10 +223,10 @@ pub enum RingError {
     /// [`Anchor`]'s capacity is zero or too large.
     #[error("capacity is {0}; it must be 1 to {SIZE_MAX}")]
     Capacity(usize),
-    /// All of [`Anchor`]'s buckets are in use. The value is their number.
+    /// All of [`Anchor`]'s buckets are in use. The value is the number of buckets.
     #[error("the ring is full: its capacity is {0} nodes; build one with a larger capacity")]
     Full(usize),
-    /// A saved state is inconsistent, for this reason.
+    /// A saved state is inconsistent. The string gives the reason.
     #[error("this is not the state of a ring: {0}")]
     State(&'static str),
     /// [`BoundedLoad`]'s epsilon is not a finite, positive number. Without slack, placing a key could visit every node.
@@ -265,20 +265,20 @@ pub fn position(nodes: &[RingNode], name: &str) -> Result<usize, RingError> {
     nodes.iter().position(|node| &*node.name == name).ok_or_else(|| RingError::UnknownName(name.into()))
 }
 
-/// Checks the weight of a new node, and that its name differs from those of `nodes`.
+/// Checks that a new node has a valid weight and a name that is not already in `nodes`.
 fn admit(nodes: &[RingNode], node: &RingNode) -> Result<(), RingError> {
     check_weight(node)?;
     let is_new = nodes.iter().all(|other| other.name != node.name);
     if is_new { Ok(()) } else { Err(RingError::DuplicateName(node.name.clone())) }
 }
 
-/// Checks the weights of all nodes of a new ring, and that their names differ.
+/// Checks that all nodes of a new ring have valid weights and distinct names.
 fn admit_all(nodes: &[RingNode]) -> Result<(), RingError> {
     nodes.iter().try_for_each(check_weight)?;
     refuse_duplicates(nodes.iter().map(|node| (&node.name, &node.name)).collect())
 }
 
-/// Fails if two nodes have the same identity. Each pair has the identity to compare, and the name to report.
+/// Fails if two nodes have the same identity. Each tuple holds a node's identity and its name for the error.
 fn refuse_duplicates(mut nodes: Vec<(impl Ord, &Arc<str>)>) -> Result<(), RingError> {
     // Sorting finds duplicates in O(n log n); comparing all pairs would take O(n²).
     nodes.sort();
@@ -317,8 +317,8 @@ fn first_distinct(owners: impl Iterator<Item = u32>, nodes: usize, count: usize)
 ///
 /// The first node is the owner of `hash`. The others are the owners of `hash` salted with 1, 2, 3 and so on.
 fn several_by_salt(hash: u64, nodes: usize, count: usize, owner: impl Fn(u64) -> u32) -> Vec<u32> {
-    // The first half of all nodes takes about 1.4 draws per node, but the last few nodes would take many more.
-    // So limit the draws; `first_distinct` appends any missing nodes in order of position.
+    // Finding half of the nodes takes about 1.4 draws per node, but finding the last few would take many
+    // more. So limit the draws; `first_distinct` appends any missing nodes in order of position.
     let draws = 4 * count.min(nodes) as u64 + 32;
     let salted = (1..draws).map(|salt| mix(hash.wrapping_add(salt.wrapping_mul(GOLDEN))));
     first_distinct(std::iter::once(hash).chain(salted).map(owner), nodes, count)

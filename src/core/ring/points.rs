@@ -30,13 +30,13 @@ struct Point {
     owner: u32,
 }
 
-/// All points of a circle, sorted, with an index by their top bits.
+/// All points of a circle, sorted by hash and indexed by the hash's top bits.
 ///
 /// Hashes are uniformly distributed, so a lookup reads one entry of the index, and on average one or two points.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Points {
-    /// The points in ascending order. An extra last point with the greatest hash has the first point's owner,
-    /// so that a search always ends without a bounds check.
+    /// The points in ascending order. An extra last point acts as a sentinel, so a search needs no bounds
+    /// check. It has the greatest possible hash and the same owner as the first point.
     sorted: Vec<Point>,
     /// The lower halves of the hashes, compared only if the upper halves are equal.
     low: Vec<u64>,
@@ -99,7 +99,7 @@ impl Points {
         at
     }
 
-    /// Returns the owners of all points, starting at a hash and once around the circle.
+    /// Goes once around the circle from the given hash, and yields the owner of each point.
     pub(super) fn walk(&self, high: u64, low: u64) -> impl Iterator<Item = u32> {
         let count = self.len();
         // For a hash beyond the last point, `start` is `count`, the position of the extra point. The walk then starts
@@ -144,7 +144,7 @@ impl Points {
         moved as f64 / CIRCLE as f64
     }
 
-    /// Returns a new circle with the points in `more` merged in. `nodes` must already contain their owner.
+    /// Returns a new circle that also has the points in `more`. Their owner must already be in `nodes`.
     pub(super) fn with(&self, mut more: Vec<Placed>, nodes: &[RingNode]) -> Self {
         more.sort_unstable_by(|one, other| one.order(other, nodes));
         let mut merged = Vec::with_capacity(self.len() + more.len());
@@ -173,5 +173,5 @@ impl Points {
     }
 }
 
-/// The number of hashes on the circle, counted by their upper halves.
+/// The size of the circle, counting only the upper 64 bits of each hash.
 const CIRCLE: u128 = 1 << 64;

@@ -1,8 +1,8 @@
 //! Rendezvous hashing (highest random weight): a key belongs to the node with the highest score for it.
 //!
 //! Thaler and Ravishankar, "Using name-based mappings to increase hit rates", IEEE/ACM Transactions on
-//! Networking 1998; weights by the logarithmic method (Schindelhauer and Schomaker 2005). The code calls a
-//! node's score for a key its bid.
+//! Networking 1998; weights by the logarithmic method (Schindelhauer and Schomaker 2005). In this module, a
+//! "bid" is a node's score for a key.
 
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -77,18 +77,18 @@ impl Bidder {
         mix(hash ^ self.seed)
     }
 
-    /// Returns the weighted bid `-w / ln(u)`, where `w` is the weight and `u` is the hash word mapped to a
+    /// Returns the weighted bid `-w / ln(u)`, where `w` is the weight and `u` is the 64-bit hash mapped to a
     /// number between 0 and 1. The bid wins with probability `w / Σw`.
     ///
-    /// The second element of the result, the hash word, breaks ties between bids that rounding made equal. Nodes of
-    /// equal weight are therefore ranked as they would be without weights.
+    /// The second element of the result is that hash. It breaks ties when two bids round to the same value.
+    /// Nodes of equal weight are therefore ranked as they would be without weights.
     fn score(&self, hash: u64) -> (f64, u64) {
         let word = self.word(hash);
         // `libm::log` gives the same result on every platform; the system's logarithm does not.
         (-self.weight / libm::log(open_unit(word)), word)
     }
 
-    /// Returns true if the bid is certainly below `best`. This saves the logarithm for nearly all losing nodes.
+    /// Returns true if the bid is certainly below `best`. Nearly all losing nodes can then skip the logarithm.
     ///
     /// Since `-ln(u) ≥ 1 - u`, no bid exceeds `w / (1 - u)`. The factor `1 + 1e-9` covers all rounding errors.
     #[inline]
@@ -100,7 +100,7 @@ impl Bidder {
 /// Maps a random word to a float above 0 and below 1.
 #[inline]
 fn open_unit(word: u64) -> f64 {
-    // Adding 0.5 keeps the result above 0, whose logarithm is infinite.
+    // Adding 0.5 keeps the result above 0, because the logarithm of 0 is infinite.
     ((word >> 11) as f64 + 0.5) * (1.0 / (1u64 << 53) as f64)
 }
 

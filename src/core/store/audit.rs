@@ -5,9 +5,9 @@
 //!   {"line":7,"revision":9,"time":"2030-12-31T23:59:00.000Z","user":"ann","put":["jobs/1"],"previous":"5f2c…"}
 //! ```
 //!
-//! The lines are derived from the log alone, and the hash of the last line is replicated state. So no byte of their
-//! format may change without a new version of the [semantics](super::SEMANTICS). The trail begins with the first
-//! command that names its caller.
+//! The lines are derived from the log alone, and the hash of the last line is replicated state. So any change
+//! to the line format requires a new version of the [semantics](super::SEMANTICS). The trail begins with the
+//! first command that names its caller.
 //!
 //! Every member computes the hash, so a member's audit file can start at any line and still be compared with
 //! the other members' files.
@@ -25,7 +25,7 @@ use super::{CommandOutcome, Put, Revision, StoreCommand, StoreOperation, StoreRe
 /// The position and hash of an audit trail's last line.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Wire)]
 pub struct AuditHead {
-    /// The number of the last line; 0: there is none.
+    /// The number of the last line, or 0 if the trail is empty.
     pub line: u64,
     /// The revision in the last line.
     pub revision: Revision,
@@ -53,7 +53,7 @@ pub(super) struct AuditTrail {
     pub(super) lines: AuditLines,
     /// Whether lines are kept until they are taken.
     pub(super) keeps: bool,
-    /// The time in the latest line, and its text. Caching it pays because all puts of a batch have the same time.
+    /// The latest line's timestamp and its formatted text. They are cached because all puts in a batch share them.
     time: Option<(u64, [u8; 26])>,
 }
 
@@ -141,13 +141,13 @@ impl AuditTrail {
 }
 
 impl AuditHead {
-    /// Returns the hash of a line without its line break.
+    /// Returns the hash of `line`, which must not include the line break.
     pub fn hash_of(line: &[u8]) -> [u8; 32] {
         Sha256::digest(line).into()
     }
 
-    /// Returns a line that marks a gap in an audit file: the lines after `before`, through `self`, are
-    /// missing. The marker is not part of the hash chain, which continues from the marker's `hash` field.
+    /// Returns a line that marks a gap in an audit file: the lines after `before` are missing, up to and
+    /// including `self`. The marker itself is not hashed. The chain continues from the marker's `hash` field.
     pub fn gap_after(&self, before: &Self) -> Vec<u8> {
         let mut out = Vec::new();
         Self::begin_line(self.line, self.revision, &mut out);
@@ -200,7 +200,7 @@ fn change_of(slot: &KeyHistory) -> (&'static str, &[u8]) {
     }
 }
 
-/// Returns the first key, or the name of the lock, that a command would change.
+/// Returns the first key that a command would change. For a lock command, returns the lock's name.
 fn first_key(command: &StoreCommand) -> Option<&bytes::Bytes> {
     match command {
         StoreCommand::Delete { keys, .. } => Some(keys.start()),
@@ -266,8 +266,8 @@ const fn hexadecimal(byte: u8) -> [u8; 2] {
 
 /// Returns a time as a JSON string in the format of RFC 3339.
 fn time_text(milliseconds: u64) -> [u8; 26] {
-    // `Date` ends with the year 9999, but every timestamp must be formatted. The calendar repeats every 400
-    // years, so the date is computed within the first cycle, and the full cycles are added to its year.
+    // `Date` only supports years up to 9999, but this function must accept any timestamp. The calendar repeats
+    // every 400 years, so compute the date within the first cycle, then add 400 years for each full cycle.
     const DAYS_IN_400_YEARS: u64 = 146_097;
     let (days, rest) = (milliseconds / 86_400_000, milliseconds % 86_400_000);
     let date =
@@ -276,7 +276,7 @@ fn time_text(milliseconds: u64) -> [u8; 26] {
     let (year, month, day) = (year as u64 + days / DAYS_IN_400_YEARS * 400, month as u64, u64::from(day));
     let (hour, minute, second) = (rest / 3_600_000, rest / 60_000 % 60, rest / 1000 % 60);
     let mut text = *b"\"0000-00-00T00:00:00.000Z\"";
-    // Each run of zeros is filled with the last digits of its number.
+    // Each run of zeros in the template is a field. Fill it with the last digits of the field's value.
     let runs = text.split_mut(|byte| *byte != b'0').skip(1);
     for (digits, mut number) in runs.zip([year, month, day, hour, minute, second, rest]) {
         for digit in digits.iter_mut().rev() {

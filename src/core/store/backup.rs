@@ -30,8 +30,8 @@ const DIFFERENTIAL: &[u8; 8] = b"coterdif";
 const DAMAGED: &str = "it is damaged, or not all of it is there";
 
 /// How far a restored store's revision jumps ahead of its backup's revision. The jump skips the revisions and
-/// fencing tokens that may have been issued after the backup. It covers four months at 100,000 revisions a
-/// second.
+/// fencing tokens that may have been issued after the backup. The jump is large enough for four months of
+/// writes at 100,000 revisions per second.
 pub const RESTORED_BY: Revision = 1_000_000_000_000;
 
 /// A backup that is being written, page by page.
@@ -105,14 +105,14 @@ impl BackupPages {
 
 impl Store {
     /// Returns a store with the keys of a backup and the given quota. Its revision is
-    /// [increased](RESTORED_BY), so that a client which knows the old store is told that the history was
-    /// compacted. An error says what is wrong with the file.
+    /// [increased](RESTORED_BY), so that clients of the old store are told that the history was compacted. On
+    /// failure, the error says what is wrong with the file.
     pub fn from_backup(backup: &Bytes, quota: u64) -> Result<Self, &'static str> {
         let mut store = Self::read_backup(backup)?;
         store.limits = StoreLimits { quota, revisions_max: 0, ..store.limits };
         let revision = store.history.revision + RESTORED_BY;
         (store.history.revision, store.history.compacted) = (revision, revision);
-        // Rebuild the change log, which drops its entries, because their revisions now count as compacted.
+        // Rebuild the change log. This drops all its entries, because their revisions now count as compacted.
         store.history.restore_log();
         Ok(store)
     }
@@ -128,8 +128,8 @@ impl Store {
         let (length, snapshot) = rest.split_first_chunk().ok_or(DAMAGED)?;
         let (header, pages) =
             snapshot.split_at_checked(u32::from_le_bytes(*length) as usize).ok_or(DAMAGED)?;
-        // The checksum is verified before decoding, so that a damaged version number is not reported as a later
-        // release.
+        // Verify the checksum before decoding. Otherwise a file with a damaged version number could be
+        // reported as coming from a later release.
         if fold(xxh3_64(header), xxh3_64(pages)) != u64::from_le_bytes(*sum) {
             return Err(DAMAGED);
         }

@@ -28,7 +28,7 @@ const MARK: u8 = 255;
 const FIXED: usize = 11;
 const NAME_BYTES_MAX: usize = 255;
 
-/// A client's identity, as authenticated by its member.
+/// A client's identity, as authenticated by the member that the client is connected to.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Caller {
     /// The name in the client's certificate or secret; empty if there is none.
@@ -41,7 +41,7 @@ pub struct Caller {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub(super) struct UserId(pub(super) u64);
 
-/// The header before a request.
+/// The header that precedes a request and names its caller.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct CallerHeader<'a> {
     pub(super) name: &'a [u8],
@@ -82,7 +82,7 @@ impl Caller {
         request.first() == Some(&MARK)
     }
 
-    /// Returns a description of the caller for messages.
+    /// Describes the caller, for use in messages.
     pub fn described(&self) -> String {
         let name = &self.name;
         if name.is_empty() { "a client without a name".to_owned() } else { format!("the client {name:?}") }
@@ -94,14 +94,14 @@ impl Caller {
     }
 
     fn served(&self) -> ServedUser {
-        // Uses the truncated name, as the header does, so that the id matches the one that the store sees in
-        // the log.
+        // Use the truncated name, as the header does. The id then matches the one that the store computes
+        // from the header in the log.
         ServedUser { id: UserId::of(self.short_name()), is_limited: !self.is_trusted }
     }
 }
 
 impl<'a> CallerHeader<'a> {
-    /// Returns the header of a request, if it has one, and the request after it.
+    /// Splits a request into its header and the rest. Returns `None` if there is no header.
     #[inline]
     pub(super) fn split(request: &'a [u8]) -> Option<(Self, &'a [u8])> {
         let (&[MARK, is_trusted, time @ .., length], rest) = request.split_first_chunk::<FIXED>()? else {
@@ -159,8 +159,8 @@ impl Store {
         checked.err().map(|(right, key)| CommandOutcome::Denied { right, key })
     }
 
-    /// Refuses a watch if the caller's read rights within the watched range have changed since the watch's
-    /// first revision. Otherwise a client's cached copy of these keys would silently become wrong.
+    /// Refuses a watch if the caller's read access to the watched range has changed since the watch's start
+    /// revision. Otherwise a client's cached copy of these keys would silently become wrong.
     pub(super) fn check_continuity(&self, watch: &WatchQuery) -> Refusable<()> {
         // Single-key watches need no check here: they are denied outright if the caller may not read the key.
         let is_range = self.served.is_limited && watch.from > 0 && !matches!(watch.keys, KeyRange::One(_));
@@ -173,7 +173,7 @@ impl Store {
         let earlier =
             slot.at(watch.from - 1).and_then(|version| Roles::parse(version.value())).unwrap_or_default();
         let [before, now] = [earlier.limits(self.served.id), now].map(|user| user?.read.within(&watch.keys));
-        // A caller that could read none of the keys before has no cached copy that could become wrong.
+        // If the caller previously had no access to these keys, it has no cached copy that could become wrong.
         if before == now || before.is_some_and(|prefixes| prefixes.is_empty()) {
             return Ok(());
         }
@@ -192,7 +192,7 @@ impl Store {
                     let is_seen = matches!(keys, KeyRange::One(key) if user.sees(key));
                     require(is_seen || user.read.cover(keys), Right::Read, keys.start())?;
                 }
-                // Both branches are checked, because the conditions have not chosen one yet.
+                // Check both branches, because the conditions have not been evaluated yet.
                 success.iter().chain(failure).try_for_each(|step| match step {
                     StoreOperation::Put(put) => self.check_put(user, put),
                     StoreOperation::Delete { keys, previous } => check_change(user, keys, *previous),
@@ -203,7 +203,7 @@ impl Store {
                 // A swap always returns the previous entry, so it needs the right to read, too.
                 self.check_put(user, &Put { key: key.clone(), value: None, lease: *lease, previous: true })
             }
-            // A lease uses space, and is useful only with the right to write keys or to take locks.
+            // A lease takes up space, and is useless unless the user may write keys or take locks.
             StoreCommand::Grant { .. } => {
                 require(!user.write.is_empty() || !user.lock.is_empty(), Right::Lock, nothing)
             }
@@ -235,8 +235,8 @@ impl Store {
         if let PutLease::With(lease) = put.lease { self.check_lease(self.served.id, lease) } else { Ok(()) }
     }
 
-    /// Checks that a user may use a lease. Leases that were created before commands named their callers have
-    /// no owner.
+    /// Checks that a user may use a lease. A lease has no owner if it was created before commands began to
+    /// carry a caller header.
     fn check_lease(&self, user: UserId, lease: LeaseId) -> Result<(), Denial> {
         // A lease that does not exist passes the check, so that its former holder is told that it has ended.
         let owner = self.leases.get(&lease).map_or(user, |lease| lease.owner);
@@ -251,7 +251,7 @@ fn require(is_allowed: bool, right: Right, key: &Bytes) -> Result<(), Denial> {
 
 fn check_change(user: &UserRights, keys: &KeyRange, previous: bool) -> Result<(), Denial> {
     // Only administrators may delete a place (a key in a lock's queue), because its holder would lose the lock.
-    // Checking the start is enough, because a deletion that starts at an ordinary key skips all places.
+    // Only the range's start is checked, because a deletion that starts at an ordinary key skips all places.
     require(!is_place(keys.start()), Right::Administer, keys.start())?;
     // A read skips forbidden keys, but a deletion is denied if its range has any. Otherwise the caller would
     // believe that the whole range was deleted.
@@ -260,7 +260,7 @@ fn check_change(user: &UserRights, keys: &KeyRange, previous: bool) -> Result<()
 }
 
 fn check_range(user: &UserRights, range: &RangeQuery) -> Result<(), Denial> {
-    // Counting the key `\0` needs no rights, because clients do that on each reconnection to learn the revision.
+    // A count-only query for the key `\0` needs no rights. Clients send one on each reconnect to learn the revision.
     let is_probe = range.count_only && matches!(&range.keys, KeyRange::One(key) if key[..] == [0]);
     if is_probe { Ok(()) } else { check_reading(user, &range.keys) }
 }
@@ -270,8 +270,8 @@ fn sees_queue(user: &UserRights, watch: &WatchQuery) -> bool {
     watch.places && watch.keys.start().strip_suffix(b"/").is_some_and(|name| user.sees_queue(name))
 }
 
-/// Checks that the user may read at least some of the keys. Answers omit forbidden keys. If the whole range
-/// is forbidden, the read is denied, because an empty answer would be misleading.
+/// Checks that the user may read at least some of the keys. Forbidden keys are left out of the answer. If the
+/// whole range is forbidden, the read is denied, because an empty answer would be misleading.
 fn check_reading(user: &UserRights, keys: &KeyRange) -> Result<(), Denial> {
     let start = keys.start();
     if is_place(start) {

@@ -8,9 +8,9 @@
 //!            log: (revision, key id), one for each change since the last compaction
 //! ```
 //!
-//! `keys` holds all keys in sorted order, and `live` holds only those that exist now, so that reading the current keys
-//! never iterates over deleted keys. A key whose latest version is a deletion stays until a compaction removes it.
-//! Compaction iterates over the beginning of the log, not over the keys.
+//! `keys` holds all keys in sorted order, and `live` holds only those that exist now, so that reading the
+//! current keys never iterates over deleted keys. A key whose latest version is a deletion stays until a
+//! compaction removes it. Compaction iterates over the oldest log entries, not over the keys.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -21,8 +21,8 @@ use super::order::{KeyId, KeyOrder};
 use super::versions::{KeyBytes, KeyHistory, KeyOrigin, KeyVersion};
 use super::{KeyRange, LeaseId, Revision};
 
-/// If a scan of the change log would visit `n` entries, `changes_by_key` gives up after `n / LOG_STEPS_PER_KEY` steps.
-/// This bounds the work that it wastes on a range with many keys.
+/// If a scan of the change log would visit `n` entries, `changes_by_key` gives up after
+/// `n / LOG_STEPS_PER_KEY` steps. This limits the wasted work when a range has many keys.
 const LOG_STEPS_PER_KEY: usize = 4;
 
 /// A key, and the version of it that a query reads.
@@ -32,7 +32,7 @@ pub(super) type Match<'a> = (&'a KeyHistory, &'a KeyVersion);
 type Change<'a> = (Revision, &'a KeyHistory);
 type Changes<'a> = Box<dyn Iterator<Item = Change<'a>> + 'a>;
 
-/// An entry of the change log. There may be one for each key, so it is packed: 12 bytes instead of 16.
+/// An entry of the change log. The log may hold one for every key, so entries are packed into 12 bytes instead of 16.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(Rust, packed(4))]
 struct KeyChange {
@@ -44,12 +44,12 @@ struct KeyChange {
 #[derive(Clone, Debug, Default)]
 pub(super) struct StoreHistory {
     pub(super) revision: Revision,
-    /// The revision up to which history was compacted: earlier revisions cannot be read. 0: nothing was
-    /// compacted.
+    /// The revision up to which history was compacted, or 0 if it was never compacted. Earlier revisions
+    /// cannot be read.
     pub(super) compacted: Revision,
     slots: Vec<KeyHistory>,
     free: Vec<KeyId>,
-    /// Finds the slot of a key without a search in `keys`, because most commands name one key.
+    /// Maps a key to its slot. Most commands name a single key, and this saves them a search in `keys`.
     table: HashTable<KeyId>,
     keys: KeyOrder,
     live: KeyOrder,
@@ -60,12 +60,12 @@ pub(super) struct StoreHistory {
     pub(super) live_bytes: u64,
     /// The sum of the digests of all versions.
     pub(super) digest: u64,
-    /// The states that are pinned while snapshots of them are written, by the id of the snapshot.
+    /// The pinned state of each snapshot in progress, keyed by snapshot id.
     pub(super) pins: BTreeMap<u64, HistoryPin>,
 }
 
-/// A state that is being written to a snapshot. Versions that a compaction removes before they were written
-/// are kept here.
+/// A state that is being written to a snapshot. If a compaction removes a version that the snapshot has not
+/// written yet, the version is saved here.
 #[derive(Clone, Debug, Default)]
 pub(super) struct HistoryPin {
     pub(super) revision: Revision,
@@ -116,7 +116,7 @@ impl StoreHistory {
         self.live.len()
     }
 
-    /// Returns the ids of the keys of a range that exist now, in order.
+    /// Returns the ids of the existing keys in a range, in key order.
     pub(super) fn present(&self, keys: &KeyRange) -> impl DoubleEndedIterator<Item = KeyId> + use<'_> {
         self.live.range(&self.slots, keys)
     }
@@ -126,19 +126,19 @@ impl StoreHistory {
         self.present(&KeyRange::prefix(prefix.into())).map(|key_id| self.slot(key_id))
     }
 
-    /// Returns the keys of a range that existed at revision `at`, in order, each with its version at that revision.
+    /// Reads a range as of revision `at`. Returns the keys that existed then, in order, with their versions.
     pub(super) fn past(&self, keys: &KeyRange, at: Revision) -> impl DoubleEndedIterator<Item = Match<'_>> {
         let slots = self.keys.range(&self.slots, keys).map(|key_id| self.slot(key_id));
         slots.filter_map(move |slot| Some((slot, slot.at(at).filter(|version| !version.is_deletion())?)))
     }
 
-    /// Sets a key at revision `at`, in which the key must not have been changed yet. Returns the key's id and its
-    /// previous lease.
+    /// Sets a key at revision `at`. The key must not already have a change in that revision. Returns the
+    /// key's id and its previous lease.
     #[inline]
     pub(super) fn put(&mut self, at: Revision, key: &[u8], value: &[u8], lease: LeaseId) -> (KeyId, LeaseId) {
         let hash = xxh3_64(key);
         let key_id = self.find_hashed(key, hash);
-        // A new or deleted key has an origin of all zeros. Such a key is created at this revision, with version 1.
+        // For a new or deleted key, `before` is all zeros. The key is then created at this revision, as version 1.
         let before = key_id.map_or_else(KeyOrigin::default, |key_id| self.slot(key_id).latest.origin());
         let create_revision = if before.count == 0 { at } else { before.create_revision };
         let origin = KeyOrigin { create_revision, count: before.count + 1, lease };
@@ -178,8 +178,8 @@ impl StoreHistory {
         key_id
     }
 
-    /// Adds the newest version of a key. If that version is a deletion, the caller must remove the key from `live`,
-    /// because the caller can remove many keys at once, which is faster.
+    /// Adds the newest version of a key. If that version is a deletion, the caller must remove the key from
+    /// `live`. This is left to the caller because removing many keys at once is faster.
     #[inline]
     fn add_latest(&mut self, key_id: KeyId, hash: u64, version: KeyVersion) {
         let slot = &mut self.slots[key_id as usize];
@@ -214,8 +214,8 @@ impl StoreHistory {
         self.revision = revision;
     }
 
-    /// Forgets the versions that no reader at `revision` or later needs. `revision` must be between the last
-    /// compacted and the current revision.
+    /// Forgets the versions that no reader at `revision` or later needs. `revision` must lie between the
+    /// revision of the last compaction and the current revision.
     pub(super) fn compact(&mut self, revision: Revision, forgets_deletions: bool) {
         self.compacted = revision;
         // A change at or before `revision` makes the earlier versions of its key unreadable. Other keys are
@@ -228,7 +228,7 @@ impl StoreHistory {
                 self.subtract_from_totals(key_id, &version);
             }
         }
-        // The events at `revision` can still be watched, so that revision's deletions stay until the next compaction.
+        // Keep the deletions made at `revision` until the next compaction, because a watch can still start there.
         let reach = if forgets_deletions { revision + 1 } else { revision };
         let mut gone = Vec::new();
         while let Some(&KeyChange { revision: changed, key_id }) = self.log.front()
@@ -250,13 +250,13 @@ impl StoreHistory {
         }
     }
 
-    /// Removes a deletion whose previous versions are gone. Returns true if the deletion is the key's latest version,
-    /// in which case nothing is left of the key.
+    /// Removes a key's deletion marker once the versions before it are gone. Returns true if the marker is
+    /// the key's latest version, in which case nothing is left of the key.
     fn forget_deletion(&mut self, key_id: KeyId, revision: Revision) -> bool {
         let is_it = |version: &KeyVersion| version.mod_revision == revision && version.is_deletion();
         let slot = &mut self.slots[key_id as usize];
         let is_latest = is_it(&slot.latest);
-        // A slot always has a latest version, so a latest deletion stays until the caller frees the slot.
+        // `slot.latest` cannot be empty, so a deletion marker there stays until the caller frees the slot.
         let version = if is_latest { Some(slot.latest.clone()) } else { slot.earlier.pop_front_if(is_it) };
         if let Some(version) = version {
             self.subtract_from_totals(key_id, &version);
@@ -277,7 +277,7 @@ impl StoreHistory {
         }
     }
 
-    /// Returns each change of these keys from a revision on, in order.
+    /// Returns all changes to `keys` in order, starting at revision `from`.
     pub(super) fn changes<'a>(&'a self, keys: &'a KeyRange, from: Revision) -> Changes<'a> {
         if let KeyRange::One(key) = keys {
             // For a single key, scan its own versions, which are fewer than the entries of the change log.
@@ -292,8 +292,8 @@ impl StoreHistory {
         Box::new(changes.filter(|(_, slot)| keys.contains(&slot.key)))
     }
 
-    /// Finds the changes by scanning each key's versions, so that a watch on a few keys need not scan all writes since
-    /// its revision. Returns `None` if that takes `steps_max` steps or more, counting one per key and one per change.
+    /// Finds the changes by scanning each key's versions, so that a watch on a few keys need not scan the log.
+    /// Returns `None` if this takes `steps_max` steps or more. Each key and each change counts as one step.
     fn changes_by_key(&self, keys: &KeyRange, from: Revision, steps_max: usize) -> Option<Vec<Change<'_>>> {
         let mut steps_left = steps_max.checked_sub(1)?;
         let mut changes = Vec::new();
@@ -327,7 +327,7 @@ impl StoreHistory {
         if slot.earlier.get(at).unwrap_or(&slot.latest).mod_revision == version.mod_revision {
             return false;
         }
-        // Versions that a compaction removed while the snapshot was written arrive out of order.
+        // A version arrives out of order if a compaction removed it while the snapshot was being written.
         if version.mod_revision < slot.latest.mod_revision {
             self.bytes += slot.weight(&version);
             self.digest = self.digest.wrapping_add(version.digest(hash));

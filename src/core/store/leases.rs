@@ -1,4 +1,4 @@
-//! Leases, each of which groups the keys that are deleted when it ends, and their commands. Expiry is handled in
+//! Leases and their commands. When a lease ends, the keys attached to it are deleted. Expiry is handled in
 //! `replicated.rs`, which calls `revoke`.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -14,7 +14,7 @@ use crate::raft::Index;
 /// The maximum time to live of a lease.
 const TTL_MAX: Duration = Duration::from_secs(100 * 365 * 24 * 60 * 60);
 
-/// The number of bytes that a lease counts towards the quota. Its keys are counted separately.
+/// The quota that a lease uses, in bytes. Its keys are counted separately.
 pub(super) const LEASE_WEIGHT: u64 = 128;
 
 /// A lease.
@@ -22,7 +22,7 @@ pub(super) const LEASE_WEIGHT: u64 = 128;
 pub(super) struct StoreLease {
     pub(super) terms: LeaseTerms,
     pub(super) keys: BTreeSet<Bytes>,
-    /// The user who has created the lease.
+    /// The user who created the lease.
     pub(super) owner: UserId,
 }
 
@@ -31,9 +31,9 @@ pub(super) type StoreLeases = BTreeMap<LeaseId, StoreLease>;
 
 /// Moves a key from one lease to another. 0 stands for no lease.
 ///
-/// If this removes the last key of a lease that has [no holder](LeaseTerms::NO_HOLDER), returns a change
-/// that sets the lease's TTL to zero. The lease is not removed here but by the leader's expiry entry, so
-/// that the state stays the same as on members of earlier releases.
+/// If this removes the last key of a lease that has [no holder](LeaseTerms::NO_HOLDER), returns a change that
+/// sets the lease's TTL to zero. The lease itself stays until the leader's expiry entry removes it. This
+/// keeps the state identical to that of members running earlier releases.
 #[inline]
 pub(super) fn move_key(all: &mut StoreLeases, key: &[u8], from: LeaseId, to: LeaseId) -> Option<LeaseChange> {
     if from == to {
@@ -53,7 +53,7 @@ pub(super) fn move_key(all: &mut StoreLeases, key: &[u8], from: LeaseId, to: Lea
 pub(super) fn digest(all: &StoreLeases) -> u64 {
     all.iter().fold(0, |sum, (id, lease)| {
         let LeaseTerms { ttl, home, attachment } = lease.terms;
-        // A lease without an owner has owner 0, so its digest is the same as in releases that know no owners.
+        // A lease without an owner has owner 0, so its digest is the same as in releases without lease owners.
         [*id ^ lease.owner.0, ttl.as_nanos() as u64, home, attachment].into_iter().fold(sum, fold)
     })
 }
@@ -68,7 +68,7 @@ impl Store {
         }
         self.reserve_quota(LEASE_WEIGHT)?;
         if lease == 0 {
-            // The log index is unique and the same on all members, but a client may already use it as a lease id.
+            // Use the log index as the id: it is unique and the same on all members. Skip ids that are already taken.
             lease = index.max(1);
             while self.leases.contains_key(&lease) {
                 lease += 1;
@@ -90,8 +90,8 @@ impl Store {
     }
 
     pub(super) fn revoke(&mut self, lease: LeaseId) -> Refusable {
-        // The lease is removed first, so that its waiting commands are told that it has ended, not that they
-        // were released.
+        // Remove the lease before its keys. Its waiting commands then get `LeaseNotFound` as their answer,
+        // rather than `Released`.
         let removed = self.leases.remove(&lease).ok_or(StoreRefusal::LeaseNotFound)?;
         self.lease_changes.push(LeaseChange { lease, terms: None });
         let count = removed.keys.len() as u64;

@@ -1,7 +1,7 @@
 //! The limits of a store.
 
-/// The limits of a store. They decide whether a command is applied, so they are replicated state: all members
-/// of a cluster must begin with the same limits, only log entries change them, and snapshots carry them.
+/// The limits of a store. They decide whether a command is applied, so they are replicated state. All members
+/// must start with the same limits. The limits change only through log entries, and are stored in snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct StoreLimits {
     /// The maximum size of all entries and their history together, in bytes. A command that would exceed it
@@ -13,11 +13,11 @@ pub struct StoreLimits {
     /// The maximum size of the keys and values in an answer, in bytes: a longer range is truncated, and
     /// reports that there is more. Default 4 MiB.
     pub answer_bytes_max: u64,
-    /// The maximum number of steps in a branch of a transaction, and of its conditions. Default 128.
+    /// The maximum number of conditions in a transaction, and of steps in each of its branches. Default 128.
     pub operations_max: u64,
     /// The maximum number of revisions of history to keep, or 0 for no limit. Default 100,000. Applies only
-    /// in version 1 of the [semantics](super::SEMANTICS), where the store compacts itself at the same entry
-    /// on every member. From version 2 on, the leader compacts by age and by size.
+    /// in version 1 of the [semantics](super::SEMANTICS), where every member compacts its own store at the
+    /// same log entry. From version 2 on, the leader compacts by age and by size.
     pub revisions_max: u64,
     /// The bug that a test has planted, if any.
     #[cfg(feature = "mutants")]
@@ -38,15 +38,15 @@ impl Default for StoreLimits {
     }
 }
 
-/// Bugs that a test may plant. Each is a bug that some implementation has had, or nearly had.
+/// Bugs that a test may plant. Each one has occurred, or nearly occurred, in some implementation.
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum StoreMutant {
-    /// Compaction at the revision of a deletion forgets the deletion, so that a watch from that revision on
-    /// misses it (etcd#18089, etcd#19179).
+    /// Compacting at the revision of a deletion discards that deletion, so a watch that starts at that
+    /// revision misses it (etcd#18089, etcd#19179).
     CompactionForgetsTheDeletion,
-    /// A restart derives the current revision from the most recently changed key that still exists. After a deletion,
-    /// revisions are then issued twice, and so are the fencing tokens of locks (etcd#17780).
+    /// A restart derives the current revision from the most recently changed key that still exists. If the
+    /// last change was a deletion, the store then reuses revisions and lock fencing tokens (etcd#17780).
     RestartFindsTheRevision,
     /// A lock is granted although its lease ended while the command waited (etcd#11456).
     LockOfADeadLease,
@@ -64,7 +64,7 @@ pub enum StoreMutant {
     RestartForgetsTheQueue,
     /// The events of one revision are split when an answer is full, and the events that did not fit are lost.
     EventsSplitARevision,
-    /// A new reader holds a read-write lock although an older writer waits for it.
+    /// A new reader gets a read-write lock even though an earlier writer is still waiting for it.
     WaitingWriterIsOvertaken,
     /// A semaphore grants more permits than it has.
     PermitsWithoutEnd,

@@ -1,7 +1,7 @@
 //! Locks, elections and semaphores: their commands, and the queues in which commands wait for their turn.
 //!
-//! A *place* is a position in a queue, and is stored as a key. The keys themselves form the queue, so this module adds
-//! only the waiting commands. A name's queue is tracked only while a command waits in it.
+//! A *place* is a position in a queue, and is stored as a key. Those keys form the queue, so the only extra
+//! state here is the waiting commands. A queue is tracked only while a command is waiting in it.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -18,10 +18,10 @@ use super::{
     Store, StoreRefusal,
 };
 
-/// The number of bytes that a waiting command counts towards the quota.
+/// The quota that a waiting command uses, in bytes.
 const TICKET_WEIGHT: u64 = 64;
 
-/// The queues of all locks and elections for which a command waits, by name.
+/// The lock and election queues that have waiting commands, keyed by name.
 #[derive(Clone, Debug)]
 pub(super) struct LockQueues {
     /// The version of the store's semantics, which determines which keys are places.
@@ -38,7 +38,7 @@ pub(super) struct LockQueue {
     pub(super) waits: BTreeMap<Bytes, WaitingCommands>,
 }
 
-/// The commands that wait for a given place in the queue to become the lock's holder.
+/// The commands that are waiting on one place in the queue. They wait until that place gets the lock.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct WaitingCommands {
     pub(super) lease: LeaseId,
@@ -48,14 +48,14 @@ pub(super) struct WaitingCommands {
 /// The reason why commands have stopped waiting.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum EndedWait {
-    /// The place holds the lock.
+    /// The commands' place in the queue now holds the lock.
     Holds { tickets: Vec<CommandTicket>, key: Bytes, token: Revision },
     /// The place was deleted.
     Gone { tickets: Vec<CommandTicket>, lease: LeaseId },
 }
 
 impl Store {
-    /// Queues for a lock, an election or a permit. Returns `None` if the command has to wait for its turn.
+    /// Joins the queue for a lock, an election or a permit. Returns `None` if the command has to wait for its turn.
     pub(super) fn acquire(
         &mut self,
         index: CommandTicket,
@@ -79,8 +79,8 @@ impl Store {
             }
         }
         let there = self.history.get(&key).map(|slot| &slot.latest);
-        // A lease that acquires again keeps its place and its token. A new place gets the next revision, so
-        // it is the youngest, and its token is greater than all previous ones.
+        // If the lease is already queued, it keeps its place and its token. A new place gets the next
+        // revision, so it is the youngest, and its token is greater than all previous ones.
         let own = (there.map_or(self.revision() + 1, |place| place.origin().create_revision), key.clone());
         let ignored = match purpose {
             QueuePurpose::Reader => {
@@ -90,8 +90,8 @@ impl Store {
             QueuePurpose::Permit => mutant!(self, PermitsWithoutEnd),
             _ => false,
         };
-        // The barrier is the oldest place that blocks all younger places. The barrier itself holds the lock,
-        // so this place has to wait only if it is strictly younger.
+        // The barrier is the oldest place that blocks all younger places with this purpose. The barrier does
+        // not block itself, so the caller's place has to wait only if it is strictly younger than the barrier.
         let barrier = places.barrier(purpose).filter(|barrier| own > **barrier && !ignored);
         let holder = barrier.map(|(token, _)| *token);
         // A failed non-blocking attempt must not leave a place in the queue, because that place would later get the
@@ -105,8 +105,8 @@ impl Store {
             None => Ok(Some(CommandOutcome::Locked { key, token: own.0 })),
             Some(token) if !wait => Ok(Some(CommandOutcome::Held { token })),
             Some(_) => {
-                // This command is answered when a later log entry hands the lock over. So the client need not ask
-                // again, which saves a round trip.
+                // This command is answered when a later log entry hands the lock over. The client does not
+                // have to ask again, which saves a round trip.
                 self.add_waits(name, key, lease, &[index]);
                 Ok(None)
             }
@@ -123,7 +123,7 @@ impl Store {
         CommandOutcome::Released { was_queued }
     }
 
-    /// Queues the answers to the commands whose wait has ended.
+    /// Adds an answer to `woken` for each command that has stopped waiting.
     #[inline]
     pub(super) fn answer_ended_waits(&mut self, ended: Vec<EndedWait>) {
         for wait in ended {
@@ -131,8 +131,8 @@ impl Store {
                 EndedWait::Holds { tickets, key, token } => {
                     (tickets, Ok(CommandOutcome::Locked { key, token }))
                 }
-                // If the lease still exists, its place was released or deleted. Otherwise the end of the lease has
-                // deleted the place.
+                // If the lease still exists, its place was released or deleted. Otherwise the place was
+                // deleted because the lease ended.
                 EndedWait::Gone { tickets, lease } if self.leases.contains_key(&lease) => {
                     (tickets, Ok(CommandOutcome::Released { was_queued: true }))
                 }
@@ -143,14 +143,14 @@ impl Store {
         }
     }
 
-    /// Returns the place of an election's leader. A place created under version 1 of the semantics also
-    /// counts, because it may belong to an election.
+    /// Returns the leader's place in an election's queue. Places created under version 1 of the semantics are
+    /// considered too, because they may belong to an election.
     pub(super) fn leader(&self, name: &[u8]) -> Option<&KeyHistory> {
         let first = |purpose| self.places(name, purpose).barrier(purpose).cloned();
         let leader: PlaceAge = first(QueuePurpose::Election)?;
         let is_any = QueuePlace::read(&leader.1).is_none_or(|place| place.purpose == QueuePurpose::Any);
-        // A version 1 place may stand for a lock or an election, so it leads only if no older lock of the
-        // same name blocks it.
+        // A version 1 place may stand for a lock or an election, so it is the leader only if no older lock of
+        // the same name blocks it.
         let holds = !is_any || first(QueuePurpose::Any).as_ref() == Some(&leader);
         self.history.get(&leader.1).filter(|_| holds)
     }
@@ -159,8 +159,8 @@ impl Store {
     fn places(&self, name: &[u8], purpose: QueuePurpose) -> Cow<'_, QueuePlaces> {
         match self.locks.queues.get(name) {
             Some(queue) => Cow::Borrowed(&queue.places),
-            // Nobody waits for this name, so its places are read from the keys. Thus an uncontended lock
-            // leaves no state behind.
+            // The queue is not tracked because it has no waiters, so read its places from the keys. This way,
+            // an uncontended lock leaves no state behind.
             None => Cow::Owned(QueuePlaces::of(&self.history, self.semantics(), name, purpose.exclusive())),
         }
     }
@@ -187,7 +187,7 @@ impl Store {
         });
         let waits = queue.waits.entry(key).or_default();
         waits.lease = lease;
-        // The same lease may acquire again while its first command waits. Both are answered together.
+        // A second acquire may arrive for the same lease while the first is waiting. Both are answered together.
         waits.tickets.extend(tickets);
         self.locks.ticket_count += tickets.len() as u64;
     }
@@ -209,13 +209,13 @@ impl LockQueues {
         queues.flat_map(|(name, queue)| queue.waits.iter().map(move |(key, waits)| (name, key, waits)))
     }
 
-    /// Returns the number of bytes that all waiting commands count towards the quota.
+    /// Returns the quota that all waiting commands use, in bytes.
     pub(super) const fn bytes(&self) -> u64 {
         self.ticket_count * TICKET_WEIGHT
     }
 
-    /// Updates the queues after one revision has changed the keys of these slots. Returns the waits that have
-    /// ended.
+    /// Updates the queues after a revision. `slots` holds the keys that the revision changed. Returns the
+    /// commands that have stopped waiting.
     pub(super) fn changed<'a>(
         &mut self,
         slots: impl Iterator<Item = &'a KeyHistory> + Clone,
@@ -254,7 +254,7 @@ impl LockQueues {
         ended
     }
 
-    /// Appends to `ended` the waits whose place now holds the lock `name`.
+    /// Finds the waiting commands whose place now holds the lock `name`, and moves them to `ended`.
     pub(super) fn end_waits_of_holders(&mut self, name: &Bytes, unfair: bool, ended: &mut Vec<EndedWait>) {
         let Some(queue) = self.queues.get_mut(name) else { return };
         for (token, key) in queue.places.holders(unfair) {
@@ -270,7 +270,7 @@ impl LockQueues {
         }
     }
 
-    /// Returns the tracked queues in which a key is a place: the name of each, and the place's purpose.
+    /// For each tracked queue in which `key` is a place, returns the queue's name and the place's purpose.
     fn queues_of(&self, key: &[u8]) -> Vec<(Bytes, QueuePurpose)> {
         if self.semantics > 1 {
             let tracked = |place: QueuePlace<'_>| {

@@ -97,8 +97,8 @@ impl Store {
         self.history.revision
     }
 
-    /// Returns the revision up to which history was compacted: earlier revisions cannot be read. 0: nothing
-    /// was compacted.
+    /// Returns the revision up to which history was compacted, or 0 if it was never compacted. Earlier
+    /// revisions cannot be read.
     pub const fn compacted(&self) -> Revision {
         self.history.compacted
     }
@@ -137,7 +137,7 @@ impl Store {
         // Without an audit trail the hash is all zeros, so the digest matches that of earlier releases.
         let trail = self.audit.head.hash.first_chunk().map_or(0, |bytes| u64::from_le_bytes(*bytes));
         let sum = words.into_iter().fold(trail, fold);
-        // Members of the first release know version 1 only and leave the version out of their digest.
+        // The first release supports only version 1, and does not include the version in its digest.
         if self.semantics() == 1 { sum } else { fold(sum, u64::from(self.semantics())) }
     }
 
@@ -163,8 +163,8 @@ impl Store {
         }
     }
 
-    /// Executes the encoded command at `index` of the log. Malformed and oversized commands are refused, on
-    /// every member alike.
+    /// Executes the encoded command at `index` of the log. Every member refuses malformed and oversized
+    /// commands in the same way.
     pub fn execute(&mut self, index: CommandTicket, command: &Bytes) -> Deferrable {
         let (caller, rest) = self.header_of(command).unzip();
         let command = rest.map_or_else(|| command.clone(), |rest| command.slice_ref(rest));
@@ -206,9 +206,9 @@ impl Store {
             }
             command => command,
         };
-        // The audit trail begins with the first command that names its caller. From then on, a command that names no
-        // caller gets no rights, because it comes from a member that had not yet started to name callers. `memory:`
-        // stores and simulations never name callers.
+        // The audit trail begins with the first command that names its caller. From then on, a command that
+        // names no caller gets no rights. Such a command comes from a member that was not yet adding caller
+        // headers. Simulations and `memory:` stores never add these headers.
         let is_named = caller.is_some() || self.audit.head.line > 0;
         let nobody = ServedUser { is_limited: is_named, ..ServedUser::default() };
         (self.served, self.audit.is_recording) = (caller.map_or(nobody, |caller| caller.user), is_named);
@@ -232,8 +232,8 @@ impl Store {
         response
     }
 
-    /// Splits a command into the caller's header and the rest. Returns `None` under semantics before `CALLERS_FROM`, so
-    /// that a command with a header is refused as malformed, as it is by members of earlier releases.
+    /// Splits a command into the caller's header and the rest. Returns `None` if the semantics version is below
+    /// `CALLERS_FROM`. A command with a header is then refused as malformed, just as in earlier releases.
     #[inline]
     pub(super) fn header_of<'a>(&self, command: &'a [u8]) -> Option<(CallerHeader<'a>, &'a [u8])> {
         CallerHeader::split(command).filter(|_| self.semantics() >= CALLERS_FROM)
@@ -282,8 +282,8 @@ impl Store {
                 return self.acquire(index, (name, purpose), *lease, value, *wait);
             }
             StoreCommand::AcquireFor { purpose, name, lease, value, wait } => {
-                // Members of earlier releases refuse this command or this purpose, because they cannot decode it. Until
-                // the upgrade, every other member must refuse it too.
+                // Earlier releases cannot decode this command or its `purpose`, so they refuse it. Newer
+                // members must refuse it too, until the semantics are upgraded.
                 if semantics == 1 || !QueuePurpose::of(semantics).any(|known| known == *purpose) {
                     return Err(StoreRefusal::Malformed);
                 }
@@ -379,7 +379,7 @@ impl Store {
 
     /// Takes the new lines of the audit trail. Loading a snapshot drops those that were not taken.
     pub fn take_audit_lines(&mut self) -> AuditLines {
-        // The next lines probably need as much space, so their buffer is preallocated.
+        // Preallocate the new buffer, because the next batch of audit lines is likely to be about as large.
         let text = Vec::with_capacity(self.audit.lines.text.len());
         std::mem::replace(&mut self.audit.lines, AuditLines { after: self.audit.head, text })
     }

@@ -1,7 +1,7 @@
 //! Hands the items of a work queue to consumers, and takes them back.
 //!
-//! These commands ignore the quota, because only consumers can drain a full store. Each command replaces only the first
-//! line of an item, so the keys grow by a bounded amount, and the leader compacts the history.
+//! These commands ignore the quota, because only consumers can drain a full store. Growth is still bounded:
+//! each command replaces only the first line of an item, and the leader compacts the history.
 
 use bytes::Bytes;
 
@@ -12,7 +12,7 @@ use crate::store::{
     CLAIMS_FROM, CommandOutcome, ItemRequest, KeyRange, Put, Refusable, Revision, StoreRefusal, WorkOffer,
 };
 
-/// The maximum size, in bytes, of a consumer id and of a returned item's first line.
+/// The maximum size in bytes of a consumer id, and of the first line of an item that a consumer hands back.
 const HEADER_BYTES_MAX: usize = 1024;
 
 impl Store {
@@ -29,8 +29,8 @@ impl Store {
         let Some(index) = self.work.get_mut(&live[..]) else { return Ok(WorkOffer::Empty { due: None }) };
         let ItemRequest { now, until, tries, isolates, .. } = *request;
         let mut first = index.first_free(now, None, is_alive);
-        // A suspect is an item that has one attempt left and whose consumer has died. Skip suspects while this
-        // consumer holds another item on its last attempt, because a crash caused by either would fail both.
+        // A suspect is an item that has one attempt left and whose consumer has died. Skip suspects if this
+        // consumer already holds an item on its last attempt. If either item crashed the consumer, both would fail.
         if isolates
             && first.as_ref().is_some_and(|key| index.is_suspect(key, tries))
             && index.held_by(id).any(|(_, tried)| tried >= tries)

@@ -43,7 +43,7 @@ impl Store {
         let succeeded = compares.iter().all(|compare| self.holds(compare));
         let steps = if succeeded { success } else { failure };
         if !mutant!(self, HalfATransaction) {
-            // No two steps change the same key, so all refusals can be found before the first step changes
+            // No two steps change the same key, so every step can be validated before the first one changes
             // anything.
             steps.iter().try_for_each(|step| self.admit(step))?;
         }
@@ -104,8 +104,8 @@ impl Store {
         let keeps = put.value.is_none() || put.lease == PutLease::Keep;
         match put.lease {
             _ if put.key.is_empty() => Err(StoreRefusal::EmptyKey),
-            // The keys of lock queues (places) are reserved, because by setting one, a client could jump the queue
-            // or forge a holder. Version 1 of the semantics reserves no keys.
+            // The keys of lock queues (places) are reserved. A client that could set one could jump the queue
+            // or forge a lock holder. Version 1 of the semantics reserves no keys.
             _ if self.semantics() > 1 && is_place(&put.key) => self.admit_roles(put),
             PutLease::With(id @ 1..) if !self.leases.contains_key(&id) => Err(StoreRefusal::LeaseNotFound),
             _ if keeps && self.history.get(&put.key).is_none() => Err(StoreRefusal::KeyNotFound),
@@ -113,8 +113,8 @@ impl Store {
         }
     }
 
-    /// Refuses a deletion if the deleted entries are wanted and do not all fit into the answer. Such an answer must not
-    /// be truncated, because the client could not read the remaining entries afterwards.
+    /// Refuses a deletion if the client asks for the deleted entries and they do not all fit into the answer. The
+    /// answer must not be truncated, because the client would have no way to read the remaining entries afterwards.
     pub(super) fn admit_deletion(&self, keys: &KeyRange, previous: bool) -> Refusable<()> {
         let weight = |slot: &KeyHistory| (slot.key.len() + slot.latest.value().len()) as u64;
         let bytes = if previous { self.present(keys).map(weight).sum() } else { 0 };
@@ -130,12 +130,12 @@ impl Store {
             return Err(StoreRefusal::ReservedKey);
         }
         let roles = put.value.as_deref().and_then(Roles::parse).ok_or(StoreRefusal::Malformed)?;
-        // Refuse roles that would lock the caller out. A trusted caller is exempt, because roles never restrict it.
+        // Refuse new roles that would lock the caller out. A trusted caller is exempt, because roles never restrict it.
         let is_locked_out = self.served.is_limited && roles.limits(self.served.id).is_some();
         if is_locked_out { Err(StoreRefusal::LockedOut) } else { Ok(()) }
     }
 
-    /// Estimates the quota that a put needs, in bytes. Changing this estimate would change the semantics, because all
+    /// Estimates the quota that a put needs, in bytes. The formula is part of the semantics, because all
     /// members must refuse the same commands.
     #[inline]
     fn weight(&self, put: &Put) -> u64 {
@@ -145,7 +145,7 @@ impl Store {
         if is_exempt { 0 } else { bytes as u64 + LEASE_WEIGHT }
     }
 
-    /// Refuses to add `bytes` if that would exceed the quota, and then sets the alarm.
+    /// Checks that `bytes` more bytes fit within the quota. If they do not, sets the alarm and returns a refusal.
     pub(in crate::store) fn reserve_quota(&mut self, bytes: u64) -> Refusable<()> {
         let limit = self.limits.quota;
         // Deletions and reads are allowed even while the alarm is set: deleting is how a full store regains
@@ -161,7 +161,7 @@ impl Store {
 
     #[inline]
     fn put(&mut self, put: &Put) -> OperationOutcome {
-        // Most puts need nothing of the current entry, and so save this lookup.
+        // Most puts do not need the current entry, so they skip this lookup.
         let needs_entry = put.previous || put.value.is_none() || put.lease == PutLease::Keep;
         let entry = needs_entry.then(|| self.get(&put.key)).flatten();
         let value = put.value.as_deref().or_else(|| Some(&entry.as_ref()?.value)).unwrap_or_default();
@@ -203,7 +203,7 @@ impl Store {
             if previous {
                 entries.push(slot.latest.entry(&slot.key));
             }
-            // Detach the key from its lease. Otherwise the end of the lease would delete a later key of the same name.
+            // Detach the key from its lease. Otherwise a recreated key would be deleted when the old lease ends.
             self.lease_changes.extend(move_key(&mut self.leases, &slot.key, slot.latest.lease(), 0));
         }
         self.history.delete(revision, &key_ids);
@@ -220,7 +220,7 @@ impl Store {
             return;
         }
         if self.semantics() > 1 {
-            // Run this before `history.commit`, so that the keys that it deletes join the same revision.
+            // Delete these keys before `history.commit`, so that their deletion is part of the same revision.
             self.delete_ordinary_keys();
         }
         let revision = self.revision() + 1;
@@ -233,20 +233,20 @@ impl Store {
             self.audit.note_changes(slots.clone());
         }
         let changes_roles = slots.clone().any(|slot| *slot.key == *ROLES_KEY);
-        // Locks pass to their next holders in the revision that frees them, whatever deleted the holder's
-        // place: a release, the end of its lease, or a plain deletion.
+        // A lock passes to its next holder in the same revision that frees it. It does not matter what
+        // removed the old holder's place: a release, the end of its lease, or a plain deletion.
         let ended = self.locks.changed(slots, mutant!(self, UnfairQueue));
         if changes_roles {
             self.read_roles();
-            // Wake the watches of restricted users, who must learn of lost rights even if no watched key changes.
+            // Wake the watches of restricted users. They must learn of lost rights even if no watched key changes.
             self.watches.roles_changed(revision);
         }
         if !self.watches.is_empty() {
             for &key_id in &self.changed_keys {
                 let key = &self.history.slot(key_id).key;
                 self.watches.changed(key, revision);
-                // Clients of the first release watch a lock's queue under the ordinary keys of version 1, so notify the
-                // watches of the place's ordinary key too.
+                // Version 1 stored each place under an ordinary key, and clients of the first release still
+                // watch that key. So notify the watches on that key too.
                 if let Some(place) = QueuePlace::read(key).filter(|_| self.locks.semantics > 1) {
                     self.watches.changed(&place.ordinary_key(), revision);
                 }

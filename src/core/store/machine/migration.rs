@@ -21,13 +21,13 @@ impl Store {
     /// Moves each version 1 place to a key in the reserved range, with the same token, value and lease. Waiting
     /// commands move with their place, and stop waiting if their key is no longer a place.
     ///
-    /// The old, ordinary key is kept as long as the place exists. The holder may use that key to guard transactions, or
-    /// it may be a client's own key that only looks like a place.
+    /// The old, ordinary key is kept as long as the place exists. The holder may use that key to guard
+    /// transactions. The key may also be ordinary client data that only looks like a place.
     pub(in crate::store) fn move_places(&mut self, semantics: u16) {
         let revision = self.revision() + 1;
         let place = |slot: &KeyHistory| {
-            // The origin is kept, because its revision is the holder's token and decides the order of the
-            // queue.
+            // Keep the key's create revision (in `origin`), because it is the holder's token and decides the
+            // order of the queue.
             let version = KeyVersion::new(revision, slot.latest.origin(), slot.latest.value());
             Some((place_of_version_1(&slot.key, version.value(), version.lease())?, version))
         };
@@ -52,8 +52,8 @@ impl Store {
                     None => ended.push(EndedWait::Gone { tickets, lease }),
                 }
             }
-            // Version 1 counts every key under the name as a place. The key that blocked a command may no longer count
-            // as a place, so look for new holders.
+            // Version 1 treats every key under `name/` as a place, but later versions do not. A command may
+            // have been blocked by a key that is no longer a place, so look for new holders.
             self.locks.end_waits_of_holders(&name, false, &mut ended);
         }
         self.answer_ended_waits(ended);
@@ -62,7 +62,7 @@ impl Store {
     /// When a place that was migrated from version 1 is deleted, deletes its old, ordinary key too. The old key is
     /// recognized by its create revision: only the migration gives a key and a place the same create revision.
     pub(super) fn delete_ordinary_keys(&mut self) {
-        // Iterates by index, because the loop appends to the list. It need not visit the appended keys.
+        // Iterate by index, because the loop appends to `changed_keys`. The appended keys need not be visited.
         for at in 0..self.changed_keys.len() {
             let slot = self.history.slot(self.changed_keys[at]);
             let ended = slot.latest.is_deletion().then(|| QueuePlace::read(&slot.key)).flatten();

@@ -15,10 +15,10 @@ use crate::store::{
 
 impl Store {
     /// Returns a filter for the slots that are visible to a query of `keys`. The keys of lock queues (places)
-    /// are visible only to a query whose range begins among those keys.
+    /// are visible only if the queried range starts in the reserved key range.
     fn shows(&self, keys: &KeyRange) -> impl Fn(&KeyHistory) -> bool + use<> {
-        // In version 1 places are ordinary keys, and no key is hidden. A query of a single key sees places too, because
-        // a lock's holder compares the key of its place in transactions.
+        // In version 1, places are ordinary keys, so nothing is hidden. A single-key query can see places
+        // too, because a lock's holder uses its place's key in transaction conditions.
         let all = self.semantics() == 1 || matches!(keys, KeyRange::One(_)) || is_place(keys.start());
         move |slot| all || !is_place(&slot.key)
     }
@@ -39,8 +39,8 @@ impl Store {
         self.history.present(keys).filter(move |key_id| shown(self.history.slot(*key_id)))
     }
 
-    /// Returns the past revision to read, or `None` for the current state. Refuses revisions that were
-    /// compacted or are not reached yet.
+    /// Returns the past revision to read, or `None` for the current state. Refuses a revision that has been
+    /// compacted or is in the future.
     pub(super) fn resolve_revision(&self, past: ReadAt) -> Refusable<Option<Revision>> {
         let (oldest, latest) = (self.compacted(), self.revision());
         match past {
@@ -89,8 +89,8 @@ impl Store {
         let descends = range.sort.order == SortDirection::Descending;
         match range.sort.by {
             _ if range.count_only => self.gather(range, matches),
-            // The matches are already in key order, so a page costs only the entries that it returns. Any other sort
-            // order must collect all entries first.
+            // The matches are already in key order, so only the entries on the requested page are visited.
+            // For any other sort order, all entries must be collected first.
             EntryField::Key if descends => self.gather(range, matches.rev()),
             EntryField::Key => self.gather(range, matches),
             by => {
@@ -114,8 +114,8 @@ impl Store {
         for (slot, version) in pairs.by_ref() {
             let entry = if range.keys_only { version.outline(&slot.key) } else { version.entry(&slot.key) };
             bytes += (entry.key.len() + entry.value.len()) as u64;
-            // The first entry is returned whatever its size, or a client that reads page by page would never
-            // get past it.
+            // Always return the first entry, whatever its size. Otherwise a client that reads page by page
+            // would never get past it.
             let full = bytes > self.limits.answer_bytes_max && !entries.is_empty();
             if entries.len() as u64 >= limit || full {
                 more = true;
@@ -145,16 +145,16 @@ impl Store {
             // Each key range may have stopped at a different revision, and `next` is the earliest of them. Drop the
             // events from `next` on, because the next answer includes them and they would otherwise arrive twice.
             events.retain(|event| event.entry.mod_revision < next);
-            // A queue key that has moved has two events in one revision. The sort is stable, so the event that deletes
-            // the key stays before the event that sets it.
+            // A migrated queue key has two events in one revision: a deletion and a put. The sort is stable,
+            // so the deletion stays before the put.
             events.sort_by(|one, other| order_of(one).cmp(&order_of(other)));
         }
         Ok(CommandOutcome::Events { events, next })
     }
 
-    /// Returns the events of the readable `keys`, starting at revision `from`, which must not be compacted. Adds whole
-    /// revisions until the answer is full, but at least one revision if there are events. Also returns the revision
-    /// from which the next call should continue.
+    /// Returns the events for the readable keys in `keys`, starting at revision `from`, which must not be
+    /// compacted. Adds whole revisions until the answer is full. If there are any events, at least one
+    /// revision is included. Also returns the revision from which the next call should continue.
     fn events(&self, keys: &KeyRange, from: Revision, previous: bool) -> (Vec<KeyEvent>, Revision) {
         let (readable, splits) = (self.readable(keys), mutant!(self, EventsSplitARevision));
         let (mut events, mut bytes, mut latest) = (Vec::new(), 0, 0);
