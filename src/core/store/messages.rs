@@ -24,9 +24,9 @@ pub struct KeyEntry {
     pub value: Bytes,
     /// The revision that created the key.
     pub create_revision: Revision,
-    /// The revision that changed the key last.
+    /// The revision that last changed the key.
     pub mod_revision: Revision,
-    /// The number of times that the key was set since it was created; 1 at first.
+    /// How many times the key has been set since it was created. A new key has version 1.
     pub version: u64,
     /// The lease to which the key is attached; 0: none.
     pub lease: LeaseId,
@@ -46,7 +46,7 @@ pub enum KeyRange {
     From(Bytes),
 }
 
-/// The state of the store that a query reads.
+/// The point in the store's history at which a query reads.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum ReadAt {
     /// The current state.
@@ -62,7 +62,7 @@ pub enum ReadAt {
 pub struct RangeQuery {
     /// The keys to read.
     pub keys: KeyRange,
-    /// The state that is read.
+    /// Whether to read the current state or a past revision.
     pub past: ReadAt,
     /// The maximum number of entries; 0: as many as fit into an answer.
     pub limit: u64,
@@ -78,7 +78,7 @@ pub struct RangeQuery {
     pub created: Option<(Revision, Revision)>,
 }
 
-/// An order of entries.
+/// How to sort the entries of a result.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, Wire)]
 pub struct Sort {
     /// The field to sort by. Equal entries stay in the order of their keys.
@@ -100,7 +100,7 @@ pub enum EntryField {
     /// The revision that created the key.
     #[tag(3)]
     Created,
-    /// The revision that changed the key last.
+    /// The revision that last changed the key.
     #[tag(4)]
     Modified,
     /// The value.
@@ -133,7 +133,7 @@ pub struct Put {
     pub previous: bool,
 }
 
-/// The lease of a key that is set.
+/// What a put does with the key's lease.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum PutLease {
     /// The key has no lease from now on.
@@ -161,14 +161,13 @@ pub enum StoreOperation {
         /// Whether to return the deleted entries.
         previous: bool,
     },
-    /// Reads keys, including the changes of the steps before.
+    /// Reads keys. The read sees the changes that earlier steps have made.
     #[tag(3)]
     Range(RangeQuery),
 }
 
-/// A condition of a transaction, which must hold for each existing key of the range. If no key of the range
-/// exists, the condition is checked against a key whose revisions, version and lease are 0. A comparison with
-/// a value then fails.
+/// A condition of a transaction. It must hold for every existing key in the range. If the range contains no
+/// keys, the revisions, version and lease are taken to be 0, and any comparison with a value fails.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub struct Compare {
     /// The keys for which the condition must hold.
@@ -208,7 +207,7 @@ pub enum ComparedValue {
     /// The revision that created the key.
     #[tag(3)]
     Created(Revision),
-    /// The revision that changed the key last.
+    /// The revision that last changed the key.
     #[tag(4)]
     Modified(Revision),
     /// The lease of the key.
@@ -243,17 +242,17 @@ pub enum StoreCommand {
         /// The steps to take when at least one condition does not hold.
         failure: Vec<StoreOperation>,
     },
-    /// Sets a key, or deletes it if `value` is `None`, provided that the key is as expected. A short form of
-    /// a transaction. Answered with [`CommandOutcome::Swapped`].
+    /// Sets a key if it matches `expected`. If `value` is `None`, deletes the key instead of setting it. This
+    /// is shorthand for a transaction. Answered with [`CommandOutcome::Swapped`].
     #[tag(4)]
     CompareAndSwap {
         /// The key to set or to delete.
         key: Bytes,
-        /// The expected field of the key; `None`: the key must not exist.
+        /// The field to compare, with its expected value; `None`: the key must not exist.
         expected: Option<ComparedValue>,
         /// The new value; `None`: the key is deleted.
         value: Option<Bytes>,
-        /// The lease of the key from then on.
+        /// The new lease of the key.
         lease: PutLease,
     },
     /// Creates a lease. Answered with [`CommandOutcome::Granted`].
@@ -263,7 +262,7 @@ pub enum StoreCommand {
         lease: LeaseId,
         /// The time to live of the lease if it is not renewed.
         ttl: Duration,
-        /// The member in whose process the holder of the lease runs; 0: none.
+        /// The member that runs in the same process as the lease's holder; 0: none.
         home: u64,
     },
     /// Ends a lease and deletes all its keys, in one revision. Answered with [`CommandOutcome::Revoked`].
@@ -278,20 +277,20 @@ pub enum StoreCommand {
     Attach {
         /// The lease to attach.
         lease: LeaseId,
-        /// The member in whose process the holder of the lease runs; 0: none.
+        /// The member that runs in the same process as the lease's holder; 0: none.
         home: u64,
     },
-    /// Compacts history: deletes the old versions that no read at this revision or later needs. Answered with
-    /// [`CommandOutcome::Compacted`].
+    /// Compacts history: deletes old versions, except those needed to read at `revision` or later. Answered
+    /// with [`CommandOutcome::Compacted`].
     #[tag(8)]
     Compact {
         /// The earliest revision that can still be read afterwards.
         revision: Revision,
     },
-    /// Queues for a lock or an election. The lease gets a *place* in the queue, which is stored as a key, and the
-    /// oldest place is the holder. In version 1 of the [semantics](super::SEMANTICS), that key is an ordinary key:
-    /// `name/` followed by the lease in hexadecimal. Answered with [`CommandOutcome::Locked`] once the place is the
-    /// holder.
+    /// Joins the queue of a lock or an election. The lease gets a *place* in the queue, which is stored as a
+    /// key. The oldest place holds the lock. In version 1 of the [semantics](super::SEMANTICS), a place is an
+    /// ordinary key: `name/` followed by the lease id in hexadecimal. Answered with
+    /// [`CommandOutcome::Locked`] once this place holds the lock.
     #[tag(9)]
     Acquire {
         /// The name of the lock or election.
@@ -305,9 +304,9 @@ pub enum StoreCommand {
         /// and the answer is [`CommandOutcome::Held`].
         wait: bool,
     },
-    /// Like [`StoreCommand::Acquire`], but names the purpose of the place. A lock, an election, a read-write lock and a
-    /// semaphore with the same name are independent of each other. Refused as malformed before version 2 of the
-    /// [semantics](super::SEMANTICS), and before the version that introduced the given purpose.
+    /// Like [`StoreCommand::Acquire`], but specifies the kind of lock. A lock, an election, a read-write lock
+    /// and a semaphore with the same name are independent of each other. Refused as malformed if the
+    /// [semantics](super::SEMANTICS) version is below 2, or is too old to support `purpose`.
     #[tag(12)]
     AcquireFor {
         /// The kind of place to acquire.
@@ -334,18 +333,18 @@ pub enum StoreCommand {
     /// full. Answered with [`CommandOutcome::Disarmed`].
     #[tag(11)]
     Disarm,
-    /// Claims the first free item of a work queue, by priority and age: writes the consumer into it, and
-    /// counts an attempt. Answered with an [`OperationOutcome::Range`] of the item's new entry. The range is
-    /// empty if no item is free, if the first one has used all its attempts, or if the consumer's key is
-    /// gone. Refused as malformed before [`CLAIMS_FROM`](super::CLAIMS_FROM), and while the queue has an item
-    /// that members cannot parse.
+    /// Claims the first free item of a work queue, in order of priority and age. The store records the
+    /// consumer in the item and counts an attempt. Answered with an [`OperationOutcome::Range`] that holds
+    /// the updated item. The range is empty if no item is free, if the first free item has used all its
+    /// attempts, or if the consumer's key is gone. Refused as malformed if the semantics version is below
+    /// [`CLAIMS_FROM`](super::CLAIMS_FROM), or if the queue has an item that members cannot parse.
     #[tag(13)]
     Claim {
         /// The prefix of the queue's items and consumers.
         queue: Bytes,
         /// The id of the consumer, in letters and digits.
         consumer: Bytes,
-        /// The time by the consumer's clock, in microseconds since 1970. Items that are due later are not free.
+        /// The consumer's current time, in microseconds since 1970. Items that are due later are not free.
         now: u64,
         /// The maximum number of attempts for an item.
         tries: u64,
@@ -358,11 +357,11 @@ pub enum StoreCommand {
     TakeItem {
         /// The prefix of all keys of the queue.
         queue: Bytes,
-        /// The consumer, and the conditions for the item.
+        /// The consumer's id, and the conditions that the item must meet.
         request: ItemRequest,
     },
-    /// Ends an attempt at an item, provided that the item has not changed since it was taken. Works even in a
-    /// full store. Answered with [`CommandOutcome::Transaction`], without results.
+    /// Ends an attempt to process an item, provided that the item has not changed since it was taken. Works
+    /// even in a full store. Answered with a [`CommandOutcome::Transaction`] whose `results` are empty.
     #[tag(15)]
     ReturnItem {
         /// The prefix of all keys of the queue.
@@ -373,7 +372,7 @@ pub enum StoreCommand {
         revision: Revision,
         /// The new first line of the item's value, with its line feed.
         header: Bytes,
-        /// Whether to move the item to the failed items.
+        /// Whether the item has failed for good. If so, it moves under the queue's `failed/` prefix.
         has_failed: bool,
     },
     /// Lists the items that a consumer holds, without their values. This changes nothing. It is a command rather
@@ -386,15 +385,15 @@ pub enum StoreCommand {
         /// The id of the consumer.
         consumer: Bytes,
     },
-    /// Executes a [`StoreCommand::Put`] for each pair of a key and a value, in order. Each put has its own revision
-    /// and its own line in the audit trail, and a refused put does not stop the others. Answered with the first
-    /// refusal or denial, or else with [`OperationOutcome::Put`]. Refused as malformed before
-    /// [`BATCHES_FROM`](super::BATCHES_FROM).
+    /// Executes a [`StoreCommand::Put`] for each key-value pair, in order. Each put has its own revision and
+    /// its own line in the audit trail. A refused put does not stop the others. Answered with the first
+    /// refusal or denial, or else with [`OperationOutcome::Put`]. Refused as malformed if the semantics
+    /// version is below [`BATCHES_FROM`](super::BATCHES_FROM).
     #[tag(17)]
     PutMany(Vec<(Bytes, Bytes)>),
 }
 
-/// A consumer's request for an item. Times are by the consumer's clock, in microseconds since 1970.
+/// A consumer's request for an item. Times come from the consumer's clock, in microseconds since 1970.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub struct ItemRequest {
     /// The id of the consumer, in letters and digits. Empty if the store was too full to give it a lease.
@@ -405,8 +404,8 @@ pub struct ItemRequest {
     pub until: u64,
     /// The maximum number of attempts for an item.
     pub tries: u64,
-    /// Whether to skip suspects while the consumer holds an item in its last attempt. A suspect is an item
-    /// whose consumer has died, and that has one attempt left.
+    /// Whether to skip *suspects* while this consumer holds an item that is on its last attempt. A suspect is
+    /// an item that has one attempt left and whose previous consumer has died.
     pub isolates: bool,
 }
 
@@ -425,7 +424,8 @@ pub enum WorkOffer {
         /// When the next delayed item is due.
         due: Option<u64>,
     },
-    /// The consumer's key is gone. No item was taken, because any other consumer could take the item away at once.
+    /// The consumer's key is gone, so the consumer counts as dead. It gets no item, because any other
+    /// consumer could take that item away at once.
     #[tag(4)]
     Expired,
 }
@@ -436,9 +436,9 @@ pub enum StoreQuery {
     /// Reads keys. Answered with [`OperationOutcome::Range`].
     #[tag(1)]
     Range(RangeQuery),
-    /// Reads the queue key of an election's leader. A lock also counts as an election if the store or the lock's
-    /// client uses version 1 of the [semantics](super::SEMANTICS). Answered with an
-    /// [`OperationOutcome::Range`] of at most one entry.
+    /// Reads the leader's key in the queue of an election. Version 1 of the [semantics](super::SEMANTICS)
+    /// does not tell locks from elections. So if the store or a lock's client uses that version, the lock's
+    /// holder also counts as a leader. Answered with an [`OperationOutcome::Range`] of at most one entry.
     #[tag(2)]
     Holder(Bytes),
     /// The time to live and the keys of a lease. Answered with [`CommandOutcome::Lease`].
@@ -458,8 +458,8 @@ pub enum StoreQuery {
 /// The purpose of a place in a queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum QueuePurpose {
-    /// Either a lock or an election, because clients of version 1 of the [semantics](super::SEMANTICS) do not say which
-    /// they want. Excludes both locks and elections.
+    /// Either a lock or an election. Clients that use version 1 of the [semantics](super::SEMANTICS) do not
+    /// say which they want, so this place blocks both locks and elections.
     #[tag(1)]
     Any,
     /// A lock.
@@ -468,13 +468,13 @@ pub enum QueuePurpose {
     /// An election.
     #[tag(3)]
     Election,
-    /// Reading under a read-write lock. Excludes writers. This purpose and the following ones need version 3.
+    /// A reader of a read-write lock. Excludes writers. `Reader`, `Writer` and `Permit` need semantics version 3.
     #[tag(4)]
     Reader,
-    /// Writing under a read-write lock. Excludes readers and writers.
+    /// A writer of a read-write lock. Excludes readers and writers.
     #[tag(5)]
     Writer,
-    /// A permit of a semaphore. Once all permits are taken, it blocks later requests for a permit.
+    /// A permit of a semaphore. Once all permits are taken, later requests must wait.
     #[tag(6)]
     Permit,
 }
@@ -489,13 +489,13 @@ pub struct WatchQuery {
     pub from: Revision,
     /// Whether to return the previous entry with each event, if history still has it.
     pub previous: bool,
-    /// Whether to wait until there is an event. If not, the answer comes at once and says from which revision
-    /// to continue. A client whose keys do not change can use this to advance its revision before that
-    /// revision is compacted.
+    /// Whether to wait for an event. If not, the answer comes at once and gives the revision from which to
+    /// continue. When the watched keys are idle, a client can use this to move on to a newer revision before
+    /// its old one is compacted.
     pub wait: bool,
-    /// Whether to also return events for the keys of lock and election queues (places). Clients observe an election
-    /// by watching `name/`, so these events name the key `name/lease`, as in version 1 of the
-    /// [semantics](super::SEMANTICS).
+    /// Whether to also return events for places (the keys in lock and election queues). These events report
+    /// the key as `name/lease`, its form in version 1 of the [semantics](super::SEMANTICS), because clients
+    /// observe an election by watching `name/`.
     pub places: bool,
 }
 
@@ -531,7 +531,7 @@ pub struct StoreStatus {
     pub keys: u64,
     /// The number of leases.
     pub leases: u64,
-    /// The size of all entries, their history, leases and waiting commands, in bytes.
+    /// The total size in bytes of the entries, their history, the leases and the waiting commands.
     pub bytes: u64,
     /// Whether the out-of-space alarm is set: the store refuses new data.
     pub alarm: bool,
@@ -539,7 +539,7 @@ pub struct StoreStatus {
     pub digest: u64,
 }
 
-/// All replicated state in full, to compare a store with another one or with a model.
+/// A full copy of the replicated state, for comparing a store with another store or with a model.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Contents {
     /// The version of the semantics.
@@ -550,8 +550,8 @@ pub struct Contents {
     pub compacted: Revision,
     /// Whether the out-of-space alarm is set.
     pub alarm: bool,
-    /// All versions that history has, by key and revision. For a deletion, `create_revision` and `version`
-    /// are 0.
+    /// All versions in the history, sorted by key and then by revision. For a deletion, `create_revision` and
+    /// `version` are 0.
     pub versions: Vec<KeyEntry>,
     /// Each lease with its keys.
     pub leases: Vec<(LeaseId, LeaseTerms, Vec<Bytes>)>,
@@ -589,7 +589,7 @@ pub enum OperationOutcome {
     /// The entries that were read.
     #[tag(3)]
     Range {
-        /// The entries, in the order of the query.
+        /// The entries, in the order that the query asked for.
         entries: Vec<KeyEntry>,
         /// Whether more entries match, but were left out because of the limit or the maximum answer size.
         more: bool,
@@ -626,8 +626,8 @@ pub enum CommandOutcome {
     Granted {
         /// The lease's id.
         lease: LeaseId,
-        /// Identifies the holder's current connection. If that connection is lost, the lease ends only if its
-        /// holder has not attached it again.
+        /// Identifies the holder's current connection. Losing that connection ends the lease only if the
+        /// holder has not reattached the lease in the meantime.
         attachment: u64,
     },
     /// The lease has ended.
@@ -660,10 +660,10 @@ pub enum CommandOutcome {
     /// Another lease holds the lock, and the command was not queued.
     #[tag(9)]
     Held {
-        /// The fencing token of its current holder.
+        /// The fencing token of the lock's current holder.
         token: Revision,
     },
-    /// The lease has no place in the queue any more.
+    /// The lease is no longer in the queue.
     #[tag(10)]
     Released {
         /// Whether this lease had a place in the queue.
@@ -699,13 +699,13 @@ pub enum CommandOutcome {
     /// The command or query was refused, and nothing changed.
     #[tag(16)]
     Refused(StoreRefusal),
-    /// The roles do not allow the caller to make this request, and nothing changed. Members turn this into an
-    /// error that clients of all releases understand.
+    /// The roles do not allow the caller to make this request, and nothing changed. Members convert this
+    /// outcome into an error that clients of any release can understand.
     #[tag(17)]
     Denied {
         /// The right that the caller lacks.
         right: Right,
-        /// The key, the beginning of the range or the name of the lock; empty if the request has none.
+        /// The key, range start or lock name that the request refers to; empty if there is none.
         key: Bytes,
     },
     /// The result of a request for an item of a work queue.
@@ -727,7 +727,7 @@ pub enum StoreRefusal {
         /// The earliest revision that can be read.
         revision: Revision,
     },
-    /// The requested revision is not reached yet.
+    /// The store has not reached the requested revision yet.
     #[error("revision {revision} is not reached yet")]
     #[tag(3)]
     Future {
@@ -789,10 +789,10 @@ pub enum StoreRefusal {
     #[error("the semaphore is in use with {permits} permits: all its users must name the same number")]
     #[tag(14)]
     Permits {
-        /// The number of permits that its current users have named.
+        /// The number of permits that the semaphore's current users specified.
         permits: u64,
     },
-    /// A lease with this id exists already.
+    /// A lease with this id already exists.
     #[error("a lease with this id already exists")]
     #[tag(11)]
     LeaseExists,
@@ -800,11 +800,11 @@ pub enum StoreRefusal {
     #[error("a lease's time to live must be positive, and below a hundred years")]
     #[tag(12)]
     BadTtl,
-    /// The new roles would not let the caller change them again.
+    /// The new roles would take away the caller's own right to change the roles.
     #[error("these roles would lock this client out: grant its name the right to administer first")]
     #[tag(15)]
     LockedOut,
-    /// The caller's rights have changed, so the watch would cover different keys than it has so far.
+    /// The caller's rights have changed, so the watch would no longer cover the same keys.
     #[error(
         "the keys that this client may read have changed before revision {revision}: read them anew, and watch from \
          there"
@@ -825,9 +825,9 @@ impl KeyEvent {
 }
 
 impl StoreCommand {
-    /// Returns whether this command is newer than `semantics`. Such a command is refused as malformed, because
-    /// earlier releases cannot decode it. Commands that were added in versions 2 to 5 are not covered here: their
-    /// version is checked when they are executed, as in the releases that added them.
+    /// Returns whether this command needs a later version than `semantics`. Such a command is refused as
+    /// malformed, because earlier releases cannot decode it. This check leaves out the commands added in
+    /// versions 2 to 5. They check the version during execution, as they did in the releases that added them.
     pub(super) const fn is_too_new(&self, semantics: u16) -> bool {
         match self {
             Self::TakeItem { .. } | Self::ReturnItem { .. } | Self::HeldItems { .. } => {
@@ -843,7 +843,7 @@ impl StoreCommand {
         matches!(command, [5, ..])
     }
 
-    /// Sets `home` to 0 in an encoded `Grant` or `Attach`, so that the lease does not end when that member dies.
+    /// Sets `home` to 0 in an encoded `Grant` or `Attach`, so that the lease is not tied to a member's process.
     pub fn clear_home(command: &mut Bytes) {
         if matches!(command[..], [5 | 7, ..])
             && let Ok(mut decoded) = Self::from_bytes(command.clone(), super::VERSION)
@@ -976,7 +976,7 @@ impl StoreAnswer {
         }
     }
 
-    /// Returns the refusal, if the store has refused.
+    /// Returns the reason for the refusal, if the store refused the request.
     pub const fn refusal(&self) -> Option<StoreRefusal> {
         match self.reply {
             CommandOutcome::Refused(refusal) => Some(refusal),

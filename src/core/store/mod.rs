@@ -8,9 +8,9 @@
 //! ```
 //!
 //! **Revisions.** An empty store is at revision 1. A log entry that changes at least one key increases the
-//! revision by one, however many keys it changes; nothing else does. The exception is
-//! [`StoreCommand::PutMany`], which takes a revision for each key. Each key records the revision that created it, the
-//! revision that changed it last, and how often it was set since it was created.
+//! revision by one, however many keys it changes. Other entries leave it unchanged. The exception is
+//! [`StoreCommand::PutMany`], which uses one revision per key. Each key records the revision that created it,
+//! the revision that last changed it, and how many times it has been set since it was created.
 //!
 //! **Determinism.** The store reads no clock and uses no random numbers. The same commands at the same indexes give the
 //! same state on every member, which [`Store::digest`] can verify. Lease expiry and history retention are decided
@@ -18,11 +18,11 @@
 //!
 //! **Semantics.** A committed command has the same effect on every member, whatever release the member runs.
 //! If a release changes the effect of commands, its new semantics are activated by an *upgrade* entry in the
-//! log. The leader proposes that entry once all members support them, and snapshots record the version. In
-//! version 1 the *places* (the keys that form the queue of a lock or an election) are stored among the
-//! ordinary keys. In version 2, keys, locks and elections have separate namespaces. Version 3 adds read-write
-//! locks and semaphores. From version 4 on, commands name their [`Caller`], so that roles can restrict
-//! callers and an audit trail can record them.
+//! log. The leader proposes that entry once all members support the new version. Snapshots record the
+//! version. In version 1 the *places* (the keys that form the queue of a lock or an election) are stored
+//! among the ordinary keys. In version 2, keys, locks and elections have separate namespaces. Version 3 adds
+//! read-write locks and semaphores. From version 4 on, commands name their [`Caller`], so that roles can
+//! restrict callers and an audit trail can record them.
 //!
 //! **Bounds.** [`StoreLimits`] bound the size of one command, of one answer and of the whole store, and the
 //! number of revisions of history that are kept.
@@ -70,9 +70,9 @@ mod versions;
 mod watches;
 mod work;
 
-/// The version of the encoding of commands, queries and answers. They are kept in logs and pass through
-/// members of other releases, so new tags may be added, but nothing else may change. The frames and snapshots
-/// around them have a version of their own, [`crate::base::wire::VERSION`].
+/// The encoding version of commands, queries and answers. These messages are stored in logs and pass through
+/// members that run other releases. So new tags may be added, but nothing else may change. The frames and
+/// snapshots that contain the messages have their own version, [`crate::base::wire::VERSION`].
 pub const VERSION: u16 = 1;
 
 /// The first version of the semantics that has [`StoreCommand::Claim`].

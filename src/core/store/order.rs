@@ -9,9 +9,9 @@ pub(super) type KeyId = u32;
 /// The maximum number of keys in a chunk.
 const CHUNK_MAX: usize = 256;
 
-/// Slot indexes, sorted by their keys. The keys themselves stay in their slots, so this takes 4 to 8 bytes per key,
-/// whereas a `BTreeMap` with keys takes about 60. The indexes are stored in chunks, like the leaves of a B-tree without
-/// inner nodes. A search first bisects the list of chunks, and then a single chunk.
+/// Slot indexes, sorted by key. The keys stay in their slots, so this structure needs only 4 to 8 bytes per
+/// key. A `BTreeMap` of the keys would need about 60. The indexes are stored in chunks, like the leaves of a
+/// B-tree with no inner nodes. A lookup does a binary search for the chunk, and another within the chunk.
 #[derive(Clone, Debug, Default)]
 pub(super) struct KeyOrder {
     /// The chunks, in key order. No chunk is empty.
@@ -41,7 +41,7 @@ impl KeyOrder {
         (chunk, at)
     }
 
-    /// Adds a slot whose key is not here yet.
+    /// Adds a slot. Its key must not be present yet.
     pub(super) fn insert(&mut self, slots: &[KeyHistory], key_id: KeyId) {
         self.len += 1;
         let (chunk, at) = self.position(slots, &slots[key_id as usize].key, false);
@@ -91,7 +91,7 @@ impl KeyOrder {
             KeyRange::One(key) => (self.position(slots, key, false), self.position(slots, key, true)),
             KeyRange::Between(start, end) => {
                 let from = self.position(slots, start, false);
-                // A client may send a range that ends before it begins, which is empty.
+                // A client may send a range that ends before it begins. Such a range is empty.
                 (from, if start < end { self.position(slots, end, false) } else { from })
             }
             KeyRange::From(start) => (self.position(slots, start, false), (self.chunks.len(), 0)),
@@ -128,7 +128,7 @@ mod tests {
     use super::super::versions::{KeyBytes, KeyVersion};
     use super::*;
 
-    /// Checks every way of reading against a `BTreeMap`.
+    /// Checks that every kind of lookup gives the same result as a `BTreeMap`.
     fn compare(order: &KeyOrder, slots: &[KeyHistory], twin: &BTreeMap<KeyBytes, KeyId>, drawn: u64) {
         let key = |number: u64| Bytes::copy_from_slice(&slots[number as usize % slots.len()].key);
         let (start, end) = (key(drawn), key(drawn >> 20));
@@ -165,7 +165,7 @@ mod tests {
                 }
             }
             assert!(order.chunks.len() > 5);
-            // Removes keys one by one, then in batches, both in key order and in another order.
+            // The rounds remove keys one by one, then in unsorted batches, then in sorted batches.
             let (key_ids, many) = [(&sorted, 1), (&all, 500), (&sorted, 500)][round];
             for key_ids in key_ids.chunks(many) {
                 order.remove(&slots, key_ids);

@@ -1,9 +1,9 @@
 //! A *place* is a position in the queue of a lock, an election or a semaphore. Each place is a key of the store, so
 //! that it is deleted with its lease, and a transaction can require that it exists.
 //!
-//! One rule decides who holds the lock: **a place holds the lock as long as no older place excludes it.** A place for a
-//! plain lock excludes all other places. Readers exclude only writers, so readers share the lock, and a waiting writer
-//! is not overtaken. A semaphore's place is excluded once there are as many older places as permits.
+//! One rule decides who holds the lock: **a place holds the lock as long as no older place excludes it.** A place
+//! for a plain lock excludes all other places. Readers exclude only writers, so they share the lock. New readers
+//! cannot overtake a waiting writer. In a semaphore with `n` permits, only the `n` oldest places hold one.
 //!
 //! In version 1 of the store's semantics a place is an ordinary key, `name/lease`. From version 2 on, places
 //! have a key range of their own, which queries of ordinary keys leave out:
@@ -33,7 +33,7 @@ const END: u8 = 0;
 impl QueuePurpose {
     const ALL: [Self; 6] = [Self::Any, Self::Lock, Self::Election, Self::Reader, Self::Writer, Self::Permit];
 
-    /// Returns the purposes that places have in a version of the [semantics](super::SEMANTICS).
+    /// Returns the purposes that exist in the given version of the [semantics](super::SEMANTICS).
     pub(super) fn of(semantics: u16) -> impl Iterator<Item = Self> {
         Self::ALL.into_iter().take(match semantics {
             1 => 1,
@@ -113,8 +113,8 @@ impl<'a> QueuePlace<'a> {
     }
 }
 
-/// Returns the key of a lease's place in the queue of a lock or an election, from version 2 of the
-/// [semantics](super::SEMANTICS) on.
+/// Returns the key of a lease's place in the queue of a lock or an election. This key format applies to
+/// version 2 of the [semantics](super::SEMANTICS) and later.
 pub fn place_key(purpose: QueuePurpose, name: &[u8], lease: LeaseId) -> Bytes {
     [purpose.area(), name, &[END], format!("{lease:x}").as_bytes()].concat().into()
 }
@@ -135,16 +135,16 @@ pub(super) const fn purpose_of_version_1(value: &[u8]) -> QueuePurpose {
 /// The sort key of a place, oldest first: the revision that created it, and its key, which breaks ties.
 pub(super) type PlaceAge = (Revision, Bytes);
 
-/// The places of one name, by purpose, the oldest first.
+/// The places in the queue of one lock name, grouped by purpose and sorted oldest first.
 #[derive(Clone, Debug)]
 pub(super) struct QueuePlaces {
     by_purpose: [BTreeSet<PlaceAge>; QueuePurpose::ALL.len()],
-    /// The number of the semaphore's permits, on which all its places agree. Meaningless without places.
+    /// The semaphore's permit count, which is the same in all its places. Meaningless if it has no places.
     permits: u64,
 }
 
 impl QueuePlaces {
-    /// Returns the places of a name for `purposes`.
+    /// Collects the places in the queue of `name` that have one of `purposes`.
     pub(super) fn of(
         history: &StoreHistory,
         semantics: u16,
@@ -184,17 +184,17 @@ impl QueuePlaces {
         (!self.by_purpose[QueuePurpose::Permit as usize].is_empty()).then_some(self.permits)
     }
 
-    /// Returns the barrier for `purpose`: the oldest place that excludes all younger places with that purpose. If the
-    /// barrier itself has that purpose, it is the youngest holder.
+    /// Returns the barrier for `purpose`: the oldest place that makes all younger places with that purpose
+    /// wait. If the barrier itself has that purpose, then it is the youngest place that holds the lock.
     pub(super) fn barrier(&self, purpose: QueuePurpose) -> Option<&PlaceAge> {
-        // A semaphore's barrier is the place that takes the last permit. For any other purpose, the barrier is the
-        // oldest of the places that exclude it.
+        // A semaphore's barrier is the place that takes the last permit. Otherwise, the barrier is the oldest
+        // place whose own purpose excludes `purpose`.
         let before = if purpose == QueuePurpose::Permit { self.permits as usize - 1 } else { 0 };
         purpose.exclusive().filter_map(|other| self.by_purpose[other as usize].iter().nth(before)).min()
     }
 
-    /// Returns the places that hold the lock, because no older place excludes them. With `unfair`, a planted
-    /// bug, returns the newest place instead.
+    /// Returns the places that hold the lock: those that no older place excludes. `unfair` enables a planted
+    /// bug, which returns the newest place instead.
     pub(super) fn holders(&self, unfair: bool) -> impl Iterator<Item = &PlaceAge> {
         let newest = self.by_purpose.iter().filter_map(BTreeSet::last).max().filter(|_| unfair);
         let holding = QueuePurpose::ALL.into_iter().filter(move |_| !unfair).flat_map(|purpose| {

@@ -10,8 +10,8 @@ use crate::replica::{RequestToken, StateMachine};
 /// Past versions may use at most `quota / HISTORY_PART` bytes.
 const HISTORY_PART: u64 = 8;
 
-/// The number of recent revisions whose compaction is delayed if space allows, because watches may not have
-/// delivered their events yet.
+/// Compaction of the latest `REVISIONS_RECENT` revisions is delayed if there is enough space, because watches
+/// may not have delivered their events yet.
 const REVISIONS_RECENT: u64 = 64;
 
 impl StateMachine for Store {
@@ -51,7 +51,7 @@ impl StateMachine for Store {
     }
 
     fn compact(&mut self, revision: Revision) {
-        // A refusal means that this history was compacted already, or that the revision is not reached yet.
+        // A refusal means that `revision` is already compacted, or that the store has not reached it yet.
         let _ = self.compact_to(revision);
     }
 
@@ -64,14 +64,14 @@ impl StateMachine for Store {
             return None;
         }
         let (latest, compacted) = (self.revision(), self.compacted());
-        // Before `LOGGED_QUOTA_FROM`, stop one revision short of the latest. Otherwise a client's compaction
-        // at the latest revision would be refused, because the leader has already compacted there.
+        // In versions before `LOGGED_QUOTA_FROM`, stop one revision short of the latest. Otherwise a client
+        // that compacts at the latest revision would be refused, because the leader would already have done so.
         let last = latest - u64::from(self.semantics() < LOGGED_QUOTA_FROM);
         // While the alarm is set nothing can be added, so the compaction is not urgent.
         let room = if self.alarm { quota } else { quota.saturating_sub(self.bytes()) };
-        // The sizes of single revisions are unknown, so compact the older half of the revisions. If too little
-        // space is freed, the next call asks for half of the rest. But if the history is about to fill the store,
-        // compact all of it.
+        // The size of each revision is unknown, so compact the older half of the revisions. If that frees too
+        // little space, the next call compacts half of the rest. But if the history is about to fill the
+        // store, compact all of it.
         let half = compacted + (latest - compacted).div_ceil(2);
         let revision = if room < bound && past > quota / 2 { last } else { half.min(last) };
         let can_wait = latest - revision < REVISIONS_RECENT && room >= 2 * bound;

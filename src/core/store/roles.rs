@@ -1,7 +1,7 @@
-//! Roles: the key prefixes under which each user may read, write and lock, and the users who may administer.
+//! Roles define which key prefixes each user may read, write and lock, and which users are administrators.
 //!
-//! The roles are the value of one reserved key, [`ROLES_KEY`], so that snapshots and backups carry them, and
-//! a change is an ordinary compare-and-swap. The value is text: `on` or `off`, then a rule on each line.
+//! The roles are stored in one reserved key, [`ROLES_KEY`]. So snapshots and backups include them, and they
+//! are changed with an ordinary compare-and-swap. The value is text: `on` or `off`, then one rule per line.
 //!
 //! ```text
 //!   on
@@ -34,7 +34,7 @@ pub enum Right {
     /// To acquire locks and permits, and to take part in elections.
     #[tag(3)]
     Lock,
-    /// To do everything, such as to change the roles or the members.
+    /// To do anything, including changing the roles or the members.
     #[tag(4)]
     Administer,
     /// To use a lease. Only the user who created the lease has this right.
@@ -43,7 +43,7 @@ pub enum Right {
 }
 
 impl Right {
-    /// Returns the word for this right in audit files, which must never change.
+    /// Returns the name of this right in audit files. These names must never change.
     pub const fn word(self) -> &'static str {
         match self {
             Self::Read => "read",
@@ -60,7 +60,7 @@ impl Right {
 pub(super) struct Roles {
     pub(super) is_on: bool,
     users: BTreeMap<UserId, UserRights>,
-    /// The rights of a user without a rule.
+    /// The empty set of rights, for users that no rule mentions.
     nothing: UserRights,
 }
 
@@ -73,8 +73,8 @@ pub(super) struct UserRights {
     pub(super) lock: Prefixes,
 }
 
-/// Sorted prefixes, none of which begins with another. A key can therefore match only the last prefix that
-/// sorts at or before it.
+/// A sorted list of prefixes, in which no prefix starts with another. So the only prefix that can match a key
+/// is the last one that is less than or equal to the key.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Prefixes(Vec<Bytes>);
 
@@ -104,7 +104,7 @@ impl Roles {
         for user in users.values_mut() {
             for Prefixes(prefixes) in [&mut user.read, &mut user.write, &mut user.lock] {
                 prefixes.sort();
-                // After sorting, the extensions of a prefix follow it directly, so one pass removes them.
+                // Drop prefixes that a shorter one covers. They sort right after it, so one pass is enough.
                 prefixes.dedup_by(|longer, shorter| longer.starts_with(shorter));
             }
         }
@@ -152,7 +152,7 @@ impl Prefixes {
             KeyRange::One(_) => true,
             keys => match (KeyRange::prefix(prefix.clone()), keys) {
                 (KeyRange::Between(_, limit), KeyRange::Between(_, end)) => *end <= limit,
-                // A range without an end is covered only by a prefix that has no end either.
+                // A prefix covers an unbounded range only if the prefix's own key range is unbounded too.
                 (covered, _) => matches!(covered, KeyRange::From(_)),
             },
         }

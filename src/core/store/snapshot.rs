@@ -1,8 +1,8 @@
-//! Snapshots of the store: writes the whole state in pieces, while the store keeps changing.
+//! Snapshots of the store. A snapshot is written in pieces, while the store keeps changing.
 //!
-//! A pinned state is not copied, because the history already contains it. The snapshot consists of each key's
-//! versions up to the pinned revision. A version is saved separately only if a compaction removes it before
-//! it has been written.
+//! Starting a snapshot *pins* the current revision. The state is not copied, because the history already
+//! contains it: the snapshot consists of each key's versions up to the pinned revision. A version is saved
+//! separately only if a compaction removes it before the snapshot has written it.
 //!
 //! ```text
 //!   header                 wire version, semantics (from wire version 2 on), revision, compacted, alarm,
@@ -45,7 +45,7 @@ pub struct PinnedSnapshot {
     done: bool,
 }
 
-/// A lock's name and the key of a place in its queue, then the place's lease and its waiting commands.
+/// The commands that wait on one place: `((lock name, place key), (lease, commands))`.
 type StoredWait = ((Bytes, Bytes), (LeaseId, Vec<CommandTicket>));
 
 impl SnapshotPieces for Store {
@@ -77,8 +77,8 @@ impl SnapshotPieces for Store {
         // the store has been restored from another snapshot meanwhile.
         let Some(mut pin) = self.history.pins.remove(&pinned.id) else { return false };
         let mut last = None;
-        // Resume after the last key written instead of at an index, because keys may be added or removed between two
-        // pieces.
+        // Resume after the last key that was written. An index would not work, because keys may be added or
+        // removed between two pieces.
         for slot in self.history.after(pin.written.as_deref()) {
             if out.len() >= end {
                 break;
@@ -124,8 +124,8 @@ impl Store {
         out
     }
 
-    /// Replaces the state with that of a snapshot. If the snapshot is malformed, nothing changes. Waiting
-    /// watches stay, and those that have events in the new state are answered.
+    /// Restores the state from a snapshot. If the snapshot is malformed, nothing changes. Waiting watches are
+    /// kept, and are answered if the new state has events for them.
     pub fn restore(&mut self, bytes: Bytes) -> Result<(), Malformed> {
         let mut input = WireReader::versioned(bytes)?;
         // The snapshot is read into a separate store, so that an error leaves this one unchanged.
@@ -164,8 +164,8 @@ impl Store {
         for (id, lease) in &self.leases {
             id.encode(out);
             lease.terms.encode(out);
-            // The semantics, not the wire version, decide whether the owner is written. So members of earlier
-            // releases can read the snapshot until the semantics are upgraded.
+            // Whether the owner is written depends on the semantics, not on the wire version. This lets members
+            // that run earlier releases read the snapshot, as long as the semantics have not been upgraded.
             if self.semantics() >= CALLERS_FROM {
                 lease.owner.0.encode(out);
             }
@@ -225,7 +225,7 @@ impl Store {
         if store.history.digest != digest {
             return Err(input.malformed("the history that was summed before this"));
         }
-        // The roles and the keys of each lease follow from the history, so the snapshot does not repeat them.
+        // The snapshot does not store the roles or each lease's keys separately. Both are derived from the history.
         store.read_roles();
         store.link_leases(input)?;
         if !mutant!(store, RestartForgetsTheQueue) {

@@ -1,4 +1,4 @@
-//! The versions of one key. A store may have millions of keys, so this takes as little memory as possible.
+//! The versions of one key. A store may have millions of keys, so these types are as compact as possible.
 
 use std::collections::VecDeque;
 use std::ops::Deref;
@@ -12,7 +12,7 @@ use super::history::fold;
 use super::{EventKind, KeyEntry, KeyEvent, LeaseId, Revision};
 use crate::base::wire::{Decode, Encode, Malformed, WireReader, write_range};
 
-/// The number of bytes that a version counts towards the quota, besides its key and its value.
+/// The overhead in bytes that each version adds to quota usage, on top of its key and value.
 const VERSION_WEIGHT: usize = 64;
 
 /// Values of at least this many bytes are shared with readers. Shorter values are copied.
@@ -38,7 +38,7 @@ pub(super) struct KeyVersion {
     stored: StoredBytes,
 }
 
-/// The metadata of a version: its key's create revision, version count and lease.
+/// The metadata of a version: the key's creation revision, its version number and its lease.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Wire)]
 pub(super) struct KeyOrigin {
     /// The revision that created the key; 0: the version is a deletion.
@@ -240,7 +240,7 @@ impl KeyHistory {
         self.earlier.iter().chain([&self.latest])
     }
 
-    /// Returns the revisions of the versions from revision `from` on, in order.
+    /// Returns the revisions in which the key changed, in order, starting at `from`.
     pub(super) fn revisions_from(&self, from: Revision) -> impl Iterator<Item = Revision> {
         let first = self.earlier.partition_point(|version| version.mod_revision < from);
         let revisions = self.earlier.range(first..).chain([&self.latest]).map(|version| version.mod_revision);
@@ -252,7 +252,7 @@ impl KeyHistory {
         self.earlier.back()
     }
 
-    /// Returns the number of bytes that a version of this key counts towards the quota.
+    /// Returns how many bytes of the quota a version of this key uses.
     pub(super) fn weight(&self, version: &KeyVersion) -> u64 {
         (self.key.len() + version.value().len() + VERSION_WEIGHT) as u64
     }
@@ -262,7 +262,7 @@ impl KeyHistory {
         if self.latest.is_deletion() { 0 } else { self.weight(&self.latest) }
     }
 
-    /// Returns the event of the key at `revision`, if there was one, and its size in bytes.
+    /// If the key changed at `revision`, returns the event and its size in bytes.
     pub(super) fn event(&self, revision: Revision, previous: bool) -> Option<(KeyEvent, u64)> {
         let before = self.earlier.partition_point(|version| version.mod_revision < revision);
         let version = self.earlier.get(before).unwrap_or(&self.latest);
@@ -270,7 +270,7 @@ impl KeyHistory {
             return None;
         }
         let previous = before.checked_sub(1).filter(|_| previous).and_then(|at| self.earlier.get(at));
-        // A key that is created anew has no previous entry.
+        // A key that is recreated after a deletion has no previous entry.
         let previous = previous.filter(|version| !version.is_deletion());
         let weight = self.weight(version) + previous.map_or(0, |version| self.weight(version));
         let kind = if version.is_deletion() { EventKind::Delete } else { EventKind::Put };

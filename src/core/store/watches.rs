@@ -17,22 +17,22 @@ use super::{
 #[derive(Clone, Debug, Default)]
 pub(super) struct WaitingWatches {
     waiting: BTreeMap<WatchToken, Watcher>,
-    /// The watches that have no events yet. There is one index per kind of range, which maps the first key of a range
-    /// to its watches. Empty indexes are removed.
+    /// The watches that have no events yet, with one index per kind of range. Each index maps a start key to
+    /// the watches whose range begins there. Empty indexes are removed.
     indexes: BTreeMap<RangeKind, BTreeMap<Bytes, BTreeSet<WatchToken>>>,
-    /// The watches that may have events, with the first revision that may have one. They are not in `indexes`,
-    /// so that a command which changes many keys visits each watch only once.
+    /// The watches that may have events, each with the earliest revision to check. These watches are removed
+    /// from `indexes`, so that a command that changes many keys visits each watch only once.
     ready: BTreeMap<WatchToken, Revision>,
-    /// Whether the store's owner takes the answers one by one: see [`Store::pace_watches`].
+    /// Whether the caller fetches the answers one watch at a time. See [`Store::pace_watches`].
     is_paced: bool,
-    /// If `is_paced` is set, the watches that have become ready since the last `take_woken_watches`.
+    /// The watches that have become ready since the last `take_woken_watches`. Used only if `is_paced` is set.
     woken: Vec<WatchToken>,
 }
 
 /// A watch and its caller.
 type Watcher = (WatchQuery, ServedUser);
 
-/// The kind of a watched range, which decides how the watches of a changed key are found.
+/// The kind of a watched range. It determines how the watch is looked up when a key changes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum RangeKind {
     Single,
@@ -56,7 +56,7 @@ impl RangeKind {
 }
 
 impl WaitingWatches {
-    /// Adds a watch, which waits for events from its revision on.
+    /// Adds a watch that waits for events at revision `watch.from` or later.
     fn add(&mut self, token: WatchToken, watch: WatchQuery, user: ServedUser) {
         let index = self.indexes.entry(RangeKind::of(&watch.keys)).or_default();
         index.entry(watch.keys.start().clone()).or_default().insert(token);
@@ -137,7 +137,7 @@ impl WaitingWatches {
         begun.map(|(token, _)| *token).collect()
     }
 
-    /// Marks all watches as ready when a snapshot replaces the state. `revision` is that of the old state.
+    /// Marks all watches as ready when a snapshot replaces the state. `revision` is the old state's revision.
     pub(super) fn wake_all(&mut self, revision: Revision) {
         let all = self.waiting.iter().map(|(token, (watch, _))| (*token, watch.from.max(revision + 1)));
         for (token, from) in all.collect::<Vec<_>>() {
@@ -147,8 +147,8 @@ impl WaitingWatches {
 }
 
 impl Store {
-    /// Answers with the events of some keys. If there are none and the query asks to wait, keeps the watch
-    /// until there are some.
+    /// Returns the events for the watched keys. If there are none and `watch.wait` is set, the store keeps
+    /// the watch until an event occurs.
     pub fn watch(&mut self, token: WatchToken, mut watch: WatchQuery) -> Deferrable<StoreAnswer> {
         if watch.from == 0 {
             // Resolve 0 ("the next revision") to a fixed revision here. A waiting watch may be evaluated again later,
@@ -168,8 +168,8 @@ impl Store {
         Deferrable::Now(answer)
     }
 
-    /// Takes the answers of the watches that have events. Calling this late loses no events: the answers just
-    /// contain more of them.
+    /// Returns the answers for all watches that have events. No events are lost if this call comes late. The
+    /// answers just contain more events.
     pub fn take_watched(&mut self) -> Vec<(WatchToken, StoreAnswer)> {
         // The answers of paced watches are taken by `answer_watch` instead.
         let ready =
@@ -194,8 +194,8 @@ impl Store {
         self.watches.waiting.len()
     }
 
-    /// Answers a ready watch. `from` is the first revision that may have an event for it, so that unrelated
-    /// earlier changes are skipped.
+    /// Builds the answer for a ready watch. `from` is the first revision that may have an event for the
+    /// watch. Starting there skips earlier, unrelated changes.
     fn query_events(&mut self, watch: &WatchQuery, user: ServedUser, from: Revision) -> StoreAnswer {
         // The query checks the user's rights again, because the roles may have changed while the watch waited.
         self.served = user;
@@ -205,10 +205,10 @@ impl Store {
     }
 }
 
-/// Paced watches, whose answers the store's owner takes one by one. Thousands of watches may have events at once.
-/// Pacing lets a member avoid building all their answers at once, or building any for a client that is not reading.
+/// With *paced* watches, the caller fetches one answer at a time. Thousands of watches may have events at
+/// once. Pacing lets a member build their answers gradually, and skip clients that are not reading.
 impl Store {
-    /// From now on, watches that wait are answered by [`Store::answer_watch`] instead of [`Store::take_watched`].
+    /// Turns pacing on. [`Store::answer_watch`] then answers waiting watches, instead of [`Store::take_watched`].
     pub const fn pace_watches(&mut self) {
         self.watches.is_paced = true;
     }
@@ -231,8 +231,8 @@ impl Store {
         Some(answer)
     }
 
-    /// Returns the watches whose first wanted revision is already committed. This includes idle watches,
-    /// which lag only because none of their keys has changed.
+    /// Returns the watches whose start revision is already committed. This includes idle watches, which lag
+    /// only because none of their keys has changed.
     pub fn lagging_watches(&self) -> Vec<WatchToken> {
         self.watches.begun_by(self.revision())
     }
@@ -240,7 +240,7 @@ impl Store {
     /// Removes a watch that has no events, and returns an empty answer for it. The answer names the next revision, so
     /// that the client continues from there after a reconnection. Returns `None` if the watch is ready or unknown.
     pub fn advance_watch(&mut self, token: WatchToken) -> Option<StoreAnswer> {
-        // A ready watch has events, which its client would skip after an empty answer.
+        // A ready watch has pending events. An empty answer would make its client skip them.
         if self.watches.ready.contains_key(&token) {
             return None;
         }

@@ -10,7 +10,7 @@
 //! An item that has used all its attempts moves to `QUEUE/failed/NAME`. Every item that has not failed also has a key
 //! `QUEUE/ticket/NAME`, for consumers that choose their items themselves.
 //!
-//! An index is a cache: it is not part of a snapshot, and is built by the first claim that needs it. So its
+//! The index is a cache. It is not part of a snapshot, and the first claim that needs it builds it. So its
 //! results must depend only on the keys and on the arguments, never on earlier searches.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,39 +20,39 @@ use bytes::Bytes;
 use super::Revision;
 use super::versions::KeyHistory;
 
-/// The infix after a queue's prefix in the keys of its items and consumers.
+/// The path segment that follows the queue's prefix in item and consumer keys.
 pub(super) const LIVE: &[u8] = b"live/";
-/// The infix after a queue's prefix in the keys of its failed items.
+/// The path segment that follows the queue's prefix in the keys of failed items.
 pub(super) const FAILED: &[u8] = b"failed/";
-/// The infix after a queue's prefix in the keys of its tickets.
+/// The path segment that follows the queue's prefix in ticket keys.
 pub(super) const TICKETS: &[u8] = b"ticket/";
-/// The infix after [`LIVE`] in the keys of items.
+/// The path segment that follows [`LIVE`] in item keys.
 pub(super) const ITEMS: &[u8] = b"item/";
-/// The infix after [`LIVE`] in the keys of consumers.
+/// The path segment that follows [`LIVE`] in consumer keys.
 pub(super) const CONSUMERS: &[u8] = b"consumer/";
 
 /// The value of an item's key.
 #[derive(Default)]
 pub(super) struct ItemRecord<'a> {
-    /// The text before the field `tries`, which a claim keeps unchanged.
+    /// The text before the `tries` field. A claim leaves this text unchanged.
     start: &'a str,
     priority: i64,
     /// When the item is due, in microseconds since 1970.
     due: u64,
     pub(super) tries: u32,
     consumer: &'a str,
-    /// The end of the first line, and the item's bytes.
+    /// The line feed that ends the first line, followed by the item's bytes.
     rest: &'a [u8],
 }
 
-/// The priority, the revision that created the key, and the key: the order in which items are taken.
+/// The sort key that decides which item is taken first: priority, then creation revision, then key.
 type Position = (i64, Revision, Bytes);
 
 /// The items of one queue.
 #[derive(Clone, Debug, Default)]
 pub(super) struct WorkIndex {
     items: BTreeMap<Bytes, IndexedItem>,
-    /// The items by the id of their consumer. Unclaimed items are under the empty id.
+    /// The items, grouped by consumer id. Unclaimed items have an empty consumer id.
     by_consumer: BTreeMap<Box<str>, ItemGroup>,
 }
 
@@ -93,7 +93,7 @@ impl<'a> ItemRecord<'a> {
         [line.as_bytes(), self.rest].concat().into()
     }
 
-    /// Returns the item's value for an attempt by a consumer without an id, which holds the item until `due`.
+    /// Returns the item's new value when a consumer with no id takes it. The consumer holds it until `due`.
     pub(super) fn taken_until(&self, due: u64) -> Bytes {
         let (priority, seconds, fraction) = (self.priority, due / 1_000_000, due % 1_000_000);
         let start = format!(r#"{{"priority": {priority}, "due": {seconds}.{fraction:06}"#);
@@ -122,8 +122,8 @@ impl WorkIndex {
         self.items.insert(key, IndexedItem { position, due, tries, consumer: consumer.into() });
     }
 
-    /// Returns the key of the first item that is due at `now` and that no live consumer holds. If `passed_try` is
-    /// `Some(n)`, skips each item of a dead consumer if the item's next attempt would be attempt number `n`.
+    /// Returns the key of the first item that is due at `now` and is not held by a live consumer. If `passed_try`
+    /// is `Some(n)`, skips items whose consumer has died and whose next attempt would be number `n`.
     pub(super) fn first_free(
         &mut self,
         now: u64,
@@ -196,7 +196,7 @@ impl ItemGroup {
     }
 }
 
-/// Returns the prefix `QUEUE/live/` of a key that has the form of an item's key.
+/// If `key` looks like an item's key, returns its `QUEUE/live/` prefix.
 pub(super) fn queue_of(key: &[u8]) -> Option<&[u8]> {
     key[..=key.iter().rposition(|byte| *byte == b'/')?].strip_suffix(ITEMS)
 }

@@ -1,5 +1,5 @@
-//! Atomic commit: all participants commit a transaction, or none does. In two phases (Gray, 1978) or in three
-//! (Skeen, "Nonblocking commit protocols", SIGMOD 1981).
+//! Atomic commit: either all participants commit a transaction, or none does. This module implements
+//! two-phase commit (Gray, 1978) and three-phase commit (Skeen, "Nonblocking commit protocols", SIGMOD 1981).
 //!
 //! ```text
 //!   coordinator   Prepare ──► participants   Vote      all yes, or it is aborted
@@ -17,8 +17,8 @@
 //! If any of them is ready, all become ready and the transaction is committed; otherwise it is aborted. A
 //! participant that crashed in the meantime takes no part in that decision, and asks for the outcome.
 //!
-//! Two phases are safe even if messages are lost or late. Three phases are safe only while every message
-//! arrives, and is answered, within [`CommitSettings::delay`]: **a partition breaks them**.
+//! Two-phase commit is safe even if messages are lost or late. Three-phase commit is safe only if every
+//! message arrives and is answered within [`CommitSettings::delay`]: **a partition breaks it**.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -50,7 +50,7 @@ pub struct CommitSettings {
     pub coordinator: NodeId,
     /// The members that vote.
     pub participants: Vec<NodeId>,
-    /// The longest time from sending a message until it is handled and the result is on a disk.
+    /// An upper bound on the time needed to deliver a message, handle it and write the result to disk.
     pub delay: Duration,
     /// Whether only the coordinator may end a transaction. If so, the participants always wait for the
     /// coordinator, which can abort even after they are ready.
@@ -68,7 +68,7 @@ impl CommitSettings {
     }
 }
 
-/// Bugs that tests can plant (never in a wheel).
+/// Bugs that tests can plant. They are never compiled into a Python wheel.
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CommitMutant {
@@ -91,7 +91,7 @@ pub enum CommitState {
     #[default]
     #[tag(1)]
     Idle,
-    /// The coordinator has begun, or the participant was asked for its vote.
+    /// Voting has begun: the coordinator has sent `Prepare`, or this participant has received it.
     #[tag(2)]
     Asked,
     /// The participant has voted yes, and can no longer abort on its own.
@@ -128,10 +128,10 @@ pub enum CommitMessage {
     /// The vote of a participant. A yes is binding.
     #[tag(2)]
     Vote(bool),
-    /// Tells a participant that all have voted yes, so that it gets ready to commit.
+    /// Tells a participant to get ready to commit, because all participants have voted yes.
     #[tag(3)]
     Ready,
-    /// Confirms that the sender knows that all have voted yes.
+    /// Acknowledges `Ready`: the sender now knows that all participants have voted yes.
     #[tag(4)]
     Acknowledged,
     /// The outcome: whether the transaction is committed.
@@ -164,7 +164,7 @@ pub enum CommitTimer {
 /// The events for the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum CommitEvent {
-    /// Asks a participant's application for its vote, which it gives by [`CommitRequest::Vote`].
+    /// Asks a participant's application for its vote. The application replies with [`CommitRequest::Vote`].
     Prepare,
     /// The transaction has ended; the value says whether it was committed. A member repeats the event after a
     /// restart.
@@ -216,12 +216,13 @@ struct CommitRound {
     commits: bool,
 }
 
-/// How long a member waits for answers, in units of the longest delay.
+/// How long a member waits for answers, in multiples of [`CommitSettings::delay`].
 const ANSWERS: u32 = 3;
-/// How long a participant waits for a message before it queries the others, in units of the longest delay. A
-/// running coordinator has sent a message by then.
+/// How long a participant waits for a message before it queries the others, in multiples of
+/// [`CommitSettings::delay`]. If the coordinator is running, it will have sent a message by then.
 const SILENCE: u32 = 6;
-/// How long a participant has to end the transaction before the next one takes over, in units of the longest delay.
+/// The time that a participant gets to end the transaction before the next one takes over, in multiples of
+/// [`CommitSettings::delay`].
 const TURN: u32 = 8;
 
 impl Commit {
@@ -257,7 +258,7 @@ impl Commit {
     fn wait_for_others(&mut self, now: Instant, out: &mut Outbox<Self>) {
         self.asking = None;
         let before = self.settings.participants.iter().filter(|other| **other < self.id).count() as u32;
-        // Only with three phases do participants end the transaction in the coordinator's place.
+        // Participants take over from the coordinator only in three-phase commit.
         let turns = if self.settings.phases == Phases::Three { before } else { 0 };
         self.wait(now, SILENCE + TURN * turns, out);
     }
@@ -281,7 +282,7 @@ impl Commit {
         }
     }
 
-    /// Records the outcome of a transaction that was undecided here.
+    /// Records the outcome, which this member did not know until now.
     fn end(&mut self, commits: bool, out: &mut Outbox<Self>) {
         if self.coordinates() && !commits && self.state < CommitState::Ready {
             // Presumed abort: without a record the transaction counts as aborted.
@@ -291,7 +292,7 @@ impl Commit {
         }
         (self.asking, self.is_set) = (None, false);
         out.cancel(CommitTimer::Silence);
-        // The member messages itself, and reports the outcome when the message arrives, that is, after a sync.
+        // The outcome is reported only after a sync. The member detects the sync by sending itself this message.
         out.send_after_sync(self.id, CommitMessage::Decided(commits));
     }
 
@@ -300,7 +301,7 @@ impl Commit {
     fn begin_phase(&mut self, now: Instant, state: CommitState, out: &mut Outbox<Self>) {
         let message = if state == CommitState::Ready { CommitMessage::Ready } else { CommitMessage::Prepare };
         self.reach(state, out);
-        // Wait for the disk, because a coordinator that forgot these messages in a crash could contradict them.
+        // Send only after a sync. Otherwise the coordinator could crash, forget these messages and contradict them.
         for participant in &self.settings.participants {
             out.send_after_sync(*participant, message);
         }
@@ -389,7 +390,7 @@ impl Commit {
 
 impl Protocol for Commit {
     type Message = CommitMessage;
-    /// The states that must survive a crash, because other members learn of them.
+    /// The states that this member reveals to others, which must therefore survive a crash.
     type Record = CommitState;
     type Timer = CommitTimer;
     type Event = CommitEvent;
@@ -400,8 +401,8 @@ impl Protocol for Commit {
     fn start(&mut self, now: Instant, _random: Random, records: Vec<CommitState>, out: &mut Outbox<Self>) {
         let Some(last) = records.last() else { return };
         self.state = *last;
-        // Presumed abort is safe here. A commit decision is recorded before it is sent, so without a record no member
-        // can have received one.
+        // Presumed abort is safe here. A commit decision is always recorded before it is sent. There is no
+        // such record, so no member can have been told to commit.
         if self.coordinates() && self.state == CommitState::Asked {
             self.state = CommitState::Aborted;
         }
@@ -427,7 +428,7 @@ impl Protocol for Commit {
                 self.state = CommitState::Asked;
                 out.notify(CommitEvent::Prepare);
             }
-            // The coordinator asks again, because the vote has not arrived.
+            // This `Prepare` is a duplicate, so repeat the vote.
             CommitMessage::Prepare if is_asked && self.state == CommitState::Prepared => {
                 out.send_after_sync(from, CommitMessage::Vote(true));
             }
@@ -467,14 +468,14 @@ impl Protocol for Commit {
         if let Some(asking) = self.asking.take() {
             self.conclude(now, &asking, out);
         } else if self.coordinates() {
-            // A ready coordinator commits anyway: any participant that has not acknowledged `Ready` has crashed, and
-            // will ask for the outcome. Otherwise the coordinator aborts.
+            // The coordinator aborts, unless it is `Ready` and `obedient` is off. In that case it commits: a
+            // participant that did not acknowledge must have crashed, and will ask for the outcome.
             self.decide(self.state == CommitState::Ready && !self.settings.obedient, out);
         } else if planted!(self.settings, CommitMutant::AbortsWhenInDoubt) {
             self.decide(false, out);
         } else {
-            // This participant has voted yes, so the others may have committed. It must ask, and cannot abort
-            // alone.
+            // This participant has voted yes, so the others may have committed. It cannot abort on its own,
+            // and must ask them for the outcome.
             self.ask(now, out);
         }
     }

@@ -7,8 +7,8 @@
 //!
 //! As in the bully algorithm (Garcia-Molina, 1982), the running member with the highest weight takes over. As
 //! in Raft, a candidate needs the votes of a majority, and no member votes twice in a term. So no term ever
-//! has two leaders, even if messages are lost or late. A leader that is cut off may believe that it still
-//! leads while a later term has another leader, so receivers of its orders must compare terms.
+//! has two leaders, even if messages are lost or late. A partitioned leader may believe that it still leads
+//! after a later term has elected another. So anyone who receives a command from a leader must check its term.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -66,7 +66,7 @@ pub struct ElectionVote {
 /// The timers of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum ElectionTimer {
-    /// Starts a campaign, because no acceptable leader was heard from.
+    /// Starts a campaign, because this member has not heard from an acceptable leader.
     Election,
     /// Repeats the leader's announcement.
     Lead,
@@ -75,7 +75,7 @@ pub enum ElectionTimer {
 /// The events for the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ElectionEvent {
-    /// A member leads in this term.
+    /// A leader was elected for this term.
     Elected {
         /// The term.
         term: ElectionTerm,
@@ -91,7 +91,7 @@ pub enum ElectionRequest {
     Weigh(u64),
 }
 
-/// Bugs that tests can plant (never in a wheel).
+/// Bugs that tests can plant. They are never compiled into a Python wheel.
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ElectionMutant {
@@ -105,7 +105,7 @@ pub enum ElectionMutant {
     LighterLeaderStays,
 }
 
-/// A member of a cluster that is led by the heaviest reachable member.
+/// One member of a cluster. The reachable member with the highest weight leads the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Election {
     id: NodeId,
@@ -136,7 +136,7 @@ impl Election {
         Self { id, members: members.into_iter().collect(), weight, ..Self::default() }
     }
 
-    /// Returns the member with a planted bug.
+    /// Plants a bug in this member.
     #[cfg(feature = "mutants")]
     #[must_use]
     pub fn with(self, mutant: ElectionMutant) -> Self {
@@ -164,7 +164,7 @@ impl Election {
         out.set(ElectionTimer::Election, now + at_least + drawn);
     }
 
-    /// Enters a later term, and forgets the leader and the votes of the term before.
+    /// Moves to a later term, and forgets the previous term's leader and votes.
     fn follow(&mut self, now: Instant, term: ElectionTerm, out: &mut Outbox<Self>) {
         if term <= self.term {
             return;
@@ -255,14 +255,14 @@ impl Protocol for Election {
         self.follow(now, term, out);
         match message {
             ElectionMessage::Campaign { weight, .. } => {
-                // The id decides between equal weights, so that exactly one member is the heaviest.
+                // The id breaks ties between equal weights, so that exactly one member is the heaviest.
                 let is_lighter = (weight, from) < (self.weight, self.id);
                 if term == self.term && !is_lighter && self.may_vote(from) {
                     self.give_vote(from, out);
                     self.wait(now, ELECTION_TIMEOUT, out);
                 } else {
                     out.send(from, ElectionMessage::Vote { term: self.term, granted: false });
-                    // This member is heavier than the candidate, so it campaigns soon instead.
+                    // This member is heavier than the candidate, so it starts its own campaign soon.
                     if is_lighter && self.is_waiting {
                         self.wait(now, LEAD_EVERY, out);
                     }
@@ -290,7 +290,7 @@ impl Protocol for Election {
             }
             ElectionMessage::Lead { weight, .. } if from != self.id && self.leader != Some(self.id) => {
                 self.name(from, out);
-                // Only a heavier leader restarts this member's timer. Under a lighter one, the member will campaign.
+                // Only a heavier leader resets the election timer. If the leader is lighter, this member will campaign.
                 let is_heavier = (weight, from) > (self.weight, self.id);
                 if is_heavier || planted!(self, ElectionMutant::LighterLeaderStays) {
                     self.wait(now, ELECTION_TIMEOUT, out);

@@ -1,5 +1,5 @@
-//! A value that spreads until all members have it: anti-entropy by push and pull (Demers and others,
-//! "Epidemic algorithms for replicated database maintenance", PODC 1987).
+//! Spreads a value until all members have it, using push-pull anti-entropy (Demers and others, "Epidemic
+//! algorithms for replicated database maintenance", PODC 1987).
 //!
 //! ```text
 //!   one member, each round     Offer version ──►   a peer    replies Value if newer, Offer if older
@@ -7,8 +7,8 @@
 //!
 //! Each write has a version: the pair of a logical clock (Lamport, 1978) and the writer's id. The clock is
 //! greater than every clock that the writer has seen. The greatest version wins, so members that have
-//! exchanged their values agree, even if messages were lost, duplicated or late. Of concurrent writes, one
-//! wins everywhere and the others are lost, since no majority is asked.
+//! exchanged their values agree, even if messages were lost, duplicated or late. Writes do not consult a
+//! majority. So if several writes are concurrent, one wins everywhere and the others are lost.
 
 use std::time::Duration;
 
@@ -76,7 +76,7 @@ pub enum GossipRequest {
     Write(Bytes),
 }
 
-/// Bugs that tests can plant (never in a wheel).
+/// Bugs that tests can plant. They are never compiled into a Python wheel.
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum GossipMutant {
@@ -97,7 +97,7 @@ pub struct Gossip {
     members: Vec<NodeId>,
     random: Random,
     current: Versioned,
-    /// Writes that are not on the disk yet, with the requests to answer.
+    /// The writes that are not on disk yet, each with the request that is waiting for it.
     waiting: Vec<(GossipVersion, RequestId)>,
     is_set: bool,
     #[cfg(feature = "mutants")]
@@ -106,7 +106,7 @@ pub struct Gossip {
 
 /// The mean time between two exchanges that a member starts.
 pub const ROUND: Duration = Duration::from_millis(100);
-/// A clock that no correct member reaches. Higher clocks are ignored.
+/// A clock value that no correct member ever reaches. Writes with a clock this high are ignored.
 const CLOCK_MAX: u64 = 1 << 62;
 
 impl Gossip {
@@ -115,15 +115,15 @@ impl Gossip {
         Self { id, members: members.into_iter().collect(), ..Self::default() }
     }
 
-    /// Returns the member with a planted bug.
+    /// Plants a bug in this member.
     #[cfg(feature = "mutants")]
     #[must_use]
     pub fn with(self, mutant: GossipMutant) -> Self {
         Self { mutant: Some(mutant), ..self }
     }
 
-    /// Adds a member. The members' lists need not be equal: a value reaches a member as long as some holder
-    /// of the value has that member in its list.
+    /// Adds a member to this member's list. The lists may differ between members. A value can spread between
+    /// any two members that have each other in their lists.
     pub fn meet(&mut self, member: NodeId) {
         if !self.members.contains(&member) {
             self.members.push(member);
@@ -194,7 +194,7 @@ impl Protocol for Gossip {
                 if value.version == self.current.version {
                     out.notify(GossipEvent::Changed { to: value.clone(), by: from });
                 }
-                // The write-ahead log keeps its order, so all earlier writes are durable, too.
+                // The write-ahead log is written in order, so all earlier writes are durable, too.
                 for (version, id) in self.waiting.extract_if(.., |(version, _)| *version <= value.version) {
                     out.answer(id, Ok(version));
                 }
@@ -227,8 +227,8 @@ impl Protocol for Gossip {
         let seen = self.current.version;
         let is_own = seen.writer == self.id;
         let clock = if planted!(self, GossipMutant::CountsItsOwnWrites) && !is_own { 0 } else { seen.clock };
-        // The version is greater than every version seen here, so the write wins over any value that its
-        // writer may have read.
+        // The new version is greater than any that this member has seen. So the write wins over any value
+        // that the writer may have read.
         let version = GossipVersion { clock: clock + 1, writer: self.id };
         self.current = Versioned { version, value };
         out.persist(self.current.clone());

@@ -10,12 +10,12 @@ use crate::base::id::NodeId;
 use crate::base::protocol::planted;
 use crate::base::wire::Encode;
 
-/// An entry of the ledger. Equal entries are the same entry, which is written only once.
+/// An entry of the ledger. Entries that are equal count as one, and are written only once.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
 pub struct LedgerEntry {
-    /// A number that tells entries with the same data apart.
+    /// A number that distinguishes entries with the same data.
     pub number: u64,
-    /// The user's text.
+    /// The user's data.
     pub data: Bytes,
 }
 
@@ -54,7 +54,7 @@ pub struct LedgerBlock {
 /// What a vote says about a height or its block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
 pub enum BallotKind {
-    /// The block is valid, and the first one at its height.
+    /// The block is valid, and it is the first block that the voter has received for this height.
     #[tag(1)]
     Notarize,
     /// The height gets no block, because none arrived in time. The paper calls this a vote for the dummy block.
@@ -77,7 +77,7 @@ pub struct LedgerBallot {
 }
 
 impl LedgerBallot {
-    /// Returns the vote of this kind on a block.
+    /// Creates a vote of the given kind for `block`.
     pub fn new(kind: BallotKind, block: BlockId) -> Self {
         Self { height: block.height, kind, block: block.hash }
     }
@@ -98,7 +98,7 @@ impl fmt::Debug for LedgerBallot {
 /// The signatures of a quorum on the same ballot.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub struct LedgerCertificate {
-    /// The vote that all signatures are for.
+    /// The vote that was signed.
     pub ballot: LedgerBallot,
     /// The signatures, by member.
     pub signatures: Vec<(NodeId, Bytes)>,
@@ -121,7 +121,7 @@ pub struct LedgerProof {
     /// The sibling hashes on the path from the entry up to the root. Each hash has a flag that is true if the sibling
     /// is on the left.
     pub path: Vec<(bool, Bytes)>,
-    /// The headers from the entry's block to the block that the certificate finalizes.
+    /// The chain of headers, starting at the entry's block and ending at the block that `certificate` finalizes.
     pub headers: Vec<BlockHeader>,
     /// The certificate.
     pub certificate: LedgerCertificate,
@@ -130,10 +130,10 @@ pub struct LedgerProof {
 /// A collision-resistant hash function.
 pub type LedgerHash = fn(&[u8]) -> Bytes;
 
-/// The cryptographic functions of a ledger. They are parameters so that simulations can use fast ones.
+/// The cryptographic functions of a ledger. They are configurable, so that simulations can use fast ones.
 #[derive(Clone, Copy, Debug)]
 pub struct SignatureScheme {
-    /// Hashes a text.
+    /// Hashes a byte string.
     pub hash: LedgerHash,
     /// Signs with a secret key: `sign(secret, text)`.
     pub sign: fn(&[u8], &[u8]) -> Bytes,
@@ -149,7 +149,7 @@ impl PartialEq for SignatureScheme {
     }
 }
 
-/// Bugs that tests can plant (never in a wheel).
+/// Bugs that tests can plant. They are never compiled into a Python wheel.
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum LedgerMutant {
@@ -166,7 +166,7 @@ pub enum LedgerMutant {
 /// The chain's id and the public keys of its members: all that is needed to check certificates and proofs.
 #[derive(Clone, Debug, PartialEq)]
 pub struct LedgerKeys {
-    /// Hashes and signatures.
+    /// The functions for hashing, signing and verifying.
     pub scheme: SignatureScheme,
     /// The id of the chain. Votes for one chain are invalid in another.
     pub chain: Bytes,
@@ -188,15 +188,15 @@ impl LedgerKeys {
         }
     }
 
-    /// Returns the keys with a planted bug.
+    /// Plants a bug in the ledger that uses these keys.
     #[cfg(feature = "mutants")]
     #[must_use]
     pub fn with(self, mutant: LedgerMutant) -> Self {
         Self { mutant: Some(mutant), ..self }
     }
 
-    /// Returns the size of a quorum: two thirds of the members. Any two quorums share at least a third of the members,
-    /// so they share an honest member as long as fewer than a third are liars.
+    /// Returns the size of a quorum: two thirds of the members. Any two quorums overlap in at least a third
+    /// of the members. So if fewer than a third are liars (Byzantine), the overlap includes an honest member.
     pub fn quorum(&self) -> usize {
         (2 * self.members.len()).div_ceil(3)
     }
@@ -223,8 +223,8 @@ impl LedgerKeys {
         key.is_some_and(|key| (self.scheme.verify)(key, &self.signed_text(ballot), signature))
     }
 
-    /// Returns the bytes to sign. They cover everything that gives the vote its meaning, so that no vote can
-    /// pass for another one.
+    /// Returns the bytes to sign. They include everything that determines the vote's meaning, so that a
+    /// signature cannot be reused for a different vote.
     fn signed_text(&self, ballot: &LedgerBallot) -> Bytes {
         let mut text = ballot.clone();
         if planted!(self, LedgerMutant::SignsNoHeight) {
@@ -292,7 +292,7 @@ impl LedgerBlock {
 // The Merkle tree of RFC 6962, section 2.1. Leaves and inner nodes are hashed with different prefix bytes, so that
 // neither can be mistaken for the other.
 
-/// Returns the leaf for a text.
+/// Returns the leaf hash of `text`.
 fn leaf(hash: LedgerHash, text: &[u8]) -> Bytes {
     hash(&[&[0], text].concat())
 }
@@ -301,8 +301,8 @@ fn parent_node(hash: LedgerHash, left: &[u8], right: &[u8]) -> Bytes {
     hash(&[&[1], left, right].concat())
 }
 
-/// Splits the leaves between the root's subtrees. The left subtree gets the largest power of two that is less than
-/// the number of leaves.
+/// Splits the leaves between the root's two subtrees. The size of the left subtree is the largest power of
+/// two that is less than the number of leaves.
 fn subtrees(leaves: &[Bytes]) -> (&[Bytes], &[Bytes]) {
     leaves.split_at(leaves.len().next_power_of_two() / 2)
 }
