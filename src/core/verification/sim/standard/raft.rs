@@ -20,14 +20,14 @@ use crate::verification::check::{
     Checked, ConsensusChecker, LeaseChecker, LogEntryDigest, Violation, VoteChecker,
 };
 
-/// Reports the actions of each member's Raft to the checkers in `check`, as plain values.
+/// Converts each member's Raft actions to plain values and reports them to the checkers in `check`.
 #[derive(Clone, Debug, Default)]
 pub struct RaftChecker {
     consensus: ConsensusChecker,
     votes: VoteChecker,
     leases: LeaseChecker,
     roles: ByProcess<LastSeen>,
-    /// By member: the index of the entry that set its membership.
+    /// For each member, the index of the log entry that set its current membership.
     changed: BTreeMap<NodeId, Index>,
 }
 
@@ -39,7 +39,7 @@ struct LastSeen {
     commit: Index,
 }
 
-/// A protocol that contains a Raft machine and has the same records as Raft.
+/// A protocol that contains a Raft machine and persists Raft's own record type.
 pub trait RaftInside: Protocol<Record = RaftRecord> {
     /// Returns the Raft machine.
     fn raft(&self) -> &Raft;
@@ -58,7 +58,7 @@ pub trait RaftInside: Protocol<Record = RaftRecord> {
     /// Wraps a request to the Raft machine.
     fn raft_request(request: RaftRequest) -> Self::Request;
 
-    /// Returns the leader that an answer names.
+    /// Returns the leader's id from a `Transferred` answer or a `NotLeader` error.
     fn named_leader(answer: &Result<Self::Answer, Self::Error>) -> Option<NodeId>;
 }
 
@@ -102,7 +102,7 @@ impl RaftInside for Raft {
 }
 
 impl RaftChecker {
-    /// Called before a process starts from these records.
+    /// Called before a process starts, with the records that it has recovered.
     pub fn recovered(&mut self, node: NodeId, records: &[RaftRecord]) -> Checked {
         let (base, entries) = recall(records);
         let hard = hard_state(records);
@@ -217,7 +217,7 @@ impl RaftChecker {
         self.counts(at, node, machine)
     }
 
-    /// Checks that a leader relies on its lease no longer than a quorum has promised.
+    /// Checks that a leader does not rely on its lease past the time that a quorum has promised.
     fn counts(&mut self, at: Instant, node: NodeId, machine: &Raft) -> Checked {
         let Some(left) = machine.lease_left() else {
             if machine.settings().lease.is_some() {
@@ -272,7 +272,7 @@ pub(super) fn wrote(consensus: &mut ConsensusChecker, node: NodeId, record: &Raf
     }
 }
 
-/// Reports the entries or the snapshot that a member's event applies. A member that halts is a violation.
+/// Reports applied entries and snapshots to the checker. Returns a violation if the member halted.
 pub(super) fn check_event(consensus: &mut ConsensusChecker, node: NodeId, event: &RaftEvent) -> Checked {
     match event {
         RaftEvent::Committed(entries) => applied(consensus, node, entries),
@@ -301,7 +301,7 @@ fn hard_state(records: &[RaftRecord]) -> HardState {
     records.iter().rev().find_map(hard).unwrap_or_default()
 }
 
-/// Returns the log in these records: the position before its first entry, and the digests of its entries.
+/// Rebuilds the log from `records`. Returns the position before its first entry, and the entries' digests.
 pub(super) fn recall<'a>(
     records: impl IntoIterator<Item = &'a RaftRecord>,
 ) -> (Position, Vec<LogEntryDigest>) {

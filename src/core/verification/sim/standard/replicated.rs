@@ -32,7 +32,7 @@ use crate::verification::check::ProgressChecker;
 pub type Replicated<M = ValueMedium, P = Replica, H = Machine<Store>> =
     World<P, H, ReplicatedChecker, StoreClients, M>;
 
-/// The clients of a replicated store, and the operator.
+/// The load generator for a replicated store. It runs the clients and the simulated operator.
 pub type StoreClients = LoadGenerator<StoreClient>;
 
 /// The limits of the session table. They are low, so that a client that comes back late finds its session expired.
@@ -49,13 +49,13 @@ pub struct ReplicatedScenario {
     pub replica: replica::ReplicaSettings,
     /// The workload of the clients.
     pub clients: ClientWorkload,
-    /// The orders that the operator gives until the horizon.
+    /// The kinds of orders that the simulated operator gives, and how often. The orders stop at `HORIZON`.
     pub orders: Option<Orders>,
 }
 
 impl ReplicatedScenario {
-    /// Builds the simulation. If the faults include a heal, progress is required from the heal on. If there are no
-    /// faults at all, it is required from the start.
+    /// Builds the simulation. If the fault plan has a `Heal`, the cluster must make progress after it. If the
+    /// plan is empty, the cluster must make progress from the start.
     ///
     /// # Panics
     ///
@@ -97,8 +97,8 @@ impl ReplicatedScenario {
         let bound = PROGRESS_BOUND.max(longest_wait);
         let (from, core) = heals(&self.world.faults);
         let mut progress = ProgressChecker::new(bound);
-        // Raft guarantees progress only with `pre_vote` and `check_quorum`. Progress means that a command is
-        // acknowledged, so it also needs clients.
+        // Raft guarantees progress only with `pre_vote` and `check_quorum`. The check also needs clients,
+        // because it measures progress by acknowledged commands.
         let is_live = self.replica.raft.pre_vote && self.replica.raft.check_quorum;
         if let Some(from) = from.filter(|_| is_live && self.clients.rate > 0.0 && self.clients.count > 0) {
             progress.expect_from(Instant::ZERO + from);
@@ -113,13 +113,13 @@ impl ReplicatedScenario {
     }
 }
 
-/// Runs a standard simulation to its end, then makes the final checks: there was progress, and every request to a
-/// healthy member was answered.
+/// Runs a standard simulation to its end. Then checks that the cluster made progress and that every request
+/// to a healthy member was answered.
 pub fn finish<M: Medium<Replica>>(world: &mut Replicated<M>) -> Result<(), WorldFailure> {
     finish_within(world, HORIZON + EPILOGUE)
 }
 
-/// Runs a simulation for `length` only, and makes the same checks as [`finish`].
+/// Like [`finish`], but runs the simulation only for the duration `length`.
 pub fn finish_within<P, H, M>(world: &mut Replicated<M, P, H>, length: Duration) -> Result<(), WorldFailure>
 where
     P: Replicates + Fingerprint,
@@ -202,8 +202,8 @@ where
     }
 }
 
-/// Returns the time from which the plan requires progress (`None` if it never does), and the members that
-/// must make progress (all members if the list is empty).
+/// Returns the time after which the cluster must make progress, or `None` if it never has to. Also returns
+/// the members that must make progress. An empty list means all members.
 pub fn heals(plan: &super::super::faults::FaultPlan) -> (Option<Duration>, Vec<NodeId>) {
     let heal = plan.faults.iter().find_map(|fault| match &fault.kind {
         FaultKind::Heal { core } => Some((Some(fault.start.since(Instant::ZERO)), core.clone())),

@@ -31,7 +31,7 @@ pub struct StoreClient {
     sequence: u64,
     /// Sessions that the client left without closing them, with their next sequence numbers. It may use them again.
     left: Vec<(SessionId, u64)>,
-    /// A command with its session stamp. The client retries it next, because its outcome is unknown.
+    /// The command to retry next, with its session stamp. Set when a command's outcome is unknown.
     again: Option<(SessionStamp, StoreCommand)>,
     /// By key: the value that the client last saw.
     seen: BTreeMap<Bytes, Option<Bytes>>,
@@ -42,7 +42,7 @@ pub struct StoreClient {
 pub struct StoreClientScript {
     /// The operations, keys and timeouts of the clients.
     pub clients: ClientWorkload,
-    /// Whether some clients tell the member when they stop waiting. Never set in users' own simulations.
+    /// Whether clients sometimes send `Abandon` after a timeout. Always false in simulations that users create.
     pub abandons: bool,
     /// The number of values written so far. Each value is a unique number.
     pub tags: u64,
@@ -118,7 +118,7 @@ impl SimulatedClient for StoreClient {
         }
         self.favourite = None;
         self.learn(request.intent, Err(ReplicaError::Unknown));
-        // Send up to `insistence` more writes to the silent member, without waiting for answers.
+        // Send up to `insistence` more writes to the member that timed out. Do not wait for answers.
         let (node, insistence) = (request.node, script.clients.insistence);
         if insistence == 0 {
             return;
@@ -132,7 +132,7 @@ impl SimulatedClient for StoreClient {
     }
 }
 
-/// A request, and the purpose that the client remembers until the answer arrives.
+/// A request and its purpose. The client keeps the purpose until the answer arrives.
 type Drawn = (ReplicaRequest, StoreIntent);
 
 impl StoreClient {
@@ -162,7 +162,7 @@ impl StoreClient {
             return (ReplicaRequest::Query { query, consistency, deadline }, StoreIntent::Value(key));
         }
         let command = self.write(kind, key, tags);
-        // Send some commands outside the open session, so that one log has commands with and without sessions.
+        // Send some commands without a session stamp, so that the log mixes stamped and unstamped commands.
         let stamped = self.random.below(8) > 0;
         let stamp = self.session.filter(|_| stamped).map(|session| self.stamp(session));
         command_request(stamp, command, deadline)
@@ -231,7 +231,7 @@ impl StoreClient {
     fn stamp(&mut self, session: SessionId) -> SessionStamp {
         let sequence = self.sequence;
         self.sequence += 1;
-        // `answered_below` tells the members which results the client has received. Let it lag by up to three.
+        // `answered_below` tells the members which results the client has received. Let it trail `sequence` by 0 to 3.
         let answered_below = sequence.saturating_sub(self.random.below(4));
         SessionStamp { session, sequence, answered_below }
     }
