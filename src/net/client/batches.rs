@@ -1,4 +1,4 @@
-//! Sets many keys with few commands.
+//! Writes many keys at once by batching them into a few commands.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -22,23 +22,23 @@ const ASK_AGAIN: Duration = Duration::from_secs(60);
 /// Whether the members support [`StoreCommand::PutMany`].
 #[derive(Clone, Copy, Default)]
 pub(super) struct BatchSupport {
-    /// The size of a batch, or 0 if each item needs its own command.
+    /// The maximum batch size in bytes, or 0 if each item needs its own command.
     bytes_max: usize,
     /// When the client must test for support (again). Members that have refused a batch may be upgraded later.
     test_at: Instant,
 }
 
 impl Client {
-    /// Sets each key in its own revision, and passes the latest revision to `done` (0 if there are no items).
-    /// If some items fail, the others are still set, and `done` receives the failure of the earliest item.
+    /// Sets the keys, creating one revision per key. Passes the latest revision to `done`, or 0 if `items` is empty.
+    /// If some items fail, the rest are still set, and `done` gets the error of the first failed item in `items`.
     pub fn put_many(&self, items: Vec<(Bytes, Bytes)>, timeout: Duration, done: impl OnDone<Revision>) {
         let (inner, deadline, done) = (Arc::clone(&self.inner), now() + timeout, Box::new(done));
         let BatchSupport { bytes_max, test_at } = *locked(&inner.batches);
         if items.len() < 2 || now() < test_at {
             return inner.put_all(items, bytes_max, deadline, done);
         }
-        // Test for support with an empty batch. A real batch would have to be resent item by item if it were refused,
-        // which could reorder the writes to one key.
+        // Test for support with an empty batch. If the members refused a real batch, the client would have to
+        // resend its items one by one, which could reorder writes to the same key.
         self.command(&StoreCommand::PutMany(Vec::new()), timeout, move |answer| {
             let (bytes_max, test_at) = match answer {
                 Ok(_) => (BATCH_BYTES_MAX, Instant::NEVER),
@@ -101,7 +101,7 @@ struct Outcome {
 }
 
 impl Outcome {
-    /// Adds the answer to a command of `count` items, and reports the result after the last answer.
+    /// Records the answer to a command that carried `count` items. Calls `done` after the last answer.
     fn add(&mut self, position: usize, count: usize, answer: CallResult) {
         match answer {
             Ok(answer) => self.revision = self.revision.max(answer.revision),

@@ -22,10 +22,10 @@ use crate::system::locked;
 /// The settings of a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ClientSettings {
-    /// The members' [`grace`](coterie_core::replica::ReplicaSettings::grace) period. Once all its connections have
-    /// ended, the client has slightly less than this period to reattach its leases, and then treats them as lost. A
-    /// client that is far away or on a busy machine asks its member to extend a nonzero grace. With `None`, the client
-    /// relies on its leases until they expire by its own clock. Default 30 ms.
+    /// The members' [`grace`](coterie_core::replica::ReplicaSettings::grace) period. If the client loses all
+    /// its connections, it has slightly less than this period to reattach its leases before it treats them as
+    /// lost. A distant or busy client asks its member for a longer period, unless this value is zero. With
+    /// `None`, the client relies on its leases until they expire by its own clock. Default 30 ms.
     pub grace: Option<Duration>,
 }
 
@@ -41,14 +41,14 @@ pub struct Client {
     pub(super) inner: Arc<ClientInner>,
 }
 
-/// The state of a client, which its handles share. The transport reports changes of the connection to it.
+/// The state shared by all handles to a client. The transport notifies it when the connection changes.
 pub struct ClientInner {
     pub(super) transport: Arc<dyn Transport>,
     pub(super) settings: ClientSettings,
     sessions: Mutex<ClientSessions>,
     pub(super) leases: Arc<LeaseRenewer>,
     closed: AtomicBool,
-    /// Whether the connected member runs Coterie's first release, and so knows no newer requests.
+    /// Whether the connected member runs Coterie's first release, which does not support newer request types.
     pub(super) first_release: AtomicBool,
     pub(super) batches: Mutex<BatchSupport>,
     /// The latest revision in any answer so far.
@@ -76,7 +76,7 @@ struct ClientSessions {
     /// The commands that wait for a session. The queue is created when a session is requested, and is removed when all
     /// its commands have been sent. While it exists, new commands join it.
     queue: Option<CommandQueue>,
-    /// Sessions that were replaced, but have commands that still wait for their results.
+    /// Sessions that were replaced but still have unanswered commands.
     retired: BTreeMap<SessionId, Stamps>,
 }
 
@@ -103,20 +103,20 @@ struct PendingCommand {
     done: CallHandler<StoreAnswer>,
 }
 
-/// The maximum distance between a session's latest command and its oldest unanswered command. Beyond this distance the
-/// client opens a new session, because otherwise one long wait for a lock would make the members keep the results of
-/// all later commands.
+/// The maximum gap in sequence numbers between a session's oldest unanswered command and its latest one. At
+/// this limit, the client opens a new session. Otherwise, one long wait for a lock would force the members to
+/// keep the results of all later commands.
 const SPAN_MAX: usize = 4096;
 
-/// The timeout of one request to open a session. It is short because commands that join the queue later may have
-/// earlier deadlines than the command that caused the request.
+/// The timeout for one `OpenSession` request. It is short because a command that is queued later may have an
+/// earlier deadline than the command that triggered the request.
 const OPEN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum number of attempts for a command whose outcome is unknown or whose session has expired.
 const TRIES_MAX: u32 = 16;
 
-/// The initial and the maximum back-off for commands that an overloaded member has refused. A member frees
-/// the memory of its log once it has written a snapshot, which takes up to a second.
+/// The initial and maximum back-off after an overloaded member refuses a command. The member has room again
+/// once it has written a snapshot and freed its log's memory, which takes up to a second.
 const BACKOFF_MIN: Duration = Duration::from_millis(2);
 const BACKOFF_MAX: Duration = Duration::from_millis(128);
 
@@ -165,13 +165,13 @@ impl Client {
         self.inner.transport.cork(is_on);
     }
 
-    /// Polls `call` on this thread until it is ready or the time is `until`. Returns whether it is ready.
+    /// Polls `call` on this thread until it is ready or the deadline `until` passes. Returns whether it is ready.
     pub fn wait(&self, until: Instant, call: &mut WaitingCall<'_>) -> bool {
         self.inner.transport.wait(until, call)
     }
 
-    /// Closes the client: revokes its leases, which releases its locks, ends its sessions and closes the
-    /// transport. `done` is called after that, at the latest after two seconds.
+    /// Closes the client. This revokes its leases (releasing its locks), ends its sessions and closes the
+    /// transport. `done` is called when that has finished, or after two seconds at most.
     pub fn close(&self, done: impl FnOnce() + Send + 'static) {
         let inner = &self.inner;
         if inner.closed.swap(true, Ordering::AcqRel) {
@@ -248,7 +248,7 @@ impl ClientInner {
         answer.refusal().map_or(Ok(answer), |refusal| Err(ClientFailure::Refused(refusal)))
     }
 
-    /// Whether to send only requests that members of the first release know.
+    /// Whether to send only the request types that Coterie's first release supports.
     pub(super) fn is_of_first_release(&self) -> bool {
         self.first_release.load(Ordering::Acquire)
     }
@@ -293,8 +293,8 @@ impl ClientInner {
         if self.is_closed() {
             return done(Err(self.stopped()));
         }
-        // If the member is in this process and holds a read lease, it answers directly on this thread. A watch may have
-        // to wait, so it is always submitted as a request.
+        // If the member is in this process and holds a read lease, it answers directly on this thread. A
+        // `Watch` query may have to wait, so it is always submitted as a request.
         if consistency == Consistency::Lease
             && !matches!(query, StoreQuery::Watch(_))
             && let Some(answer) = self.transport.read(query)
@@ -388,7 +388,7 @@ impl ClientInner {
 
     fn session_answered(self: &Arc<Self>, reply: MemberResult) {
         let mut sessions = locked(&self.sessions);
-        // If no commands wait for a session, the client was closed in the meantime and has already failed them.
+        // If there is no queue, the client was closed in the meantime and has already failed the queued commands.
         let ClientSessions { current: None, queue: Some(queue), .. } = &mut *sessions else { return };
         let failure = match reply {
             Ok(asks::MemberAnswer::Session(session)) => {
@@ -401,8 +401,8 @@ impl ClientInner {
             Err(ReplicaError::Unknown) => self.failure(ReplicaError::TimedOut),
             Err(error) => self.failure(error),
         };
-        // A request to open a session lasts at most `OPEN_TIMEOUT`, so commands whose deadlines have not passed wait
-        // for another such request.
+        // An `OpenSession` request times out after at most `OPEN_TIMEOUT`. Send another one for the commands
+        // that still have time left.
         let time = now();
         let again = matches!(failure, ClientFailure::Unavailable(_)) && !self.is_closed();
         let (retried, failed): (VecDeque<_>, VecDeque<_>) =
@@ -448,8 +448,8 @@ impl ClientInner {
         (waiting.done)(answer);
     }
 
-    /// Fails a command, unless an overloaded member has refused it and may have room for it in a moment. Such a
-    /// command was certainly not applied, so it is sent again after a back-off.
+    /// Resends the command after a back-off if the member was overloaded but may soon have room. This is safe
+    /// because the refused command was not applied. In all other cases, fails the command.
     fn back_off_or_fail(self: &Arc<Self>, mut waiting: PendingCommand, failure: ClientFailure) {
         if !self.may_back_off(&failure, waiting.refusals, waiting.deadline) {
             return (waiting.done)(Err(failure));
@@ -486,7 +486,7 @@ impl ClientInner {
         }
         // The members have forgotten an expired session, so the commands that are queued for it need a new one.
         let queue = if is_current && expired { sessions.retire() } else { VecDeque::new() };
-        // A retired session stays open while commands wait in it, because closing it would drop their
+        // Keep a retired session open while it has unanswered commands, because closing it would drop their
         // results.
         let over = sessions.retired.get(&stamp.session).is_some_and(Stamps::is_settled);
         if over {
@@ -569,7 +569,7 @@ mod tests {
         StoreCommand::Put(Put::new(Bytes::from(n.to_string()), Bytes::new()))
     }
 
-    /// Returns the failure of a command whose attempts the member answers with `errors`, in order.
+    /// Runs a put and returns its failure. The member answers each attempt with the next error in `errors`.
     fn put<const N: usize>(errors: [ReplicaError; N]) -> ClientFailure {
         let errors = Mutex::new(errors.into_iter());
         let client = client_of(move |ask, respond| {

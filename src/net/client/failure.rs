@@ -13,10 +13,10 @@ fn unavailable(why: &str) -> String {
     }
 }
 
-/// Why a call failed. Except for [`ClientFailure::Unknown`], the request had no effect and will have none.
+/// Why a call failed. Unless the failure is [`ClientFailure::Unknown`], the request had no effect and never will.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ClientFailure {
-    /// No member could be reached, or there was no leader, before the timeout.
+    /// The call timed out because no member was reachable or there was no leader.
     #[error("{}", unavailable(.0))]
     Unavailable(String),
     /// The request may have taken effect, or may still do so.

@@ -1,9 +1,9 @@
 //! The client's leases, and the thread that renews them.
 //!
-//! The client relies on a lease only as long as no member can have ended it: for the time to live minus the
-//! maximum clock drift, counted from when the latest renewal was sent. A lease is also lost when a member
-//! says so. Finally, a lease is *attached* to the client's connections. If they all end, the lease is lost unless
-//! the client attaches it to new connections in time ([`cut_off_at`](coterie_core::replica::cut_off_at)).
+//! The client relies on a lease only while no member could have ended it. That period starts when the latest
+//! renewal is sent, and lasts for the time to live minus the maximum clock drift. A lease is also lost when a
+//! member says so. Finally, a lease is *attached* to the client's connections. If they all end, the lease is lost
+//! unless the client attaches it to new connections in time ([`cut_off_at`](coterie_core::replica::cut_off_at)).
 //!
 //! A lease that only keeps keys alive provides no mutual exclusion. The client keeps renewing it through any
 //! outage, and treats it as lost only when a member says so.
@@ -64,7 +64,7 @@ struct ClientLease {
     kind: LeaseKind,
     /// The client's connection to which the lease is attached.
     connection: Option<MemberConnection>,
-    /// Set once that connection has ended: from this instant on, the members may have ended the lease.
+    /// The earliest time at which the members may end the lease. Set only after `connection` has ended.
     cut_off_at: Option<Instant>,
     /// The earliest time for the next attempt to attach the lease. `Instant::NEVER` while an attempt is in flight.
     attach_at: Instant,
@@ -76,7 +76,7 @@ struct ClientLease {
     names: BTreeMap<Bytes, LeaseUse>,
 }
 
-/// The use of a lease for one lock.
+/// The state of one lock that uses a lease.
 #[derive(Default)]
 pub(super) struct LeaseUse {
     /// The number of unanswered commands for the lock, plus one while the lock is held.
@@ -90,7 +90,7 @@ pub(super) struct LeaseUse {
     granted: Option<(Arc<Lost>, OnConfirmed)>,
 }
 
-/// A handle to the [`LeaseUse`] of one lease and one lock. Dropping the handle does not end the use.
+/// A handle to one lock's [`LeaseUse`] in a lease. Dropping the handle does not remove that entry.
 #[derive(Clone)]
 pub(super) struct LeaseClaim {
     pub(super) inner: Arc<ClientInner>,
@@ -104,15 +104,15 @@ type OnConfirmed = Box<dyn FnOnce(bool) + Send>;
 /// A lease is renewed after a third of its time to live, so that it survives the loss of one renewal.
 const RENEWALS: u32 = 3;
 
-/// A lease is renewed up to `ttl / TOGETHER` early, in one batch with other leases that are due. The renewal thread
-/// then wakes up less often.
+/// A lease may be renewed up to `ttl / TOGETHER` early, so that it shares a batch with other leases that are
+/// due. This lets the renewal thread wake up less often.
 const TOGETHER: u32 = 30;
 
 /// The maximum number of unused leases with the same time to live. Any further unused leases are revoked.
 const IDLE_MAX: usize = 8;
 
-/// Clocks are assumed to drift apart by less than 1 / 2^7, which is 0.8 %. The client does not rely on that share of
-/// a lease's time to live.
+/// Clocks are assumed to drift apart by less than 1 / 2^7, which is 0.8 %. The client subtracts that fraction
+/// from a lease's time to live.
 const DRIFT_SHIFT: u32 = 7;
 
 /// The delay before a failed renewal or attachment is retried.
@@ -137,8 +137,8 @@ impl ClientInner {
     ) {
         let time = now();
         let mut state = locked(&self.leases.state);
-        // Renewal starts when two thirds of the time to live are left. With less than a quarter left, the renewals must
-        // be failing, and a lock that used the lease would soon be lost.
+        // Skip leases with less than a quarter of their time to live left. Renewal starts with two thirds
+        // left, so their renewals must be failing, and a lock on such a lease would soon be lost.
         let is_healthy = |lease: &ClientLease| lease.trusted_until - time > kind.ttl / 4;
         let is_free = |lease: &ClientLease| lease.kind == kind && !lease.names.contains_key(&name);
         let free = state.leases.iter_mut().find(|(_, lease)| is_free(lease) && is_healthy(lease));
@@ -154,8 +154,8 @@ impl ClientInner {
         if is_connected {
             return grant(self);
         }
-        // The time to live counts from when the lease is requested. So send a read-only request first, whose reply
-        // shows that there is a connection.
+        // The time to live starts when the lease is requested, so wait for a connection first. To do that,
+        // send a read-only request and wait for its reply.
         self.submit(deadline - now(), MemberRequest::Members, |inner, _| grant(inner));
     }
 
@@ -230,7 +230,7 @@ impl ClientInner {
         }
     }
 
-    /// Whether a lease is valid at this moment, by the clock and the state of the connection.
+    /// Whether a lease is valid right now, according to the clock and the connection's state.
     pub(super) fn lease_lives(&self, lease: LeaseId) -> bool {
         let mut state = locked(&self.leases.state);
         let lives = state.leases.get_mut(&lease).is_some_and(|lease| {
@@ -329,7 +329,7 @@ impl LeaseClaim {
         let Some(lease) = state.leases.get_mut(&self.lease) else { return };
         let Some(used) = lease.names.get_mut(&self.name) else { return };
         used.count = used.count.saturating_sub(1);
-        // While the name stays in `names`, `claim_lease` does not reuse this lease for that name.
+        // Keeping the name in `names` stops `claim_lease` from reusing this lease for the same lock.
         if used.count > 0 || used.outcome_unknown {
             return;
         }
@@ -382,8 +382,7 @@ impl LeaseRenewer {
     /// Stops the thread. Removes and returns all leases, including lost ones whose holders were not notified yet.
     fn take_all(&self) -> Vec<(LeaseId, ClientLease)> {
         let mut state = locked(&self.state);
-        // From here on, no lock is confirmed as held, because revoking the leases passes their locks on to other
-        // clients.
+        // Stop confirming locks as held, because revoking the leases will hand their locks to other clients.
         state.is_closed = true;
         self.wakeup.notify_all();
         std::mem::take(&mut state.leases).into_iter().chain(std::mem::take(&mut state.over)).collect()
@@ -415,7 +414,7 @@ impl LeaseRenewer {
                 state = locked(&self.state);
             }
         }
-        // Run the remaining delayed tasks, because callers wait for them. Tasks remain if the client has closed itself.
+        // Tasks may be left over if the client closed itself. Run them now, because callers are waiting for them.
         let later = std::mem::take(&mut state.delayed_tasks);
         drop(state);
         let Some(inner) = inner.upgrade() else { return };
@@ -496,8 +495,8 @@ impl RenewerState {
             if let Some(at) = lease.cut_off_at.filter(|at| *at > time) {
                 actions.at(at);
             }
-            // A lease is also renewed while it is being attached: attaching is a command, and may be queued
-            // behind large values.
+            // Keep renewing a lease while it is being attached, because the `Attach` command may be queued
+            // behind commands with large values.
             if self.connection.is_some() && lease.connection != self.connection {
                 if lease.attach_at <= time {
                     lease.attach_at = Instant::NEVER;
@@ -575,7 +574,7 @@ fn renew(inner: &Arc<ClientInner>, lease: LeaseId, timeout: Duration) {
         }
         let renew_at = renewed.renew_at;
         inner.wake_renewer_by(state, renew_at);
-        // Check that each lock's key still exists. An operator may have deleted the key, which leaves the lease alive.
+        // Check that each lock's key still exists. An operator can delete the key without ending the lease.
         for lost in held {
             lost.check(inner);
         }
@@ -598,8 +597,8 @@ fn attach(inner: &Arc<ClientInner>, lease: LeaseId) {
         let Some(attached) = state.leases.get_mut(&lease) else { return };
         let mut granted = Vec::new();
         if let Some(connection) = connection {
-            // The loss of the earlier connection can no longer end the lease, because the members ignore an expiry
-            // that names an outdated attachment.
+            // Losing the old connection can no longer end the lease. The members ignore any request to expire
+            // the lease that refers to an earlier attachment.
             (attached.connection, attached.cut_off_at, attached.attach_at) = (connection, None, asked);
             attached.check_connection(&again);
             attached.extend(asked, attached.kind.ttl);

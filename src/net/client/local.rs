@@ -94,7 +94,7 @@ impl Drop for Local {
     }
 }
 
-/// How often the thread that waits for a member's end checks whether the transport still exists.
+/// The `coterie-member-end` thread checks at this interval whether the transport still exists.
 const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The callers that wait for the member's replies, and their deadlines. The transport must enforce the deadlines
@@ -107,8 +107,8 @@ struct Deadlines {
 
 #[derive(Default)]
 struct WaitingCallers {
-    /// The callbacks, each with the error to report if no reply comes. They are ordered by deadline, then by request
-    /// order.
+    /// The callbacks, each with the error to report if no reply comes. They are sorted by deadline, and ties
+    /// are in submission order.
     all: BTreeMap<(Instant, u64), (AnswerHandler, ReplicaError)>,
     count: u64,
     is_running: bool,

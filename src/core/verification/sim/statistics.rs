@@ -2,10 +2,10 @@
 
 use super::faults::FaultKind;
 
-/// Counts since the beginning of the simulation.
+/// Running totals since the simulation began.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct WorldStatistics {
-    /// Batches of inputs: the calls of `flush`, except those at the start of a process.
+    /// Batches of inputs. Each `flush` call counts as one, except the call made when a process starts.
     pub batches: u64,
     /// Messages that were sent to another process.
     pub sent: u64,
@@ -15,10 +15,10 @@ pub struct WorldStatistics {
     pub lost: u64,
     /// Messages that were duplicated.
     pub duplicated: u64,
-    /// Messages whose damage was noticed.
+    /// Messages that were detected as corrupt.
     pub corrupted: u64,
-    /// Messages that a fault affected: they were lost, duplicated, damaged or delayed, or their receiver was
-    /// down or paused.
+    /// Messages affected by a fault: those that were lost, duplicated, damaged or delayed, and those whose
+    /// receiver was down or paused.
     pub disturbed: u64,
     /// Inputs for processes that were down, and messages to processes that do not exist.
     pub astray: u64,
@@ -40,6 +40,6 @@ pub struct WorldStatistics {
     pub rotted: u64,
     /// Write-ahead logs that were unreadable; their processes stay down.
     pub damaged: u64,
-    /// Faults that began, by [`FaultKind::number`].
+    /// The number of faults of each kind that began, indexed by [`FaultKind::number`].
     pub faults: [u64; FaultKind::NAMES.len()],
 }

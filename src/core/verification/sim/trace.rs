@@ -1,8 +1,8 @@
-//! The trace of a simulation: a digest of all events, the last events, and a full recording if the settings
-//! ask for one.
+//! The trace of a simulation. It consists of a digest of all events, a list of the most recent events and, if
+//! enabled in the settings, a full recording.
 //!
 //! The digest covers the events, not how they are displayed. Tests compare digests with stored values, so
-//! data that only diagrams need must stay out of the digest.
+//! keep data out of the digest if it is used only for diagrams.
 
 use std::fmt::{self, Debug, Write};
 use std::hash::{Hash, Hasher};
@@ -105,7 +105,7 @@ impl TraceDigest {
     }
 }
 
-// `usize` and `isize` are widened and the native byte order is avoided, so that a derived `Hash` gives the
+// This hasher widens `usize` and `isize` and never uses the native byte order, so a derived `Hash` gives the
 // same digest on every platform.
 impl Hasher for TraceDigest {
     fn finish(&self) -> u64 {
@@ -167,13 +167,13 @@ pub enum TraceVerb {
     Expire,
     /// A request arrived.
     Request,
-    /// A hint about a connection arrived.
+    /// The process was told that the state of a connection changed.
     Link,
     /// A sync ended: records are durable.
     Synced,
     /// A message was sent.
     Send,
-    /// A promise was made. The message is sent once the records before it are durable.
+    /// A message was queued. It is sent once all earlier records are durable.
     Promise,
     /// A record was appended.
     Persist,
@@ -187,7 +187,7 @@ pub enum TraceVerb {
     Answer,
     /// The application was notified of an event.
     Notify,
-    /// A message was lost. The row belongs to the sender, or to the receiver if the message got that far.
+    /// A message was lost. The row is shown at the receiver if the message reached it, otherwise at the sender.
     Lost,
     /// A process crashed.
     Crash,
@@ -242,7 +242,7 @@ pub struct Row {
     pub at: Instant,
     /// The number of inputs that had been handled.
     pub step: u64,
-    /// The process to which the event belongs; `None` for the simulation.
+    /// The process where the event happened, or `None` if it concerns the whole simulation.
     pub node: Option<NodeId>,
     /// The kind of the event.
     pub verb: TraceVerb,
@@ -250,7 +250,7 @@ pub struct Row {
     pub peer: Option<NodeId>,
     /// The digest of the event's subject, such as a message or a record.
     pub fingerprint: u64,
-    /// When the message was sent, for a message that arrived or was lost at its receiver.
+    /// When the message was sent. Set only if the message reached its receiver, even if it was lost there.
     pub sent: Option<Instant>,
     /// The new role of the process, in a row of the kind [`TraceVerb::Become`].
     pub part: Option<ProcessRole>,
@@ -315,7 +315,7 @@ impl Trace {
         }
         // There is no oldest row if the trace keeps no rows at all.
         if let Some(old) = self.rows.get(self.oldest) {
-            // These rows describe a lasting state of a process, a fault or a role, which later rows do not repeat.
+            // Save these rows. Each records a lasting change to a process, fault or role, and no later row repeats it.
             if matches!(old.verb, Start | Crash | Begin | End | Become) {
                 self.retain_state(old.clone());
             }
@@ -332,7 +332,7 @@ impl Trace {
                 == (Begin, row.peer, row.fingerprint, &row.text)
         };
         match row.verb {
-            // The fault has ended before the oldest kept row, so drop its `Begin` row too.
+            // The fault ended before the oldest remaining row, so drop its `Begin` row too.
             End => {
                 if let Some(position) = self.before.iter().position(is_its_beginning) {
                     self.before.remove(position);
@@ -347,8 +347,8 @@ impl Trace {
         self.before.push(row);
     }
 
-    /// Returns the state before the first row, if earlier rows were dropped: the last start or crash of each
-    /// process, its role, and the active faults, in the order in which they began.
+    /// Returns the dropped rows that describe the state at the start of the trace: each process's last start
+    /// or crash, its role, and the active faults. The rows are in chronological order.
     pub fn before(&self) -> impl DoubleEndedIterator<Item = &Row> + Clone {
         self.before.iter()
     }

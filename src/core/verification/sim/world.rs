@@ -44,8 +44,8 @@ pub struct World<
     clocks: Vec<Clock>,
     links: LinkTable,
     plan: FaultPlan,
-    /// The faults that have begun and not ended, by index in the plan, with the targets (such as the current
-    /// leader) that were chosen when they began.
+    /// The active faults, keyed by their index in the plan. A target such as "the current leader" is resolved
+    /// when the fault begins, and the result is stored here.
     active: BTreeMap<usize, FaultKind>,
     sync: Draw,
     apply: Draw,
@@ -110,9 +110,9 @@ enum WorldEvent<P: Protocol, M: Medium<P>> {
     Wake(u64),
 }
 
-/// The most inputs that a process handles before `flush`. Each batch draws its limit from 1 to this number.
+/// The maximum number of inputs between two `flush` calls. Each batch picks a random limit from 1 to this.
 const BATCH_MAX: u64 = 8;
-/// Request ids from this value on belong to requests of the applications.
+/// Request ids at or above this value are reserved for requests that applications make.
 const HOST: u64 = 1 << 63;
 /// The flags in a byte of `requests`. `DIRECT` means that the request was made by [`World::request`], and `ANSWERED`
 /// that it was answered.
@@ -181,7 +181,7 @@ fn clock(settings: &WorldSettings, index: u64) -> Clock {
 }
 
 impl<P: Fingerprint> World<P> {
-    /// Creates a simulation whose processes have no application, without a watcher and a load generator.
+    /// Creates a simulation with no applications, no watcher and no load generator.
     pub fn new(settings: WorldSettings, factory: impl FnMut(NodeId) -> P + Send + 'static) -> Self {
         Self::with(settings, factory, (), ())
     }
@@ -251,8 +251,8 @@ where
         self.run_until(length, |_| false).map(drop)
     }
 
-    /// Runs until `done` returns true, for at most `limit` of simulated time, and returns whether it did.
-    /// Stops when an invariant is violated.
+    /// Runs until `done` returns true or `limit` of simulated time has passed. Returns whether `done`
+    /// returned true. Stops early if an invariant is violated.
     pub fn run_until(
         &mut self,
         limit: Duration,
@@ -276,7 +276,7 @@ where
         self.failure.is_none() && self.advance(u64::MAX)
     }
 
-    /// Handles the next event if it is due within `length` of the start of the simulation.
+    /// Handles the next event, unless it is due more than `length` after the simulation's start.
     pub fn step_within(&mut self, length: Duration) -> bool {
         self.failure.is_none() && self.advance(nanos(length))
     }
@@ -294,7 +294,7 @@ where
         self.check()
     }
 
-    /// Sends a request to `node` now and returns its id, by which [`World::answer`] finds the answer.
+    /// Sends a request to `node` now and returns its id. Pass the id to [`World::answer`] to get the answer.
     pub fn request(&mut self, node: NodeId, request: P::Request) -> RequestId {
         self.requests.push(DIRECT);
         let id = RequestId(self.requests.len() as u64 - 1);
@@ -302,12 +302,12 @@ where
         id
     }
 
-    /// Returns the answer to a request of [`World::request`], or `None` if there is none yet.
+    /// Returns the answer to a request sent with [`World::request`], or `None` if there is none yet.
     pub fn answer(&self, id: RequestId) -> Option<&Result<P::Answer, P::Error>> {
         self.answers.get(&id)
     }
 
-    /// Adds a fault to the plan. A fault whose start has passed begins now.
+    /// Adds a fault to the plan. If its start time has already passed, the fault begins now.
     pub fn inject(&mut self, fault: Fault) {
         let fault_index = self.plan.faults.len() as u32;
         self.schedule(fault.start, WorldEvent::Begin(fault_index));
@@ -329,7 +329,7 @@ where
         }
     }
 
-    /// Starts `node` again if it is down, even if a fault was to keep it down for longer.
+    /// Restarts `node` if it is down, even if a fault would otherwise keep it down.
     pub fn restart(&mut self, node: NodeId) {
         if let Some(index) = self.index(node) {
             self.processes[index].outages = 0;
@@ -341,8 +341,8 @@ where
     pub fn pause(&mut self, node: NodeId) {
         if let Some(index) = self.index(node) {
             let kind = FaultKind::Pause { node };
-            // The row goes only into the trace, for diagrams. The digest reflects the pause through the inputs that the
-            // pause delays.
+            // Add the row to the trace for diagrams, but not to the digest. The pause still changes the
+            // digest, because it delays inputs.
             self.record_row(TraceVerb::Begin.of_fault(&kind), &kind);
             self.processes[index].pauses += 1;
         }
@@ -355,8 +355,8 @@ where
             if self.processes[index].pauses > 0 {
                 self.record_row(TraceVerb::End.of_fault(&kind), &kind);
             }
-            // When a pause ends, the waiting inputs are shuffled with the fault's key as the seed. This pause is
-            // not in the plan and has no key, so use the step number.
+            // When a pause ends, the queued inputs are shuffled. The seed is normally the fault's key, but
+            // this pause is not in the plan and has no key, so use the step number.
             self.end_process_fault(index, &kind, self.step);
         }
     }
@@ -390,8 +390,8 @@ where
         }
     }
 
-    /// Returns the number of inputs handled so far: calls of a machine's [`Protocol`] methods, except
-    /// `flush`.
+    /// Returns the number of inputs handled so far. Each call to a machine's [`Protocol`] method counts as
+    /// one input, except for `flush`.
     pub const fn steps(&self) -> u64 {
         self.step
     }
@@ -457,12 +457,12 @@ where
         &self.trace
     }
 
-    /// The counts since the simulation began.
+    /// Returns the running totals since the simulation began.
     pub const fn statistics(&self) -> &WorldStatistics {
         &self.statistics
     }
 
-    /// Returns the fault plan, with the faults that were added while the simulation ran.
+    /// Returns the fault plan, including any faults that were added during the run.
     pub const fn plan(&self) -> &FaultPlan {
         &self.plan
     }
@@ -472,7 +472,7 @@ where
         self.queue.len()
     }
 
-    /// Schedules an event that affects no single process, for `at` or, if that has passed, for now.
+    /// Schedules an event that is not tied to one process. It is due at `at`, or now if `at` has passed.
     fn schedule(&mut self, at: Instant, pending: WorldEvent<P, M>) {
         self.queue.push(at.as_nanos().max(self.now), PlannedEvent { node: WORLD, pending });
     }

@@ -1,4 +1,4 @@
-//! A watcher for every simulation that runs Raft, even alongside other protocols.
+//! A watcher for any simulation that runs Raft, either alone or alongside other protocols.
 
 use super::ByProcess;
 use crate::base::id::NodeId;
@@ -9,7 +9,7 @@ use crate::verification::check::{Checked, ConsensusChecker};
 use crate::verification::sim::standard::raft::{check_event, recall, wrote};
 use crate::verification::sim::{LEADER, ProcessView, WorldWatch};
 
-/// A protocol that may contain records, events and machines of Raft.
+/// A protocol that may contain a Raft machine, Raft records and Raft events.
 pub trait SpeaksRaft: Protocol {
     /// Returns the record as a Raft record, if it is one.
     fn record(record: &Self::Record) -> Option<&RaftRecord>;
@@ -33,7 +33,7 @@ impl SpeaksRaft for Raft {
     }
 }
 
-/// Reports events of Raft to the checker of consensus.
+/// Reports Raft events to the consensus checker.
 #[derive(Debug, Default)]
 pub struct RaftWatcher {
     consensus: ConsensusChecker,

@@ -28,7 +28,7 @@ where
         if out.is_empty() {
             return;
         }
-        // If a crash is scheduled, its random word selects how many effects happen first, from none to all.
+        // If a crash is scheduled, the random number in `doom` decides how many effects run first (none to all).
         let doom = self.processes[node].doomed;
         let mut left = doom.map_or(out.len(), |word| scale(word, out.len() as u64 + 1) as usize);
         for effect in out.drain() {
@@ -43,7 +43,7 @@ where
         if doom.is_some() {
             self.crash_process(node);
         } else {
-            // The sync begins after all effects, so that the records of a batch share it.
+            // Begin the sync after all effects, so that one sync covers all of the batch's records.
             self.begin_sync(node);
         }
     }
@@ -153,7 +153,7 @@ where
         self.push(self.now.saturating_add(route.after), to, WorldEvent::Message { from, sent, parcel });
     }
 
-    /// Sends a promise (an [`Effect::SendAfterSync`]), now that the records before it are durable.
+    /// Sends the message of an [`Effect::SendAfterSync`], now that all earlier records are durable.
     #[inline]
     fn release(&mut self, node: usize, to: NodeId, message: P::Message) {
         self.watched(node, |watch, seen| watch.promised(seen, to, &message));
@@ -163,7 +163,7 @@ where
     /// Ends a sync: the records that it covers are durable, and the messages that waited for them are sent.
     pub(super) fn synced(&mut self, node: usize, incarnation: u32, count: u64) {
         let process = &mut self.processes[node];
-        // Ignore the sync if the process has crashed in the meantime. The crash has already decided what is durable.
+        // Ignore the sync if the process has crashed since it began. The crash determined which records survived.
         if process.incarnation != incarnation {
             return;
         }
@@ -176,12 +176,12 @@ where
         self.note(TraceVerb::Synced.at(node, None, count), &count);
         let process = &mut self.processes[node];
         process.disk.syncing = false;
-        // Derive the random word instead of drawing it, so that the fault does not advance the disk's random stream.
+        // Derive the random number from the seed. Drawing it would let the fault advance the disk's random stream.
         let failing = std::mem::take(&mut process.disk.failing)
             .then(|| mix(self.seed ^ mix(process.id.0 ^ count << 8)));
         let Ok(durable) = process.journal.end_sync(count, failing) else {
-            // A failed sync leaves the content of the disk unknown, so it is never retried: the driver drops
-            // the machine.
+            // After a failed sync, the disk's contents are unknown. The driver therefore drops the machine
+            // instead of retrying the sync.
             self.crash_process(node);
             return;
         };
@@ -195,8 +195,8 @@ where
         self.begin_sync(node);
     }
 
-    /// Begins a sync of all records appended so far, if there are new ones, no sync is in progress and the
-    /// disk has room.
+    /// Begins a sync of all records appended so far. Does nothing if there are no new records, if a sync is
+    /// already in progress, or if the disk is full.
     #[inline]
     pub(super) fn begin_sync(&mut self, node: usize) {
         let process = &mut self.processes[node];
@@ -229,7 +229,7 @@ where
             self.host_requests += 1;
             let takes = self.links.quantiles.draw(self.apply, mix(id.0 ^ self.seed));
             let process = &mut self.processes[node];
-            // An application handles events in order, so this request must not arrive before its earlier requests.
+            // An application handles events in order, so its requests must also arrive in order.
             process.applied = process.applied.max(self.now.saturating_add(takes));
             let at = process.applied;
             self.push(at, node, WorldEvent::Applied { incarnation, id, request });
@@ -261,7 +261,7 @@ where
 
     /// Calls the load generator, then carries out the requests and wake-ups that it asked for.
     pub(super) fn ask(&mut self, speak: impl FnOnce(&mut L, &mut LoadRequests<'_, P>)) {
-        // Borrow the simulation's list of actions and put it back below, so that a call allocates no new list.
+        // Take the simulation's action list and put it back below, to avoid allocating a list on each call.
         let mut actions = std::mem::take(&mut self.load_actions);
         let mut asks = LoadRequests {
             now: self.now,
@@ -300,7 +300,7 @@ where
         self.judge(node, verdict);
     }
 
-    /// Keeps the first violation. The simulation stops there.
+    /// Records the first violation, which stops the simulation.
     #[inline]
     pub(super) fn judge(&mut self, node: usize, verdict: Checked) {
         if let Err(violation) = verdict {

@@ -37,15 +37,15 @@ where
         }
     }
 
-    /// Returns whether the fault at this index of the plan must be ignored: its process does not exist, or a heal
-    /// of that process has already ended the fault.
+    /// Returns whether to ignore the fault at `index` in the plan. A fault is ignored if its target process
+    /// does not exist, or if a `Heal` has already ended the fault.
     fn is_void(&self, index: usize, kind: &FaultKind) -> bool {
         let is_healed = |node: usize| self.processes[node].healed.has(index, self.plan.faults[index].start);
         kind.node().is_some_and(|node| self.index(node).is_none_or(is_healed))
     }
 
-    /// Returns the fault at this index of the plan, with `LEADER` and `VOTER` replaced by the processes for
-    /// which they stand now.
+    /// Returns the fault at `index` in the plan. The placeholders `LEADER` and `VOTER` are replaced with the
+    /// processes that currently have those roles.
     fn aim(&self, index: usize) -> FaultKind {
         let fault = &self.plan.faults[index];
         let mut random = stream(self.seed, RandomStream::Aim, fault.key);
@@ -59,8 +59,8 @@ where
     /// Ends the fault at this index of the plan.
     pub(super) fn end_fault(&mut self, index: usize) {
         let Some(kind) = self.active.remove(&index) else { return };
-        // A heal has already reset the process's counts of active faults. Decrementing a count here would wrongly
-        // end a fault that began after the heal.
+        // If the process was healed, its counts of active faults were already reset. Decrementing a count
+        // here would wrongly end a fault that began after the heal.
         if self.is_void(index, &kind) {
             return;
         }
@@ -112,8 +112,8 @@ where
                 self.start_process(node);
             }
             FaultKind::Pause { .. } => {
-                // The counts saturate, because `World::go_on` and `World::restart` may have lowered them
-                // before the fault ends.
+                // Use saturating subtraction, because `World::go_on` and `World::restart` may already have
+                // lowered the counts of pauses and outages.
                 process.pauses = process.pauses.saturating_sub(1);
                 self.resume(node, key);
             }
@@ -142,8 +142,8 @@ where
         let process = &mut self.processes[node];
         process.outages += 1;
         if process.alive.is_some() {
-            // Crash in the middle of a batch, so that a record, for example, can be written without the
-            // message that follows it being sent. A crash between two inputs would never test that.
+            // Crash in the middle of a batch. The process may then, for example, write a record but never
+            // send the message that follows it. A crash between two inputs would never test that.
             process.doomed = Some(word);
             let pending = WorldEvent::Crash { incarnation: process.incarnation };
             self.push_at(self.now.saturating_add(IDLE), node, pending);
@@ -183,7 +183,7 @@ where
         self.reset_alarms(node);
     }
 
-    /// Sets all pending timers again, because a change of the clock changes when they expire.
+    /// Reschedules all pending timers, because a clock change shifts their expiry times.
     fn reset_alarms(&mut self, node: usize) {
         let pending: Vec<_> = self.processes[node].alarms.pending().collect();
         for (timer, at) in pending {
@@ -226,8 +226,8 @@ where
     }
 }
 
-/// Returns the source of an input: the index of a peer, or a number of at least `peers` for clients, timers and the
-/// process itself.
+/// Returns a number that identifies the source of an input. For a peer, this is the peer's index. Clients,
+/// timers and the process itself get numbers from `peers` upward.
 const fn sender<P: Protocol, M: Medium<P>>(pending: &WorldEvent<P, M>, peers: usize) -> usize {
     match pending {
         WorldEvent::Message { from: peer, .. } | WorldEvent::Hint { peer, .. } => *peer as usize,

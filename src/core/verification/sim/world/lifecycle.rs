@@ -32,12 +32,12 @@ where
         let start = TraceVerb::Start.at(node, None, incarnation);
         self.take(start, &format_args!("life {incarnation}, {count} records"));
         self.statistics.starts += 1;
-        // Call the watcher before the machine starts, so that it knows the log to which the machine's first effects
-        // refer.
+        // Show the recovered log to the watcher before the machine starts, because the machine's first
+        // effects refer to that log.
         let verdict = self.watch.recovered(self.now(), id, &records);
         self.judge(node, verdict);
         let process = &mut self.processes[node];
-        // A new machine for each incarnation: only the write-ahead log and the application's disk outlive a
+        // Create a new machine on each start. Only the write-ahead log and the application's disk survive a
         // crash.
         process.alive = Some(((self.factory)(id), H::open(id, process.host_disk.clone())));
         let now = self.clocks[node].read(self.now);
@@ -91,8 +91,8 @@ where
             }
         }
         self.watch.crashed(self.now(), id);
-        // The operating system closes the connections of a process that has died. About 1 ms later, the peers find
-        // that reconnecting is refused.
+        // The operating system closes the connections of a process that has died. About 1 ms later, the
+        // peers' attempts to reconnect are refused.
         for peer in self.peers(node) {
             self.hint(peer, node, PeerLink::Down, 0);
             self.hint(peer, node, PeerLink::Refused, 1_000_000);
@@ -107,7 +107,7 @@ where
             .collect()
     }
 
-    /// Sends `node` a hint about its connection to `peer`, after a drawn network latency plus `later` nanoseconds.
+    /// Sends `node` a hint about its connection to `peer`. The delay is a random latency plus `later` nanoseconds.
     pub(super) fn hint(&mut self, node: usize, peer: usize, link: PeerLink, later: u64) {
         let word = self.processes[node].hints.word();
         let at = self.now.saturating_add(self.links.latency(word)).saturating_add(later);

@@ -59,7 +59,7 @@ where
                 self.record_lost(node, from, sent, parcel);
             }
             _ if process.alive.is_none() => self.statistics.astray += 1,
-            // A pause also delays the end of a sync, which would otherwise make the process send messages.
+            // A pause delays sync completions too. Otherwise a paused process would send messages when a sync ends.
             _ if process.pauses > 0 => {
                 self.statistics.disturbed += u64::from(matches!(cell.pending, WorldEvent::Message { .. }));
                 process.inbox.push(cell);
@@ -69,8 +69,8 @@ where
         }
     }
 
-    /// Delivers the first input and a random number of other due inputs to a machine as one batch, then performs the
-    /// effects.
+    /// Delivers one batch to a machine, then performs its effects. The batch consists of `first` and a random
+    /// number of other inputs that are due.
     #[inline]
     fn batch(&mut self, node: usize, first: WorldEvent<P, M>) {
         // Take the outbox out and put it back afterwards. This lets the simulation be mutated while the outbox is
@@ -80,8 +80,8 @@ where
         let before = self.step;
         self.deliver(node, now, first, &mut out);
         if self.is_next(node) {
-            // A real driver ends a batch wherever its queue happens to be empty, so a protocol must not rely
-            // on any batch size.
+            // Pick a random batch size. A real driver ends a batch whenever its queue happens to be empty, so
+            // a protocol must work with any size.
             let mut left = self.processes[node].batches.below(BATCH_MAX);
             while left > 0 && self.is_next(node) {
                 let Some((_, cell)) = self.queue.pop() else { break };
@@ -172,7 +172,7 @@ where
         self.note_damage(node, TraceEvent { sent, ..TraceVerb::Lost.at(node, Some(from), 1) }, damage);
     }
 
-    /// Adds the damage of a message or a log to the digest and the trace. A bug of the medium is a violation.
+    /// Adds a damaged message or log to the digest and the trace. Reports a violation if the medium has a bug.
     pub(super) fn note_damage(&mut self, node: usize, event: TraceEvent, damage: Damage) {
         self.note(event, &format_args!("{damage}"));
         if let Damage::Missed(violation) = damage {
@@ -220,8 +220,8 @@ where
         self.record_row(event, subject);
     }
 
-    /// Adds an event to the trace but not to the digest, so that digests do not depend on rows that only
-    /// diagrams need. The `subject` is formatted only if the row gets a text.
+    /// Adds an event to the trace only. Rows that exist just for diagrams must not affect the digest.
+    /// `subject` is formatted only if the row needs text.
     #[inline]
     pub(super) fn record_row(&mut self, event: TraceEvent, subject: &dyn Debug) {
         if self.trace.keeps(event.verb) {
@@ -253,7 +253,7 @@ where
     /// Returns the time of the first poll of `node` at or after `at`.
     #[inline]
     pub(super) fn due(&self, node: usize, at: u64) -> u64 {
-        // The distance to the next poll, modulo the interval.
+        // Add the time until the next poll, which is `phase - at` modulo the poll interval.
         at.saturating_add(self.phases[node].wrapping_sub(at) & self.poll_mask)
     }
 

@@ -1,4 +1,4 @@
-//! The checker of a replicated store: the checks for Raft, and the guarantees that clients have.
+//! The checker for a replicated store. It checks Raft's invariants and the store's guarantees to clients.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -32,20 +32,20 @@ pub struct ReplicatedChecker {
     pub raft: RaftChecker,
     /// Checks the commands and reads of the clients.
     pub requests: RequestChecker,
-    /// Checks that there is progress after the heal.
+    /// Checks that the cluster makes progress once the faults are healed.
     pub progress: ProgressChecker,
     reference: Machine<Store>,
-    /// By index: the digest of the store after that entry.
+    /// For each log index, the digest of the store after that entry was applied.
     digests: Vec<u64>,
-    /// By index: the result of the command there, once it is known.
+    /// The known results of commands, keyed by log index.
     results: BTreeMap<Index, Bytes>,
     pending: BTreeMap<RequestId, AskedRequest>,
-    /// The members that are eventually healthy, or empty if all are. They must answer within `answer_within`.
+    /// The members that end up healthy and must answer within `answer_within`. Empty means all members.
     core: Vec<NodeId>,
     answer_within: Duration,
-    /// By running member: the index that it had applied at the last check, and its revision at that check.
+    /// For each running member, its applied index and its revision as of the last check.
     members: ByProcess<(Index, Revision)>,
-    /// By index: the digest of the sessions in a snapshot at that index.
+    /// The digest of the session table at each log index where a snapshot was made.
     sessions: BTreeMap<Index, u64>,
     /// Sessions that the log has opened, but whose ids no client has received yet.
     ungiven: BTreeSet<SessionId>,
@@ -68,7 +68,7 @@ pub struct AskedRequest {
 /// The number of checks that were made, by kind.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct JudgedCounts {
-    /// Commands that a session recognized as retries or refused.
+    /// Commands that were skipped because their session refused them or detected a retry.
     pub repeated: u64,
     /// Stale reads.
     pub stale_reads: u64,
@@ -81,8 +81,8 @@ pub struct JudgedCounts {
 }
 
 impl ReplicatedChecker {
-    /// Creates the checker of stores with these limits. A request to one of the members in `core` (all if
-    /// empty) must be answered within `answer`.
+    /// Creates a checker for stores with the given `limits`. The members in `core` must answer each request
+    /// within the duration `answer`. An empty `core` means all members.
     pub fn new(limits: StoreLimits, progress: ProgressChecker, core: Vec<NodeId>, answer: Duration) -> Self {
         let reference = Machine::open(NodeId(0), Store::new(limits), LIMITS, SnapshotStore::new());
         Self {
@@ -103,12 +103,12 @@ impl ReplicatedChecker {
         }
     }
 
-    /// Returns the counts of the checks that were made, other than the checks of requests.
+    /// Returns how many checks were made, not counting those of the request checker.
     pub const fn counts(&self) -> JudgedCounts {
         self.counts
     }
 
-    /// Returns the store after all entries that some member has applied.
+    /// Returns the reference store. It has applied every entry that any member has applied.
     pub const fn store(&self) -> &Store {
         self.reference.state()
     }
@@ -123,7 +123,7 @@ impl ReplicatedChecker {
         self.results.get(&index)
     }
 
-    /// Makes the final checks: there was progress, and every request to a healthy member was answered.
+    /// Checks at the end that the cluster made progress and that every request to a healthy member was answered.
     pub fn finish(&self, now: Instant) -> Checked {
         self.progress.check(now)?;
         let is_healthy = |node| self.core.is_empty() || self.core.contains(&node);
@@ -135,7 +135,7 @@ impl ReplicatedChecker {
     }
 }
 
-/// The log and the states of the members.
+/// Checks on the log and on each member's state.
 impl ReplicatedChecker {
     /// Returns the entries that no member has applied before, each as a run of one entry.
     pub fn fresh(&self, entries: &Entries) -> impl Iterator<Item = Run> + use<> {
@@ -177,7 +177,7 @@ impl ReplicatedChecker {
                 self.ungiven.insert(index);
                 None
             }
-            // The leader's own entries, and entries that close sessions.
+            // Nothing to track for entries that the leader creates itself, or for those that close sessions.
             Some(_) => None,
             None => {
                 let detail = format!("no client has requested the entry at index {index}");
@@ -214,11 +214,11 @@ impl ReplicatedChecker {
         let agrees = self.digests.get(index as usize) == Some(&host.state().digest());
         let detail = || format!("the state of {node:?} at index {index} differs from what the log gives");
         ensure(agrees, "state-machine safety", detail)?;
-        // Comparing sessions requires encoding them, so compare them only at indexes where some member made a snapshot.
+        // Sessions must be encoded to be compared, so compare them only at indexes where a snapshot was made.
         if self.sessions.contains_key(&index) { self.sessions_agree(node, host) } else { Ok(()) }
     }
 
-    /// Checks that all members have the same sessions at an index at which a member makes a snapshot.
+    /// Checks that all members have the same sessions at a log index where a snapshot is made.
     fn sessions_agree(&mut self, node: NodeId, host: &Machine<Store>) -> Checked {
         let index = host.applied().index;
         let digest = xxh3_64(&host.sessions().to_bytes());
@@ -227,7 +227,7 @@ impl ReplicatedChecker {
     }
 }
 
-/// The requests of the clients, and their answers.
+/// Checks on client requests and their answers.
 impl ReplicatedChecker {
     /// Records a request. A member that is down need not answer, so a command sent to it may have any outcome.
     pub fn asked(&mut self, at: Instant, node: NodeId, id: RequestId, request: &ReplicaRequest) {
@@ -237,7 +237,7 @@ impl ReplicatedChecker {
                 self.requests.asked(name_of(*session, command), session.is_some());
                 0
             }
-            // A stale read may miss what other clients have seen, but not what the queried member had already applied.
+            // A stale read may lag behind other clients, but must see all that this member had already applied.
             ReplicaRequest::Query { consistency: Consistency::Stale, .. } => there.map_or(0, |known| known.1),
             ReplicaRequest::Query { .. } => self.requests.seen(),
             ReplicaRequest::OpenSession { .. }
@@ -311,7 +311,7 @@ impl ReplicatedChecker {
         Ok(Some(asked))
     }
 
-    /// Checks that a query of keys saw the state at the revision that the answer names.
+    /// Checks that a range query returned the store's contents as of the revision in the answer.
     fn read(&self, query: &Bytes, answer: &StoreAnswer) -> Checked {
         let query = StoreQuery::from_bytes(query.clone(), VERSION);
         let (Ok(StoreQuery::Range(mut range)), CommandOutcome::Done(_)) = (query, &answer.reply) else {
