@@ -9,7 +9,7 @@ pub mod replication;
 use crate::base::id::NodeId;
 use crate::base::protocol::{Outbox, Protocol};
 
-/// The error for a request to a node that is not in its group. Only members can propose, write or vote.
+/// The error that a node returns if it is not a member of the group. Only members can propose, write or vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, thiserror::Error)]
 #[error("this node is not a member")]
 pub struct NotAMember;

@@ -1,9 +1,9 @@
 //! Byzantine members, for simulations and lessons.
 //!
-//! A liar runs two copies of the honest protocol, its *faces*, with one key, and shows each face to some of
-//! the other members ("Twins", Bano and others, 2020). So it proposes two blocks at one height, and votes for
-//! both. It may also withhold messages, replay old ones, and forge certificates and blocks. It has no keys
-//! but its own.
+//! A liar runs two copies of the honest protocol that share one key ("Twins", Bano and others, 2020). The
+//! copies are its *faces*, and it shows each face to some of the other members. As a result, it proposes two
+//! blocks at one height and votes for both. It may also withhold messages, replay old ones, and forge
+//! certificates and blocks. It has no keys but its own.
 
 use bytes::Bytes;
 
@@ -41,7 +41,7 @@ pub struct LedgerLiar {
 const WITHHOLDS: u64 = 1;
 const REPEATS: u64 = 2;
 const FORGES: u64 = 4;
-/// The liar sometimes sends a member the message of the wrong face.
+/// The liar sometimes sends a member a message from the face that this member should not see.
 const MIXES_UP: u64 = 8;
 
 /// How many messages a liar remembers.
@@ -72,7 +72,7 @@ impl LedgerMember {
         Self::Liar(Box::new(LedgerLiar { faces, random: Random::new(0), habits, heard: Vec::new() }))
     }
 
-    /// Returns the machine of an honest member.
+    /// Returns the state machine if the member is honest, or `None` for a liar.
     pub fn as_honest(&self) -> Option<&Ledger> {
         match self {
             Self::Honest(ledger) => Some(ledger),
@@ -80,8 +80,8 @@ impl LedgerMember {
         }
     }
 
-    /// Passes an input to an honest member's machine. A liar passes it to both of its machines (its faces), so
-    /// that both keep up and keep voting.
+    /// Passes an input to an honest member's state machine. A liar passes it to both of its faces, so that
+    /// both stay up to date and keep voting.
     fn give(&mut self, out: &mut Outbox<Self>, input: impl Fn(&mut Ledger, &mut Outbox<Ledger>)) {
         match self {
             Self::Honest(ledger) => {
@@ -182,7 +182,7 @@ impl LedgerLiar {
             LedgerMessage::Certified(CertifiedHeight { certificate, block })
         };
         Some(match self.random.below(4) {
-            // A certificate that repeats the liar's own vote up to the size of a quorum.
+            // A certificate in which the liar's own vote is repeated often enough to look like a quorum.
             0 => certified(ballot, vec![(ledger.id, signature); ledger.keys.quorum()], Some(block)),
             // Real votes to notarize a block, presented as votes to finalize it.
             1 => {
@@ -205,7 +205,7 @@ impl LedgerLiar {
 impl Protocol for LedgerMember {
     type Message = LedgerMessage;
     type Record = LedgerRecord;
-    /// A timer, with the number of the face to which it belongs.
+    /// The number of a face, and one of the timers of that face.
     type Timer = (u8, LedgerTimer);
     type Event = LedgerEvent;
     type Request = LedgerRequest;

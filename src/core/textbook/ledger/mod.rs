@@ -12,10 +12,10 @@
 //! Any two quorums share an honest member. So a height has at most one notarized block. Once that block is final, its
 //! height cannot be skipped, and every later block builds on it.
 //!
-//! **Deviations from the paper.** Messages may be lost and members may crash, so a member stores its votes before it
-//! sends them, and asks the others in turn for the certificates and blocks that it lacks. A leader sends each block
-//! together with the certificates on which the block builds. Members vote only while there are entries that are not
-//! final.
+//! **Deviations from the paper.** Messages may be lost and members may crash. So a member stores its votes
+//! before it sends them, and asks one peer after another for any certificates and blocks that it lacks. A
+//! leader sends each block together with the certificates that the block builds on. Members vote only while
+//! some entry is not yet final.
 
 mod block;
 mod liar;
@@ -57,10 +57,10 @@ pub enum LedgerMessage {
         /// The certificates for the parent block and for the heights that were skipped since.
         proof: Vec<CertifiedHeight>,
     },
-    /// A vote of the sender, with its signature.
+    /// The sender's vote and its signature.
     #[tag(3)]
     Vote(LedgerBallot, Bytes),
-    /// Asks for all certificates and votes from a height on.
+    /// Asks for all certificates and votes, starting at height `from`.
     #[tag(4)]
     Ask {
         /// The first height for which the sender lacks a certificate or a block.
@@ -107,7 +107,7 @@ pub enum LedgerTimer {
     Ask,
 }
 
-/// The events for the application. After a restart, they are repeated from the first block on.
+/// The events for the application. After a restart, they are replayed, starting with the first block.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum LedgerEvent {
     /// This block is final, as are all before it.
@@ -117,18 +117,18 @@ pub enum LedgerEvent {
 /// The requests that a member accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum LedgerRequest {
-    /// Writes an entry, unless the ledger already contains it. The answer is the height of the entry's block, and comes
-    /// once that block is final.
+    /// Writes an entry, unless the ledger already contains it. Once the entry's block is final, the member
+    /// answers with the height of that block.
     Append(LedgerEntry),
 }
 
-/// The time without a certificate after which a member votes to skip the height. The paper requires three times the
-/// maximum message delay.
+/// How long a member waits for a certificate before it votes to skip the height. The paper requires three
+/// times the maximum message delay.
 const SKIP_TIMEOUT: Duration = Duration::from_millis(300);
 /// The time between two catch-up requests to other members.
 const ASK_EVERY: Duration = Duration::from_millis(50);
-/// Votes and blocks for heights further ahead than this are ignored, so that a liar cannot fill the memory. A
-/// member that is further behind catches up by certificates.
+/// A member ignores votes and blocks that are at least this many heights ahead, so that a liar cannot exhaust
+/// its memory. A member that is that far behind catches up by fetching certificates.
 const HEIGHTS_AHEAD: u64 = 16;
 /// The maximum number of certificates in the answer to one catch-up request.
 const ANSWER_MAX: usize = 64;
@@ -145,7 +145,7 @@ pub struct Ledger {
     keys: LedgerKeys,
     /// The maximum number of entries in this member's own blocks.
     entries_max: usize,
-    /// The height on which this member votes. All lower ones are certified.
+    /// The height that this member is voting on. All lower heights have a certificate.
     height: u64,
     certified: BTreeMap<(u64, BallotKind), CertifiedHeight>,
     /// The blocks that the leaders of this height and later ones have proposed.
@@ -166,7 +166,7 @@ pub struct Ledger {
 }
 
 impl Ledger {
-    /// Creates a member that has not started. All members get the same keys.
+    /// Creates a member that has not started yet. Pass the same `keys` to every member.
     pub fn new(id: NodeId, secret: Bytes, keys: LedgerKeys) -> Self {
         Self {
             id,
@@ -258,8 +258,8 @@ impl Ledger {
         (*id == last).then_some(branch)
     }
 
-    /// Returns the height from which this member needs to catch up: that of the lowest missing parent of a known
-    /// block, or else the current height.
+    /// Returns the height from which this member needs to catch up. If the parents of some known blocks are
+    /// missing, this is the height of the lowest such parent. Otherwise it is the current height.
     fn first_missing(&self) -> u64 {
         let last = self.last().height;
         let later = self.certified.range((last + 1, BallotKind::Notarize)..);
@@ -289,12 +289,12 @@ impl Ledger {
         let block =
             self.proposals.get(&ballot.height).filter(|_| ballot.kind == BallotKind::Notarize).cloned();
         self.given.insert((ballot.height, ballot.kind), ballot.clone());
-        // A member that forgot a vote in a crash could contradict it, and would then count among the liars.
+        // Persist the vote. Otherwise this member could contradict it after a crash, and so become a liar.
         out.persist(LedgerRecord::Voted(ballot.clone(), block));
         self.keys.sign(&self.secret, ballot)
     }
 
-    /// Returns the message with the block that this member has proposed.
+    /// Returns the `Propose` message for a block that this member has proposed.
     fn proposal(&self, block: &LedgerBlock, signature: Bytes) -> LedgerMessage {
         let heights = (block.parent.height, BallotKind::Notarize)..(block.height, BallotKind::Notarize);
         let endings = self.certified.range(heights).filter(|((_, kind), _)| *kind != BallotKind::Finalize);
@@ -302,7 +302,7 @@ impl Ledger {
         LedgerMessage::Propose { block: block.clone(), signature, proof }
     }
 
-    /// Stores a certificate that was not known.
+    /// Stores a new certificate.
     fn certify(&mut self, certified: CertifiedHeight, out: &mut Outbox<Self>) {
         let ballot = &certified.certificate.ballot;
         out.persist(LedgerRecord::Certified(certified.clone()));
@@ -328,8 +328,8 @@ impl Ledger {
     /// Counts a vote, and creates a certificate if the vote completes a quorum.
     fn count(&mut self, from: NodeId, ballot: LedgerBallot, signature: Bytes, out: &mut Outbox<Self>) {
         let LedgerBallot { height, kind, block } = ballot.clone();
-        // A member votes to finalize a height as it leaves that height, so these votes can arrive for heights below the
-        // current one.
+        // A member votes to finalize a height when it moves on to the next one. So finalize votes can arrive
+        // for heights below the current one.
         let oldest = if kind == BallotKind::Finalize { self.last().height + 1 } else { self.height };
         if !(oldest..self.height + HEIGHTS_AHEAD).contains(&height)
             || self.certified.contains_key(&(height, kind))
@@ -344,8 +344,8 @@ impl Ledger {
         let signatures: Vec<_> = votes.map(|((.., id), (_, signature))| (*id, signature.clone())).collect();
         let proposed = self.proposals.get(&height).filter(|_| kind == BallotKind::Notarize);
         let proposed = proposed.filter(|it| it.id(self.keys.scheme.hash).hash == block).cloned();
-        // A notarization certificate is useless without its block. If the block is missing here, a member that has the
-        // certificate and the block will send them.
+        // A notarization certificate is useless without its block. If this member lacks the block, it gets
+        // both the certificate and the block later, from another member.
         if signatures.len() >= self.keys.quorum() && (kind != BallotKind::Notarize || proposed.is_some()) {
             let certificate = LedgerCertificate { ballot, signatures };
             self.certify(CertifiedHeight { certificate, block: proposed }, out);
@@ -356,7 +356,7 @@ impl Ledger {
     fn advance(&mut self, now: Instant, out: &mut Outbox<Self>) {
         while let Some(ballot) = self.ending(self.height) {
             let height = self.height;
-            // A member never votes both to skip and to finalize, so no height can have a quorum for each.
+            // A member never votes both to skip and to finalize a height, so the two cannot both reach a quorum.
             let may_finalize = !self.given.contains_key(&(height, BallotKind::Skip))
                 || planted!(self.keys, LedgerMutant::FinalizesAfterSkip);
             if ballot.kind == BallotKind::Notarize && may_finalize {
@@ -369,7 +369,7 @@ impl Ledger {
         self.notarize(out);
         let is_waiting =
             !self.pending.is_empty() && !self.given.contains_key(&(self.height, BallotKind::Skip));
-        // The timeout runs only while entries wait, so an idle ledger does not skip height after height.
+        // Run the skip timer only while entries are pending, so that an idle ledger does not keep skipping heights.
         if is_waiting && !self.is_timing {
             out.set(LedgerTimer::Skip, now + SKIP_TIMEOUT);
         } else if self.is_timing && !is_waiting {
@@ -409,8 +409,8 @@ impl Ledger {
         }
     }
 
-    /// Proposes a block, if it is this member's turn. A block without entries serves to finalize the earlier
-    /// blocks. It is proposed only if `is_late`, which is true when the `Ask` timer has expired.
+    /// Proposes a block if it is this member's turn. An empty block helps to finalize the earlier blocks, but
+    /// is proposed only if `is_late` is true, which means that the `Ask` timer has expired.
     fn propose(&mut self, is_late: bool, out: &mut Outbox<Self>) {
         let is_turn = self.keys.leader(self.height) == Some(self.id);
         if self.pending.is_empty() || !is_turn || self.proposals.contains_key(&self.height) {
@@ -427,8 +427,8 @@ impl Ledger {
         let entries = entries.take(self.entries_max).collect();
         let block = LedgerBlock { height: self.height, parent, entries };
         self.proposals.insert(self.height, block.clone());
-        // The leader's vote is stored with its block, so it proposes no other block for this height after a
-        // crash.
+        // The leader stores its vote together with the block, so that it cannot propose a different block for
+        // this height after a crash.
         let signature = self.give(&self.notarizes(&block), out);
         let proposal = self.proposal(&block, signature);
         for member in self.keys.members.keys() {
@@ -440,7 +440,7 @@ impl Ledger {
         LedgerBallot::new(BallotKind::Notarize, block.id(self.keys.scheme.hash))
     }
 
-    /// Votes for the leader's block, if it is valid and the first one at this height.
+    /// Votes for the first block that the leader proposed at this height, if that block is valid.
     fn notarize(&mut self, out: &mut Outbox<Self>) {
         if let Some(block) = self.proposals.get(&self.height)
             && !self.given.contains_key(&(self.height, BallotKind::Notarize))
@@ -598,8 +598,8 @@ impl Protocol for Ledger {
         } else if let Some(height) = self.written.get(&entry) {
             out.answer(id, Ok(*height));
         } else {
-            // Send the entry to all peers. The next leader needs it for its block, and the others run their
-            // skip timers only while they know of a pending entry.
+            // Send the entry to all peers. The next leader needs it for its block. The other peers need it
+            // because they run their skip timers only while they know of a pending entry.
             for peer in peers(self.keys.members.keys(), self.id) {
                 out.send(peer, LedgerMessage::Entries(vec![entry.clone()]));
             }
@@ -613,7 +613,7 @@ impl Protocol for Ledger {
 impl Promises for Ledger {
     type Promised = usize;
 
-    /// Returns the number of this member's votes, which never decreases.
+    /// Returns how many votes this member has cast. The count never decreases.
     fn promised(&self) -> usize {
         self.given.len()
     }

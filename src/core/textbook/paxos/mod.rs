@@ -24,7 +24,7 @@ use crate::base::quorum::majority;
 use crate::base::random::Random;
 use crate::base::time::Instant;
 
-/// The number of an attempt to have a value chosen. No two attempts share a ballot.
+/// Identifies one attempt to get a value chosen. No two attempts share a ballot.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
 pub struct Ballot {
     /// The round, greater than every round that the proposer had seen.
@@ -39,7 +39,7 @@ pub type AcceptedValue = (Ballot, Bytes);
 /// The messages between members.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum PaxosMessage {
-    /// Asks the receiver to promise that it accepts nothing below this ballot.
+    /// Asks the receiver to promise not to accept any ballot lower than this one.
     #[tag(1)]
     Prepare(Ballot),
     /// Answers `Prepare` with the promise, and with the value that the sender accepted before, if any.
@@ -89,7 +89,7 @@ pub enum PaxosRecord {
 /// The only timer of the protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum PaxosTimer {
-    /// Repeats an attempt or an announcement that was not answered.
+    /// Starts a new attempt, or announces the chosen value again, if the answers have not arrived.
     Retry,
 }
 
@@ -107,7 +107,7 @@ pub enum PaxosRequest {
     Propose(Bytes),
 }
 
-/// Bugs that tests can plant (never in a wheel).
+/// Bugs that tests can plant. They are never compiled into the Python wheel.
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum PaxosMutant {
@@ -154,11 +154,11 @@ struct PaxosAttempt {
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 /// The maximum number of times that the wait is doubled.
 const DOUBLINGS: u32 = 5;
-/// A round that no correct member reaches. Higher rounds are ignored.
+/// A limit that no correct member ever reaches. Ballots with this round or a higher one are ignored.
 const ROUND_MAX: u64 = 1 << 48;
 
 impl Paxos {
-    /// Creates a member that has not started. All members get the same list.
+    /// Creates a member that has not started yet. Pass the same `members` to every member.
     pub fn new(id: NodeId, members: impl IntoIterator<Item = NodeId>) -> Self {
         Self { id, members: members.into_iter().collect(), ..Self::default() }
     }
@@ -201,13 +201,13 @@ impl Paxos {
 
     fn begin(&mut self, now: Instant, out: &mut Outbox<Self>) {
         let ballot = Ballot { round: self.seen.max(self.promised).round + 1, node: self.id };
-        // The member's own promise is durable before the requests are sent, so no ballot is used again after
-        // a crash.
+        // Make this member's own promise durable before sending `Prepare`, so that it never reuses a ballot
+        // after a crash.
         self.promise(ballot, out);
         for peer in peers(&self.members, self.id) {
             out.send_after_sync(peer, PaxosMessage::Prepare(ballot));
         }
-        // The member's own promise counts like the others: only once its record is durable.
+        // Like any other promise, this member's own promise counts only once it is durable.
         out.send_after_sync(self.id, PaxosMessage::Prepared { ballot, accepted: self.accepted.clone() });
         self.attempt = Some(PaxosAttempt { ballot, ..PaxosAttempt::default() });
         self.alarm(now, out);
@@ -228,7 +228,7 @@ impl Paxos {
             self.accepted = vote;
             out.persist(PaxosRecord::Accepted(ballot, value));
         }
-        // The proposer counts this acceptance towards a majority, so it must survive a crash here.
+        // The proposer counts this acceptance towards a majority, so the acceptance must be durable first.
         out.send_after_sync(ballot.node, PaxosMessage::Accepted(ballot));
     }
 
@@ -331,7 +331,7 @@ impl Protocol for Paxos {
             self.seen = self.seen.max(*ballot);
         }
         match message {
-            // A ballot equal to the promised one means a repeated message, which gets the same answer again.
+            // If the ballot equals the promised one, the message is a duplicate and gets the same answer again.
             PaxosMessage::Prepare(ballot) if ballot >= self.promised => {
                 self.promise(ballot, out);
                 out.send_after_sync(from, PaxosMessage::Prepared { ballot, accepted: self.accepted.clone() });

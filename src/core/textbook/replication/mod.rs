@@ -6,10 +6,10 @@
 //!   a client     Write value ──►  primary    Update ──►  every backup    Held ──►  primary   ──►  done
 //! ```
 //!
-//! The primary is chosen outside of this protocol, by a person or by a group with consensus: no timeout
-//! promotes a member. A member refuses messages of earlier epochs, so a replaced primary can complete no more
-//! writes. It can complete no reads either, because a read takes the same path as a write. If a member of the
-//! view is down, writes wait for the next view.
+//! The primary is chosen outside this protocol, by a person or by a consensus group. No timeout ever promotes
+//! a member. Members refuse messages from earlier epochs, so a primary that has been replaced cannot complete
+//! any more writes. It cannot complete reads either, because a read takes the same path as a write. If a
+//! member of the view is down, writes block until the next view.
 //!
 //! **The next view** must have a greater epoch, which no other view shares. Its primary must have been in the last
 //! view that completed a request, and in every view since. This ensures that the primary has every acknowledged write.
@@ -40,7 +40,7 @@ pub struct PrimaryView {
 /// The number of a write.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Wire)]
 pub struct WriteVersion {
-    /// The epoch in which it was written.
+    /// The epoch in which the write was made.
     pub epoch: u64,
     /// The number of the write in its epoch, as counted by the primary.
     pub number: u64,
@@ -49,7 +49,7 @@ pub struct WriteVersion {
 /// The messages between members.
 #[derive(Clone, Debug, PartialEq, Eq, Hash, Wire)]
 pub enum ReplicationMessage {
-    /// Carries a write, which the receiver stores if it is newer than the receiver's last write.
+    /// Carries a write. The receiver stores it only if it is newer than the last write that it stored.
     #[tag(1)]
     Update {
         /// The view of the primary that sends the write.
@@ -95,7 +95,7 @@ pub enum ReplicationEvent {
 /// The requests that a member accepts.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum ReplicationRequest {
-    /// Makes this member the primary of a view. The answer comes when all members of the view have the
+    /// Makes this member the primary of a view. The request completes once all members of the view have the
     /// primary's value.
     View(PrimaryView),
     /// Write this value.
@@ -129,7 +129,7 @@ pub enum ReplicationError {
     Unknown,
 }
 
-/// Bugs that tests can plant (never in a wheel).
+/// Bugs that tests can plant. They are never compiled into the Python wheel.
 #[cfg(feature = "mutants")]
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum ReplicationMutant {
@@ -143,7 +143,7 @@ pub enum ReplicationMutant {
     ReadsAlone,
 }
 
-/// A member, which is the primary, a backup, or neither at the moment.
+/// A member. At any given time it is the primary, a backup, or neither.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
 pub struct Replication {
     id: NodeId,
@@ -169,7 +169,7 @@ struct PendingWrite {
 const RETRY_AFTER: Duration = Duration::from_millis(50);
 
 impl Replication {
-    /// Creates a member that has not started. It accepts no requests before it is in a view.
+    /// Creates a member that has not started yet. It accepts no reads or writes until it is in a view.
     pub fn new(id: NodeId) -> Self {
         Self { id, ..Self::default() }
     }
@@ -198,18 +198,18 @@ impl Replication {
         if std::mem::take(&mut self.is_set) {
             out.cancel(ReplicationTimer::Retry);
         }
-        // Writes are numbered anew in each epoch, so the old confirmations would count for the wrong writes.
+        // Write numbers restart in each epoch, so an old confirmation could wrongly count for a new write.
         self.held.clear();
         out.persist(ReplicationRecord::View(view.clone()));
         self.view = view;
     }
 
-    /// Makes a write as the primary, and sends it to all members of the view.
+    /// Writes `value` on the primary, and sends the write to all members of the view.
     fn write(&mut self, now: Instant, value: Bytes, out: &mut Outbox<Self>) {
         let epoch = self.view.epoch;
         let last = if self.version.epoch == epoch { self.version.number } else { 0 };
         self.hold(WriteVersion { epoch, number: last + 1 }, value, out);
-        // The primary sends the write to itself too. When that message arrives, the write is on its disk.
+        // The primary also sends the write to itself. That message arrives only once the write is on its disk.
         let members = [self.id].into_iter().chain(self.view.backups.iter().copied()).collect();
         self.tell(now, members, out);
     }
@@ -277,7 +277,7 @@ impl Protocol for Replication {
             }
         }
         if self.is_primary() {
-            // The backups may lack the last write, and no other member would send it to them.
+            // Repeat the last write, because the backups may lack it and only the primary can send it.
             self.write(now, self.value.clone(), out);
         }
     }
@@ -296,7 +296,7 @@ impl Protocol for Replication {
                 {
                     return out.send(from, ReplicationMessage::Superseded(self.view.epoch));
                 }
-                // Ignore invalid views. Two different views with one epoch are a mistake of whoever created them.
+                // Ignore invalid views. If two different views share an epoch, whoever created them made a mistake.
                 let conflicts = view.epoch == self.view.epoch && view != self.view;
                 if conflicts || view.primary != from || !view.backups.contains(&self.id) {
                     return;
@@ -348,7 +348,7 @@ impl Protocol for Replication {
             ReplicationRequest::Read if planted!(self, ReplicationMutant::ReadsAlone) => {
                 return out.answer(id, Ok(ReplicationAnswer::Value(self.value.clone())));
             }
-            // A read rewrites the current value. A replaced primary cannot complete that write, so it never answers.
+            // A read rewrites the current value. A deposed primary cannot complete that write, so it never answers.
             ReplicationRequest::Read => (self.value.clone(), ReplicationAnswer::Value(self.value.clone())),
         };
         self.write(now, value, out);

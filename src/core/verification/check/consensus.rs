@@ -1,9 +1,9 @@
-//! Checks consensus on a log: the safety properties from Raft's papers, and those that every replicated log
-//! must have.
+//! Checks the safety properties of a replicated log: those from the Raft papers, and those that every
+//! replicated log must have.
 //!
-//! The checker mirrors each member's log with one word per entry: a *chain*, the digest of the entry and all
-//! entries before it. Two logs are equal up to an entry if their chains there are equal, so each rule costs
-//! one comparison per entry.
+//! The checker mirrors each member's log. For each entry it keeps one machine word, the *chain*, which is a
+//! digest of that entry and all entries before it. If two logs have the same chain at an index, they are
+//! equal up to that index. So each rule costs one comparison per entry.
 
 use std::collections::BTreeMap;
 
@@ -24,12 +24,12 @@ pub struct LogEntryDigest {
 /// Checks a replicated log while it grows. Indexes count from 1.
 #[derive(Clone, Debug, Default)]
 pub struct ConsensusChecker {
-    /// By term: the member that was elected, and its incarnation at the time.
+    /// For each term, the member that was elected and its incarnation at the time.
     elected: BTreeMap<u64, (NodeId, u32)>,
     members: BTreeMap<NodeId, MemberLog>,
-    /// By index: the entries seen there.
+    /// For each index, all entries that have been seen at that index.
     known: Vec<Versions>,
-    /// By index: the committed entry.
+    /// The committed entry at each index.
     committed: Vec<CommittedEntry>,
 }
 
@@ -94,7 +94,7 @@ impl MemberLog {
             self.log.drain(..(last - self.base) as usize);
         } else {
             self.log.clear();
-            // Reset the acknowledged index, because the index at which the old log began to differ is unknown.
+            // Reset the acknowledged index, because it is not known where the old log diverged from the snapshot.
             self.acknowledged = 0;
         }
         (self.base, self.base_entry) = (last, (term, chain));
@@ -122,8 +122,8 @@ impl ConsensusChecker {
         let newest = self.elected.last_key_value().is_none_or(|(&latest, _)| latest < term);
         self.elected.insert(term, (leader, member.incarnation));
         member.leads = Some(term);
-        // A candidate of an old term may still be elected by a delayed vote. Its log need not have the
-        // entries that later terms have committed.
+        // A delayed vote may still elect a candidate from an old term. That leader does not need to have the
+        // entries that were committed in later terms.
         if newest { self.is_complete(leader, term) } else { Ok(()) }
     }
 
@@ -150,9 +150,9 @@ impl ConsensusChecker {
         member.acknowledged = member.acknowledged.max(index.min(member.last()));
     }
 
-    /// Records that `leader` treats the log up to `index` as committed because a quorum stores it. Only an
-    /// entry of the leader's own term may be committed in this way (thesis §3.6.2), because an earlier entry
-    /// could still be overwritten.
+    /// Records that `leader` treats the log up to `index` as committed because a quorum stores it. A leader
+    /// may commit only entries from its own term in this way (thesis §3.6.2), because an entry from an
+    /// earlier term could still be overwritten.
     pub fn counted(&self, leader: NodeId, index: u64) -> Checked {
         let Some(state) = self.members.get(&leader) else { return Ok(()) };
         let (Some(leads), Some((term, _))) = (state.leads, state.at(index)) else { return Ok(()) };
@@ -163,9 +163,9 @@ impl ConsensusChecker {
         })
     }
 
-    /// Records that `leader` appends a membership. The previous membership is at index `before`, and the
-    /// leader knows that the log is committed up to `commit`. Only one change at a time is allowed (§4.1),
-    /// and only after an entry of the leader's own term is committed.
+    /// Records that `leader` appends a membership change. The previous membership entry is at index `before`,
+    /// and the leader knows that the log is committed up to `commit`. Only one change may be in progress at a
+    /// time (§4.1), and the leader must first commit an entry from its own term.
     pub fn changes(&self, leader: NodeId, before: u64, commit: u64) -> Checked {
         let Some(state) = self.members.get(&leader) else { return Ok(()) };
         let Some(leads) = state.leads else { return Ok(()) };
@@ -178,7 +178,7 @@ impl ConsensusChecker {
         })
     }
 
-    /// Records that `member` starts with a log that begins after `base`, an entry of `base_term`.
+    /// Records that `member` starts with a log that begins after index `base`, whose term is `base_term`.
     pub fn recovered(
         &mut self,
         member: NodeId,
@@ -203,7 +203,7 @@ impl ConsensusChecker {
         })
     }
 
-    /// Records that `member` truncated its log before index `first`, and then appended `entries`.
+    /// Records that `member` removed any entries at index `first` and above, and then appended `entries`.
     pub fn appended(
         &mut self,
         member: NodeId,
@@ -230,15 +230,15 @@ impl ConsensusChecker {
         self.replaced(member, first, &replaced)
     }
 
-    /// Records that `member` replaced its state by a snapshot that covers all entries through `last`, an
-    /// entry of `term`. The later entries are kept if the log matches the snapshot at `last`.
+    /// Records that `member` replaced its state with a snapshot. The snapshot ends at index `last`, whose
+    /// term is `term`. Later entries are kept if the log matches the snapshot at `last`.
     pub fn installed(&mut self, member: NodeId, last: u64, term: u64) -> Checked {
         self.compacted(member, last, term)?;
         self.restored(member, last, term)
     }
 
-    /// Records that `member` starts with the state of a snapshot that covers all entries through `last`, an
-    /// entry of `term`. The member's log may begin earlier.
+    /// Records that `member` starts with its state restored from a snapshot. The snapshot ends at index
+    /// `last`, whose term is `term`. The member's log may begin before `last`.
     pub fn restored(&mut self, member: NodeId, last: u64, term: u64) -> Checked {
         // This call only validates the snapshot. The log stays as it was recovered.
         self.snapshot_chain(member, last, term)?;
@@ -247,7 +247,7 @@ impl ConsensusChecker {
         Ok(())
     }
 
-    /// Records that `member` dropped its log through `last`, an entry of `term`, because a snapshot covers it.
+    /// Records that `member` dropped its log through index `last` (of term `term`), because a snapshot covers it.
     pub fn compacted(&mut self, member: NodeId, last: u64, term: u64) -> Checked {
         let chain = self.snapshot_chain(member, last, term)?;
         self.members.entry(member).or_default().rebase(last, term, chain);
@@ -283,8 +283,8 @@ impl ConsensusChecker {
             }
             state.applied = index;
         }
-        // Check the newest leader again. It was checked when it was elected, but an entry that an earlier leader
-        // committed may be applied only after that election.
+        // Check the newest leader again. The check at its election may have missed an entry that an earlier
+        // leader had committed but that no member had applied yet.
         if self.committed.len() > committed_before
             && let Some((&term, &(leader, _))) = self.elected.last_key_value()
             && self.members.get(&leader).is_some_and(|state| state.leads == Some(term))
@@ -314,8 +314,8 @@ impl ConsensusChecker {
         })
     }
 
-    /// Checks the overwritten entries of a member. A leader must not overwrite any entry, and no member may
-    /// overwrite a committed one.
+    /// Checks the entries that a member overwrote. A leader must not overwrite any entry. Other members must
+    /// not overwrite a committed entry, with one exception that is explained below.
     fn replaced(&self, member: NodeId, first: u64, replaced: &[(u64, u64)]) -> Checked {
         let Some(state) = self.members.get(&member) else { return Ok(()) };
         for (index, &(term, chain)) in (first..).zip(replaced) {

@@ -1,5 +1,5 @@
-//! Checks leases: a member that grants a lease votes for nobody until the lease ends, and a leader relies on
-//! its lease no longer than a quorum has promised.
+//! Checks two rules for leases. A member that grants a lease must not vote until the lease ends. A leader
+//! must not rely on its lease for longer than a quorum has promised.
 //!
 //! All times are simulated time. The members' clocks run at different speeds, and the members allow for that.
 //! The checker reports a violation only if no clock within 10 % of the correct speed can explain it.
@@ -18,7 +18,7 @@ const DRIFT: u32 = 10;
 #[derive(Clone, Debug, Default)]
 pub struct LeaseChecker {
     granted: BTreeMap<NodeId, GrantedLease>,
-    /// By leader: its term, and the time until which it certainly relies on its lease.
+    /// For each leader, its term and the time until which it certainly relies on its lease.
     counted: BTreeMap<NodeId, (u64, Instant)>,
     /// Leaders have given up all leases that were granted up to this `(term, round)`.
     ended: (u64, u64),
@@ -35,8 +35,8 @@ struct GrantedLease {
 }
 
 impl LeaseChecker {
-    /// Records that `member` promises to vote for nobody for `length` plus a clock `margin`. `given` holds
-    /// the term and the round of the promise.
+    /// Records that `member` promises not to vote for a period of `length` plus a clock `margin`. `given`
+    /// holds the term and the round of the promise.
     pub fn granted(
         &mut self,
         member: NodeId,
@@ -46,8 +46,8 @@ impl LeaseChecker {
         margin: Duration,
     ) {
         let whole = length + margin;
-        // Both bounds err in favor of the members. A vote is a violation only before the earliest possible end of the
-        // promise, and relying on the lease is a violation only after the latest possible end.
+        // Both bounds give the members the benefit of the doubt. A member must not vote before the earliest
+        // possible end of the promise, and a leader must not rely on the lease after the latest possible end.
         let fresh = GrantedLease { given, binds_until: at + length, ends: at + whole + whole / DRIFT };
         let granted = self.granted.entry(member).or_insert(fresh);
         // A later grant never shortens an earlier one.
@@ -61,7 +61,7 @@ impl LeaseChecker {
         self.ended = self.ended.max((term, round));
     }
 
-    /// Checks that no lease forbids `member` to vote now.
+    /// Checks that no lease forbids `member` from voting now.
     pub fn voted(&self, member: NodeId, at: Instant) -> Checked {
         let Some(&GrantedLease { given, binds_until, .. }) = self.granted.get(&member) else { return Ok(()) };
         // The member may also vote if the leader has given up the lease.
@@ -73,7 +73,7 @@ impl LeaseChecker {
         })
     }
 
-    /// Returns the latest time until which `member` may have promised to vote for nobody.
+    /// Returns the latest time at which `member`'s promise not to vote may end.
     pub fn promised_until(&self, member: NodeId) -> Instant {
         self.granted.get(&member).map_or(Instant::ZERO, |granted| granted.ends)
     }

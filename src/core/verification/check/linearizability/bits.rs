@@ -26,7 +26,7 @@ impl<const N: usize> Bits<N> {
         self
     }
 
-    /// Returns whether all members are in `other`.
+    /// Returns whether this set is a subset of `other`.
     #[inline]
     pub(super) fn is_within(&self, other: &Self) -> bool {
         self.0.iter().zip(&other.0).all(|(mine, theirs)| mine & !theirs == 0)

@@ -1,15 +1,16 @@
-//! Finds a minimal conflict: a few operations that no order explains, whatever the other operations did.
+//! Finds a minimal conflict: a few operations whose answers are impossible in any order, whatever the others did.
 //!
-//! The search only makes the history *weaker*, which means that it allows more orders. If no order explains the weaker
-//! history, no order explains the original either. One way to weaken a history is to forget an answer: its operation
-//! may then have taken effect at any time after its call, or never. The other way is to drop an operation that changes
-//! nothing. (Dropping a write would not weaken the history, because the write may explain a read.)
+//! The search only ever *weakens* the history, that is, changes it to allow more orders. If no order explains
+//! the weaker history, no order explains the original either. One way to weaken a history is to forget the
+//! answer to an operation. That operation may then have taken effect at any time after its call, or never.
+//! The other way is to drop an operation that changes nothing. (Dropping a write would not weaken the
+//! history, because the write may explain a read.)
 //!
 //! First the history is cut after the first answer that no order explains. Then answers are forgotten in ever smaller
 //! chunks (Zeller and Hildebrandt, "Simplifying and isolating failure-inducing input", 2002).
 //!
-//! Finally, operations that may not have happened are left out, if all answers but the last can still be
-//! explained without them. The result is a short history in which only the last answer cannot be true.
+//! Finally, operations that may never have happened are left out, as long as the remaining operations still explain
+//! every answer except the last. The result is a short history in which only the last answer is impossible.
 
 use super::judge::{ObjectTrial, UnknownReason, Verdict};
 use super::{Model, NEVER, Operation};
@@ -25,15 +26,15 @@ pub enum ConflictRole {
     Last,
 }
 
-/// Looks for a small conflict in one object's history, which must not be linearizable. The work is done incrementally,
-/// in slices.
+/// Looks for a small conflict in the non-linearizable history of one object. The search is incremental: each
+/// call to `advance` does one slice of the work.
 #[derive(Clone, Debug)]
 pub struct Conflict<M: Model> {
     model: M,
     operations: Vec<Operation<M::Action>>,
-    /// By operation: whether its answer is forgotten.
+    /// For each operation, whether its answer is forgotten.
     forgotten: Vec<bool>,
-    /// By operation: whether it is left out.
+    /// For each operation, whether it is left out.
     dropped: Vec<bool>,
     /// The index of the operation whose answer comes last.
     last: usize,
@@ -46,9 +47,9 @@ pub struct Conflict<M: Model> {
     was_inconclusive: bool,
 }
 
-/// The number of steps after which the check of a candidate is abandoned. A history with many forgotten answers can be
-/// far harder to check than the original. A candidate without a verdict is rejected, and the next smaller chunk is
-/// tried.
+/// The step limit for checking one candidate history. A history with many forgotten answers can be far harder
+/// to check than the original. If the check ends without a verdict, the candidate is rejected and a smaller
+/// chunk is tried later.
 const TRIAL_STEPS: u64 = 5_000;
 /// The additional steps that a check is allowed for each operation in the candidate.
 const TRIAL_STEPS_EACH: u64 = 50;
@@ -95,8 +96,8 @@ impl Chunks {
             self.at += self.size;
         }
         if self.at >= self.items.len() {
-            // Single items are tried until a whole round accepts none, because removing one may allow another
-            // to be removed.
+            // Repeat the rounds with single items until a whole round removes nothing, because removing one
+            // item may allow another to be removed.
             if self.size == 1 && !self.changed {
                 self.items.clear();
             }
@@ -106,8 +107,8 @@ impl Chunks {
 }
 
 impl<M: Model> Conflict<M> {
-    /// Creates a search in the `operations` of one object. They must be in the order of their calls, and must not be
-    /// linearizable. `position` is the position of the first answer that no order explains, if it is known.
+    /// Creates a search over the `operations` of one object. They must be sorted by call position, and must
+    /// not be linearizable. `position`, if known, is the position of the first answer that no order explains.
     pub fn new(
         model: M,
         operations: Vec<Operation<M::Action>>,
@@ -118,9 +119,9 @@ impl<M: Model> Conflict<M> {
         ends.retain(|&end| end != NEVER);
         ends.sort_unstable();
         let count = operations.len();
-        // `position` is only a lower bound for the cut. The search that found `position` used the answers of the
-        // operations that were still pending there. A cut forgets these answers, so the history up to `position` may
-        // be linearizable. Every shorter history certainly is.
+        // `position` is only a lower bound for the cut. The search that found it also used the answers to
+        // operations that were still pending at `position`. Cutting the history there forgets those answers,
+        // so the result may be linearizable. Any shorter history is certainly linearizable.
         let low = ends.partition_point(|&end| position.is_some_and(|position| end < position));
         // If `position` is known, the cut is probably near it, so the stride starts small and doubles. Otherwise this
         // is a binary search.
@@ -173,8 +174,8 @@ impl<M: Model> Conflict<M> {
         }
     }
 
-    /// Returns whether no answer in the conflict can be omitted: the search is done, and every check had a
-    /// verdict.
+    /// Returns whether every answer in the conflict is known to be necessary. This is true once the search is
+    /// done, provided that every check reached a verdict.
     pub const fn is_smallest(&self) -> bool {
         matches!(self.stage, ConflictStage::Done) && !self.was_inconclusive
     }
@@ -261,8 +262,8 @@ impl<M: Model> Conflict<M> {
                     self.stage = ConflictStage::Drop(self.chunks(is_uncertain));
                 }
                 ConflictStage::Drop(chunks) if !chunks.items.is_empty() => {
-                    // Without the last answer the history must stay linearizable. Otherwise a read of a value
-                    // whose write was left out would look like a part of the conflict.
+                    // The history must stay linearizable when the last answer is ignored. Otherwise leaving
+                    // out a write could make a valid read of its value look like part of the conflict.
                     return Some(self.until(self.last_end(), &[], chunks.chunk(), Some(self.last)));
                 }
                 ConflictStage::Drop(_) => self.stage = ConflictStage::Done,
@@ -271,7 +272,7 @@ impl<M: Model> Conflict<M> {
         }
     }
 
-    /// Starts a walk over the indices of the operations that `is_candidate` accepts.
+    /// Returns the indices that `is_candidate` accepts, ready to be tried in chunks.
     fn chunks(&self, is_candidate: impl Fn(usize) -> bool) -> Chunks {
         let items: Vec<usize> = (0..self.operations.len()).filter(|&index| is_candidate(index)).collect();
         Chunks { size: items.len(), items, at: 0, changed: false }
@@ -292,7 +293,7 @@ impl<M: Model> Conflict<M> {
                 }
             }
             ConflictStage::Forget(chunks) => chunks.advance(is_wrong, &mut self.forgotten),
-            // `!is_wrong` would also be true for `Verdict::Unknown`, which must reject the candidate.
+            // Do not use `!is_wrong` here, because `Verdict::Unknown` must also reject the candidate.
             ConflictStage::Drop(chunks) => {
                 chunks.advance(verdict == Verdict::Linearizable, &mut self.dropped);
             }

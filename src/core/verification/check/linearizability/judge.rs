@@ -1,4 +1,4 @@
-//! Checks a history one object at a time, either from the object's values or by a search.
+//! Checks a history one object at a time, by analyzing its values (`Model::by_values`) or by searching for an order.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -12,7 +12,7 @@ use super::{Model, Operation};
 pub enum Verdict {
     /// Some order explains the history.
     Linearizable,
-    /// No order explains the history; [`Judge::part`] has the operations of the object.
+    /// No order explains the history. [`Judge::part`] returns the operations of the offending object.
     Violation {
         /// The position of the first answer that no order can explain together with all earlier answers. `None` if the
         /// search did not find that position.
@@ -27,7 +27,7 @@ pub enum Verdict {
 pub enum UnknownReason {
     /// The checker would have exceeded its memory limit.
     Memory,
-    /// The search cannot track this many state-changing operations that are pending at once or have unknown outcomes.
+    /// Too many state-changing operations are concurrent or have unknown outcomes for the search to track.
     Width {
         /// The number of such operations.
         operations: usize,
@@ -58,7 +58,7 @@ pub(super) enum ObjectTrial<A> {
 }
 
 impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
-    /// Creates the check of `operations`, which are in the order of their calls. `memory` is the limit in bytes.
+    /// Creates a check for `operations`, which must be sorted by call position. `memory` is the limit in bytes.
     pub(super) fn new(
         model: &impl Model<Action = A>,
         mut operations: Vec<Operation<A>>,
@@ -130,8 +130,8 @@ impl<A: Copy + Ord + std::fmt::Debug> ObjectTrial<A> {
 
 /// Checks a history, a limited number of steps at a time.
 ///
-/// The history is split into independent *parts*, such as keys. The parts take turns, and each turn of a part is longer
-/// than the one before. So an obvious violation in one part is found soon, however hard the other parts are.
+/// The history is split into independent *parts*, such as keys. The parts take turns being checked, and a part's turns
+/// grow longer over time. So an obvious violation in one part is found quickly, even if other parts are hard to check.
 #[derive(Clone, Debug)]
 pub struct Judge<M: Model> {
     model: M,
@@ -141,7 +141,7 @@ pub struct Judge<M: Model> {
     next: usize,
     /// The part whose turn it is.
     current: Option<JudgeTurn<M::Action>>,
-    /// The parts that need another turn, which comes after the first turns of all parts.
+    /// The parts that need another turn. They wait until every part has had its first turn.
     waiting: VecDeque<JudgeTurn<M::Action>>,
     /// The memory limit, in bytes.
     memory: usize,
@@ -219,7 +219,7 @@ impl<M: Model> Judge<M> {
                     self.current = Some(turn);
                     return verdict;
                 }
-                // Continue, because another part may still be a definite violation.
+                // Continue, because another part may still contain a definite violation.
                 Some(Verdict::Unknown(reason)) => self.gave_up = Some(reason),
                 None if turn.left == 0 => {
                     self.held += turn.trial.memory();

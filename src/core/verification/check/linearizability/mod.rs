@@ -7,9 +7,9 @@
 //!
 //! 1. Objects that do not affect each other are checked one by one ("P-compositionality", Horn and Kroening,
 //!    "Faster linearizability checking via P-compositionality", 2015): keys, and elements of a set.
-//! 2. If each value is written once, it is known which write each read saw, and sorting is enough:
-//!    [`Model::by_values`].
-//! 3. Otherwise a search looks for an order, and remembers the configurations that it has visited: `search`.
+//! 2. If each value is written only once, the value that a read returns identifies the write that it saw. Sorting
+//!    is then enough. See [`Model::by_values`].
+//! 3. Otherwise the `search` module looks for an order, and remembers the configurations that it has visited.
 //!
 //! Nothing here reads a clock. A checker works in slices ([`Judge::advance`]), so that the caller can check
 //! the time in between.
@@ -33,7 +33,7 @@ pub use models::set::{Set, SetAction};
 /// An id for a value: equal values have equal numbers. The caller decides which value each number stands for.
 pub type ValueNumber = u32;
 
-/// The number of the value before the first write, such as `None` or `nil`.
+/// The id of the value that an object holds before the first write, such as `None` or `nil`.
 pub const NOTHING: ValueNumber = 0;
 
 /// An id for a state of a model.
@@ -49,8 +49,8 @@ pub struct Operation<A> {
     pub object: u32,
     /// The request together with its answer.
     pub action: A,
-    /// The position of the call among all calls and ends; no two share a position. If a call and an end
-    /// happened at the same time, the call comes first, so that the two operations overlap.
+    /// The position of the call in the sequence of all calls and ends. Positions are unique. If one operation
+    /// was called at the same time as another ended, the call comes first, so that the two overlap.
     pub call: u32,
     /// The position of the end; [`NEVER`] if the outcome is unknown.
     pub end: u32,
@@ -79,8 +79,8 @@ pub trait Model {
     /// Returns whether the action never changes the state, like a read or a refused request.
     fn is_pure(&self, action: Self::Action) -> bool;
 
-    /// Returns the action without its answer: what the operation may have done if its outcome is unknown. Returns
-    /// `None` if the operation cannot have changed the state.
+    /// Returns the action with its answer removed. The result describes what the operation may have done if
+    /// its outcome is unknown. Returns `None` if the operation cannot have changed the state.
     fn forget(&self, action: Self::Action) -> Option<Self::Action>;
 
     /// Returns the part of the object that the action affects, if parts are independent of each other; `None`
@@ -89,11 +89,11 @@ pub trait Model {
         None
     }
 
-    /// Removes operations of unknown outcome that cannot explain any answer.
+    /// Removes each operation whose outcome is unknown and which cannot help to explain any answer.
     fn prune(&self, _operations: &mut Vec<Operation<Self::Action>>) {}
 
-    /// Decides in `O(n log n)` time whether a history is linearizable, if each value is written once.
-    /// `operations` are in the order of their calls. Returns `None` if the history is not of that kind.
+    /// Decides in `O(n log n)` time whether a history is linearizable. This works only if each value is
+    /// written once, and returns `None` otherwise. `operations` must be sorted by call position.
     fn by_values(&self, _operations: &[Operation<Self::Action>]) -> Option<bool> {
         None
     }
@@ -109,8 +109,8 @@ pub trait Model {
         true
     }
 
-    /// Returns whether `state` can grow to the state that `read` saw; always true if the action is not a
-    /// read.
+    /// Returns whether `state` can grow into the state that the `read` action observed. Always returns true
+    /// if the action is not a read.
     fn grows_to(&self, _state: StateNumber, _read: Self::Action) -> bool {
         true
     }

@@ -73,8 +73,8 @@ impl Model for Counter {
             Add(amount, reported) => amount > 0 && reported.is_some() && operation.is_known(),
             Read(_) => true,
         };
-        // Two cases need no search: every addition adds one and reports no result, or every addition is
-        // positive and reports a result, which gives its place in the order.
+        // Two cases need no search. In the first, every addition adds one and reports no result. In the
+        // second, every addition is positive and reports a result, so the results determine the order.
         if operations.iter().all(is_unreported) {
             return Some(counts(self.initial, operations));
         }
@@ -99,11 +99,11 @@ fn reads(operations: &[Operation<CounterAction>]) -> Vec<(i64, &Operation<Counte
 
 /// Checks a history in which every addition adds one and reports no result.
 ///
-/// Step `k` raises the counter to `initial + k`. It must happen in a time window: after the calls of all reads
-/// that saw less, and before the ends of all reads that saw that value or more. The windows move forward as
-/// `k` grows, so each addition can be matched to a contiguous range of steps. The addition whose range ends
-/// first is matched first (Glover 1967, "Maximum matching in a convex bipartite graph"). If a matching exists,
-/// so does an order, because two additions that are matched out of order can swap their steps.
+/// Step `k` raises the counter to `initial + k`. The step has a time window. It must come after the call of every
+/// read that saw a smaller value, and before the end of every read that saw this value or more. The windows move
+/// forward as `k` grows, so each addition can be matched to a contiguous range of steps. The addition whose range
+/// ends first is matched first (Glover 1967, "Maximum matching in a convex bipartite graph"). If a matching
+/// exists, so does a valid order, because two additions that are matched out of order can swap their steps.
 fn counts(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
     let mut adds: Vec<_> =
         operations.iter().filter(|operation| matches!(operation.action, Add(..))).collect();
@@ -115,7 +115,7 @@ fn counts(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
         return false;
     }
     let steps = reads.last().map_or(0, |(highest, _)| (highest - initial) as usize);
-    // By step, counted from 1: the positions between which the step happens.
+    // Step `k` must happen between the positions `from[k]` and `until[k]`. Steps count from 1.
     let (mut from, mut until) = (vec![0; steps + 2], vec![u32::MAX; steps + 2]);
     for (value, read) in reads {
         let saw = (value - initial) as usize;
@@ -136,7 +136,7 @@ fn counts(initial: i64, operations: &[Operation<CounterAction>]) -> bool {
     let mut open: BinaryHeap<Reverse<usize>> = BinaryHeap::new();
     for (step, &until) in until.iter().enumerate().take(steps + 1).skip(1) {
         while let Some(add) = adds.next_if(|add| add.call < until) {
-            // The last step to which this addition can be matched: later steps begin after its end.
+            // The last step that this addition can be matched to. Later steps begin after the addition has ended.
             let high = from[1..].partition_point(|&from| from < add.end);
             open.push(Reverse(high));
         }
@@ -162,8 +162,8 @@ fn ascends<'a>(initial: i64, operations: &'a [Operation<CounterAction>]) -> bool
     while earliest.place_beside(std::iter::from_fn(|| Some(reads.next_if(|(seen, _)| *seen == value)?.1))) {
         // A read that remains after the last addition saw a value that the counter never had.
         let Some((reported, amount, add)) = adds.next() else { return reads.peek().is_none() };
-        // The amounts are positive and all outcomes are known, so in ascending order each answer must equal the
-        // previous answer plus its own amount.
+        // All amounts are positive and all outcomes are known. So, with the answers sorted in ascending
+        // order, each addition must report the previous answer plus the amount that it added.
         if value.checked_add(amount) != Some(reported) || !earliest.place(add) {
             break;
         }

@@ -1,9 +1,9 @@
 //! Checks a fenced lock without a search: the tokens determine the order of the grants.
 //!
-//! If a holder may lose the lock without a release, only that order has to be checked. Otherwise each grant begins a
-//! *section*, which ends with a release by the same process. A sweep determines which release ends each section, and
-//! which acquires of unknown outcome began sections of their own. It places each acquire at the earliest possible
-//! *moment*, which is an instant right after a position of the history.
+//! If the lock can expire, only that order has to be checked. Otherwise each grant begins a critical
+//! *section*, which ends with a release by the same process. A sweep over the history determines which release
+//! ends each section, and which acquires of unknown outcome began sections of their own. The sweep places each
+//! acquire at the earliest possible *moment*. A moment is the instant right after a position in the history.
 //!
 //! If the sweep succeeds, it has found an order. If it fails, there may still be an order, and the search must decide.
 //! A history is rejected only for reasons that hold for every order: the tokens contradict the times, or a process has
@@ -57,9 +57,9 @@ struct Grant {
     process: u32,
     token: u32,
     span: OperationSpan,
-    /// The earliest moment at which any order can place the grant.
+    /// The grant cannot take effect before this moment, in any valid order.
     earliest: u32,
-    /// Every order places the next grant before this position; [`NEVER`] if there is no next grant.
+    /// The next grant must take effect before this position. It is [`NEVER`] if there is no next grant.
     next_before: u32,
 }
 
@@ -73,8 +73,8 @@ fn grants(operations: &[Operation<LockAction>]) -> Option<Vec<Grant>> {
         }
     }
     grants.sort_unstable_by_key(|grant| (grant.token, grant.span.call));
-    // Grants happen in the order of their tokens. So each grant comes after the calls of all grants with
-    // smaller tokens, and its successor comes before the ends of all grants with greater tokens.
+    // Grants take effect in token order. So a grant cannot take effect until all grants with smaller tokens
+    // have been requested. The next grant must take effect before any grant with a greater token has ended.
     let (mut earliest, mut next_before) = (0, NEVER);
     for grant in &mut grants {
         earliest = earliest.max(grant.span.call);
@@ -103,11 +103,11 @@ struct LockClient {
     releases: Vec<OperationSpan>,
     /// The refused releases, in the order of their calls.
     refusals: Vec<OperationSpan>,
-    /// The call positions of the acquires of unknown outcome. These acquires are interchangeable, so the sweep uses
-    /// them in order, and has used the first `acquired`.
+    /// The call positions of the acquires whose outcome is unknown. These acquires are interchangeable, so
+    /// the sweep uses them in order. `acquired` counts how many it has used.
     perhaps_acquired: Vec<u32>,
     acquired: usize,
-    /// The same for the releases of unknown outcome.
+    /// The call positions of the releases whose outcome is unknown. `released` counts how many the sweep has used.
     perhaps_released: Vec<u32>,
     released: usize,
 }
@@ -139,7 +139,7 @@ fn clients(operations: &[Operation<LockAction>], grants: &[Grant]) -> LockClient
 }
 
 impl LockClient {
-    /// Returns whether one of this process's grants has no release before the lock is granted again.
+    /// Returns whether this process failed to release one of its grants before the lock was granted again.
     fn lacks_releases(&self, grants: &[Grant]) -> bool {
         let perhaps = self.perhaps_released.iter().map(|&call| OperationSpan::from(call));
         // The last grant needs no release: its holder may keep the lock to the end.
@@ -163,18 +163,18 @@ impl LockClient {
         self.grants.iter().map(|&it| OperationSpan { call: grants[it].earliest, end: grants[it].next_before })
     }
 
-    /// Returns the earliest moment, from `at` on, at which a section can begin if its release is called at
-    /// `released`. A process that holds the lock is never refused a release, so the section begins after the
-    /// call of every refused release that ended before `released`.
+    /// Returns the earliest moment, no earlier than `at`, at which a section can begin. The release that ends
+    /// the section is called at `released`. A release by the lock holder is never refused. So if a refused
+    /// release ended before `released`, the section must begin after that release was called.
     fn earliest_start(&self, at: u32, released: u32) -> u32 {
         let from = self.refusals.partition_point(|refusal| refusal.call <= at);
         let within = self.refusals[from..].iter().take_while(|refusal| refusal.call < released);
         within.filter(|refusal| refusal.end <= released).map(|refusal| refusal.call).max().unwrap_or(at)
     }
 
-    /// Returns the latest moment, up to `next`, at which a section that began at `since` can end. The section
-    /// cannot contain a whole refused release by its own process. Returns `None` if `release` is called too
-    /// late to avoid that.
+    /// Returns the latest moment, no later than `next`, at which a section that began at `since` can end. A
+    /// refused release by the same process must not lie entirely within the section. Returns `None` if
+    /// `release` is called too late for the section to end in time.
     fn until(&self, since: u32, release: OperationSpan, next: u32) -> Option<u32> {
         // Moment `n` is right after position `n`, so the last moment within an operation is `end - 1`.
         let latest = next.min(release.end - 1);
@@ -184,8 +184,8 @@ impl LockClient {
         first.map_or(Some(latest), |first| (release.call <= first).then_some(first))
     }
 
-    /// Returns whether the process's operations of unknown outcome can form a section between the moments `free` and
-    /// `next` that explains the `refused` acquires.
+    /// Returns whether this process may have held the lock between the moments `free` and `next`, using only
+    /// operations of unknown outcome, in a way that explains the `refused` acquires.
     fn can_hold(&self, free: u32, refused: OperationSpan, next: u32) -> bool {
         let Some(&acquire) = self.perhaps_acquired.get(self.acquired) else { return false };
         let release = self.perhaps_released.get(self.released).copied().unwrap_or(NEVER);
@@ -216,7 +216,7 @@ fn are_matched(mut spans: impl Iterator<Item = OperationSpan>, mut partners: Vec
 /// The assignment of releases to grants.
 #[derive(Debug)]
 struct Sections {
-    /// By grant: its known release; `None` if the release is unknown or there is none.
+    /// For each grant, its known release, or `None` if the release is unknown or there is none.
     releases: Vec<Option<OperationSpan>>,
     /// Releases whose acquires have an unknown outcome, with their processes. The release that ends last comes first.
     unmatched: Vec<(OperationSpan, u32)>,
@@ -252,8 +252,8 @@ impl Sections {
         Some(sections)
     }
 
-    /// Returns for each grant the earliest moment at which another grant fits after it. Consecutive tokens
-    /// leave no room for a grant between them.
+    /// For each grant, returns the earliest moment at which an extra grant can be inserted after it. No grant
+    /// can be inserted between two consecutive tokens.
     fn room(&self, grants: &[Grant]) -> Vec<u32> {
         let mut room = vec![0; grants.len()];
         for number in (0..grants.len()).rev() {
@@ -279,7 +279,7 @@ struct Section {
 #[derive(Debug)]
 struct Sweep<'a> {
     clients: &'a mut LockClients,
-    /// The refused acquires in the order of their calls. The first `explained` of them overlap a section already.
+    /// The refused acquires, in call order. `explained` counts how many of them already overlap a section.
     refusals: Vec<OperationSpan>,
     explained: usize,
     held: Option<Section>,
@@ -320,9 +320,10 @@ impl<'a> Sweep<'a> {
         if is_late { None } else { self.close(release, NEVER) }
     }
 
-    /// Returns whether to place an extra section before `grant`. The section begins with an acquire of unknown outcome
-    /// and ends with the release `first`. It goes first if it ends too early to follow the grant, if it does not delay
-    /// the grant, or if it explains refused acquires. `room` is the earliest moment at which it fits after the grant.
+    /// Returns whether to place an extra section before `grant`. That section begins with an acquire of
+    /// unknown outcome and ends with the release `first`. It goes before the grant in three cases: it ends
+    /// too early to follow the grant, it does not delay the grant, or it explains refused acquires. `room` is
+    /// the earliest moment at which the section could be placed after the grant.
     fn comes_first(
         &self,
         (first, process): (OperationSpan, u32),
@@ -350,7 +351,7 @@ impl<'a> Sweep<'a> {
         until.is_some() && self.unexplained(until, next).1.is_some()
     }
 
-    /// Returns the call of the next release of unknown outcome that a new section of the process could use.
+    /// Returns the call position of the next unanswered release that could end a new section of `process`.
     fn next_release(&self, process: u32) -> u32 {
         let takes_one = |held: Section| held.process == process && held.release.is_none();
         let client = &self.clients[&process];
@@ -358,8 +359,8 @@ impl<'a> Sweep<'a> {
         client.perhaps_released.get(next).copied().unwrap_or(NEVER)
     }
 
-    /// Returns the span of the current section's release, starting at the first moment at which it can take
-    /// effect.
+    /// Returns the span of the release that ends the current section. The span starts at the first moment at
+    /// which the release can take effect.
     fn release(&self) -> OperationSpan {
         let Some(Section { process, since, release }) = self.held else { return OperationSpan::from(0) };
         let client = &self.clients[&process];
@@ -401,9 +402,9 @@ impl<'a> Sweep<'a> {
         self.explain_refusals(Some(until), next)
     }
 
-    /// Checks that every refused acquire that was called by moment `next` can have seen the lock held. The holder may
-    /// be the section that ends at moment `until`, the section that begins at `next`, or operations of unknown outcome
-    /// in between.
+    /// Checks that the lock may have been held during each refused acquire that was called by moment `next`.
+    /// It may have been held in the section that ends at moment `until`, in the section that begins at
+    /// `next`, or in a section between them that consists of operations of unknown outcome.
     fn explain_refusals(&mut self, until: Option<u32>, next: u32) -> Option<()> {
         let (explained, refused) = self.unexplained(until, next);
         self.explained = explained;
@@ -425,13 +426,13 @@ impl<'a> Sweep<'a> {
         (self.explained + count, all)
     }
 
-    /// Explains refused acquires by inserting a section between the moments `free` and `next`, made of one
-    /// process's operations of unknown outcome. The section must last from the earliest end of those acquires
-    /// until their latest call.
+    /// Explains refused acquires by inserting a section between the moments `free` and `next`. The section
+    /// consists of operations of unknown outcome, all from one process. It must begin before the first of the
+    /// refused acquires ends, and last until all of them have been called.
     fn between(&mut self, free: u32, refused: OperationSpan, next: u32) -> Option<()> {
         self.token = (self.token + 1 < self.next_token).then_some(self.token + 1)?;
-        // The first suitable process is chosen. That may be the wrong choice for later refusals, and then the
-        // search decides.
+        // Choose the first suitable process. If that turns out to be the wrong choice for later refusals, the
+        // sweep fails and the search decides.
         let (_, client) = self.clients.iter_mut().find(|(_, client)| client.can_hold(free, refused, next))?;
         client.acquired += 1;
         client.released += 1;

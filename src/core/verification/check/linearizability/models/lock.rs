@@ -29,8 +29,8 @@ pub enum LockAction {
 
 use LockAction::{Acquire, AcquireRefused, Release, ReleaseRefused};
 
-/// A lock, which is free at first. Its tokens must grow with each grant, because the protected store relies
-/// on that (Kleppmann 2016, "How to do distributed locking").
+/// A lock that is initially free. Each grant must have a higher token than the previous one, because the
+/// store that the lock protects relies on that order (Kleppmann 2016, "How to do distributed locking").
 #[derive(Clone, Debug)]
 pub struct Lock {
     states: Interned,
@@ -87,7 +87,7 @@ impl Model for Lock {
 
     fn forget(&self, action: LockAction) -> Option<LockAction> {
         match action {
-            // If only the tokens are checked, an operation without a known token explains nothing.
+            // Only tokens are checked here, so an operation without a known token cannot explain any answer.
             Acquire { .. } | Release { .. } if self.expires => None,
             Acquire { process, .. } => Some(Acquire { process, token: None }),
             Release { .. } => Some(action),

@@ -22,7 +22,7 @@ struct Interned {
 }
 
 impl Default for Interned {
-    /// Creates a table with the empty content only, which has the number 0.
+    /// Creates a table that contains only the empty state, which has the number 0.
     fn default() -> Self {
         let mut interned =
             Self { contents: Vec::new(), table: HashTable::new(), bytes: 0, scratch: Vec::new() };
@@ -54,7 +54,7 @@ impl Interned {
         number
     }
 
-    /// Returns the state whose content is that of `state` after a change.
+    /// Returns the state that results from applying `change` to the content of `state`.
     fn changed(&mut self, state: StateNumber, change: impl FnOnce(&mut Vec<u32>)) -> StateNumber {
         // Most changes lead to a state that is known already, and then nothing is allocated.
         let mut content = std::mem::take(&mut self.scratch);
@@ -70,7 +70,7 @@ impl Interned {
     }
 }
 
-/// Places operations whose order is known, each at the earliest possible moment.
+/// Takes operations whose order is known, and places each one at the earliest possible moment.
 ///
 /// Placing an operation early leaves the most room for the other operations. A moment is an instant between two
 /// positions of the history. The current moment is right after position `now`.

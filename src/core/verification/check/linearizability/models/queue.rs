@@ -55,8 +55,8 @@ impl Model for Queue {
         Some(if matches!(action, Enqueue(_)) { action } else { DequeueUnheard })
     }
 
-    /// Removes enqueues of unknown outcome whose values no known dequeue returned. Such enqueues cannot help to explain
-    /// any answer.
+    /// Removes an enqueue if its outcome is unknown and no known dequeue returned its value. Such an enqueue
+    /// cannot help to explain any answer.
     fn prune(&self, operations: &mut Vec<Operation<QueueAction>>) {
         let taken = |operation: &Operation<_>| match operation.action {
             Dequeue(value) if operation.is_known() => Some(value),
@@ -70,11 +70,11 @@ impl Model for Queue {
         });
     }
 
-    /// If each value is enqueued once, a history is not linearizable if and only if it has one of four
-    /// patterns (Henzinger, Sezgin and Vafeiadis, "Aspect-oriented linearizability proofs", 2013): a value is
-    /// dequeued that was never enqueued, or not yet; a value is dequeued twice; two values are dequeued in
-    /// the wrong order; a dequeue finds the queue empty although it held some value during the whole
-    /// operation.
+    /// If each value is enqueued only once, a history is linearizable exactly when it has none of these four
+    /// patterns (Henzinger, Sezgin and Vafeiadis, "Aspect-oriented linearizability proofs", 2013): (1) a
+    /// value is dequeued without having been enqueued first; (2) a value is dequeued twice; (3) two values
+    /// are dequeued in the wrong order; (4) a dequeue finds the queue empty, although the queue was non-empty
+    /// during the whole operation.
     ///
     /// Dequeues of unknown outcome are matched to values by deadline (see `take_away`). If that does not
     /// explain everything, only the search can decide.
@@ -111,7 +111,7 @@ impl Model for Queue {
         if perhaps.is_empty() {
             return Some(is_explained(&spans));
         }
-        // A contradiction among the known dequeues remains, whatever the unknown dequeues did.
+        // If the known dequeues contradict each other, the unknown ones cannot resolve the contradiction.
         let taken: Vec<ValueSpan> = spans.iter().filter(|span| span.dequeued.is_some()).copied().collect();
         if !is_explained(&taken) || !take_away(&mut spans, operations, &perhaps) {
             return Some(false);
@@ -145,8 +145,8 @@ impl ValueSpan {
 }
 
 /// Matches missing values with the dequeues of unknown outcome, whose call positions are in `perhaps`. A
-/// value is missing if no known dequeue returned it, although a value enqueued after it was dequeued, or a
-/// later dequeue found the queue empty.
+/// value is missing if it must have left the queue but no known dequeue returned it. It must have left if a
+/// value that was enqueued after it has been dequeued, or if a later dequeue found the queue empty.
 ///
 /// The value with the earliest deadline gets the dequeue with the earliest call. Returns whether every
 /// missing value gets a dequeue before its deadline.
@@ -155,8 +155,8 @@ fn take_away(spans: &mut [ValueSpan], operations: &[Operation<QueueAction>], per
     let mut after: Vec<(u32, u32)> = found_empty(operations).collect();
     after.extend(spans.iter().filter_map(|span| Some((span.enqueued.0, span.dequeued?.1))));
     after.sort_unstable();
-    // The deadline of a value is the earliest end among the entries of `after` that began after the value was
-    // enqueued.
+    // A value's deadline is the smallest `end` among the entries of `after` whose `call` comes after the
+    // value was enqueued.
     let mut earliest = u32::MAX;
     for (_, end) in after.iter_mut().rev() {
         earliest = earliest.min(*end);
@@ -177,7 +177,7 @@ fn take_away(spans: &mut [ValueSpan], operations: &[Operation<QueueAction>], per
         })
 }
 
-/// Returns whether no value was dequeued before another that was enqueued earlier.
+/// Returns whether the values were dequeued in the order in which they were enqueued.
 fn is_in_order(spans: &[ValueSpan]) -> bool {
     let mut by_end: Vec<&ValueSpan> = spans.iter().collect();
     by_end.sort_unstable_by_key(|span| span.put_in_before());
@@ -196,13 +196,13 @@ fn is_in_order(spans: &[ValueSpan]) -> bool {
     })
 }
 
-/// Returns whether each dequeue that found the queue empty had a moment at which the queue may have been empty.
+/// Returns whether the queue may have been empty at some moment during each `DequeueEmpty` operation.
 fn empty_was_possible(spans: &[ValueSpan], operations: &[Operation<QueueAction>]) -> bool {
     let inside = spans.iter().map(|span| (span.put_in_before(), span.taken_out_after()));
     let mut inside: Vec<(u32, u32)> = inside.filter(|(from, to)| from < to).collect();
     inside.sort_unstable();
-    // The merged intervals in which the queue was certainly not empty: moments `from..to`, each right after a
-    // position.
+    // The merged intervals during which the queue was certainly not empty. Each covers the moments
+    // `from..to`, where moment `n` is right after position `n`.
     let mut full: Vec<(u32, u32)> = Vec::new();
     for (from, to) in inside {
         match full.last_mut() {

@@ -36,7 +36,7 @@ pub struct Register {
 }
 
 impl Register {
-    /// Creates a register with the value `initial`. If there are appends, `sequences` has the contents of the values.
+    /// Creates a register with the value `initial`. If there are appends, `sequences` holds each value's contents.
     pub const fn new(initial: ValueNumber, sequences: Option<Sequences>) -> Self {
         Self { initial, sequences }
     }
@@ -85,9 +85,9 @@ impl Model for Register {
         }
     }
 
-    /// Removes writes of unknown outcome whose value no read saw and no swap expects, since they explain
-    /// nothing. Removes nothing if a swap failed, because such a write could explain the failure. Also
-    /// removes nothing if there are appends, because the written value could then be part of a later value.
+    /// Removes a write of unknown outcome if no read saw its value and no swap expects that value, because such a
+    /// write explains nothing. If a swap failed, nothing is removed, because the write could explain the failure.
+    /// Nothing is removed if there are appends either, because the written value could then be part of a later value.
     fn prune(&self, operations: &mut Vec<Operation<RegisterAction>>) {
         if operations.iter().all(Operation::is_known) {
             return;
@@ -150,10 +150,10 @@ impl Model for Register {
     }
 }
 
-/// The operations of a value: the write, and the reads that saw the value.
+/// The operations that involve one value: its write, and the reads that saw it.
 #[derive(Clone, Copy, Debug)]
 struct Cluster {
-    /// The call of the write.
+    /// The position at which the write was called.
     written: Option<u32>,
     /// The earliest end of these operations.
     end: u32,
@@ -161,18 +161,18 @@ struct Cluster {
     call: u32,
 }
 
-/// Checks a register whose values are written once each (Gibbons and Korach 1997, §4). Each value has a
-/// *zone*, the time between the first end and the last call of its operations. If the end comes first, the
-/// register must have the value during the whole zone (a *forward* zone). Otherwise one moment in the zone is
-/// enough. So no two forward zones may overlap, and no other zone may fall within a forward zone.
+/// Checks a register in which each value is written once (Gibbons and Korach 1997, §4). Each value has a *zone*:
+/// the time between the earliest end and the latest call among its operations. If that end precedes that call, the
+/// zone is a *forward* zone, and the register must hold the value throughout. Otherwise it need only hold the value
+/// at one moment in the zone. So forward zones must not overlap, and no other zone may lie within a forward zone.
 fn zones(initial: ValueNumber, operations: &[Operation<RegisterAction>]) -> Option<bool> {
     let value_of = |action| match action {
         Read(value) | Write(value) => value,
         CompareAndSwap { .. } | Append(..) => unreachable!("reads and writes only"),
     };
     let highest = operations.iter().map(|operation| value_of(operation.action)).fold(initial, u32::max);
-    // Values are numbered across the whole history. Building a table of all numbers for each of many keys would take
-    // quadratic time, so renumber the values if this key uses only a few of the numbers.
+    // Values are numbered across the whole history, which may have many keys. Building a table of all values
+    // for each key would take quadratic time, so renumber the values if this key uses only a few of them.
     if highest as usize > 16 * operations.len() {
         let mut numbers = BTreeMap::from([(initial, 0)]);
         let mut renumbered = operations.to_vec();
@@ -214,7 +214,7 @@ fn zones(initial: ValueNumber, operations: &[Operation<RegisterAction>]) -> Opti
         if cluster.end < cluster.call {
             forward.push((cluster.end, cluster.call));
         } else {
-            // An unread write of unknown outcome has no end, so its zone never falls within a forward zone.
+            // If a write's outcome is unknown and no read saw it, its zone never ends, so no forward zone contains it.
             backward.push((cluster.call, cluster.end));
         }
     }

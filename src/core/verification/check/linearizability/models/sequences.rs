@@ -181,8 +181,8 @@ impl Sequences {
     }
 }
 
-// This hash and `content_hash` both go through `mix`, because `HashTable` uses the highest and the lowest bits, which
-// would otherwise often collide.
+// This hash and `content_hash` both go through `mix`. `HashTable` uses the highest and the lowest bits of a
+// hash, and without `mix` those bits would often collide.
 const fn parts_hash(parent: StateNumber, piece: ValueNumber) -> u64 {
     mix((parent as u64) << 32 | piece as u64)
 }

@@ -14,7 +14,7 @@ pub enum SetAction {
     Remove(ValueNumber, Option<bool>),
     /// The answer says whether the element was in the set.
     Contains(ValueNumber, bool),
-    /// All members were read. The number is an index into the `seen` of [`Set::new`].
+    /// All members were read. The number is an index into the `seen` argument of [`Set::new`].
     Members(u32),
 }
 
@@ -24,18 +24,18 @@ use SetAction::{Contains, Insert, Members, Remove};
 #[derive(Clone, Debug)]
 pub struct Set {
     states: Interned,
-    /// The results of reads of all members, each in ascending order.
+    /// The result of each `Members` operation, sorted in ascending order.
     seen: Vec<Box<[ValueNumber]>>,
-    /// By index in `seen`: the state with exactly these members.
+    /// For each entry of `seen`, the state that has exactly those members.
     seen_as: Vec<StateNumber>,
 }
 
 impl Set {
-    /// Creates an empty set. `seen` has the results of reads of all members, each in ascending order.
+    /// Creates an empty set. `seen` holds the result of each `Members` operation, sorted in ascending order.
     pub fn new(seen: Vec<Box<[ValueNumber]>>) -> Self {
         let mut states = Interned::default();
-        // Each state is a sorted list with a unique number, so checking a read of all members only compares two
-        // numbers.
+        // Each state is a sorted list with a unique number, so checking a `Members` operation takes only one
+        // comparison of two numbers.
         let seen_as = seen.iter().map(|members| states.number(members)).collect();
         Self { states, seen, seen_as }
     }
@@ -121,7 +121,7 @@ fn grows(mut inserts: Inserts<'_>, mut reads: Vec<(&[ValueNumber], &Operation<Se
     let mut earliest = Earliest::default();
     let mut before: &[ValueNumber] = &[];
     for (seen, read) in reads {
-        // A set that only grows keeps every element that a smaller read saw.
+        // The set only grows, so this read must have seen every element that the previous read saw.
         if !before.iter().all(|element| seen.binary_search(element).is_ok()) {
             return false;
         }
