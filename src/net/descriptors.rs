@@ -13,7 +13,7 @@ use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 /// One bit for each descriptor, up to 65,536: whether a member or a client owns it.
 static OURS: [AtomicU64; 1024] = [const { AtomicU64::new(0) }; 1024];
 
-/// The number of forks that separate this process from the ancestor that registered the fork handler.
+/// The number of forks between this process and the ancestor process that registered the fork handler.
 static FORKS: AtomicU64 = AtomicU64::new(0);
 
 /// Returns the fork count, which will be different in any child that is forked from now on. Unlike the process id, it
@@ -83,7 +83,7 @@ fn mark(descriptor: RawFd, ours: bool) {
     }
 }
 
-/// Registers the fork handler, once. It runs in every forked child, whatever code calls fork.
+/// Registers the fork handler, once. The handler runs in every forked child, no matter which code calls `fork`.
 fn guard_forks() {
     static GUARDED: Once = Once::new();
     GUARDED.call_once(|| {
@@ -93,9 +93,9 @@ fn guard_forks() {
     });
 }
 
-/// Runs first in a forked child, and closes the child's copies of all owned descriptors. It does not shut the
-/// connections down, so they stay open in the parent. The child must neither use nor drop any member or client of its
-/// parent.
+/// The fork handler. It runs first in a forked child, and closes the child's copies of all descriptors in the
+/// table. It does not shut the connections down, so they stay open in the parent. The child must neither use
+/// nor drop any member or client of its parent.
 extern "C" fn close_inherited() {
     FORKS.fetch_add(1, SeqCst);
     for (at, word) in OURS.iter().enumerate() {

@@ -22,15 +22,15 @@ pub struct AcquireOptions {
     pub purpose: QueuePurpose,
     /// The name of the lock, election or semaphore.
     pub name: Bytes,
-    /// The value of the holder's key; for a semaphore, the number of its permits.
+    /// The value of the holder's key. For a semaphore, this is the number of permits.
     pub value: Bytes,
     /// The time to live of the lease: how long the lock stays held if the client cannot renew the lease.
     pub ttl: Duration,
-    /// Whether the lock counts as held until a member reports that it has ended, no matter how long the members are
-    /// unreachable. Another client may hold the lock by then, so use this only for a lock whose purpose is to keep the
-    /// keys of its lease alive.
+    /// If true, the lock counts as held during an outage of any length, until a member reports that the lock
+    /// has ended. Another client may already hold the lock by then. So use this option only for a lock whose
+    /// purpose is to keep its lease's keys alive.
     pub outlasts_outages: bool,
-    /// Whether to queue until the lock is held or the acquisition is [cancelled](Acquisition::cancel).
+    /// Whether to wait in the queue until the lock is granted or the acquisition is [cancelled](Acquisition::cancel).
     pub wait: bool,
     /// How long to wait for a member when `wait` is false.
     pub timeout: Duration,
@@ -62,7 +62,7 @@ struct AcquireState {
     tries: u32,
 }
 
-/// The maximum number of attempts to join the queue, if the client loses its position right after each attempt.
+/// How many times the client tries to join the queue when it keeps losing its position right after joining.
 const TRIES_MAX: u32 = 8;
 
 /// The count of attempts is reset if the client kept its position in the queue for longer than this.
@@ -102,7 +102,7 @@ impl Acquisition {
     /// never calls `done`. Returns `false`, and does nothing, if `done` was called before.
     pub fn cancel(&self) -> bool {
         let mut progress = locked(&self.progress);
-        // Cancelling and `finish` race for the callback, so exactly one of them decides the outcome.
+        // `cancel` and `finish` race to take the callback. The one that gets it decides the outcome.
         let (pending, lease) = (progress.done.take(), progress.lease);
         drop(progress);
         if let (Some(_), Some(lease)) = (&pending, lease) {
@@ -151,8 +151,8 @@ impl Acquisition {
         progress.since = now();
         progress.tries += 1;
         drop(progress);
-        // Members of Coterie's first release know only `Acquire`. That command takes an exclusive lock, so it is not a
-        // fallback for a reader, a writer or a permit.
+        // Members of Coterie's first release know only `Acquire`. That command takes an exclusive lock, so
+        // read-write locks and semaphores cannot fall back to it.
         let has_fallback = matches!(purpose, QueuePurpose::Any | QueuePurpose::Lock | QueuePurpose::Election);
         let is_of_first_release = self.inner.is_of_first_release() && has_fallback;
         let command = if is_of_first_release {
@@ -205,7 +205,7 @@ impl Acquisition {
                 self.inner.leases.lose(lease);
                 self.begin_again();
             }
-            // The lease may already be in the queue, or may still be added to it.
+            // The command may already have added the lease to the queue, or may still do so.
             Err(ClientFailure::Unknown) => {
                 claim.update(|used| used.outcome_unknown = true);
                 claim.give_back();
@@ -324,7 +324,7 @@ impl LeaseClaim {
             if answer.is_ok() {
                 claim.leave();
             } else if claim.inner.leases.contains(claim.lease) {
-                // The failed release may still apply, and would then free a later acquisition with the same lease.
+                // The failed release may yet take effect and unlock a later acquisition that uses the same lease.
                 claim.update(|used| used.outcome_unknown = true);
                 // The task does not own the claim, so that it does not keep a dropped client alive.
                 let Self { inner, lease, name } = claim;
@@ -338,11 +338,11 @@ impl LeaseClaim {
         });
     }
 
-    /// Leaves a queue in which this client's acquire command is still waiting, which makes the members answer
-    /// that command. If leaving fails, the lock is released as soon as it is granted.
+    /// Leaves the queue while this client's acquire command is still pending. The members then answer that
+    /// command. If the attempt to leave fails, the client releases the lock as soon as it is granted.
     fn leave_queue(&self) {
-        // The lease stays reserved until this release is answered too. Otherwise the release could free a later
-        // acquisition of the same lock.
+        // Keep the lease reserved until the members have answered this release command too. Otherwise the
+        // command could unlock a later acquisition of the same lock.
         self.update(|used| used.count += 1);
         self.send_release(RELEASE_TIMEOUT, |claim, answer| {
             claim.update(|used| used.outcome_unknown |= answer == Err(ClientFailure::Unknown));

@@ -1,5 +1,5 @@
-//! `memory:`: a cluster of one member, which runs in a thread of this process. The member has the same state machine as
-//! other members, but no write-ahead log on disk. Its data is discarded when its last client is gone.
+//! The `memory:` cluster. Its single member runs in a thread of this process. It has the same state machine
+//! as other members, but no write-ahead log on disk. Its data is discarded when its last client is gone.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -87,8 +87,8 @@ impl MemoryMember {
             return Ok(memory);
         }
         let memory = Self::start()?;
-        // Count this caller in `awaited`. Otherwise, until it connects, another caller would conclude that
-        // all clients have left the member.
+        // Count this caller in `awaited`. Otherwise the member would look abandoned to other callers until
+        // this caller connects.
         locked(&memory.users).awaited += 1;
         named.insert(key, Arc::downgrade(&memory));
         Ok(memory)
@@ -152,7 +152,7 @@ impl Drop for MemoryConnection {
     }
 }
 
-/// Runs the replica and its state machine. There is no disk, so all data count as durable at once.
+/// Runs the replica and its state machine. There is no disk, so all data is treated as durable immediately.
 struct MemoryDriver {
     executor: Executor<Replica, NoJournal>,
     machine: Machine<Store>,
@@ -243,7 +243,7 @@ impl MemoryDriver {
         }
     }
 
-    /// Handles the end of a client's connection: its leases end soon, and its waiting requests fail.
+    /// Handles a closed client connection: detaches its leases, so that they end soon, and fails its pending requests.
     fn close(&mut self, time: Instant, connection: u64) {
         for (lease, attachment) in self.holds.remove(&connection).unwrap_or_default().iter() {
             self.asked.0 += 1;

@@ -9,16 +9,16 @@
 //! Calls do not block: each takes a callback, which runs on the thread that receives the answer. That may be
 //! the caller's own thread, if it waits in [`Client::wait`].
 //!
-//! **Exactly once.** All commands carry the stamp of a session
-//! ([`SessionStamp`](coterie_core::replica::SessionStamp)), which is opened when the first command needs it.
-//! When a caller stops waiting for a command, the client marks the command's sequence number as answered. The
-//! members do not apply a command that arrives with that number afterwards.
+//! **Exactly once.** Every command carries a session stamp
+//! ([`SessionStamp`](coterie_core::replica::SessionStamp)). The client opens the session for its first
+//! command. When a caller stops waiting for a command, the client marks the command's sequence number as
+//! answered. If a command with that number arrives later, the members do not apply it.
 //!
 //! **Leases.** The client's position in a lock's queue is tied to one of its leases, and ends with that
-//! lease. One lease serves many locks, but never two concurrent acquisitions of the same lock, so that two
-//! threads of one client exclude each other just as two clients do. A thread renews the leases, and no Python
-//! code can delay that thread. Each check for a lost lease reads the clock and the state of the connection,
-//! so the client knows of a loss before any member can have given the lock to another client.
+//! lease. One lease can serve many locks. But two concurrent acquisitions of the same lock never share a
+//! lease, so two threads of one client exclude each other just as two clients do. A thread renews the leases,
+//! and no Python code can delay that thread. Each check for a lost lease reads the clock and the state of the
+//! connection. So the client detects a loss before any member can give the lock to another client.
 //!
 //! **Sessions are not leases.** A session makes each command take effect once, and the members discard idle
 //! sessions. A lease shows that a process is alive. If locks depended on sessions, an idle holder would lose

@@ -48,7 +48,7 @@ use crate::system::locked;
 /// The addresses of a cluster's members, and the client's credentials for them.
 #[derive(Clone, Debug)]
 pub struct Endpoints {
-    /// Addresses of members, as `host:port`. One is enough, because a member names the others.
+    /// Addresses of members, as `host:port`. One is enough, because the client learns the others from that member.
     pub addresses: Vec<String>,
     /// The cluster's name.
     pub cluster: String,
@@ -56,8 +56,8 @@ pub struct Endpoints {
     pub secret: Option<Secret>,
     /// The certificates for TLS, if the members require TLS.
     pub tls: Option<Tls>,
-    /// Whether the client stays with these addresses instead of following the leader, for example to ask a member about
-    /// itself.
+    /// If true, the client uses only these addresses and does not follow the leader. This is useful for
+    /// asking a specific member about itself.
     pub stays: bool,
 }
 
@@ -79,8 +79,8 @@ const DIAL_TIMEOUT: Duration = Duration::from_secs(1);
 const SLACK: Duration = Duration::from_millis(50);
 
 impl ClientNetwork {
-    /// Starts the client's thread, which dials the members. If `wait` is true, requests wait for a member
-    /// until their timeouts; otherwise they fail as soon as no member could be reached.
+    /// Starts the client's thread, which dials the members. If no member is reachable, requests fail at once,
+    /// unless `wait` is true. In that case, they wait for a member until they time out.
     pub fn start(endpoints: Endpoints, wait: bool) -> std::io::Result<Arc<Self>> {
         let shared = Arc::<SharedConnection>::default();
         let runtime = Arc::new(tokio::runtime::Builder::new_current_thread().enable_all().build()?);
@@ -113,8 +113,8 @@ impl Transport for ClientNetwork {
         }
         let (bytes, limit) = (weight(&ask), CLIENT_PAYLOAD_MAX / 2);
         if bytes > limit {
-            // Fail the request here. A member would respond to such a large frame by closing the connection, on which
-            // other requests are waiting too.
+            // Fail the request here. A member that receives such a large frame closes the connection, which
+            // would affect the other pending requests too.
             return respond(Err(ReplicaError::TooLarge { bytes: bytes as u64, limit: limit as u64 }));
         }
         self.shared.submit(now() + timeout, ask, AnswerListener::Once(respond));
@@ -213,8 +213,8 @@ struct NetworkTask {
     watches: BTreeMap<u64, u64>,
     /// The request ids of closed watches that the member has not been told to cancel yet.
     unwanted: Vec<u64>,
-    /// Whether the cluster is known to have the history that this client has seen. While the client had no
-    /// connection, the cluster may have been rolled back to an earlier state.
+    /// Whether the client has confirmed that the cluster still has the history that the client has seen. The
+    /// cluster may have been rolled back to an earlier state while the client was disconnected.
     is_known: bool,
     /// How many times in a row the member has reported that it knows of no leader.
     leaderless: u32,
@@ -222,8 +222,8 @@ struct NetworkTask {
     dial_timeout: Duration,
     /// The longest recent round-trip time to a member.
     round_trip: Duration,
-    /// The recent response time of the connected member. The slower the member is, the longer the client waits before
-    /// it asks who leads or moves to another member. A move would resend all watches and leases to a busy leader.
+    /// The recent response time of the connected member. The slower the member is, the longer the client waits
+    /// before it sends a leader query or moves away. Moving would resend all watches and leases to a busy leader.
     lag: Duration,
     /// The addresses to dial, the likeliest first.
     addresses: Vec<String>,
@@ -272,8 +272,8 @@ impl NetworkTask {
             match disconnect {
                 Disconnect::Closed => break,
                 Disconnect::Lost => {
-                    // The cluster may be restored from a backup while the client is disconnected, so the next
-                    // connection must check the revision. After `Moved`, the client was never disconnected.
+                    // The cluster may be restored from a backup while the client is disconnected, so check the
+                    // revision on the next connection. `Moved` needs no check, because the client stays connected.
                     self.is_known = false;
                     // The member may have stopped, so its address is dialled last.
                     self.addresses.retain(|other| *other != line.open.address);

@@ -1,4 +1,4 @@
-//! The sequence numbers of a session's commands, and which commands are answered.
+//! Assigns sequence numbers to a session's commands, and tracks which commands have been answered.
 
 use std::collections::VecDeque;
 
@@ -10,13 +10,13 @@ pub(super) struct Stamps {
     pub(super) session: SessionId,
     /// All commands with lower numbers are answered.
     answered_below: u64,
-    /// Whether each command from `answered_below` on is answered.
+    /// One flag per command, starting at `answered_below`: whether the command has been answered.
     answered: VecDeque<bool>,
 }
 
 impl Stamps {
     pub(super) const fn new(session: SessionId) -> Self {
-        // Numbers start at 1, so that no command has a stamp of zeros.
+        // Sequence numbers start at 1, so that no command has an all-zero stamp.
         Self { session, answered_below: 1, answered: VecDeque::new() }
     }
 

@@ -13,9 +13,9 @@ use super::{Client, ClientFailure, OnDone, now};
 const RETRY_DELAY: Duration = Duration::from_millis(20);
 
 impl Client {
-    /// Transfers leadership to the voter `to`. The call succeeds once `to` leads, whichever member led before.
-    /// One attempt lasts an election timeout at most, which may be too short for a slow disk, so the client
-    /// retries until `timeout` is over.
+    /// Transfers leadership to the voter `to`. The call succeeds once `to` is the leader, no matter which
+    /// member led before. A single attempt lasts at most one election timeout, which may be too short for a
+    /// slow disk. So the client retries until `timeout` expires.
     pub fn transfer(&self, to: NodeId, timeout: Duration, done: impl OnDone<MemberAnswer>) {
         self.transfer_unless_leading(to, now() + timeout, Box::new(done));
     }

@@ -33,13 +33,13 @@ pub struct MemberConnection {
     pub witness: Option<u64>,
 }
 
-/// Carries a client's requests to a member, and changes to another member when necessary.
+/// Carries a client's requests to a member, and switches to another member when necessary.
 pub trait Transport: Send + Sync {
-    /// Submits a request. `respond` is called exactly once, at the latest a little after `timeout`. If the
-    /// connection ends, a request that may be [repeated](MemberRequest::is_repeatable) is sent again over the
-    /// next one, and any other request fails with
+    /// Submits a request. `respond` is called exactly once, no later than shortly after `timeout`. If the
+    /// connection ends, a request that may be [repeated](MemberRequest::is_repeatable) is resent on the next
+    /// connection. Any other request fails with
     /// [`ReplicaError::Unknown`](coterie_core::replica::asks::ReplicaError::Unknown). All other errors mean
-    /// that nothing happened, however often the request was sent.
+    /// that the request had no effect, no matter how many times it was sent.
     fn submit(&self, timeout: Duration, ask: MemberRequest, respond: AnswerHandler);
 
     /// Watches keys. `hear` receives all replies to this one request until the connection ends. `number` identifies the
@@ -55,8 +55,8 @@ pub trait Transport: Send + Sync {
     /// Turns corking on or off: see [`Client::cork`](super::Client::cork).
     fn cork(&self, _is_on: bool) {}
 
-    /// Answers a query at once, on the caller's thread, if the answer certainly includes all acknowledged
-    /// writes.
+    /// Answers a query immediately, on the caller's thread, if the answer is guaranteed to reflect all
+    /// acknowledged writes.
     fn read(&self, _query: &StoreQuery) -> Option<StoreAnswer> {
         None
     }
@@ -80,8 +80,8 @@ pub trait Transport: Send + Sync {
         self.connection()
     }
 
-    /// Returns when the client must stop relying on the leases attached to `connection`, or `None` while that
-    /// connection lasts. `grace` is the members' setting. Must not call the observer.
+    /// Returns the time at which the client must stop relying on the leases attached to `connection`, or `None`
+    /// while that connection is up. `grace` is the members' configured grace period. Must not call the observer.
     fn cut_off_at(&self, connection: MemberConnection, grace: Duration) -> Option<Instant> {
         cut_off_at([(self.connection() != Some(connection)).then(|| (now(), grace))])
     }
@@ -91,12 +91,12 @@ pub trait Transport: Send + Sync {
         None
     }
 
-    /// Sets the observer, which is the client to notify when the connection changes. The default does nothing, which
-    /// suits a transport whose connection lasts for the whole life of its client.
+    /// Sets the observer: the client that is notified when the connection changes. The default implementation
+    /// does nothing, which suits a transport whose connection lasts as long as its client.
     fn listen(&self, _observer: std::sync::Weak<ClientInner>) {}
 
-    /// Polls `call` on this thread until it is ready or the time is `until`. Returns whether it is ready. The
-    /// thread may do the transport's work meanwhile.
+    /// Polls `call` on this thread until it is ready or the deadline `until` passes. Returns whether it is
+    /// ready. The thread may do the transport's work meanwhile.
     fn wait(&self, until: Instant, call: &mut WaitingCall<'_>) -> bool {
         turns::park(until, call)
     }

@@ -1,9 +1,9 @@
 //! Decides which thread runs a client's tasks: the client's own thread, or a caller that is waiting for its reply.
 //!
-//! Handing a request to another thread costs two context switches, which is more than everything else that a client
-//! does for a request. So while one thread makes calls back to back, it sends the requests and receives the replies
-//! itself, and the client's thread sleeps. The client's thread takes over again when the calls stop, become slow, or
-//! come from several threads.
+//! Handing a request to another thread takes two context switches, which cost more than all the client's
+//! other work for that request. So as long as a single thread makes calls back to back, that thread sends the
+//! requests and receives the replies itself, and the client's thread sleeps. The client's thread takes over
+//! again when the calls stop, become slow, or come from several threads.
 
 use std::sync::{Arc, Mutex, Weak};
 use std::task::{Context, Poll, Wake, Waker};
@@ -28,7 +28,7 @@ const CALLS_MIN: u32 = 8;
 #[derive(Default)]
 pub(super) struct Turns {
     state: Mutex<TurnState>,
-    /// Tells the client's thread that callers run the tasks from now on.
+    /// Tells the client's thread that calling threads will run the tasks from now on.
     lent: Notify,
 }
 
@@ -36,7 +36,7 @@ pub(super) struct Turns {
 struct TurnState {
     /// The client's thread.
     thread: Option<Thread>,
-    /// Whether callers run the tasks, while the client's thread sleeps.
+    /// Whether calling threads are running the tasks. The client's thread sleeps in the meantime.
     is_lent: bool,
     /// The number of threads that wait for a reply.
     callers: usize,
@@ -128,7 +128,7 @@ impl Turns {
         state.changed = time;
     }
 
-    /// Polls `call` on this thread until it is ready or the time is `until`. Returns whether it is ready.
+    /// Polls `call` on this thread until it is ready or the deadline `until` passes. Returns whether it is ready.
     pub(super) fn wait(&self, runtime: &Weak<Runtime>, until: Instant, call: &mut WaitingCall<'_>) -> bool {
         let runs = self.enter();
         // A thread that is already running the tasks of another client or of a member cannot run this client's tasks
@@ -149,7 +149,7 @@ impl Turns {
 /// Polls for the reply to a call. Like a future, it wakes the waiting thread when the reply may have arrived.
 pub type WaitingCall<'a> = dyn FnMut(&mut Context<'_>) -> Poll<()> + Send + 'a;
 
-/// Polls `call` until it is ready or the time is `until`, and sleeps in between. Returns whether it is ready.
+/// Polls `call` until it is ready or the deadline `until` passes, sleeping between polls. Returns whether it is ready.
 pub fn park(until: Instant, call: &mut WaitingCall<'_>) -> bool {
     struct ParkedThread(Thread);
 

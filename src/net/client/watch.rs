@@ -1,9 +1,9 @@
-//! Watches: the events of some keys, in batches and without gaps.
+//! Watches, which deliver the events for a range of keys in batches and without gaps.
 //!
-//! A watch has a position in history, which is a revision, and asks any member for the events after that position. It
-//! keeps asking whether or not a caller is waiting for events, so its position advances even while its keys do not
-//! change. The watch pauses only when it has buffered [`READY_BYTES_MAX`] of undelivered events. If the members compact
-//! the history past its position meanwhile, the watch fails.
+//! A watch's position in the history is a revision. The watch asks any member for the events after that
+//! position. It keeps asking whether or not a caller is waiting for events, so its position advances even
+//! while its keys do not change. The watch pauses only when it has buffered [`READY_BYTES_MAX`] of
+//! undelivered events. If the members compact the history past its position meanwhile, the watch fails.
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, Weak};
@@ -41,15 +41,15 @@ pub struct Watcher {
 
 #[derive(Default)]
 struct WatchState {
-    /// The revision from which the watch continues. `None` means the current revision, until a member has
-    /// reported it.
+    /// The revision from which the watch continues. `None` means that the watch starts at the current
+    /// revision, and that no member has reported that revision yet.
     next: Option<Revision>,
     asking: bool,
     /// The callback that waits until the first revision is known.
     begun: Option<CallHandler<()>>,
     /// The callback that waits for the next batch, and a reference that keeps the watch alive until then.
     waiter: Option<(CallHandler<Option<EventBatch>>, Arc<Watcher>)>,
-    /// The events or the error that came while no caller waited.
+    /// The events or the error that arrived while no caller was waiting.
     ready: Option<Result<EventBatch, ClientFailure>>,
     is_closed: bool,
 }
@@ -65,7 +65,7 @@ const GRID: Duration = Duration::from_secs(1);
 const READY_BYTES_MAX: usize = 1 << 20;
 
 impl Client {
-    /// Watches keys from revision `from` on, or from now on.
+    /// Watches keys, starting at revision `from`, or at the current revision if `from` is `None`.
     pub fn watch(&self, keys: KeyRange, from: Option<Revision>, previous: bool) -> Arc<Watcher> {
         self.begin_watch(WatchQuery { keys, from: 0, previous, wait: false, places: false }, from)
     }
@@ -102,8 +102,8 @@ impl Watcher {
             done(Ok(None));
         } else if let Some(ready) = progress.ready.take() {
             drop(progress);
-            // The watch may have stopped requesting events because its buffer was full. After an error, it resumes only
-            // when a caller waits again.
+            // Resume requesting events, in case a full buffer had paused the watch. After an error, the watch
+            // resumes only when a caller waits again.
             if ready.is_ok() {
                 self.ask_if_idle();
             }
@@ -130,7 +130,7 @@ impl Watcher {
         }
     }
 
-    /// Stops waiting for the next batch, which is kept for the next caller. Returns whether a caller was waiting.
+    /// Cancels the pending wait. The next batch is kept for the next caller. Returns whether a caller was waiting.
     pub fn cancel(&self) -> bool {
         let waiter = locked(&self.progress).waiter.take();
         waiter.is_some()
@@ -148,7 +148,7 @@ impl Watcher {
         progress.ready = Some(Ok(batch));
     }
 
-    /// Returns the revision from which a new watch would miss nothing, if it is known.
+    /// Returns the revision at which a new watch must start in order to miss no events, if that revision is known.
     pub fn next_revision(&self) -> Option<Revision> {
         let progress = locked(&self.progress);
         match &progress.ready {
@@ -194,24 +194,24 @@ impl Watcher {
         let from = locked(&self.progress).next;
         // Members of Coterie's first release always report the queues of locks and elections.
         let places = self.query.places || self.inner.is_of_first_release();
-        // The callback holds the watch weakly, so that a watch which was dropped ends with the current
-        // request.
+        // The callback holds only a weak reference to the watch. If the watch is dropped, it ends with the
+        // current request.
         let this: Weak<Self> = Arc::downgrade(self);
-        // Any member can serve the events from a given revision on, because every member eventually applies them. But a
-        // watch that starts now needs the current revision, which only a quorum or a leader with a lease can confirm.
+        // Given a start revision, any member can serve the watch, because every member eventually applies all events.
+        // Without one, the watch needs the current revision, which only a quorum or a leader with a lease can confirm.
         let consistency = if from.is_some() { Consistency::Stale } else { Consistency::Lease };
         let mut watch = WatchQuery { places, ..self.query.clone() };
         (watch.from, watch.wait) = (from.unwrap_or(0), wait && from.is_some());
         if subscribe && from.is_some() && self.subscribe(&watch) {
             return;
         }
-        // Round the deadlines so that thousands of waiting watches expire together, because a scan for expired requests
-        // costs the same however many it finds.
+        // Round the deadlines, so that thousands of waiting watches expire together. A scan for expired
+        // requests costs the same no matter how many it finds.
         let deadline =
             Instant::from_nanos((now() + POLL).as_nanos().next_multiple_of(GRID.as_nanos() as u64));
         self.inner.query(&StoreQuery::Watch(watch), consistency, deadline, move |answer| {
             let Some(this) = this.upgrade() else { return };
-            // With `places` set, even the first release supports the request, so a refusal is a real error.
+            // Even Coterie's first release supports requests with `places` set, so a refusal of one is a real error.
             if is_unknown(&answer) && !places {
                 this.inner.assume_first_release();
                 this.ask(wait);
@@ -266,7 +266,7 @@ impl Watcher {
     /// waits for events (`true`) or only fetches the current revision (`false`).
     fn answered(self: &Arc<Self>, waited: bool, answer: CallResult) -> Option<bool> {
         let mut progress = locked(&self.progress);
-        // A timeout does not end the wait for the first revision, because the watch asks again.
+        // After a timeout, `begun` keeps waiting for the first revision, because the watch retries the request.
         if let Some(begun) = progress.begun.take_if(|_| !matches!(answer, Err(ClientFailure::Unavailable(_))))
         {
             if let Ok(StoreAnswer { reply: CommandOutcome::Events { next, .. }, .. }) = &answer {
@@ -319,7 +319,7 @@ impl Drop for Watcher {
     }
 }
 
-/// Whether the member does not know the request, because it runs the first release.
+/// Whether the answer says that the request is unknown, which means that the member runs Coterie's first release.
 const fn is_unknown(answer: &CallResult) -> bool {
     matches!(answer, Err(ClientFailure::Refused(StoreRefusal::Malformed) | ClientFailure::Rejected(_)))
 }

@@ -1,8 +1,8 @@
 //! The file to which a member appends the lines of the audit trail.
 //!
-//! A restarted member replays entries whose lines are already in the file, and a member that loads a snapshot
-//! skips some lines. Line numbers reveal both cases. The file is synced before each snapshot is synced, so
-//! lines that are lost in a crash can be written again from the write-ahead log.
+//! A restarted member replays log entries whose lines are already in the file. A member that loads a snapshot
+//! skips some lines. The line numbers reveal both cases. The member syncs this file before it syncs each
+//! snapshot, so it can rebuild any lines that are lost in a crash from the write-ahead log.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, BufRead as _, BufReader, Seek as _, SeekFrom, Write as _};
@@ -24,8 +24,8 @@ pub(super) struct AuditFile {
     directory: PathBuf,
     /// A file in `directory` that stores the number of the last line written.
     written: File,
-    /// If this file was empty when it was opened, the number of the last line written to earlier, rotated files.
-    /// Otherwise 0.
+    /// The number of the last line in earlier, rotated files. It is set only if this file was empty when it
+    /// was opened, and is 0 otherwise.
     begins_after: u64,
 }
 
@@ -35,8 +35,8 @@ type LineWithEnd = (Vec<u8>, u64);
 impl AuditFile {
     /// Opens or creates the file, and removes an incomplete line from its end.
     pub(super) fn open(path: &Path, directory: &Path) -> io::Result<Self> {
-        // Make the path absolute, because it is reopened after a rotation, when the program may have a different
-        // working directory.
+        // Make the path absolute. The file is reopened after a rotation, and the working directory may have
+        // changed by then.
         let path = std::path::absolute(path)?;
         let file = OpenOptions::new().read(true).append(true).create(true).mode(0o600).open(&path)?;
         if !file.metadata()?.is_file() {
@@ -58,7 +58,7 @@ impl AuditFile {
         opened.reader(end)?.read_until(b'\n', &mut rest)?;
         // After a loss of power, the end of a file may be zeros.
         let is_torn = rest.iter().zip(br#"{"line":"#).all(|(byte, wanted)| byte == wanted || *byte == 0);
-        // Truncate only bytes that look like the start of an audit line, so that a wrong path destroys nothing.
+        // Truncate only bytes that look like the start of an audit line, in case the path names an unrelated file.
         let head = if end == 0 { Some(opened.head) } else { AuditHead::after(&line) };
         let foreign = || io::Error::other("it does not end with a line of an audit trail: move it away");
         opened.head = head.filter(|_| is_torn).ok_or_else(foreign)?;
@@ -116,7 +116,7 @@ impl AuditFile {
         Ok(())
     }
 
-    /// Returns false if the file has a different line at the line number of `head`.
+    /// Returns `false` if the file has a line with the same number as `head`, but that line does not match `head`.
     fn agrees_with(&self, head: AuditHead) -> io::Result<bool> {
         if head.line == self.head.line {
             return Ok(head == self.head);
@@ -143,7 +143,7 @@ impl AuditFile {
 
     /// Returns the first complete line that begins at `offset` or later.
     fn line_from(&self, offset: u64) -> io::Result<Option<LineWithEnd>> {
-        // Reading from one byte earlier finds a line that begins exactly at `offset`, too.
+        // Start one byte earlier, so that a line that begins exactly at `offset` is not skipped.
         let mut reader = self.reader(offset.saturating_sub(1))?;
         if offset > 0 {
             reader.skip_until(b'\n')?;

@@ -1,4 +1,4 @@
-//! Backup files: written while the cluster is running, or from the directory of a stopped member, and
+//! Backup files. A backup is taken from a running cluster or from the directory of a stopped member. It is
 //! restored into the directories of new members.
 
 use std::collections::BTreeMap;
@@ -62,8 +62,8 @@ impl BackupWriter {
         let mut part = path.to_owned();
         part.as_mut_os_string().push(".part");
         let file = create_private(&part)?;
-        // Fetch the roles as a separate page, because a query for all keys omits them. Only a user who may read
-        // everything can read the roles, so a restricted user cannot make an incomplete backup by accident.
+        // Fetch the roles as a separate page, because a query for all keys omits them. Reading the roles requires
+        // permission to read everything, so a restricted user cannot make an incomplete backup by accident.
         let next = KeyRange::One(Bytes::from_static(ROLES_KEY));
         Ok(Self { path: path.to_owned(), part, file, backup: None, length: 0, next })
     }
@@ -128,13 +128,13 @@ const PAGE: u64 = 10_000;
 pub struct StoppedMember {
     /// The member's name.
     pub name: String,
-    /// The last entry of the member's log. Of several directories, the one with the greatest position has the
-    /// most recent data.
+    /// The last entry of the member's log. When several directories are compared, the one with the greatest
+    /// position has the most recent data.
     pub last: Position,
-    /// Whether the directory is known to have all acknowledged writes, which is the case if no other member votes.
-    /// Other voters may have acknowledged writes that this member never received.
+    /// Whether the directory is known to have all acknowledged writes. This is true if the member is the only
+    /// voter. Otherwise, other voters may have acknowledged writes that this member never received.
     pub is_complete: bool,
-    /// Whether the directory records the quota that is in force for its log. Earlier releases stored the
+    /// Whether the directory records the quota that applies to its log entries. Earlier releases stored the
     /// quota only in snapshots.
     pub knows_quota: bool,
     store: Store,
@@ -216,9 +216,9 @@ pub struct RestoreTarget {
     pub quota: u64,
 }
 
-/// Returns the fingerprint of the backup that a member was restored from. Returns `None` if the member began with an
-/// empty directory or was restored by an earlier release; such members have odd ids. An even id has the fingerprint in
-/// its upper half, so members can compare their backups through the ids in their handshakes.
+/// Returns the fingerprint of the backup that a member was restored from. Returns `None` if the member began
+/// with an empty directory or was restored by an earlier release; such members have odd ids. The upper half
+/// of an even id is the fingerprint, so members can compare backups by looking at the ids in the handshake.
 pub(super) const fn backup_of(id: NodeId) -> Option<u64> {
     if id.0 & 1 == 0 { Some(id.0 >> 32) } else { None }
 }
@@ -227,13 +227,13 @@ pub(super) const fn backup_of(id: NodeId) -> Option<u64> {
 /// The lower half is random. Each directory has its own votes and log, so even two restores with the same
 /// arguments need different ids.
 fn restored_id(backup: &[u8], member: &RestoreTarget) -> Result<NodeId, MemberFailure> {
-    // The fingerprint covers the settings: members with different quotas would refuse different writes, and
-    // members with different peers could form two clusters.
+    // The fingerprint includes the quota and the peers. Members with different quotas would disagree about
+    // which writes to refuse, and members with different peers could form two clusters.
     let settings =
         member.peers.keys().fold(member.quota, |seed, name| xxh3_64_with_seed(name.as_bytes(), seed));
     let fingerprint = xxh3_64_with_seed(backup, settings) >> 32;
     let random = random_bytes().map_err(MemberFailure::internal)?;
-    // The lower half is at least 2, because clients use the id 0 in their hello.
+    // The lower half is at least 2, because the id 0 identifies a client in the handshake.
     Ok(NodeId(fingerprint << 32 | u64::from(u32::from_le_bytes(random).max(2) & !1)))
 }
 
@@ -258,8 +258,8 @@ pub fn restore(file: &Path, member: &RestoreTarget) -> Result<u64, StartError> {
     // snapshot will list all members. A member that is added later receives both the snapshot and that entry.
     let alone = (1, Arc::new(Membership::new([(id, WEIGHT)], [])));
     let membership = if peers.len() > 1 { (0, Arc::default()) } else { alone.clone() };
-    // Session ids are log indexes, and the ids of old clients must not be issued again. So the new log begins at an
-    // index equal to the restored revision, which is far beyond the old log's indexes.
+    // Session ids are log indexes, and the session ids of old clients must not be reused. So the new log
+    // starts at an index equal to the restored revision, which is far greater than any index in the old log.
     let last = Position { term: 1, index: revision };
     let bytes = Machine::open(id, store, SessionLimits::default(), SnapshotStore::new()).to_snapshot();
     let snapshot =

@@ -31,7 +31,7 @@ use crate::system::locked;
 #[derive(Default)]
 pub(super) struct ServedConnection {
     pub(super) caller: Caller,
-    /// The client's certificate, if it belongs to another member and is the only reason why the client is trusted.
+    /// The client's certificate. Set only if the client is trusted solely because this is another member's certificate.
     pub(super) peer_certificate: Option<PresentedCertificate>,
     out: OutgoingBytes,
     /// The version that was agreed on with the client.
@@ -55,7 +55,7 @@ pub(super) struct ServedConnection {
     /// watch is waiting for.
     pub(super) watches: Mutex<BTreeMap<u64, RequestId>>,
     is_closed: AtomicBool,
-    /// The time that the client needs to reconnect, in nanoseconds. 0 means that it needs no longer than usual.
+    /// The time that the client needs to reconnect, in nanoseconds. 0 means that the default grace period is enough.
     grace: AtomicU64,
 }
 
@@ -68,7 +68,7 @@ struct AnswerBatch {
 
 /// The maximum number of waiting requests on a connection. At this limit, the member stops reading from the client.
 const ASKS_MAX: usize = 16_384;
-/// The greatest number of bytes of queued replies. Beyond it, the member stops reading from the client.
+/// The maximum size of the queued replies, in bytes. At this limit, the member stops reading from the client.
 const REPLY_BYTES_MAX: usize = 16 << 20;
 /// How often a connection under back-pressure polls the size of its queue. The writer does not signal when it
 /// has sent bytes, because that would slow down every write.
@@ -191,7 +191,7 @@ impl ServedConnection {
         let is_outdated = |lease, attachment| replica.is_outdated(lease, attachment);
         let mut holds = locked(&self.holds);
         if !holds.contains_key(&other) {
-            // The client has a new witness, so drop the witnesses whose lease attachments are all outdated.
+            // The client has a new witness. Forget each earlier witness whose lease attachments are all outdated.
             holds.retain(|_, held| held.iter().any(|(lease, attachment)| !is_outdated(lease, attachment)));
         }
         holds.entry(other).or_default().insert(lease, attachment, is_outdated);
@@ -236,7 +236,7 @@ fn fitting(replies: &[AnswerEnvelope]) -> usize {
     fits.count().max(1)
 }
 
-/// Serving the connection.
+/// Methods that serve the connection.
 impl ServedConnection {
     /// Serves the client until its connection ends, or until `dismissal` completes.
     pub(super) async fn serve(
@@ -276,8 +276,8 @@ impl ServedConnection {
                 continue;
             }
             frames.fill(SILENCE_MAX, &shared.counters).await?;
-            // Send a ping, because a client that is uploading a large request hears nothing else in the meantime, and
-            // would consider this member dead.
+            // Send a ping. Otherwise a client that is uploading a large request would receive nothing during
+            // the upload, and would consider this member dead.
             if frames.makes_progress() {
                 self.out.push(Priority::Urgent, |out| ping(self.version, None, out));
             }
@@ -310,14 +310,14 @@ impl ServedConnection {
 #[derive(Default)]
 pub(super) struct LeaseCount {
     leases: ConnectionLeases,
-    /// The number of the client's commands for new leases that are not answered yet.
+    /// The number of pending commands in which the client asks for a new lease.
     pub(super) requested: usize,
     /// The earliest time at which the leases may be recounted to drop those that have ended.
     recount_at: Instant,
 }
 
-/// After a recount, the next one waits this many times as long as the recount took. This bounds the time
-/// spent on a client that stays at its limit.
+/// The delay until the next recount is the duration of the last recount multiplied by this factor. This
+/// bounds the time spent on a client that stays at its limit.
 const RECOUNT_SHARE: u32 = 20;
 
 impl LeaseCount {

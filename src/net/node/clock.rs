@@ -1,4 +1,4 @@
-//! The clock and the alarm of members.
+//! A member's clock, and the alarm that wakes its thread.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -19,13 +19,13 @@ impl ThreadAlarm {
         Self(Box::pin(sleep_until(Moment::now())))
     }
 
-    /// Waits until there is an input or the time is `next`. May return early.
+    /// Waits until an input arrives or the deadline `next` passes. May return early.
     pub(super) async fn wait(&mut self, next: Instant, inbox: &Inbox) {
         // `next` may be `Instant::NEVER`, so limit the wait to about 12 days. Returning early is allowed.
         let at = Moment::now() + next.since(now()).min(Duration::from_secs(1 << 20));
         let Self(sleep) = self;
-        // Keep a timer that fires slightly early, because an early wake-up costs less than resetting the timer every
-        // time.
+        // Do not reset the timer if it would fire only slightly early. An early wake-up costs less than
+        // resetting the timer every time.
         if sleep.is_elapsed() || at < sleep.deadline() || at > sleep.deadline() + Duration::from_millis(20) {
             sleep.as_mut().reset(at);
         }

@@ -20,14 +20,14 @@ use crate::rpc::{Pem, Secret, SecretTls, Tls};
 pub struct Config {
     /// The member's name, unique in its cluster. At most 64 bytes, no control characters.
     pub name: String,
-    /// The address at which the member listens for peers and clients: `host:port`. Port 0: any free port at
-    /// the first start, and the same port at each later start. Default `127.0.0.1:7433`.
+    /// The address at which the member listens for peers and clients: `host:port`. With port 0, the member
+    /// picks a free port on its first start and reuses it on later starts. Default `127.0.0.1:7433`.
     pub listen: String,
     /// The address at which other members reach this one, if it differs from `listen`.
     pub advertise: Option<String>,
     /// The names and addresses of all initial members, including this one. They are used only until the
-    /// cluster is formed; later the log determines the members. Empty: the member forms a cluster alone. A
-    /// member that is to be added to an existing cluster lists the members of that cluster.
+    /// cluster is formed. After that, the log determines the members. If empty, the member forms a cluster
+    /// alone. To add this member to an existing cluster, list the members of that cluster.
     pub peers: BTreeMap<String, String>,
     /// Whether the member only joins an existing cluster and never forms one. If it has no log, it waits to be added to
     /// a cluster, and talks to no peer until [`Member::admit_peers`](super::Member::admit_peers) is called.
@@ -38,22 +38,22 @@ pub struct Config {
     pub audit: Option<PathBuf>,
     /// The name of the cluster. Default `coterie`.
     pub cluster: String,
-    /// The secret that members and clients must prove that they know.
+    /// The shared secret. Members and clients must prove that they know it.
     pub secret: SecretSource,
-    /// An additional secret that authenticates members and clients by itself, over TLS. It lets a cluster
-    /// that uses certificates, or no protection at all, migrate to a secret without downtime.
+    /// An additional secret that is enough on its own to authenticate members and clients over TLS. It lets a
+    /// cluster that uses certificates, or no protection at all, migrate to a secret without downtime.
     pub next_secret: Option<SecretSource>,
-    /// The certificates for TLS. Without them, a member that does not listen on loopback requires TLS derived
-    /// from its secret, unless `insecure` is set.
+    /// The certificates for TLS. Without them, a member on a non-loopback address requires TLS that is
+    /// authenticated by its secret, unless `insecure` is set.
     pub tls: Option<Certificates>,
-    /// Whether the member may listen without TLS at an address that is not loopback. Everyone who can reach
-    /// the port (and knows the secret, if there is one) has access then.
+    /// Whether the member may listen on a non-loopback address without TLS. If it does, anyone who can reach
+    /// the port (and knows the secret, if there is one) has access.
     pub insecure: bool,
     /// Whether the member joins a newly formed cluster as a learner, which does not vote.
     pub observer: bool,
     /// How long a follower waits for its leader before it starts an election. Default 300 ms.
     pub election_timeout: Duration,
-    /// The interval of the leader's heartbeats. `None`: 50 ms or, with leases, a third of a lease.
+    /// The leader's heartbeat interval. `None` means a third of `read_lease` if that is set, and 50 ms otherwise.
     pub heartbeat_interval: Option<Duration>,
     /// The length of the leader's lease, which lets the leader's process read without asking other members.
     /// The clocks of the members must not differ in speed by more than 10 %. All members must use the same
@@ -72,7 +72,7 @@ pub struct Config {
     pub segment_bytes: u64,
     /// The number of log entries after which a snapshot is made. Default 100,000.
     pub snapshot_entries: u64,
-    /// The number of bytes of log after which a snapshot is made, if that comes first. Default 32 MiB.
+    /// The log size, in bytes, that triggers a snapshot even if `snapshot_entries` is not reached. Default 32 MiB.
     pub snapshot_bytes: usize,
     /// The greatest size of the log in memory, in bytes. Beyond it, commands are refused. Default 128 MiB.
     pub log_bytes_max: usize,
@@ -91,9 +91,9 @@ pub struct Config {
 /// The source of the secret that the members and clients of a cluster share.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum SecretSource {
-    /// On loopback, a file that the user's members and clients on this machine share (see
-    /// [`secrets`](super::secrets)). On other addresses, no secret: certificates authenticate both ends,
-    /// unless `insecure` is set.
+    /// On loopback, the secret comes from a file that the user's members and clients on this machine share
+    /// (see [`secrets`](super::secrets)). On other addresses there is no secret, and certificates
+    /// authenticate both ends unless `insecure` is set.
     #[default]
     Automatic,
     /// The secret itself, at least 16 bytes.
@@ -141,7 +141,7 @@ impl ConfigError {
 
 /// A member's credentials.
 pub(super) struct Credentials {
-    /// The secret that must be proved on plaintext connections, and on connections with certificates.
+    /// The secret that the other end must prove it knows, both on plaintext connections and on those with certificates.
     pub(super) secret: Option<Secret>,
     pub(super) tls: Option<Tls>,
     pub(super) secret_tls: Option<SecretTls>,
@@ -247,11 +247,11 @@ impl Config {
         Ok(Credentials { secret, tls, secret_tls })
     }
 
-    /// Like [`SecretSource::load`], for the member's own secret in the given setting.
+    /// Like [`SecretSource::load`], but for the member's own secret. Errors refer to `setting`.
     fn load_secret(&self, setting: &'static str, source: &SecretSource, loopback: bool) -> LoadedSecret {
         let secret =
             source.load(&self.cluster, loopback).map_err(|error| ConfigError { setting, ..error })?;
-        // Users' named secrets are derived from the members' secret, which therefore cannot be a named one itself.
+        // The members' secret cannot be a user's named secret, because named secrets are derived from it.
         let Some(user) = secret.as_ref().and_then(Secret::user) else { return Ok(secret) };
         complain(setting, format!("is the named secret of {user:?}; members need the cluster's own"))
     }
@@ -283,12 +283,12 @@ impl Config {
         check_address("listen", &self.listen)?;
         let unresolved = |error| ConfigError::new("listen", format!("{}: {error}", self.listen));
         let mut addresses = self.listen.to_socket_addrs().map_err(unresolved)?;
-        // A name may have several addresses, and the listener may get any of them.
+        // A host name may resolve to several addresses, and the listener may bind to any of them.
         Ok(addresses.len() > 0 && addresses.all(|address| address.ip().is_loopback()))
     }
 }
 
-/// Returns the id of a cluster in write-ahead logs, which is a hash of the cluster's name.
+/// Returns the id that identifies a cluster in write-ahead logs. It is a hash of the cluster's name.
 pub(super) fn cluster_id(name: &str) -> u64 {
     xxhash_rust::xxh3::xxh3_64(name.as_bytes())
 }

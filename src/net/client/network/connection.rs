@@ -19,8 +19,8 @@ use super::{NetworkTask, SLACK, sleep_until};
 use crate::rpc::{self, Counters, FrameReader, Hello, OutgoingBytes, Priority, Sending};
 use crate::system::{locked, now};
 
-/// How often the client sends a leader query (a request for the member list) while requests wait. This also
-/// checks that the member still answers.
+/// How often the client sends a leader query (a request for the member list) while other requests are
+/// pending. The query also checks that the member is still responsive.
 const LOOK_EVERY: Duration = Duration::from_millis(150);
 /// A member that has not answered the leader query for this long counts as unresponsive, and the client dials
 /// the others.
@@ -30,15 +30,16 @@ const LAG_MAX: Duration = Duration::from_secs(2);
 /// Replaces [`SILENT`] as the minimum tolerated silence while a large request is in flight. A few lost packets can
 /// stall a busy connection for a second or two, and moving to another member would restart the upload.
 const SILENT_UPLOADING: Duration = Duration::from_secs(3);
-/// The longest interval between leader queries. The interval grows while requests wait, because thousands of
-/// clients may wait for one lock.
+/// The longest interval between leader queries. The interval grows the longer requests are pending, because
+/// thousands of clients may be waiting for one lock.
 const LOOK_MAX: Duration = Duration::from_secs(5);
 /// The pause before the client leaves a member that is stopping, or repeats a request that the member could
 /// not answer yet.
 const STOPPING: Duration = Duration::from_millis(10);
 /// An upper bound on the round trips that a client needs to reconnect and attach its leases.
 const RECONNECT_ROUNDS: u32 = 16;
-/// How long members keep a disconnected client's leases by default. The client asks only for a longer grace period.
+/// How long members keep a disconnected client's leases by default. The client asks for a grace period only
+/// if it needs a longer one.
 const GRACE_DEFAULT: Duration = Duration::from_millis(30);
 /// The maximum number of bytes that wait to be written to a connection.
 const OUT_BYTES_MAX: usize = 256 << 20;
@@ -90,14 +91,14 @@ impl NetworkTask {
         // Set while a leader query is unanswered. Holds the time when the query was sent, or when bytes last arrived if
         // that is later.
         let mut asked: Option<Instant> = None;
-        // When the last leader query was sent, and the grace that the client has asked for.
+        // When the last leader query was sent, and the grace period that the client has requested.
         let (mut sent, mut requested_grace) = (Instant::ZERO, Duration::ZERO);
         // An attempt to connect to the member to which the client wants to move.
         let mut moving: Option<DialFuture> = None;
         // Whether `moving` was started because the member is silent, rather than to follow the leader.
         let mut is_suspect = false;
-        // Set for a new connection and whenever a caller wakes the task, and cleared when a leader query is due. If it
-        // is clear and no request waits, the client is idle and sends no leader queries.
+        // Set on a new connection and whenever a caller wakes the task. Cleared when a leader query is due.
+        // If it is false and no request is pending, the client is idle and sends no leader queries.
         let mut fresh = true;
         // Whether the member has answered that it is stopping.
         let mut stopping = false;
@@ -149,7 +150,7 @@ impl NetworkTask {
                     // Restart the silence timer. The answer to the leader query may be queued behind a large reply, or
                     // the member may still be receiving a large request.
                     asked = asked.map(|_| now());
-                    // The member is alive, so stop searching for another member. A move to the leader continues.
+                    // The member is alive, so stop searching for a replacement. Do not cancel a move to the leader.
                     if std::mem::take(&mut is_suspect) {
                         moving = None;
                     }
@@ -201,8 +202,8 @@ impl NetworkTask {
                 }
             }
             corked_until = shared.corked_until();
-            // Hold back new requests until the cluster is known not to have been rolled back. After a
-            // rollback, their sessions and leases might belong to other clients.
+            // Hold back new requests until a rollback of the cluster is ruled out. After a rollback, the
+            // sessions and leases that the requests refer to might belong to other clients.
             let first = self.next;
             if corked_until.is_none() && !self.take_asks() {
                 if self.is_known {
@@ -238,8 +239,8 @@ impl NetworkTask {
         true
     }
 
-    /// Returns the interval between two leader queries. The interval is longer when all requests
-    /// have waited a long time, as requests that queue for a lock do.
+    /// Returns the interval between two leader queries. The interval is longer when all requests have been
+    /// pending for a long time, for example because they are queued for a lock.
     fn look_every(&self, soon: bool, time: Instant) -> Duration {
         let latest = self.waiting.last_key_value().map(|(_, pending)| time - pending.asked);
         let waited = latest.filter(|_| !soon && self.leaderless == 0).unwrap_or_default();
@@ -297,7 +298,7 @@ impl NetworkTask {
     /// Asks the member for a grace period that lets the client reconnect before its leases end. Reconnecting takes
     /// several round trips, and these are slow if the member is far away or a machine is busy.
     fn ask_for_grace(&mut self, out: &ConnectionWriter, round_trip: Duration, requested: &mut Duration) {
-        // The estimate rises at once and falls slowly, because a grace that is too short loses locks.
+        // Raise the estimate fast and lower it slowly, because too short a grace period can make the client lose locks.
         self.round_trip = round_trip.max(self.round_trip * 7 / 8);
         let needed = self.round_trip * RECONNECT_ROUNDS;
         let needed = if needed > GRACE_DEFAULT { needed } else { Duration::ZERO };
@@ -308,11 +309,11 @@ impl NetworkTask {
         }
     }
 
-    /// Returns how long a silence the client tolerates before it looks for another member. `heard` is when it last
-    /// heard from the current member.
+    /// Returns how long the current member may stay silent before the client looks for another one. `heard`
+    /// is when the client last heard from the current member.
     fn silence_max(&self, heard: Instant) -> Duration {
-        // A move restarts a large upload, so the client waits as long as the upload has taken so far. Whether or not
-        // the member recovers, this rule costs at most twice as much time as the best choice would have.
+        // Moving would restart a large upload, so the client waits for as long as the upload has already
+        // taken. Whether or not the member recovers, this takes at most twice as long as the optimal choice.
         self.uploading_since().map_or(SILENT.max(self.lag), |since| (heard - since).max(SILENT_UPLOADING))
     }
 }
@@ -328,7 +329,7 @@ impl ConnectionWriter {
         Self { out: OutgoingBytes::new(OUT_BYTES_MAX), version }
     }
 
-    /// Sends the frames that are written, until the connection ends.
+    /// Sends the queued frames until the connection ends.
     pub(super) async fn run(&self, sending: &mut Sending, parts: Option<u16>, counters: &Counters) {
         let _ = self.out.run(sending, parts, counters).await;
     }
@@ -355,7 +356,7 @@ impl ConnectionWriter {
         let range = RangeQuery { count_only: true, ..RangeQuery::one(Bytes::from_static(b"\0")) };
         let query = StoreQuery::Range(range).to_bytes();
         let ask = MemberRequest::Query { query, consistency: Consistency::Lease };
-        // Use a long timeout. Lease renewals wait for this answer, so even a busy leader must have time to give it.
+        // Lease renewals are blocked until this answer arrives, so use a timeout that is long enough for a busy leader.
         self.ask(REVISION_REQUEST_ID, LOOK_MAX, ask);
     }
 

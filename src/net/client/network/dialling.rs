@@ -25,8 +25,8 @@ const STAGGER: Duration = Duration::from_millis(4);
 /// The initial and the maximum back-off after all endpoints have failed.
 const PAUSE_MIN: Duration = Duration::from_millis(2);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
-/// A warning is logged once a request has waited this long without reaching any member. Requests that fail
-/// sooner give the same information in their error.
+/// A warning is logged once a request has waited this long without reaching any member. If a request fails
+/// sooner, its error contains the same information.
 const LOGGED_AFTER: Duration = Duration::from_secs(3);
 
 /// An established connection to a member.
@@ -90,7 +90,7 @@ impl NetworkTask {
                     self.addresses.push(address.clone());
                 }
             }
-            // The jitter keeps the clients of a failed member from all dialling at the same moment.
+            // Add jitter, so that the clients of a failed member do not all dial at the same moment.
             let wait = pause / 2 + Duration::from_nanos(self.random.below(pause.as_nanos() as u64));
             pause = (pause * 2).min(PAUSE_MAX);
             self.await_offline(tokio::time::sleep(wait)).await?;
@@ -152,7 +152,7 @@ impl NetworkTask {
             while let Some(dialled) = dialling.join_next().await {
                 match dialled {
                     Ok(Ok(line)) if is_wanted(&line.agreement) => return Ok(line),
-                    // Report `TooSlow` before other errors, so that the caller allows more time for the next attempt.
+                    // Prefer `TooSlow` to other errors, so that the caller allows more time for the next attempt.
                     Ok(Err((_, error))) if !matches!(failure, Some(HandshakeError::TooSlow)) => {
                         failure = Some(error);
                     }

@@ -32,7 +32,7 @@ pub(super) enum AnswerListener {
 const WAITING_MAX: usize = 1 << 17;
 /// A frame of requests is sent as soon as it holds this many bytes, so it may exceed this size by one request.
 const FRAME_BYTES: usize = 1 << 20;
-/// Requests of at least this many bytes are large. The client does not interrupt one just to follow the leader.
+/// The minimum size of a large request, in bytes. The client does not interrupt such an upload to follow the leader.
 const LARGE: usize = 64 << 10;
 /// The id for requests whose replies no caller waits for.
 pub(super) const UNAWAITED: u64 = u64::MAX - 1;
@@ -52,13 +52,13 @@ impl WaitingRequest {
 
     /// When the client gives up on the request.
     fn due(&self) -> Instant {
-        // A request that was sent waits a little longer, because the member's reply at the deadline may confirm that
-        // the request had no effect. The client cannot know that by itself.
+        // If the request was sent, wait a little past the deadline. The member's timeout reply may confirm
+        // that the request had no effect, which the client cannot know by itself.
         if self.sent > 0 { self.deadline + SLACK } else { self.deadline }
     }
 
-    /// Calls the callback with the last reply. `unanswered` is the number of times that the request was sent and got
-    /// no reply. Such an attempt may have taken effect, so an error is then reported as `Unknown`.
+    /// Passes the final reply to the callback. `unanswered` counts the attempts that were sent but got no
+    /// reply. Such an attempt may have taken effect, so if there was one, errors are reported as `Unknown`.
     fn finish(self, unanswered: u32, reply: MemberResult) {
         let uncertain = unanswered > 0 && !self.ask.only_reads();
         let reply = if uncertain { reply.map_err(|_| ReplicaError::Unknown) } else { reply };
@@ -75,7 +75,7 @@ impl NetworkTask {
         self.send(out, self.waiting.keys().copied().collect::<Vec<_>>());
     }
 
-    /// Returns when the oldest large request in flight was submitted, if there is one.
+    /// Returns the submission time of the oldest large request in flight, if there is one.
     pub(super) fn uploading_since(&self) -> Option<Instant> {
         let large = |pending: &&WaitingRequest| pending.sent > 0 && weight(&pending.ask) >= LARGE;
         self.waiting.values().find(large).map(|pending| pending.asked)
@@ -128,7 +128,7 @@ impl NetworkTask {
         let (mut ask_bytes, mut command_bytes) = (0, 0);
         for id in ids {
             let Some(pending) = self.waiting.get_mut(&id) else { continue };
-            // A member closes the connection on a request that it does not know, so fail such a request
+            // A member closes the connection if it does not recognize a request, so fail such requests
             // locally. A watcher that gets this error stops subscribing and polls for each batch instead.
             let is_report = matches!(pending.ask, MemberRequest::Report(_));
             if (pending.is_watch() && out.version < WATCHES) || (is_report && out.version < REPORTS) {
@@ -170,7 +170,7 @@ impl NetworkTask {
     /// Passes a reply to the request's listener. Returns `false` if the member is stopping and the request
     /// stays in `waiting`, to be sent to another member.
     pub(super) fn answer(&mut self, id: u64, reply: MemberResult) -> bool {
-        // A watch stays in `waiting` for further replies, until an error or its listener ends it.
+        // A watch stays in `waiting` to receive further replies, until it fails or its listener ends it.
         if let Some(WaitingRequest { hears: AnswerListener::Each(_, hear), .. }) = self.waiting.get_mut(&id)
             && reply.is_ok()
         {
@@ -190,7 +190,7 @@ impl NetworkTask {
         true
     }
 
-    /// Fails a request that got no reply: with `error` if it certainly had no effect, and otherwise with `Unknown`.
+    /// Fails a request that got no reply. Reports `error` if the request certainly had no effect, or else `Unknown`.
     fn give_up(&mut self, id: u64, error: ReplicaError) {
         if let Some(pending @ WaitingRequest { sent, .. }) = self.remove(id) {
             pending.finish(sent, Err(error));
@@ -231,7 +231,7 @@ impl NetworkTask {
         }
     }
 
-    /// Returns when the next request expires, or `until` if that is earlier.
+    /// Returns the time at which the next request expires, or `until` if that is earlier.
     pub(super) fn next_deadline(&self, until: Instant) -> Instant {
         let first = self.deadlines.first().and_then(|(_, id)| self.waiting.get(id));
         first.map_or(until, |pending| pending.due().min(until))

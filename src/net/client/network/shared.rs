@@ -16,7 +16,7 @@ use crate::client::transport::MemberConnection;
 use crate::rpc::Counters;
 use crate::system::{locked, now};
 
-/// How long corking may delay a request. The limit applies if the caller is too busy or blocked to turn corking off.
+/// The longest that corking may delay a request, in case the caller is busy or blocked and cannot turn corking off.
 const CORK_MAX: Duration = Duration::from_millis(1);
 
 #[derive(Default)]
@@ -62,13 +62,13 @@ impl SharedConnection {
         inbox.asks.push(pending);
         let first = inbox.asks.len() == 1;
         drop(inbox);
-        // The thread takes the whole inbox, so only the first request need wake it.
+        // The thread takes the whole inbox, so it needs a wake-up only for the first request.
         if first {
             self.wakeup.notify_one();
         }
     }
 
-    /// Returns when corking releases the requests in the inbox, or `None` if no request is held back.
+    /// Returns the time until which corking holds back the requests in the inbox, or `None` if none is held back.
     pub(super) fn corked_until(&self) -> Option<Instant> {
         let inbox = locked(&self.inbox);
         let oldest = inbox.asks.first().filter(|_| inbox.is_corked && !inbox.closed)?;

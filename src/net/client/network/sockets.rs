@@ -1,4 +1,4 @@
-//! Tracks the client's sockets for its leases: which sockets they are attached to, and when each has closed.
+//! Tracks which sockets the client's leases are attached to, and when each socket was closed.
 
 use std::collections::BTreeMap;
 use std::os::fd::RawFd;
@@ -39,7 +39,7 @@ struct SocketState {
     out: Arc<ConnectionWriter>,
     /// When the socket's task last ran while the connection was established.
     ran: Instant,
-    /// The grace that the member has granted for this connection.
+    /// The grace period that the member has granted for this connection.
     grace: Duration,
     /// The time at which the connection ended. It is set when the client closes the socket, and the descriptor is
     /// invalid from then on.
@@ -59,7 +59,7 @@ pub(super) struct TrackedConnection {
     pub(super) open: OpenConnection,
 }
 
-/// An entry of [`Sockets`], which counts as closed once this value is dropped.
+/// A handle to an entry of [`Sockets`]. Dropping the handle marks the socket as closed.
 pub(super) struct TrackedSocket {
     pub(super) number: u64,
     pub(super) out: Arc<ConnectionWriter>,
@@ -68,8 +68,8 @@ pub(super) struct TrackedSocket {
 
 /// How often the client checks whether a replaced socket can be closed.
 pub(super) const LINGER_EVERY: Duration = Duration::from_secs(2);
-/// A task that has not run for this long treats its connection as lost. This is the member's silence timeout minus one
-/// ping interval, because the client's last message may have been sent that long before the task last ran.
+/// A task that has not run for this long treats its connection as lost. The value is the member's silence timeout
+/// minus one ping interval, because the task may have sent nothing for a whole interval before it stalled.
 const STALL_MAX: Duration = Duration::from_secs(rpc::SILENCE_MAX.as_secs() - rpc::PING_EVERY.as_secs());
 /// The resolution with which the client records when its tasks last ran.
 const RAN_EVERY: Duration = Duration::from_millis(1);
@@ -83,8 +83,8 @@ impl Sockets {
         is_first
     }
 
-    /// Sets the sockets to which leases are attached from now on, and gives a changed connection a new number. Returns
-    /// whether the sockets have changed. If a witness may connect soon (`awaits_witness`), leases wait for it.
+    /// Sets the sockets to which leases are attached from now on. If the sockets have changed, gives the connection a
+    /// new number and returns `true`. If a witness may connect soon (`awaits_witness`), leases wait for the witness.
     pub(super) fn choose(&mut self, chosen: Option<MemberConnection>, awaits_witness: bool) -> bool {
         let chosen = chosen.filter(|_| !(awaits_witness && self.has_leases));
         let sockets = |connection: MemberConnection| (connection.socket, connection.witness);
@@ -97,8 +97,8 @@ impl Sockets {
     }
 
     /// See [`Transport::hold`](crate::client::Transport::hold). The requests are written directly to their
-    /// sockets and never resent. On another socket, they would tie the lease to a connection that the client
-    /// does not monitor for that lease.
+    /// sockets and never resent. If they were resent on another socket, they would tie the lease to a
+    /// connection that the client does not monitor for that lease.
     pub(super) fn hold(&self, lease: LeaseId, attachment: u64) -> Option<MemberConnection> {
         let current = self.current?;
         let send = |socket: &SocketState, ask| socket.out.ask(UNAWAITED, rpc::SILENCE_MAX, ask);
@@ -134,8 +134,8 @@ impl Sockets {
 }
 
 impl SocketState {
-    /// Returns when the connection ended, if it has. It has ended if the kernel says so, or if the socket's task has
-    /// not run for so long that the member has given up on the connection.
+    /// Returns the time at which the connection ended, or `None` if it is still up. It has ended if the kernel
+    /// says so, or if the socket's task has stalled for so long that the member has given up on the connection.
     fn ended(&self, time: Instant) -> Option<Instant> {
         self.closed.or_else(|| {
             let by_kernel = gone_for(self.descriptor).map(|gone| {
@@ -191,8 +191,8 @@ impl TrackedConnection {
     }
 
     /// Keeps a replaced connection open until no lease is attached to it, because closing it could end those
-    /// leases. Writing may have stopped in the middle of a frame, so nothing more is sent, and the member
-    /// closes the connection after [`rpc::SILENCE_MAX`].
+    /// leases. Nothing more is sent on it, because the last frame may have been only partly written. So the
+    /// member closes the connection after [`rpc::SILENCE_MAX`].
     pub(super) async fn linger(mut self) {
         let mut discarded = vec![0; 16 << 10];
         tokio::select! {
@@ -214,7 +214,7 @@ impl TrackedSocket {
         self.shared.observer().is_some_and(|observer| observer.leases.relies_on(self.number))
     }
 
-    /// Notes the grace that the member has granted in a ping.
+    /// Records the grace period that the member has granted in a ping.
     pub(super) fn note_grace(&self, ping: frame::Frame) {
         if let Ok(granted) = Duration::from_bytes(ping.payload, ping.version)
             && let Some(socket) = locked(&self.shared.sockets).all.get_mut(&self.number)
@@ -228,7 +228,7 @@ impl TrackedSocket {
     pub(super) fn runs_on_time(&self, time: Instant) -> bool {
         let mut sockets = locked(&self.shared.sockets);
         let Some(socket) = sockets.all.get_mut(&self.number) else { return false };
-        // Query the kernel only once per `RAN_EVERY`, because a query costs as much as sending a request.
+        // Check with the kernel only once per `RAN_EVERY`, because each check costs as much as sending a request.
         if time - socket.ran < RAN_EVERY {
             return true;
         }
@@ -237,7 +237,7 @@ impl TrackedSocket {
         if !is_late && gone_for(socket.descriptor).is_none() {
             socket.ran = time;
         } else {
-            // Check this now, because the task's next write provokes a reset, which hides which end closed first.
+            // Check now which end closed first. The task's next write triggers a TCP reset, which would hide that.
             socket.is_closed_by_member = socket.has_member_closed();
         }
         !is_late

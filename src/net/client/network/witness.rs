@@ -1,9 +1,9 @@
 //! The witness: a second member, to which a client with leases keeps an idle connection.
 //!
-//! The members end the client's leases early only when both connections have closed. So the client can rely on its
-//! leases while one connection is open, however long it takes to replace the other. When the main connection ends, the
-//! witness takes over the client's requests. Dialling anew could delay lease renewals, because all clients of a dead
-//! member would do their handshakes at the same time.
+//! The members end the client's leases early only when both connections have closed. So the client can rely
+//! on its leases while one connection is open, however long it takes to replace the other. When the main
+//! connection ends, the witness takes over the client's requests. Dialling a new connection instead could
+//! delay lease renewals, because all clients of a dead member would do their handshakes at the same time.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
@@ -30,7 +30,7 @@ pub(super) struct WitnessSearch {
     /// The ids of the other members, once the connected member has listed them.
     others: Option<Vec<NodeId>>,
     pub(super) dialling: Option<DialFuture>,
-    /// The time until which leases wait for a witness. It is set when the search begins.
+    /// The deadline after which leases stop waiting for a witness. It is set when the search begins.
     awaited_until: Option<Instant>,
     /// When the next attempt begins. `pause` is the current back-off between attempts.
     dial_at: Instant,
@@ -40,7 +40,7 @@ pub(super) struct WitnessSearch {
 struct Witness {
     member: NodeId,
     socket: u64,
-    /// Set by the client or by the connection's task when the client needs another witness.
+    /// Set when the client needs a different witness. Either the client or the connection's task may set it.
     is_retired: Arc<AtomicBool>,
     /// The task that keeps the connection open, and the signal that makes the task return the connection.
     keeper: Option<(JoinHandle<Option<TrackedConnection>>, oneshot::Sender<()>)>,
@@ -108,8 +108,8 @@ impl NetworkTask {
         let is_missing = is_possible && witness.is_none();
         let mut wake = Instant::NEVER;
         if is_missing && locked(&self.shared.sockets).has_leases {
-            // Start waiting for a witness only once a rollback of the cluster is ruled out, because no lease is
-            // attached before that.
+            // Do not start waiting for a witness until a rollback of the cluster is ruled out, because no
+            // lease can be attached before then.
             if self.is_known {
                 wake = *search.awaited_until.get_or_insert(time + AWAITED_MAX.max(self.lag * 2));
             }
@@ -123,8 +123,8 @@ impl NetworkTask {
         wake
     }
 
-    /// Dials the other members if an attempt is due. Returns when the next attempt is due, or
-    /// `Instant::NEVER` while the member list or an attempt is pending.
+    /// Dials the other members if an attempt is due. Returns the time of the next attempt, or
+    /// `Instant::NEVER` while the client is waiting for the member list or for an attempt to finish.
     fn dial_witness(&mut self, time: Instant, here: &str) -> Instant {
         let search = &self.search;
         let Some(others) = search.others.clone().filter(|_| search.dialling.is_none()) else {
@@ -207,8 +207,8 @@ async fn keep_open(
         Some(())
     };
     let is_wanted = tokio::select! {
-        // Poll in this order, so that pending frames are sent and read before the handover. If a frame is left
-        // incomplete, the next checksum fails, and the connection ends like any other.
+        // Poll in this order, so that pending frames are sent and read before the handover. If a frame is
+        // left incomplete, the next checksum fails, which ends the connection in the usual way.
         biased;
         () = socket.out.run(&mut open.sending, open.agreement.parts(), &shared.counters) => false,
         () = pinging => false,
